@@ -34,7 +34,7 @@ import numpy as np
 from gala_mpi import _native
 from gala_mpi.gossip import roster as module
 from gala_mpi.gossip.mailbox import HEADER
-from gala_mpi.gossip.news import ROW_BYTES, ROW_WORDS, Heirs, heirs_among, round_s
+from gala_mpi.gossip.news import ROW_BYTES, ROW_WORDS, Heirs, call_bytes, heirs_among, round_s
 from gala_mpi.gossip.roster import Roster, roster_bytes
 from gala_mpi.gossip.shared_rows import BEAT, FLAGS, shared_bytes
 
@@ -50,7 +50,7 @@ STOP = 2
 
 
 class Memory:
-    """A node's shared window: the part of each of its ranks, as one of them sees it."""
+    """A window: the part of each of its ranks, as one of them sees it."""
 
     def __init__(self, parts: list[np.ndarray], rank: int) -> None:
         self._parts, self.rank = parts, rank
@@ -58,6 +58,12 @@ class Memory:
 
     def shared_memory(self, target: int, offset: int, nbytes: int) -> np.ndarray:
         return self._parts[target][offset : offset + nbytes]
+
+    def memory(self, offset: int, nbytes: int) -> np.ndarray:
+        return self.shared_memory(self.rank, offset, nbytes)
+
+    def start_put(self, data: np.ndarray, target: int, offset: int) -> None:
+        self.shared_memory(target, offset, data.nbytes)[:] = data
 
     def load(self, target: int, offset: int) -> int:
         return _native.load(self._parts[target][offset : offset + 8])
@@ -101,12 +107,31 @@ class Outbox:
         _native.checksum(self._copy)
 
 
+class Courier:
+    """Carries at once, as there is no thread."""
+
+    stuck_s = 0.0
+
+    def __init__(self, leaders: list[int]) -> None:
+        self.leaders = leaders
+        self.ends: dict[int, Any] = {}
+
+    def add(self, end: Any, peer: int) -> Any:
+        return self.ends.setdefault(peer, end)
+
+    def carry(self) -> None:
+        for end in self.ends.values():
+            end.look()
+            end.start()
+
+
 class Cluster:
     """Pretended nodes, of which some ranks have a roster."""
 
-    def __init__(self, size: int) -> None:
-        self.size, self.here = size, min(PER_NODE, size)
-        self.leaders = [rank - rank % PER_NODE for rank in range(size)]
+    def __init__(self, size: int, per_node: int = PER_NODE) -> None:
+        self.size, self.here = size, min(per_node, size)
+        self.leaders = [rank - rank % per_node for rank in range(size)]
+        self.slots = list(np.zeros((size, call_bytes(size)), np.uint8))
         heirs = heirs_among(self.here)
         self.parts = {
             leader: [np.zeros(shared_bytes(k, self.here, size, heirs), np.uint8) for k in range(self.here)]
@@ -130,10 +155,13 @@ class Cluster:
             ends = {t: self.inboxes.setdefault((rank, t), Inbox()) if delivers else None for t in targets}
             return SimpleNamespace(inboxes=inboxes, outboxes={target: Outbox(end) for target, end in ends.items()})
 
-        module.Window = lambda *_, **__: Memory(self.parts[leader], rank - leader)  # type: ignore[assignment, misc]
+        def window(*_: Any, shared: bool = False) -> Memory:
+            return Memory(self.parts[leader], rank - leader) if shared else Memory(self.slots, rank)
+
+        module.Window = window  # type: ignore[assignment, misc]
         module.ask_for_room = lambda *_: None
         module.Mailboxes = mailboxes  # type: ignore[assignment, misc]
-        return Roster(comm, SimpleNamespace(leaders=self.leaders, stuck_s=0.0), TIMEOUT_S)  # type: ignore[arg-type]
+        return Roster(comm, Courier(self.leaders), TIMEOUT_S)  # type: ignore[arg-type]
 
 
 def times_us(roster: Roster, prepare: Any) -> dict[str, float]:

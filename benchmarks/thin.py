@@ -13,10 +13,10 @@ update; the last counts the steps. The first show how far ranks are apart; the o
 than those of a rank alone, from how many ranks it gains (benchmarks/mixing.py).
 
 This script starts the ranks by mpirun, and is told by files what they do. At some instants all ranks write down their
-parameters; their distance to their mean is the consensus distance. `--kill N` kills N ranks in a row, and `--kill node`
-all of a node; then it waits until all that live have noticed. The ranks end by themselves and with exit code 3 if some
-were killed, as training does. This script ends with exit code 1 if not, or if a rank hears nothing from the one that
-stands in for lost ones.
+parameters; their distance to their mean is the consensus distance. `--kill N` kills N ranks in a row, `--kill node` all
+of a node, and `--kill heirs` those of a node that have mailboxes for the board. Then it waits until all that live have
+noticed. The ranks end by themselves and with exit code 3 if some were killed, as training does. This script ends with
+exit code 1 if not, or if a rank hears nothing from the one that stands in for lost ones.
 
 `--nodes N` has MPICH take this machine for N nodes of equal size (its "cliques"). Between them messages go by the
 network, so by the courier, and the board's news too. Couriers rest for longer the more ranks there are, as they share
@@ -48,6 +48,7 @@ import numpy as np
 from host import launcher, machine
 from simulation import FREE, Straggling
 
+from gala_mpi.gossip.news import heirs_among
 from gala_mpi.storage.checkpoint import CheckpointFolder, Facts
 from gala_mpi.storage.turns import next_turn_s
 
@@ -63,7 +64,7 @@ LOOK_EVERY_S = 0.2
 Told: TypeAlias = dict[int, dict[str, Any]]
 # Apart from what is told: each rank reads this folder again and again.
 ORDERS = "orders"
-NODE = "node"
+NODE, HEIRS = "node", "heirs"
 
 
 @dataclass(frozen=True)
@@ -364,13 +365,18 @@ class Job:
         return seen
 
     def kill(self, what: int | str, pids: dict[int, int]) -> int:
-        """Kill so many ranks in a row, from a quarter of those that live on, or the last node; how many those are."""
+        """Kill so many ranks in a row, from a quarter of those that live on; the last node; or the first one's heirs.
+
+        Returns how many those are.
+        """
         living = sorted(pids.keys() - self.dead)
         per_node = self._setting.ranks // self._setting.nodes
-        first, number = (
-            (living[-1] // per_node * per_node, per_node) if what == NODE else (living[len(living) // 4], what)
-        )
-        doomed = [rank for rank in living if rank >= first][: int(number)]
+        if what == NODE:
+            doomed = [rank for rank in living if rank // per_node == living[-1] // per_node]
+        elif what == HEIRS:
+            doomed = [rank for rank in heirs_among(per_node) if rank in living]
+        else:
+            doomed = living[len(living) // 4 :][: int(what)]
         for rank in doomed:
             os.kill(pids[rank], signal.SIGKILL)
             self.dead.add(rank)
@@ -391,7 +397,7 @@ class Job:
 
 def killed(text: str) -> int | str:
     """What --kill takes."""
-    return text if text == NODE else int(text)
+    return text if text in (NODE, HEIRS) else int(text)
 
 
 @contextlib.contextmanager
@@ -491,7 +497,7 @@ def main() -> int:
     parser.add_argument("--ranks", type=int, default=usual.ranks)
     parser.add_argument("--nodes", type=int, default=usual.nodes, help="as which MPICH takes this machine")
     parser.add_argument(
-        "--kill", type=killed, action="append", default=[], help=f"so many more ranks, or {NODE}: one act after another"
+        "--kill", type=killed, action="append", default=[], help=f"a number of ranks, {NODE} or {HEIRS}; one act each"
     )
     parser.add_argument("--topology", default=usual.topology)
     parser.add_argument("--parameters", type=int, default=usual.parameters, help="of each kind")

@@ -35,6 +35,7 @@ and three copies (one is filled, one waits, one is held).
 
 from __future__ import annotations
 
+import mmap
 import threading
 import time
 from collections.abc import Sequence
@@ -65,7 +66,8 @@ class Snapshot:
     """
 
     def __init__(self, capacity: int) -> None:
-        self.memory: Bytes = np.zeros(slot_bytes(capacity), np.uint8)
+        self._pages = mmap.mmap(-1, slot_bytes(capacity), mmap.MAP_PRIVATE)
+        self.memory: Bytes = np.frombuffer(self._pages, np.uint8)
         self.header = self.memory[:HEADER_BYTES].view(HEADER)
 
     @property
@@ -87,6 +89,11 @@ class Snapshot:
     def payload(self) -> Bytes:
         """A view."""
         return self.memory[HEADER_BYTES : HEADER_BYTES + self.nbytes]
+
+    def clear(self) -> None:
+        """Forget the message, and give its memory back to the system until the next one is written."""
+        if self.number:
+            self._pages.madvise(mmap.MADV_DONTNEED)
 
     def sealed(self) -> Bytes:
         """The whole message, ready to be sent."""
@@ -197,6 +204,8 @@ class BackgroundOutbox(End):
             if self._waiting is not None:
                 self._free.append(self._waiting)
                 self._waiting = None
+            for snapshot in (self._spare, *self._free):
+                snapshot.clear()
         return self._number
 
     def begin_at(self, number: int) -> None:
@@ -215,7 +224,10 @@ class BackgroundOutbox(End):
         # While the Put is not complete the snapshot must stay as it is, answered or not.
         if not self.settled() or self._in_flight is None:
             return
-        if self._ended or int(self._answer[0]) == self._in_flight.number:
+        ended = self._ended
+        if ended or int(self._answer[0]) == self._in_flight.number:
+            if ended:
+                self._in_flight.clear()
             with self._lock:
                 self.failed = False
                 self._free.append(self._in_flight)
@@ -240,8 +252,8 @@ class BackgroundOutbox(End):
 class BackgroundInbox(End):
     """The receiving end of a mailbox whose messages the courier takes from the window; see `mailbox.Inbox`.
 
-    slot, answer: offsets of the slot in this rank's own window, and of the answer in that of `source`. `fresh` and
-    `take` are for the learner's thread, `look` and `start` for the courier's.
+    slot, answer: offsets of the slot in this rank's own window, and of the answer in that of `source`. `heed`,
+    `fresh` and `take` are for the learner's thread, `look` and `start` for the courier's.
     """
 
     def __init__(self, window: Window, source: int, slot: int, answer: int, capacity: int) -> None:
@@ -261,8 +273,15 @@ class BackgroundInbox(End):
         self._attempt_seen, self._answer_again = 0, False
         self._pause_s = self._look_again_at_s = 0.0
         self._passed_over = (0, 0)
-        self.heeded = True
-        """Whether messages are looked for. What came before a time without counts for nothing after it."""
+        self._heeded = True
+
+    def heed(self, heeded: bool) -> None:
+        """Look for messages, or not. What came before a time without counts for nothing, taken or not."""
+        with self._lock:
+            self._heeded = heeded
+            if not heeded and self._held is not None:
+                self._free.append(self._held)
+                self._held = None
 
     def fresh(self) -> bool:
         """Whether a message waits that was not taken yet."""
@@ -285,7 +304,7 @@ class BackgroundInbox(End):
         """Take the message in the slot, if there is a new one and it is whole."""
         self._window.sync()
         number, attempt = int(self._next[0]), int(self._attempt[0])
-        if not self.heeded:
+        if not self._heeded:
             self.pass_over()
         if (number, attempt) == self._passed_over:
             return
@@ -314,6 +333,8 @@ class BackgroundInbox(End):
             if self._waiting is not None:
                 self._free.append(self._waiting)
                 self._waiting = None
+            for snapshot in (self._spare, *self._free):
+                snapshot.clear()
 
     def start(self) -> None:
         """Answer the message that was taken last, if it is not answered, or its sender has not seen that."""

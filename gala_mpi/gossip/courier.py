@@ -177,6 +177,12 @@ class Courier:
         self._peers = {**self._peers, peer: known}
         return end
 
+    def carry(self) -> None:
+        """Where there is no thread, do one round of its work. Never waits."""
+        if self._thread is None:
+            for peer in self._peers.values():
+                peer.carry()
+
     @property
     def stuck_s(self) -> float:
         """Seconds that the thread has been in one round: in a call of MPI that may never return. 0 if it has ended."""
@@ -205,8 +211,8 @@ class Courier:
             self._thread.join(SETTLE_S)
             if self._thread.is_alive():
                 raise TimeoutError(f"the communication thread has not ended: no answer of MPI for {SETTLE_S:g} s")
-            for peer in self._peers.values():
-                peer.settle(SETTLE_S)
+        for peer in self._peers.values():
+            peer.settle(SETTLE_S)
         if self._pings is not None:
             self._pings.free()
         self._never.Cancel()

@@ -5,7 +5,12 @@ See `roster` for what they are for, and `shared_rows` for a row. All is local.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+import numpy.typing as npt
+
+from gala_mpi.gossip.patience import Patience
 
 ROW_WORDS = 8
 ROW_BYTES = 8 * ROW_WORDS
@@ -20,8 +25,13 @@ def round_s(size: int, neighbours: int, timeout_s: float) -> float:
     return max(SHORTEST_ROUND_S, min(frugal_s, prompt_s))
 
 
+def call_bytes(size: int) -> int:
+    """Of a call (`lifeline`): a checksum, and the rows of `size` ranks."""
+    return 8 + ROW_BYTES * size
+
+
 def heirs_among(ranks_here: int) -> list[int]:
-    """The numbers, on their node, of those that may lead it, in this order.
+    """The numbers, on their node, of those that have mailboxes to lead it by, in this order.
 
     They are far from each other, as what ends several ranks of a node at once mostly ends neighbours.
     """
@@ -54,6 +64,16 @@ class Heirs:
         places = sorted({(place + sign * step) % count for step in steps for sign in (-1, 1)})
         return [self._heirs_of(other) for other in places]
 
+    def line_of(self, rank: int) -> list[int]:
+        """The ranks of a rank's node in the order in which they lead it: the heirs, then the others."""
+        heirs = self._heirs_of(self._places[rank])
+        return heirs + [other for other in self.node_of(rank) if other not in heirs]
+
+    def lines_after(self, rank: int) -> Iterator[list[int]]:
+        """The line of each other node, round the ring of nodes from the rank's own."""
+        place = self._places[rank]
+        return (self.line_of(ranks[0]) for ranks in self._nodes[place + 1 :] + self._nodes[:place])
+
     def _heirs_of(self, place: int) -> list[int]:
         ranks = self._nodes[place]
         return [ranks[number] for number in heirs_among(len(ranks))]
@@ -66,3 +86,63 @@ class Heirs:
 
     # Each sends to those that it hears from.
     out_neighbours = in_neighbours
+
+
+class Callees:
+    """Whom a leader calls (`lifeline`). A call to a dead rank may never return (`courier`), so it calls few.
+
+    It calls the leader of the next node that it hears of, unless a mailbox leads there; and only once that rank has
+    given a sign since it was found: the first sign after a silence may be the last that a dead rank gave.
+
+    Nodes before that one are silent: dead, or cut off from this one. Where heirs of a neighbour live, they would hear
+    of the node's heirs, and a node without heirs calls by itself. The other nodes are searched, if this rank
+    `may_search`: it calls one of their ranks, then ever more, and all within half the timeout. It begins no call to a
+    rank that is lost. It goes on with those that it has begun, so a node that comes back is found.
+    """
+
+    def __init__(self, heirs: Heirs, rank: int, patience: Patience, *, may_search: bool) -> None:
+        self._heirs, self._rank, self._patience, self._may_search = heirs, rank, patience, may_search
+        self._by_mailbox = set(heirs.out_neighbours(rank))
+        self._called: set[int] = set()
+        # The beats of the next node's ranks when they were found.
+        self._found: dict[int, int] = {}
+        self._usual = next(heirs.lines_after(rank), [rank])[0]
+        self._as_usual = self._usual in self._by_mailbox
+
+    def now(self, beats: npt.NDArray[np.int64]) -> list[int]:
+        """The ranks to be called in this round, by the beats (N,) of all."""
+        if self._as_usual and not self._patience.wavers(self._usual):
+            return []
+        firm, silent = self._next_node()
+        self._found = {rank: self._found.get(rank, int(beats[rank])) for rank in firm}
+        leader = next((rank for rank in firm if beats[rank] != self._found[rank]), None)
+        if leader is not None:
+            self._called &= set().union(*silent)
+            self._called |= {leader} - self._by_mailbox
+        if self._may_search:
+            self._called.update(self._sought(silent))
+        self._as_usual = leader == self._usual and not self._called
+        if self._as_usual:
+            self._found = {}
+        return sorted(self._called)
+
+    def _next_node(self) -> tuple[list[int], list[list[int]]]:
+        """The ranks that do not waver of the next node that has any; and the lines of the silent nodes before it."""
+        silent: list[list[int]] = []
+        for line in self._heirs.lines_after(self._rank):
+            if firm := [rank for rank in line if not self._patience.wavers(rank)]:
+                return firm, silent
+            silent.append(line)
+        return [], silent
+
+    def _sought(self, silent: Sequence[Sequence[int]]) -> list[int]:
+        """Those ranks of silent nodes that are due. Heirs come last: they may well be dead."""
+        patience, lost = self._patience, self._patience.exhausted()
+        unheard = [line for line in silent if all(map(patience.wavers, self._heirs.in_neighbours(line[0])))]
+        parts = [line[HEIRS:] for line in unheard] + [line[:HEIRS] for line in unheard]
+        ranks = [rank for part in parts for rank in reversed(part) if not lost[rank] and rank not in self._by_mailbox]
+        if not ranks:
+            return []
+        # From 0, when the first of them wavers, to 1, after half the timeout more.
+        progress = 2 * (patience.silent_s(ranks[0]) / patience.timeout_s - 1 / 4)
+        return ranks[: int(len(ranks) ** progress)]

@@ -17,8 +17,8 @@ silent for a quarter of the timeout. It alone sends, and in each round all rows 
 (where an update is longer than a round, for all rounds that have passed):
 there to the lowest heir that does not waver, or to all if all do. Heirs take what comes whether they lead or not. So
 a leader's death stops its node's news for a quarter of the timeout, not long enough for anybody else to be lost; that
-two lead at once (each sees the other as it was) does no harm, see `shared_rows`. Ranks of a node that has lost all
-heirs, and those elsewhere, are lost to each other.
+two lead at once (each sees the other as it was) does no harm, see `shared_rows`. If all heirs waver, the lowest other
+rank leads. It has no mailboxes: its node's news comes and goes by `lifeline`.
 
 Why all rows: those of all live ranks change between two messages, so changes alone would save nothing, and a mailbox
 replaces what was not read yet. Why one neighbour a round: rows spread as fast as by a few rounds more, at an n-th of
@@ -30,7 +30,7 @@ Growth with N ranks on M nodes. A row has 64 bytes, and a node d neighbours, 2 l
     a round                            0.05 s up to 204 ranks, 0.25 s at 1,024, 1 s at 4,096
     memory of an heir                  messages of 64 N: 3 d in windows (9 d without a courier) and 18 d copies of
                                        its own: 9.6 MB at 1,024 ranks on 16 nodes (d = 7)
-    memory of any other rank           90 N
+    memory of any other rank           154 N
     time of `come_by`                  0.05 ms, and 0.03 us N where all rows are new, with cold caches, less than half
                                        with warm ones (benchmarks/roster.py). It calls MPI for fences alone, and on an
                                        heir for its mailboxes
@@ -49,13 +49,14 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi.gossip.courier import Courier
+from gala_mpi.gossip.lifeline import Lifeline
 from gala_mpi.gossip.mailbox import lay_out
 from gala_mpi.gossip.mailboxes import Mailboxes
-from gala_mpi.gossip.news import ROW_BYTES, ROW_WORDS, Heirs, heirs_among, round_s
+from gala_mpi.gossip.news import ROW_BYTES, ROW_WORDS, Callees, Heirs, call_bytes, heirs_among, round_s
 from gala_mpi.gossip.patience import Patience
 from gala_mpi.gossip.shared_rows import BEAT, FLAGS, Rows, SharedRows, merge, shared_bytes
 from gala_mpi.mpi.room import NoRoomError, ask_for_room
-from gala_mpi.mpi.window import PAGE_BYTES, Window
+from gala_mpi.mpi.window import PAGE_BYTES, Window, may_hang_on_the_dead
 from gala_mpi.output import event
 from gala_mpi.units import spans
 
@@ -90,19 +91,26 @@ class Roster:
         heirs_here = heirs_among(len(here))
         nbytes = shared_bytes(number, len(here), comm.size, heirs_here)
         # A window has a page more than it is asked for.
-        ask_for_room(comm, courier.leaders, nbytes + PAGE_BYTES)
+        for_calls = call_bytes(comm.size) + PAGE_BYTES if self._neighbours else 0
+        ask_for_room(comm, courier.leaders, nbytes + PAGE_BYTES + for_calls)
         node = cast("Intracomm", comm.Split(courier.leaders[comm.rank], comm.rank))
         self._window = Window(node, nbytes, shared=True)
         node.Free()
         self._shared = SharedRows(self._window, here, comm.size, heirs_here)
         self._mailboxes: Mailboxes | None = None
+        self._lifeline: Lifeline | None = None
         if self._neighbours:
+            self._lifeline = Lifeline(Window(comm, call_bytes(comm.size)), self._shared.slot, courier)
             try:
                 self._mailboxes = Mailboxes(comm, courier, heirs, self.rows.nbytes)
             except NoRoomError:
                 self.free()
                 raise
-        self._is_heir, self._heirs_before = number in heirs_here, [here[heir] for heir in heirs_here if heir < number]
+        line = heirs.line_of(comm.rank)
+        self._is_heir, self._before = number in heirs_here, line[: line.index(comm.rank)]
+        # An heir that hears nobody is mostly right: the others are dead, or out of reach.
+        may_search = not (self._is_heir and may_hang_on_the_dead())
+        self._callees = Callees(heirs, comm.rank, self._patience, may_search=may_search)
         self._round_s = round_s(comm.size, len(self._neighbours), timeout_s)
         self._next, self._sent_at_s, self._told_at_s = 0, 0.0, 0.0
         # Sums of all flags now, when `gone` was found, and when they were told: as flags only rise, so do sums of them.
@@ -122,8 +130,10 @@ class Roster:
             # Nobody elsewhere hears of it, nor of its node if it leads: others are to take it for silent, which it is.
             self.mine[BEAT] += 1
         self._shared.read(self.rows)
-        if self._mailboxes is not None and self._is_heir:
-            self._take()
+        if self._lifeline is not None:
+            self._lifeline.read(self.rows)
+            if self._is_heir:
+                self._take()
         now_s = time.monotonic()
         self._patience.look(self.rows[:, BEAT], now_s)
         self._flags = int(self.rows[:, FLAGS].sum())
@@ -188,8 +198,8 @@ class Roster:
             log.warning("%s %s back in the run", spans(found), are, extra=event("back", found))
 
     def _leads(self) -> bool:
-        """Whether this rank speaks for its node: it is an heir, and all heirs before it waver."""
-        return self._is_heir and bool(self._neighbours) and all(map(self._patience.wavers, self._heirs_before))
+        """Whether this rank speaks for its node: all before it in the node's line waver."""
+        return bool(self._neighbours) and all(map(self._patience.wavers, self._before))
 
     def _send_if_due(self, now_s: float) -> None:
         if self._flags != self._told and now_s - self._told_at_s >= self._round_s:
@@ -198,31 +208,31 @@ class Roster:
             # Where updates are longer than a round, as many as it would have been.
             due = min(int((now_s - self._sent_at_s) / self._round_s), len(self._neighbours))
             self._sent_at_s = now_s
-            for _ in range(due):
-                self._send(self._neighbours[self._next])
-                self._next = (self._next + 1) % len(self._neighbours)
+            self._send([self._neighbours[(self._next + turn) % len(self._neighbours)] for turn in range(due)])
+            self._next += due
 
     def _tell(self, now_s: float) -> None:
         self._sent_at_s = self._told_at_s = now_s
         self._told = self._flags
-        for heirs in self._neighbours:
-            self._send(heirs)
+        self._send(self._neighbours)
 
-    def _send(self, heirs: Sequence[int]) -> None:
-        """Send all rows to a node."""
-        assert self._mailboxes is not None
-        firm = [heir for heir in heirs if not self._patience.wavers(heir)]
-        for target in firm[:1] or heirs:
-            outbox = self._mailboxes.outboxes[target]
-            outbox.post(self.rows, update=int(self.mine[BEAT]), time_s=time.time(), agent_steps=0)
+    def _send(self, nodes: Sequence[Sequence[int]]) -> None:
+        """Send all rows to some nodes, of which these are the heirs; and to who is to be called."""
+        assert self._mailboxes is not None and self._lifeline is not None
+        for heirs in nodes if self._is_heir else ():
+            firm = [heir for heir in heirs if not self._patience.wavers(heir)]
+            for target in firm[:1] or heirs:
+                outbox = self._mailboxes.outboxes[target]
+                outbox.post(self.rows, update=int(self.mine[BEAT]), time_s=time.time(), agent_steps=0)
+        self._lifeline.call(self._callees.now(self.rows[:, BEAT]), self.rows)
 
     def free(self) -> None:
         """Free the windows. Collective, once all have met."""
         # It holds views of the window's memory.
         del self._shared
-        if self._mailboxes is not None:
-            self._mailboxes.free()
-        self._window.free()
+        for part in (self._lifeline, self._mailboxes, self._window):
+            if part is not None:
+                part.free()
 
 
 def roster_bytes(rank: int, leaders: Sequence[int]) -> int:
@@ -233,4 +243,5 @@ def roster_bytes(rank: int, leaders: Sequence[int]) -> int:
     heirs, size = Heirs(leaders), len(leaders)
     here, sources = heirs.node_of(rank), heirs.in_neighbours(rank)
     mailboxes = lay_out([size * ROW_BYTES] * len(sources))[1] if sources else 0
-    return shared_bytes(here.index(rank), len(here), size, heirs_among(len(here))) + mailboxes
+    calls = call_bytes(size) if len(here) < size else 0
+    return shared_bytes(here.index(rank), len(here), size, heirs_among(len(here))) + mailboxes + calls

@@ -24,6 +24,7 @@ own, so every row in any copy is one of those, and the greatest beat wins in wha
 are merged. Therefore it does no harm if two heirs pass rows on at the same time.
 
 Memory of a node with n of N ranks: 64 n bytes, and 64 N for each heir if there are other nodes (64 KiB at N = 1,024).
+Behind the first copy lies the node's slot for calls, as large again, which has other rules: see `lifeline`.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi.gossip.news import ROW_BYTES, ROW_WORDS
-from gala_mpi.mpi.window import Window
+from gala_mpi.gossip.news import ROW_BYTES, ROW_WORDS, call_bytes
+from gala_mpi.mpi.window import Bytes, Window
 
 BEAT, FLAGS = 0, 1
 
@@ -49,7 +50,7 @@ def shared_bytes(number: int, ranks_here: int, size: int, heirs: Sequence[int]) 
     rows = ROW_BYTES * ranks_here
     if ranks_here == size or number not in heirs:
         return rows if number == 0 else 0
-    return rows + ROW_BYTES + ROW_BYTES * size
+    return rows + ROW_BYTES + ROW_BYTES * size + (call_bytes(size) if number == 0 else 0)
 
 
 def merge(rows: Rows, found: Rows) -> bool:
@@ -73,6 +74,14 @@ class SharedRows:
         with_copies = heirs if len(here) < size else ()
         self._copies = {h: _rows(window, h, self._version_at + ROW_BYTES, size) for h in with_copies}
         self._seen = dict.fromkeys(self._copies, 0)
+
+    @property
+    def slot(self) -> Bytes:
+        """The node's slot for calls, if there are other nodes."""
+        first = self._copies[0]
+        memory = self._window.shared_memory(0, self._version_at + ROW_BYTES + first.nbytes, call_bytes(len(first)))
+        assert memory is not None, "the window is shared"
+        return memory
 
     def write(self, row: Rows) -> None:
         """Store this rank's row (8,), and raise its beat."""

@@ -27,18 +27,19 @@ most.
 
 Growth: a slot and a word in the window, whatever the number of ranks. They are there from the start, used or not:
 memory that is asked for only when a rank is lost may not be there then, which would end the process. Beside that three
-snapshots for each rank that is sent to, and three copies for each that is heard.
+snapshots for the rank that is sent to, and three copies for the one that is heard. Their memory is given back when the
+ring turns to others, but for a message that MPI still holds on its way to a dead rank.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
-from gala_mpi.gossip.background import BackgroundInbox, BackgroundOutbox, End, lay_out
+from gala_mpi.gossip.background import BackgroundInbox, BackgroundOutbox, lay_out
 from gala_mpi.gossip.connectivity import ring_neighbours
-from gala_mpi.gossip.courier import Courier, Peer
+from gala_mpi.gossip.courier import Courier
 from gala_mpi.gossip.roster import Roster
 from gala_mpi.gossip.shared_rows import BEAT
 from gala_mpi.gossip.topology import Topology
@@ -48,7 +49,6 @@ from gala_mpi.mpi.window import PAGE_BYTES, Window
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-AnyEnd = TypeVar("AnyEnd", bound=End)
 # So many times as long as it takes to find the ring, none is looked for again: 0.2 s each time at 4,096 ranks.
 SHARE = 20
 log = logging.getLogger(__name__)
@@ -73,7 +73,6 @@ class Survivors:
         # A window has a page more than it is asked for.
         ask_for_room(comm, courier.leaders, total_bytes + PAGE_BYTES)
         self._window = Window(comm, total_bytes, shared=shared)
-        self._peers: dict[int, Peer] = {}
         self._outboxes: dict[int, BackgroundOutbox] = {}
         self._inboxes: dict[int, BackgroundInbox] = {}
         self.outbox: BackgroundOutbox | None = None
@@ -95,9 +94,7 @@ class Survivors:
 
     def look(self) -> bool:
         """Follow the roster, and carry what the courier does not; whether the ring has changed."""
-        if not self._courier.needed:
-            for peer in self._peers.values():
-                peer.carry()
+        self._courier.carry()
         begin_s = time.monotonic()
         if self._version != self._roster.version and begin_s >= self._look_again_at_s:
             self._version = self._roster.version
@@ -120,30 +117,23 @@ class Survivors:
             self._number = self.outbox.end()
         self.source, self.inbox, self.outbox = before, None, None
         for rank, inbox in self._inboxes.items():
-            inbox.heeded = rank == before
+            inbox.heed(rank == before)
         if before is not None:
             if before not in self._inboxes:
                 inbox = BackgroundInbox(self._window, before, self._slot, self._answer, self._nbytes)
                 # Its sender may have turned to this rank long ago, for a while in which this rank did not hear of it.
                 inbox.pass_over()
-                self._inboxes[before] = self._add(inbox, before)
+                self._inboxes[before] = self._courier.add(inbox, before)
             self.inbox = self._inboxes[before]
         if after is not None:
             if after not in self._outboxes:
                 outbox = BackgroundOutbox(self._window, after, self._slot, self._answer, self._nbytes)
-                self._outboxes[after] = self._add(outbox, after)
+                self._outboxes[after] = self._courier.add(outbox, after)
             self.outbox = self._outboxes[after]
             self.outbox.begin_at(self._number)
             # Towards the end of a run ranks finish one after another: that is nothing to tell.
             level = logging.WARNING if self.ranks_are_lost else logging.DEBUG
             log.log(level, "ranks that are gone have cut the topology: this rank sends to rank %d too", after)
-
-    def _add(self, end: AnyEnd, peer: int) -> AnyEnd:
-        if self._courier.needed:
-            return self._courier.add(end, peer)
-        known = self._peers.setdefault(peer, Peer(peer, None))
-        known.add(end)
-        return end
 
     def free(self) -> None:
         """Free the window. Collective."""

@@ -122,7 +122,7 @@ def test_who_may_lead_a_node_is_spread_over_it() -> None:
     )
 
 
-@pytest.mark.parametrize("variant", ["", "two", "stuck"])
+@pytest.mark.parametrize("variant", ["", "two", "all", "stuck"])
 def test_leaders_that_fall_silent_are_succeeded_and_nobody_else_is_lost(mpi: Mpi, variant: str) -> None:
     done = mpi.run(10, PROGRAM, "silent", *([variant] if variant else []))
     assert done.returncode == 0 and "as promised" in done.stdout, done.stderr
@@ -130,4 +130,9 @@ def test_leaders_that_fall_silent_are_succeeded_and_nobody_else_is_lost(mpi: Mpi
 
 def test_however_long_updates_are_on_many_nodes_nobody_who_lives_is_lost(one_mpi: Mpi) -> None:
     done = one_mpi.run(1, str(Path(PROGRAM).with_name("roster_news.py")), timeout_s=120)
+    assert done.returncode == 0, done.stderr
+
+
+def test_whoever_dies_the_others_know_of_each_other(one_mpi: Mpi) -> None:
+    done = one_mpi.run(1, str(Path(PROGRAM).with_name("lifeline_properties.py")), timeout_s=120)
     assert done.returncode == 0, done.stderr

@@ -85,7 +85,8 @@ def test_survivors_hear_of_each_other_of_who_returns_and_go_on_without_who_has_e
     assert "ranks that are gone have cut the topology" in done.stderr or topology == "star"
 
 
-def test_so_do_those_on_other_hosts(cluster: Cluster, mpi: Mpi) -> None:
-    done = cluster.mpi(mpi, ranks_per_host=2).run(6, PROGRAM, "--silent", "2", "3", timeout_s=120)
+@pytest.mark.parametrize(("size", "per_host", "silent"), [(6, 2, "2 3"), (8, 4, "4 5 6")], ids=["a host", "its heirs"])
+def test_so_do_those_on_other_hosts(cluster: Cluster, mpi: Mpi, size: int, per_host: int, silent: str) -> None:
+    done = cluster.mpi(mpi, ranks_per_host=per_host).run(size, PROGRAM, "--silent", *silent.split(), timeout_s=120)
     assert done.returncode == 0, done.stderr
     assert done.stdout.split("\n")[:3] == ACTS

@@ -8,12 +8,15 @@ can fail.
 from __future__ import annotations
 
 import argparse
+import mmap
+import os
 import random
 import sys
 import threading
 import time
 from collections.abc import Callable
 from itertools import pairwise
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -42,6 +45,7 @@ from gala_mpi.gossip.topology import make_topology
 from gala_mpi.mpi.window import WORD_BYTES, MpiError
 
 CAPACITY = 8192
+PAGE = mmap.PAGESIZE
 (SLOT,), (ANSWER,), NBYTES = lay_out([CAPACITY], 1)
 SENDER, RECEIVER = 0, 1
 
@@ -314,7 +318,7 @@ class Turning(RuleBasedStateMachine):
             sending, receiving = Peer(receiver, None), Peer(sender, None)
             sending.add(self.out[sender, receiver])
             receiving.add(self.inb[sender, receiver])
-            self.inb[sender, receiver].heeded = False
+            self.inb[sender, receiver].heed(False)
             self.peers[sender].append(sending)
             self.peers[receiver].append(receiving)
         self.target: dict[int, int] = {}
@@ -330,7 +334,7 @@ class Turning(RuleBasedStateMachine):
 
     def heed(self, receiver: int, sender: int) -> None:
         for other in self.SENDERS:
-            self.inb[other, receiver].heeded = other == sender
+            self.inb[other, receiver].heed(other == sender)
 
     @rule(sender=st.sampled_from(SENDERS), receiver=st.sampled_from(RECEIVERS))
     def turns(self, sender: int, receiver: int) -> None:
@@ -456,7 +460,7 @@ def what_came_before_a_pause_counts_for_nothing_after_it() -> None:
             mailbox.receiving.carry()
             assert mailbox.inbox.fresh()
         for heeded in (False, True):
-            mailbox.inbox.heeded = heeded
+            mailbox.inbox.heed(heeded)
             mailbox.receiving.carry()
             assert not mailbox.inbox.fresh()
         network.land_all()
@@ -469,6 +473,37 @@ def what_came_before_a_pause_counts_for_nothing_after_it() -> None:
         network.land_all()
         mailbox.receiving.carry()
         assert mailbox.inbox.fresh()
+
+
+def ends_that_are_turned_from_give_their_memory_back() -> None:
+    """And serve again afterwards."""
+
+    def held_bytes() -> int:
+        """Resident memory of all snapshots, by the system's own table of pages: bit 56 marks a page of our own."""
+        with Path("/proc/self/pagemap").open("rb", buffering=0) as table:
+            places = [(8 * (len(one.memory) // PAGE), 8 * (one.memory.ctypes.data // PAGE)) for one in snapshots]
+            pages = np.frombuffer(b"".join(os.pread(table.fileno(), *place) for place in places), np.int64)
+        return PAGE * int((pages >> 56 & 1).sum())
+
+    network = Network(lambda: True)
+    mailbox = Mailbox(network, BackgroundOutbox, BackgroundInbox)
+    snapshots = [one for end in (mailbox.outbox, mailbox.inbox) for one in (end._spare, *end._free)]
+    for updates in ((1, 6, 11), (16, 21, 26)):
+        for update in updates:
+            post(mailbox.outbox, update)
+            for peer in (mailbox.sending, mailbox.receiving):
+                peer.carry()
+                network.land_all()
+            assert np.array_equal(mailbox.inbox.take().payload.view(np.int64), content(update))
+        assert held_bytes() >= 4 * (CAPACITY // PAGE * PAGE)
+        number = mailbox.outbox.end()
+        mailbox.inbox.heed(False)
+        mailbox.sending.carry()
+        mailbox.receiving.carry()
+        assert held_bytes() == 0
+        mailbox.check_memory()
+        mailbox.outbox.begin_at(number)
+        mailbox.inbox.heed(True)
 
 
 def any_order(examples: int = 300) -> None:
@@ -713,7 +748,7 @@ def first_of_a_ring() -> tuple[Survivors, SimpleNamespace]:
     roster = SimpleNamespace(
         rows=np.zeros((6, ROW_WORDS), np.int64), gone=np.zeros(6, np.bool_), lost=np.zeros(6, np.bool_), version=0
     )
-    courier = SimpleNamespace(leaders=[0], needed=False)
+    courier = SimpleNamespace(leaders=[0], needed=False, add=lambda end, peer: end, carry=lambda: None)
     survivors = Survivors(MPI.COMM_WORLD, courier, make_topology("ring", 6), CAPACITY, roster)  # type: ignore[arg-type]
     # This rank alone has windows; the others are on its node.
     courier.leaders = [0] * 6
@@ -774,6 +809,7 @@ CHECKS = {
         any_order,
         edges_that_turn,
         what_came_before_a_pause_counts_for_nothing_after_it,
+        ends_that_are_turned_from_give_their_memory_back,
         three_threads,
         a_lost_rank_costs_its_own_messages_alone,
         a_rank_that_is_back_after_an_error_gets_messages_again,

@@ -8,8 +8,9 @@ whole:   ranks write rows of equal words as fast as they can, and all must be wh
 silent:  the leader of a node does not come by until it is lost, and nobody else may be; then it comes back
 
 Variants: `slow` writers pause in the midst of a row; `two-leaders`: all heirs lead at all times; `two`: the leader and
-the next heir are silent; `stuck`: the leader comes by, but its courier does not come back from MPI; `torn` (wrong):
-slow, and readers do not look again; `backwards` (wrong): rows are merged whatever their beat.
+the next heir are silent; `all`: all heirs of all nodes are; `stuck`: the leader comes by, but its courier does not come
+back from MPI; `torn` (wrong): slow, and readers do not look again; `backwards` (wrong): rows are merged whatever their
+beat.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ def end(roster: Roster, courier: Courier) -> None:
 
 def whole(variant: str) -> None:
     roster, courier = make(variant, 60.0)
-    windows = [roster._window, *(roster._mailboxes._windows if roster._mailboxes else [])]
+    windows = [roster._window, roster._lifeline._window, *roster._mailboxes._windows]
     assert sum(len(window._memory) for window in windows) == roster_bytes(world.rank, courier.leaders)
     before, deadline = roster.rows.copy(), time.monotonic() + DEADLINE_S
     count = 0
@@ -134,11 +135,12 @@ def whole(variant: str) -> None:
 
 def silent(variant: str) -> None:
     roster, courier = make(variant, 12.0)
-    victims = heirs_among(PER_NODE)[: 2 if variant == "two" else 1]
+    heirs = [rank for rank in range(world.size) if rank % PER_NODE in heirs_among(PER_NODE)]
+    victims = {"two": heirs[:2], "all": heirs}.get(variant, heirs[:1])
     come_by_until(roster, lambda: bool((roster.rows[:, BEAT] > 0).all()))
     come_by_until(roster, world.Ibarrier().Test)
     if world.rank in victims and variant == "stuck":
-        Courier.stuck_s, roster._send, roster._take = 1e9, lambda heirs: None, lambda: None
+        Courier.stuck_s, roster._send, roster._take = 1e9, lambda nodes: None, lambda: None
         come_by_until(roster, world.Ibarrier().Test)
         assert not roster.lost.any()
         Courier.stuck_s = 0.0

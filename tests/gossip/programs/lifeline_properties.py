@@ -1,0 +1,121 @@
+"""mpirun -n 1 python tests/gossip/programs/lifeline_properties.py [RANDOM CASES]
+
+All ranks of some nodes, pretended as in benchmarks/roster.py, on a clock of its own. Whoever dies, the others end up
+with exactly the dead as lost.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import random
+import sys
+from collections.abc import Collection
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+
+from gala_mpi.gossip.lifeline import Slot, sealed
+
+sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks"))
+from roster import TIMEOUT_S, Cluster, heirs_among, module
+
+PER_NODE = 5
+UPDATE_S = TIMEOUT_S / 30
+
+
+class Run:
+    """Ranks that come by once an update, in any order. `may_hang`: as on a library where calls to the dead do."""
+
+    def __init__(self, nodes: int, *, may_hang: bool, seed: int = 0) -> None:
+        self._now_s, self._chance = 1_000.0, random.Random(seed)
+        module.time = SimpleNamespace(monotonic=lambda: self._now_s, time=lambda: self._now_s)
+        module.may_hang_on_the_dead = lambda: may_hang
+        cluster = Cluster(nodes * PER_NODE, PER_NODE)
+        self.rosters = [cluster.roster(rank, delivers=True) for rank in range(cluster.size)]
+        self.without((), timeouts=0.2)
+
+    def without(self, silent: Collection[int], timeouts: float = 2.0) -> set[int]:
+        """Go on for so long; then the others have lost just those. Whom any of them had lost at any time."""
+        others, ever = [one for rank, one in enumerate(self.rosters) if rank not in silent], False
+        for _ in range(int(timeouts * TIMEOUT_S / UPDATE_S)):
+            self._now_s += UPDATE_S
+            self._chance.shuffle(others)
+            for roster in others:
+                roster.come_by()
+                ever = ever | roster.lost
+        for roster in others:
+            assert np.flatnonzero(roster.lost).tolist() == sorted(silent), (sorted(silent), np.flatnonzero(roster.lost))
+        return set(np.flatnonzero(ever).tolist())
+
+    def called(self) -> set[int]:
+        """Who has ever been called."""
+        return {rank for roster in self.rosters for rank in roster._courier.ends}
+
+
+def heirs(*nodes: int) -> set[int]:
+    return {PER_NODE * node + heir for node in nodes for heir in heirs_among(PER_NODE)}
+
+
+def whole(*nodes: int) -> set[int]:
+    return {PER_NODE * node + number for node in nodes for number in range(PER_NODE)}
+
+
+def nodes_without_heirs_are_never_lost_and_heirs_may_come_back() -> None:
+    for nodes, dead in ((2, heirs(0)), (2, heirs(0, 1)), (8, heirs(3)), (8, heirs(2, 3, 6)), (4, heirs(0, 1, 2, 3))):
+        run = Run(nodes, may_hang=True)
+        assert run.without(dead) == dead and not run.called() & dead, dead
+        run.without((), timeouts=0.5)
+        assert not any(roster._callees.now(roster.rows[:, 0]) for roster in run.rosters if roster._leads())
+
+
+def heirs_call_nobody_who_is_dead() -> None:
+    for dead in (set(), {0, 1}, whole(3), whole(2, 3, 4), whole(*range(1, 8))):
+        run = Run(8, may_hang=True)
+        assert run.without(dead) == dead and not run.called() & dead, dead
+        assert len(dead) > PER_NODE or not run.called()
+
+
+def nodes_whose_neighbours_die_find_each_other() -> None:
+    Run(6, may_hang=False).without(whole(1, 2, 4, 5))
+    run = Run(6, may_hang=True)
+    for dead in (whole(1, 2), whole(1, 2, 4, 5)):
+        run.without(dead)
+
+
+def a_node_without_heirs_comes_back_from_a_pause() -> None:
+    run = Run(3, may_hang=True)
+    for silent in (heirs(1), whole(1), heirs(1), heirs(1) | whole(0, 2), heirs(1)):
+        run.without(silent)
+
+
+def whoever_dies(cases: int) -> None:
+    for seed in range(cases):
+        chance = random.Random(seed)
+        run, dead = Run(chance.randint(2, 9), may_hang=False, seed=seed), set()
+        for share in (chance.choice([0.5, 0.7, 0.85]), 0.4):
+            dead |= {rank for rank in range(len(run.rosters)) if chance.random() < share}
+            run.without(dead, timeouts=2.5)
+
+
+def what_is_torn_is_not_taken() -> None:
+    """Each word of the slot is of one call or of another."""
+    calls = np.stack([sealed(np.full((1, 8), beat, np.int64)).view(np.int64) for beat in (1, 2)])
+    for which in itertools.product((0, 1), repeat=9):
+        words, rows = np.choose(which, calls), np.zeros((1, 8), np.int64)
+        slot = Slot(words.view(np.uint8))
+        assert slot.read(rows) == rows.any() == (len(set(which)) == 1)
+        words[:] = calls[1]
+        slot.read(rows)
+        assert (rows == 2).all()
+
+
+if __name__ == "__main__":
+    logging.disable(logging.WARNING)
+    nodes_without_heirs_are_never_lost_and_heirs_may_come_back()
+    heirs_call_nobody_who_is_dead()
+    nodes_whose_neighbours_die_find_each_other()
+    a_node_without_heirs_comes_back_from_a_pause()
+    what_is_torn_is_not_taken()
+    whoever_dies(int(sys.argv[1]) if sys.argv[1:] else 12)
