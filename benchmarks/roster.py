@@ -62,8 +62,9 @@ class Memory:
     def memory(self, offset: int, nbytes: int) -> np.ndarray:
         return self.shared_memory(self.rank, offset, nbytes)
 
-    def start_put(self, data: np.ndarray, target: int, offset: int) -> None:
+    def start_put(self, data: np.ndarray, target: int, offset: int) -> SimpleNamespace:
         self.shared_memory(target, offset, data.nbytes)[:] = data
+        return SimpleNamespace(Test=lambda: True)
 
     def load(self, target: int, offset: int) -> int:
         return _native.load(self._parts[target][offset : offset + 8])

@@ -3,6 +3,7 @@
 #
 #   begin                   the environment, the launcher, and a banner that says what runs where
 #   start_mps               NVIDIA's MPS on each node, until the job ends; LSF starts it by itself
+#   probe_gpu_put           with --delivery device on several nodes: try, by other ranks, whether MPI can send from GPUs
 #   on_ranks COMMAND        run a command on all ranks
 #   train OUT [ARGUMENT]    train in the folder OUT; returns the run's exit code, or ends the job, which goes on later
 #   compare OUT [ARGUMENT]  train by gossip, all-reduce and no exchange, in folders of OUT; then draw their learning curves
@@ -260,6 +261,23 @@ start_mps() {
         say "MPS runs on $nodes"
     else
         say "MPS did not start on all nodes within 60 s (its log: $folder/log); ranks that share a GPU take turns on it"
+    fi
+}
+
+# A library that cannot may crash, and launchers' exit codes mislead: only the probe's record counts.
+probe_gpu_put() {
+    local count=${SLURM_NNODES:-1}
+    if [[ -n "$hosts" ]]; then count=$(sort -u "$hosts" | wc -l); fi
+    [[ " ${submitted[*]-} ${GALA_MPI_ARGS:-} " == *" --delivery"[\ =]"device "* ]] && ((count > 1)) || return 0
+    export GALA_MPI_GPU_PUT="$runs/.gpu-put-$number"
+    # shellcheck disable=SC2016  # it is expanded at the end
+    leaving+=('rm -f "$runs/.gpu-put-$number"')
+    { mkdir -p "$runs" && rm -f "$GALA_MPI_GPU_PUT"; } 2> /dev/null || :
+    say "trying whether MPI can send from GPU memory; a crash of this probe does no harm"
+    on_ranks gala-mpi doctor --probe-gpu-put "$GALA_MPI_GPU_PUT" || :
+    if [[ ! -s "$GALA_MPI_GPU_PUT" ]]; then
+        unset GALA_MPI_GPU_PUT
+        say "the probe has failed: messages to other nodes go through host memory"
     fi
 }
 

@@ -56,9 +56,30 @@ static PyObject *py_checked_copy(PyObject *Py_UNUSED(module), PyObject *args, Py
     return finish(&held, PyLong_FromUnsignedLongLong(sum));
 }
 
+PyDoc_STRVAR(digest_doc,
+"digest(buffer, /)\n--\n\n"
+"A checksum of 64 bits that a GPU can make too: the sum of a hash of each word of 8 bytes and its place.\n\n"
+"buffer: contiguous bytes at any address; the last word is filled with zeros. Raises TypeError or ValueError. Local.");
+
+static PyObject *py_digest(PyObject *Py_UNUSED(module), PyObject *object)
+{
+    struct taken *buffer;
+    uint64_t sum;
+    struct held held;
+
+    begin(&held);
+    if ((buffer = take(&held, object, "buffer", "B", READ)) == NULL)
+        return finish(&held, NULL);
+    Py_BEGIN_ALLOW_THREADS
+    sum = digest((size_t)buffer->view.len, buffer->view.buf);
+    Py_END_ALLOW_THREADS
+    return finish(&held, PyLong_FromUnsignedLongLong(sum));
+}
+
 static PyMethodDef methods[] = {
     {"checksum", (PyCFunction)(void (*)(void))py_checksum, METH_VARARGS | METH_KEYWORDS, checksum_doc},
     {"checked_copy", (PyCFunction)(void (*)(void))py_checked_copy, METH_VARARGS | METH_KEYWORDS, checked_copy_doc},
+    {"digest", py_digest, METH_O, digest_doc},
     {NULL, NULL, 0, NULL},
 };
 

@@ -82,3 +82,19 @@ MULTIVERSION uint64_t checked_copy(size_t nbytes, const unsigned char *from, uns
     }
     return end_lanes(lanes, nbytes);
 }
+
+MULTIVERSION uint64_t digest(size_t nbytes, const unsigned char *memory)
+{
+    const size_t whole = nbytes / sizeof(uint64_t), rest = nbytes % sizeof(uint64_t);
+    uint64_t sum = 0, word;
+    for (size_t i = 0; i < whole; i++) {
+        memcpy(&word, memory + i * sizeof word, sizeof word);
+        sum += finalise(word + (i + 1) * PRIME_1);
+    }
+    if (rest) {
+        word = 0;
+        memcpy(&word, memory + nbytes - rest, rest);
+        sum += finalise(word + (whole + 1) * PRIME_1);
+    }
+    return sum;
+}

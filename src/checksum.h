@@ -11,4 +11,7 @@ uint64_t checksum(size_t nbytes, const unsigned char *memory, uint64_t seed);
 /* to <- from, and the checksum of what `to` then holds, though others may write to `from` meanwhile. */
 uint64_t checked_copy(size_t nbytes, const unsigned char *from, unsigned char *to, uint64_t seed);
 
+/* A checksum that a GPU can make too, as no word waits for another: the sum of a hash of each word and its place. */
+uint64_t digest(size_t nbytes, const unsigned char *memory);
+
 #endif

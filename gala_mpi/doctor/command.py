@@ -46,9 +46,14 @@ class DoctorOptions:
     """Seconds after which the doctor ends, done or not."""
     json: bool = False
     """Print one JSON list of findings and not text."""
+    probe_gpu_put: Path | None = None
+    """Only try whether MPI can send from GPU memory to other nodes. A library that cannot may crash. If it can, this
+    new file is written, and runs with --delivery device send so where GALA_MPI_GPU_PUT names it."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "out", at_home("out", self.out))
+        if self.probe_gpu_put is not None:
+            object.__setattr__(self, "probe_gpu_put", at_home("probe_gpu_put", self.probe_gpu_put))
         if self.parameters < 1:
             raise ConfigError("parameters", self.parameters, "a number of at least 1")
         if not 0 < self.deadline_s < float("inf"):
@@ -90,6 +95,8 @@ def run(args: list[str], comm: Intracomm, watch: Watch) -> int:
     if comm.size == 1 and launched.size > 1 and launched.rank:
         # A run of its own, though launched with others: the first of them speaks for all.
         return EXIT_ERROR
+    if options.probe_gpu_put is not None:
+        return _probe(options, options.probe_gpu_put, comm, watch)
     peers = Peers(comm, watch)
     topology = _topology(options, peers)
     examination = Examination(options.parameters, options.out, topology, peers)
@@ -103,6 +110,19 @@ def run(args: list[str], comm: Intracomm, watch: Watch) -> int:
         _end_all(comm, watch)
     watch.doing = "ending MPI"
     return code
+
+
+def _probe(options: DoctorOptions, record: Path, comm: Intracomm, watch: Watch) -> int:
+    """Try MPI with GPU memory, and report as `run` does."""
+    # Not at the top: it needs torch.
+    from gala_mpi.doctor.gpu_put import probe
+
+    findings = [probe(comm, record, 4 * options.parameters, watch)]
+    if comm.rank == 0:
+        title = f"gala-mpi doctor: {comm.size} rank(s) send from GPU memory"
+        output.say(as_json(findings, ()) if options.json else as_text(findings, title))
+    watch.doing = "ending MPI"
+    return EXIT_ERROR if failed(findings) else EXIT_OK
 
 
 def _topology(options: DoctorOptions, peers: Peers) -> Callable[[Sequence[str] | None], Topology]:

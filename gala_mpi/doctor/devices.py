@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from gala_mpi.doctor.findings import FAIL, OK, WARN, Finding
 from gala_mpi.files import first_line
+from gala_mpi.gossip import put_probe
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
 TRIED_BYTES = 4096
 ELSEWHERE = "the target is on another node"
+BY_MPI = "a probe has shown that MPI reads GPU memory"
 MPS = "nvidia-cuda-mps-control"
 
 
@@ -91,6 +93,15 @@ def gpu_of(local_rank: int) -> Device | None:
     return gpu_at(torch.device("cuda", local_rank % usable))
 
 
+def gpu_or_lack(local_rank: int) -> tuple[Device | None, str]:
+    """The same, if it can be used; and what is to be said of the rank if not."""
+    try:
+        return gpu_of(local_rank), "has no GPU of NVIDIA's"
+    except RuntimeError as error:
+        # One that serves a single process at a time, say.
+        return None, f"cannot use its GPU: {first_line(error)}"
+
+
 def refusals(comm: Intracomm, graph: Topology, local_rank: int) -> tuple[str, dict[int, str]]:
     """What a rank finds of its GPU: the name for `sharing`, and why messages to each out-neighbour do not go from there
     to another's; empty where they do. Collective.
@@ -103,14 +114,11 @@ def refusals(comm: Intracomm, graph: Topology, local_rank: int) -> tuple[str, di
 
     courier = Courier(comm)
     mailboxes = Mailboxes(comm, courier, graph, TRIED_BYTES)
-    device, lacks = None, "has no GPU of NVIDIA's"
-    try:
-        device = gpu_of(local_rank)
-    except RuntimeError as error:
-        # One that serves a single process at a time, say.
-        lacks = f"cannot use its GPU: {first_line(error)}"
+    device, lacks = gpu_or_lack(local_rank)
+    doubt = put_probe.doubt(comm) or ("" if device else f"this rank {lacks}")
+    elsewhere = f"{ELSEWHERE}, and {doubt}" if doubt else BY_MPI
     slots = DeviceSlots(comm, courier, mailboxes, TRIED_BYTES, device, lacks)
-    found = {t: "" if t in slots.targets else slots.refusals.get(t, ELSEWHERE) for t in mailboxes.outboxes}
+    found = {t: "" if t in slots.targets else slots.refusals.get(t, elsewhere) for t in mailboxes.outboxes}
     name = "" if device is None or mps_runs() else device.name()
     for part in (courier, mailboxes, slots):
         part.free()
@@ -126,7 +134,9 @@ def ways(refused: Mapping[int, Mapping[int, str]]) -> list[Finding]:
     findings = []
     for reason, found in sorted(links.items()):
         way = "can go from GPU to GPU, with --delivery device"
-        if reason:
+        if reason == BY_MPI:
+            way = f"can go from the GPU straight to another node, with --delivery device: {reason}"
+        elif reason:
             named = ", ".join(f"{origin} -> {target}" for origin, target in found[:4])
             way = f"can only go through host memory ({named}): {reason}"
         ranks = tuple(sorted({origin for origin, _ in found}))

@@ -38,14 +38,14 @@ from __future__ import annotations
 import mmap
 import threading
 import time
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Unpack
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 import numpy.typing as npt
 
 from gala_mpi import _native
-from gala_mpi.gossip.mailbox import CACHE_LINE_BYTES, HEADER, About, Message, fill, message_of, whole_pages
+from gala_mpi.gossip.mailbox import CACHE_LINE_BYTES, FROM_DEVICE, HEADER, About, Message, fill, message_of, whole_pages
 from gala_mpi.mpi.window import PAGE_BYTES, WORD_BYTES, Bytes, Window
 
 if TYPE_CHECKING:
@@ -59,6 +59,13 @@ HEADER_BYTES = HEADER.itemsize
 SEALED_BYTES = HEADER_BYTES - 2 * WORD_BYTES
 
 
+class DevicePayload(NamedTuple):
+    """A payload that lies on a device (`device_put`): its address for the thread that asks, and its digest."""
+
+    address: Callable[[], int]
+    digest: int
+
+
 class Snapshot:
     """A message in this rank's own memory: the header, the payload, and the number again behind it.
 
@@ -69,6 +76,13 @@ class Snapshot:
         self._pages = mmap.mmap(-1, slot_bytes(capacity), mmap.MAP_PRIVATE)
         self.memory: Bytes = np.frombuffer(self._pages, np.uint8)
         self.header = self.memory[:HEADER_BYTES].view(HEADER)
+        self.on_device: DevicePayload | None = None
+        """Takes the place of the payload, if the header says so."""
+
+    @property
+    def from_device(self) -> bool:
+        """Whether the sender has the payload on its device."""
+        return bool(self.header["wire"][0] & FROM_DEVICE)
 
     @property
     def nbytes(self) -> int:
@@ -102,6 +116,17 @@ class Snapshot:
         self.memory[end : end + WORD_BYTES] = self.header["number"].view(np.uint8)
         return self.memory[: end + WORD_BYTES]
 
+    def start_puts(self, window: Window, target: int, slot: int) -> list[Request]:
+        """Seal the message, and start to write it into that slot. No order is asked of several Puts either."""
+        if self.on_device is None or not self.from_device:
+            return [window.start_put(self.sealed(), target, slot)]
+        self.header["checksum"] = self._seed() ^ self.on_device.digest
+        return [
+            window.start_put_from(self.on_device.address(), self.nbytes, target, slot + HEADER_BYTES),
+            window.start_put(self.header["number"].view(np.uint8), target, slot + HEADER_BYTES + self.nbytes),
+            window.start_put(self.memory[:HEADER_BYTES], target, slot),
+        ]
+
     def copy_whole(self, slot: Bytes, number: int, capacity: int) -> bool:
         """Copy the message of that number from memory that others write; whether it is whole."""
         self.memory[:HEADER_BYTES] = slot[:HEADER_BYTES]
@@ -111,7 +136,11 @@ class Snapshot:
         end = HEADER_BYTES + nbytes
         if slot[end : end + WORD_BYTES].tobytes() != self.header["number"].tobytes():
             return False
-        found = _native.checked_copy(slot[HEADER_BYTES:end], self.payload, self._seed())
+        if self.from_device:
+            self.payload[:] = slot[HEADER_BYTES:end]
+            found = self._seed() ^ _native.digest(self.payload)
+        else:
+            found = _native.checked_copy(slot[HEADER_BYTES:end], self.payload, self._seed())
         return found == int(self.header["checksum"][0])
 
     def _seed(self) -> int:
@@ -125,17 +154,17 @@ def slot_bytes(capacity: int) -> int:
 
 
 class End:
-    """An end of a mailbox that the courier carries for. It has one Put under way at most, and never waits for it."""
+    """An end of a mailbox that the courier carries for. It has one message under way at most, and never waits."""
 
     def __init__(self, window: Window) -> None:
         self._window = window
-        self._put: Request | None = None
+        self._puts: list[Request] = []
         self.failed = False
         """Whether the other end cannot be reached, as far as is known."""
 
     def fail(self) -> None:
         """Note that MPI has raised an error for it. What was under way is so no more."""
-        self.failed, self._put = True, None
+        self.failed, self._puts = True, []
 
     def look(self) -> None:
         """See what has come to pass, without starting anything."""
@@ -147,9 +176,9 @@ class End:
 
     def settled(self) -> bool:
         """Whether no Put is under way: its memory may change, and it may not have arrived."""
-        if self._put is not None and self._put.Test():
-            self._put = None
-        return self._put is None
+        while self._puts and self._puts[-1].Test():
+            self._puts.pop()
+        return not self._puts
 
 
 class BackgroundOutbox(End):
@@ -165,13 +194,18 @@ class BackgroundOutbox(End):
         self._answer = window.memory(answer, WORD_BYTES).view(np.int64)
         self._number = 0
         self._lock = threading.Lock()
-        self._spare = Snapshot(capacity)
-        self._free = [Snapshot(capacity), Snapshot(capacity)]
+        self.snapshots = [Snapshot(capacity) for _ in range(3)]
+        self._spare, *self._free = self.snapshots
         self._waiting: Snapshot | None = None
         self._in_flight: Snapshot | None = None
         self._sent_at_s = 0.0
         self._attempt = 0
         self._ended = False
+
+    @property
+    def spare(self) -> Snapshot:
+        """The snapshot that the next message is to be in."""
+        return self._spare
 
     def slot(self, nbytes: int) -> Bytes | None:
         """See `Delivery.slot`."""
@@ -189,6 +223,12 @@ class BackgroundOutbox(End):
             self._waiting = self._spare
             # Of three snapshots one waits now and one may be in flight.
             self._spare = self._free.pop()
+
+    def publish_from_device(self, payload: DevicePayload, nbytes: int, about: About) -> None:
+        """The same with a payload that belongs to the `spare` snapshot, and stays as it is until that is so again."""
+        self._spare.on_device = payload
+        flagged: About = {**about, "wire": about.get("wire", 0) | FROM_DEVICE}
+        self.publish(nbytes, **flagged)
 
     def post(self, payload: npt.NDArray[Any], **about: Unpack[About]) -> None:
         """See `Delivery.post`."""
@@ -235,7 +275,7 @@ class BackgroundOutbox(End):
 
     def start(self) -> None:
         """Send the message that waits, if none is under way, or once more the one that has got no answer."""
-        if self._put is not None or self._ended:
+        if self._puts or self._ended:
             return
         if self._in_flight is None:
             with self._lock:
@@ -245,7 +285,7 @@ class BackgroundOutbox(End):
         if self._in_flight is not None:
             self._attempt += 1
             self._in_flight.header["attempt"] = self._attempt
-            self._put = self._window.start_put(self._in_flight.sealed(), self.target, self._slot)
+            self._puts = self._in_flight.start_puts(self._window, self.target, self._slot)
             self._sent_at_s = time.monotonic()
 
 
@@ -340,7 +380,7 @@ class BackgroundInbox(End):
         """Answer the message that was taken last, if it is not answered, or its sender has not seen that."""
         if self.settled() and (self._answer_again or self._answered[0] != self._taken):
             self._answered[0], self._answer_again = self._taken, False
-            self._put = self._window.start_put(self._answered, self._source, self._answer)
+            self._puts = [self._window.start_put(self._answered, self._source, self._answer)]
 
 
 def lay_out(capacities: Sequence[int], receivers: int) -> tuple[list[int], list[int], int]:

@@ -9,9 +9,10 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Protocol, TypeVar, cast
 
+from gala_mpi.gossip import put_probe
 from gala_mpi.gossip.courier import Courier
 from gala_mpi.gossip.flat import Flat
 from gala_mpi.gossip.given import device_of
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
     from gala_mpi.gossip.parameters import FlatParameters
 
+THROUGH_HOST = "messages to other nodes go through host memory: %s"
 log = logging.getLogger(__name__)
 
 
@@ -64,7 +66,7 @@ class Connections:
     ) -> None:
         self._comm, self._nbytes, self._timeout_s = comm, nbytes, timeout_s
         self._parts: list[Part] = []
-        self._reached: Container[int] = ()
+        self._ways: dict[int, str] = {}
         self._came_by_s = -math.inf
         # Its own courier is the first to end: it works on the windows.
         self.courier = self._with(Courier(comm, delivery)) if isinstance(delivery, str) else delivery
@@ -92,18 +94,28 @@ class Connections:
 
     def traffic(self, flat: Flat, wire: int, heard: InNeighbours, moments: Moments) -> Traffic:
         """What moves the parameters: from device to device, where they live on one. Collective."""
-        device = device_of(flat) if self.courier.on_devices else None
-        if self.courier.on_devices:
-            # Not at the top: they need torch.
-            from gala_mpi.gossip.device_slots import DeviceSlots
-            from gala_mpi.gossip.device_traffic import DeviceTraffic
+        if not self.courier.on_devices:
+            return Traffic(flat, wire, heard, moments)
+        # Not at the top: they need torch.
+        from gala_mpi.gossip.device_put import DevicePuts
+        from gala_mpi.gossip.device_slots import DeviceSlots
+        from gala_mpi.gossip.device_traffic import DeviceTraffic
 
-            slots = self._with(DeviceSlots(self._comm, self.courier, self.mailboxes, self._nbytes, device))
-            self._reached = slots.targets
-            self._tell(slots.refusals)
-            if device is not None:
-                return DeviceTraffic(cast("FlatParameters", flat), wire, heard, device, slots, moments)
-        return Traffic(flat, wire, heard, moments)
+        device = device_of(flat)
+        slots = self._with(DeviceSlots(self._comm, self.courier, self.mailboxes, self._nbytes, device))
+        self._tell(slots.refusals)
+        doubt = put_probe.doubt(self._comm) if self.courier.needed else put_probe.NOT_TRIED
+        if self._comm.rank == 0 and doubt not in ("", put_probe.NOT_TRIED):
+            log.warning(THROUGH_HOST, doubt)
+        if device is None:
+            return Traffic(flat, wire, heard, moments)
+        try:
+            puts = self._with(DevicePuts(device, () if doubt else self.mailboxes.outboxes.values(), self._nbytes))
+        except RuntimeError as error:
+            log.warning(THROUGH_HOST, error)
+            puts = DevicePuts(device, (), self._nbytes)
+        self._ways = dict.fromkeys(slots.targets, "device") | {outbox.target: "device-put" for outbox in puts.outboxes}
+        return DeviceTraffic(cast("FlatParameters", flat), wire, heard, device, slots, puts, moments)
 
     def _tell(self, refusals: Mapping[int, str]) -> None:
         """Say once why messages of some ranks do not stay on devices. Collective."""
@@ -112,8 +124,8 @@ class Connections:
             log.warning("some messages inside a node go through host memory, not from device to device: %s", reason)
 
     def way_to(self, target: int) -> str:
-        """How messages go there: inline, background, or device, from one GPU's memory to another's."""
-        return "device" if target in self._reached else self.courier.way_to(target)
+        """How messages go there: see `Gossip.ways`."""
+        return self._ways.get(target) or self.courier.way_to(target)
 
     def come_by(self, rest_s: float) -> None:
         """Look after the roster, if nobody else does, and not after a shorter rest.

@@ -41,6 +41,9 @@ class Device(Protocol):
     def aside(self, work: Work) -> Done:
         """Have some work done beside it."""
 
+    def ahead(self, work: Work) -> None:
+        """Have some work done beside what the training's stream was given so far, and before what it is given next."""
+
     def page_locked(self, nbytes: int) -> torch.Tensor:
         """Bytes of host memory that the device reads and writes by itself."""
 
@@ -55,6 +58,9 @@ class Device(Protocol):
 
     def copy(self, values: torch.Tensor, address: int) -> None:
         """Copy contiguous values of this device to such an address: a part of some work."""
+
+    def address_for_mpi(self, memory: torch.Tensor) -> int:
+        """The address of a part of what `allocate` gave, for a call of MPI by this thread, which may be any."""
 
     def close(self, address: int) -> None:
         """Give up what `open` gave."""
@@ -95,9 +101,11 @@ class Cuda:
     def __init__(self, device: torch.device) -> None:
         self.place = device
         self._driver = ctypes.CDLL("libcuda.so.1")
-        self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+        self._stream, self._early = (torch.cuda.Stream(device) for _ in range(2))  # type: ignore[no-untyped-call]
         # From here on the driver knows which context is this thread's.
         torch.cuda.synchronize(device)
+        self._context = ctypes.c_void_p()
+        self._call("cuCtxGetCurrent", ctypes.byref(self._context))
 
     def name(self) -> str:
         """See `Device`."""
@@ -120,6 +128,12 @@ class Cuda:
         self._stream.wait_stream(torch.cuda.current_stream(self.place))
         with torch.cuda.stream(self._stream):
             return self.train(work)
+
+    def ahead(self, work: Work) -> None:
+        """See `Device`."""
+        with torch.cuda.stream(self._early):
+            self.train(work)
+        torch.cuda.current_stream(self.place).wait_stream(self._early)
 
     def page_locked(self, nbytes: int) -> torch.Tensor:
         """See `Device`."""
@@ -150,6 +164,11 @@ class Cuda:
         stream = ctypes.c_void_p(torch.cuda.current_stream(self.place).cuda_stream)
         self._call("cuMemcpyAsync", ctypes.c_uint64(address), source, nbytes, stream)
 
+    def address_for_mpi(self, memory: torch.Tensor) -> int:
+        """See `Device`. The library asks the driver what memory it is, which needs a context in this thread."""
+        self._check("cuCtxSetCurrent", self._driver.cuCtxSetCurrent(self._context))
+        return memory.data_ptr()
+
     def close(self, address: int) -> None:
         """See `Device`."""
         self._call("cuIpcCloseMemHandle", ctypes.c_uint64(address))
@@ -161,7 +180,9 @@ class Cuda:
     def _call(self, name: str, *arguments: Any) -> None:
         """Call the driver. Raises RuntimeError, with its words, if it refuses."""
         with torch.cuda.device(self.place):
-            code = self._driver[name](*arguments)
+            self._check(name, self._driver[name](*arguments))
+
+    def _check(self, name: str, code: int) -> None:
         if code:
             said = ctypes.c_char_p()
             self._driver.cuGetErrorString(code, ctypes.byref(said))

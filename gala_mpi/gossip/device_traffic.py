@@ -5,8 +5,9 @@ What `traffic` does in one call takes two steps here, as a device works on after
     learner's thread                         the training's stream          beside it
     post: gives the device its work          copies parameters into the     the snapshot's least and greatest value,
                                              snapshot                       copies into slots and to page-locked memory
-    mix: gives the device its work           averages with the messages     their distances to the snapshot, which has
-                                                                            what the parameters were before the mix
+    mix: gives the device its work           one kernel: averages with the  before that kernel, during the update: the
+                                             mean of the messages           mean of the messages, in float32. After it:
+                                                                            their distances to the snapshot
     publish: when all of the post is done    -                              -
     take: when all of the mix is done        -                              -
 
@@ -22,7 +23,8 @@ device has the work of this one. Else messages that were never published would b
 That parameters are not finite is found with the message, so an update later than on a CPU. A message is published only
 if all of its values are finite; the receiver does not look again. Distances to messages are those of the mix before.
 
-Messages to and from ranks whose devices cannot reach each other go through page-locked memory, as those to other nodes.
+Messages to and from ranks whose devices cannot reach each other go through page-locked memory. So do those to other
+nodes, unless MPI reads them from the device (`device_put`).
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ import numpy.typing as npt
 import torch
 
 from gala_mpi.gossip.cuda import Device, Done
+from gala_mpi.gossip.device_put import DevicePuts
 from gala_mpi.gossip.device_slots import DEVICE_TIMEOUT_S, DeviceSlots
 from gala_mpi.gossip.given import WIRES
 from gala_mpi.gossip.mailbox import ON_DEVICE
@@ -48,6 +51,7 @@ from gala_mpi.gossip.traffic import Traffic
 from gala_mpi.mpi.waiting import wait_until
 
 if TYPE_CHECKING:
+    from gala_mpi.gossip.background import BackgroundOutbox
     from gala_mpi.gossip.mailbox import About, Delivery, Message
 
 # What `begin` gives: the parameters are not in host memory.
@@ -56,12 +60,12 @@ ELSEWHERE = np.zeros(0, np.float32)
 
 @dataclass(frozen=True)
 class Post:
-    """A message that the device copies still: into the slots of those `near`, and to here for those `far`."""
+    """A message that the device copies still: to those `near`, to where MPI reads it `direct`, to here if `far`."""
 
     near: list[Delivery]
+    direct: list[BackgroundOutbox]
     far: list[Delivery]
     about: About
-    moments: Moments
     done: Done
 
 
@@ -75,7 +79,7 @@ class Mix:
 
 
 class DeviceTraffic(Traffic):
-    """See `Traffic`. `slots` has the neighbours that are reached from device to device."""
+    """See `Traffic`. `slots` has the neighbours that are reached from device to device, `puts` those by MPI."""
 
     def __init__(
         self,
@@ -84,14 +88,17 @@ class DeviceTraffic(Traffic):
         heard: InNeighbours,
         device: Device,
         slots: DeviceSlots,
+        puts: DevicePuts,
         moments: Moments = NONE,
     ) -> None:
         super().__init__(flat, wire, heard, moments)
-        self._data, self._device, self._slots = flat.data, device, slots
+        self._data, self._device, self._slots, self._puts = flat.data, device, slots, puts
         self._type: torch.dtype = getattr(torch, WIRES[wire])
         self._snapshot = torch.empty_like(flat.data)
         self._packed = self._snapshot if self._as_they_are else torch.empty_like(flat.data, dtype=self._type)
         self._moments, self._beside = moments, Appendix(moments, 0)
+        # The statistics as they were when the parameters were posted.
+        self._posted = device.page_locked(moments.nbytes)
         self._extremes = device.page_locked(2 * 4).view(torch.float32)
         self._distances = device.page_locked(0).view(torch.float32)
         # Page-locked: what goes to those who are not reached from here, and what came from whom.
@@ -134,7 +141,8 @@ class DeviceTraffic(Traffic):
         """Have the device copy the parameters to where they are to go."""
         device, targets = self._device, self._slots.targets
         near = [delivery for delivery in deliveries if delivery.target in targets]
-        far = [delivery for delivery in deliveries if delivery.target not in targets]
+        direct = [outbox for outbox in self._puts.outboxes if outbox in deliveries]
+        far = [delivery for delivery in deliveries if delivery not in (*near, *direct)]
         # Nothing is written to the memory of a process that has ended.
         near = [delivery for delivery in near if targets[delivery.target].there]
         if far and self._outgoing is None:
@@ -147,11 +155,14 @@ class DeviceTraffic(Traffic):
                 self._packed.copy_(self._snapshot)
             for address in addresses:
                 device.copy(self._packed, address)
+            if direct:
+                self._puts.fill(direct, self._packed.view(torch.uint8), self._posted)
             if far and self._outgoing is not None:
                 self._outgoing[: self._packed.nbytes].view(self._type).copy_(self._packed, non_blocking=True)
 
+        self._posted.numpy()[:] = self._moments.reshape(-1).view(np.uint8)
         device.train(lambda: self._snapshot.copy_(self._data))
-        self._post = Post(near, far, about, self._moments.copy(), device.aside(copy))
+        self._post = Post(near, direct, far, about, device.aside(copy))
 
     def publish(self) -> None:
         """Publish what was posted, if the device has copied it. Never waits."""
@@ -166,16 +177,18 @@ class DeviceTraffic(Traffic):
         if not self._extremes.to(self._type).isfinite().all():
             self._warn_of_range()
             return
-        statistics = post.moments.reshape(-1).view(np.uint8)
+        statistics = self._posted.numpy()
         about: About = {**post.about, "wire": post.about.get("wire", 0) | ON_DEVICE}
         for delivery in post.near:
             delivery.post(statistics, **about)
+        for outbox in post.direct:
+            self._puts.publish(outbox, post.about)
         if post.far and self._outgoing is not None:
             payload = self._outgoing.numpy()
             payload[self._packed.nbytes :] = statistics
             for delivery in post.far:
                 delivery.post(payload, **post.about)
-        self.counters.messages_sent += len(post.near) + len(post.far)
+        self.counters.messages_sent += len(post.near) + len(post.direct) + len(post.far)
 
     def post(self, parameters: npt.NDArray[np.float32], deliveries: Collection[Delivery], about: About) -> None:
         """See `Traffic`; what was posted before is published first."""
@@ -211,23 +224,25 @@ class DeviceTraffic(Traffic):
             return
         weights, data, snapshot = self._heard.weights(taken), self._data, self._snapshot
         messages = [self._values(neighbour, message) for neighbour, message in taken]
+        # The messages on the device, in float32; behind them their mean.
         here: list[torch.Tensor] = []
         if len(self._distances) < len(taken):
             self._distances = self._device.page_locked(4 * len(taken)).view(torch.float32)
 
-        def average() -> None:
-            share = 1 - sum(weights)
-            for values, weight in zip(messages, weights, strict=True):
-                here.append(values.to(data.device, torch.float32, non_blocking=True))
-                # Of what is averaged so far, this message included.
+        def gather() -> None:
+            here.extend(values.to(data.device, non_blocking=True).float() for values in messages)
+            mean, share = here[0], weights[0]
+            for values, weight in zip(here[1:], weights[1:], strict=True):
                 share += weight
-                data.lerp_(here[-1], weight / share)
+                mean = mean.lerp(values, weight / share if share else 0.0)
+            here.append(mean)
 
         def measure() -> None:
-            distances = torch.stack([torch.linalg.vector_norm(values - snapshot) for values in here])
-            self._distances[: len(here)].copy_(distances, non_blocking=True)
+            distances = torch.stack([torch.linalg.vector_norm(values - snapshot) for values in here[:-1]])
+            self._distances[: len(taken)].copy_(distances, non_blocking=True)
 
-        self._device.train(average)
+        self._device.ahead(gather)
+        self._device.train(lambda: data.lerp_(here[-1], sum(weights)))
         # It comes after what was given to the training.
         self._mix = Mix([neighbour for neighbour, _ in taken], here, self._device.aside(measure))
         statistics = [self._statistics(message) for _, message in taken]

@@ -164,7 +164,7 @@ class Gossip(ClosedTogether):
 
     @property
     def ways(self) -> dict[int, str]:
-        """How messages go to each out-neighbour: inline, background, or device, from one GPU's memory to another's."""
+        """How messages go to each out-neighbour: inline, background, device (GPU to GPU), device-put (GPU to MPI)."""
         return {target: self._connections.way_to(target) for target in self.outboxes}
 
     def average_gradient(self, grad: object, enough: bool = False) -> bool:

@@ -75,7 +75,7 @@ class Call(End):
         """Send what waits, if nothing is under way."""
         if self._in_flight is None and self.waiting:
             self._in_flight = self.waiting.pop()
-            self._put = self._window.start_put(self._in_flight, self._target, 0)
+            self._puts = [self._window.start_put(self._in_flight, self._target, 0)]
 
 
 class Lifeline:

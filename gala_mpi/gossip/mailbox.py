@@ -38,6 +38,8 @@ FRESH = 4
 CACHE_LINE_BYTES = 64
 ON_DEVICE = 8
 """In a message's `wire`: the parameters lie on the receiver's device, see `device_slots`."""
+FROM_DEVICE = 16
+"""Likewise: MPI has read the payload from the sender's device, see `device_put`."""
 
 HEADER = np.dtype(
     [

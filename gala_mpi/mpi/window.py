@@ -180,6 +180,11 @@ class Window:
         place = [self._shifts[target] + offset, data.nbytes, MPI.BYTE]
         return self._win.Rput([data, data.nbytes, MPI.BYTE], target, place)
 
+    def start_put_from(self, address: int, nbytes: int, target: int, offset: int) -> MPI.Request:
+        """The same for memory that only the library can read, a GPU's. Not in a shared window."""
+        origin = [MPI.buffer.fromaddress(address, nbytes, readonly=True), nbytes, MPI.BYTE]
+        return self._win.Rput(origin, target, [self._shifts[target] + offset, nbytes, MPI.BYTE])
+
     def start_read(self, words: npt.NDArray[np.int64], target: int, offset: int) -> MPI.Request:
         """Start to read words of the target's memory, without ever waiting; complete once it has answered."""
         place = [self._shifts[target] + offset, words.nbytes, MPI.BYTE]

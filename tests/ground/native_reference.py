@@ -143,6 +143,12 @@ def checksum(memory: np.ndarray, seed: int = 0) -> int:
         return int(_finalise(total)[0])
 
 
+def digest(memory: np.ndarray) -> int:
+    """The sum of a hash of each 64-bit word and its place."""
+    words = np.concatenate([memory, np.zeros(-len(memory) % 8, np.uint8)]).view(np.uint64)
+    return int(_finalise(words + np.arange(1, len(words) + 1, dtype=np.uint64) * PRIME_1).sum())
+
+
 def _take_in(lane: npt.NDArray[np.uint64], word: npt.NDArray[np.uint64] | np.uint64) -> npt.NDArray[np.uint64]:
     lane = lane + word * PRIME_2
     return ((lane << np.uint64(31)) | (lane >> np.uint64(33))) * PRIME_1

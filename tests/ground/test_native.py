@@ -473,21 +473,24 @@ def test_checksum_agrees_with_its_twin(number: int, size: int, skew: int, out_sk
     expected = reference.checksum(memory, seed)
     assert _native.checksum(memory, seed) == _native.checked_copy(memory, out, seed) == expected
     np.testing.assert_array_equal(out, memory)
+    assert _native.digest(memory) == reference.digest(memory)
 
 
-def test_checksum_tells_what_arrived_in_part() -> None:
+@pytest.mark.parametrize("checksum", [_native.checksum, _native.digest])
+def test_checksum_tells_what_arrived_in_part(checksum: Callable[[np.ndarray], int]) -> None:
     """A page or a word of the message before, in place of one of the new, shows wherever it lies."""
     rng = np.random.default_rng(1)
     before, whole = (rng.normal(size=50_000).astype(np.float32).view(np.uint8) for _ in range(2))
-    expected = _native.checksum(whole)
+    expected = checksum(whole)
     for length, step in ((4096, 4096), (8, 1016)):
         for begin in range(0, len(whole) - length, step):
             torn = whole.copy()
             torn[begin : begin + length] = before[begin : begin + length]
-            assert _native.checksum(torn) != expected
+            assert checksum(torn) != expected
 
 
-def test_checksum_tells_changes_that_would_cancel_in_a_sum() -> None:
+@pytest.mark.parametrize("checksum", [_native.checksum, _native.digest])
+def test_checksum_tells_changes_that_would_cancel_in_a_sum(checksum: Callable[[np.ndarray], int]) -> None:
     values = np.arange(64, dtype=np.uint64)
     other = values.copy()
     # In words of one lane, and of two.
@@ -495,7 +498,7 @@ def test_checksum_tells_changes_that_would_cancel_in_a_sum() -> None:
         other[:] = values
         other[one] += 1
         other[two] -= 1
-        assert _native.checksum(other.view(np.uint8)) != _native.checksum(values.view(np.uint8))
+        assert checksum(other.view(np.uint8)) != checksum(values.view(np.uint8))
     assert len({_native.checksum(np.zeros(length, np.uint8)) for length in range(200)}) == 200
 
 

@@ -619,3 +619,27 @@ def test_another_signal_ends_a_launcher_that_pays_no_heed(tmp_path: Path) -> Non
             assert process.returncode == 3
         finally:
             kill(process)
+
+
+@pytest.mark.parametrize(
+    ("probe", "nodes", "delivery", "shown"),
+    [
+        ('echo {} > "${!#}"', 2, "device", True),
+        ("kill -SEGV $$", 2, "device", False),
+        # As a launcher that tells of no rank's death.
+        ("true", 2, "device", False),
+        (None, 1, "device", False),
+        (None, 2, "auto", False),
+    ],
+)
+def test_mpi_gets_gpu_memory_only_after_a_probe_has_left_its_record(
+    probe: str | None, nodes: int, delivery: str, shown: bool, tmp_path: Path
+) -> None:
+    environment = stand_ins(tmp_path)
+    trains = 'echo "trains with [${GALA_MPI_GPU_PUT:+$(cat "$GALA_MPI_GPU_PUT")}]"; exit 2'
+    command(environment, "mpirun", f'if [[ "$*" == *--probe-gpu-put* ]]; then echo probes; {probe}; else {trains}; fi')
+    given = {**SLURM, "SLURM_NNODES": str(nodes)}
+    job = start(tmp_path, "--delivery", delivery, script="train-gpu.sbatch", environment=environment, given=given)
+    said = finish(job, 60).stdout
+    assert ("probes\n" in said) == (probe is not None) and f"trains with [{'{}' * shown}]" in said
+    assert not list(tmp_path.rglob(".gpu-put*"))

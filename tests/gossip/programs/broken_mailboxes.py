@@ -141,7 +141,7 @@ class CallsItDoneWhenTheNetworkHasIt(BackgroundOutbox):
     """Wrong: takes the end of its Put for an answer."""
 
     def look(self) -> None:
-        if self._put is not None and self.settled() and self._in_flight is not None:
+        if self._puts and self.settled() and self._in_flight is not None:
             self._answer[0] = self._in_flight.number
         super().look()
 

@@ -1,4 +1,4 @@
-"""mpirun -n 3 python tests/gossip/programs/gossip_on_device.py ROUNDS
+"""mpirun -n 3 python tests/gossip/programs/gossip_on_device.py ROUNDS [WAY BETWEEN HOSTS]
 
 What gossip promises where parameters live on a device, or a stand-in for one. Rank 0 prints the name of each scenario.
 In a second round rank 0 has no device, so that messages go by several ways. In a third one, for stand-ins, only rank 0
@@ -8,8 +8,9 @@ reaches the others' devices.
 from __future__ import annotations
 
 import faulthandler
-import platform
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import numpy as np
 import torch
@@ -17,10 +18,13 @@ from mpi4py import MPI
 from on_device import own_device
 from stand_in import StandIn
 from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
 import gala_mpi
+from gala_mpi import _native
 from gala_mpi.gossip import connections
 from gala_mpi.gossip.cuda import Device
+from gala_mpi.gossip.device_put import digest
 from gala_mpi.gossip.device_traffic import DeviceTraffic
 from gala_mpi.mpi.waiting import wait_until
 
@@ -40,6 +44,27 @@ def filled(value: float) -> nn.Linear:
     return model
 
 
+class Kernels(TorchDispatchMode):
+    """The `names` of what computes float32 values on the training's stream; a stand-in's other streams are threads."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.names: list[str] = []
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        """Else torch imports its compiler, which takes seconds."""
+        return False
+
+    def __torch_dispatch__(self, operation: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = operation(*args, **(kwargs or {}))
+        if DEVICE is not None and not operation.is_view and result.dtype == torch.float32:
+            place = DEVICE.place
+            if place.type == "cpu" or torch.cuda.current_stream(place) == torch.cuda.default_stream(place):
+                self.names.append(operation.overloadpacket.__name__)
+        return result
+
+
 def a_mix_is_the_weighted_mean_of_parameters_and_statistics() -> None:
     for topology, wire in (("ring", "float32"), ("complete", "float32"), ("complete", "bfloat16")):
         model, moments = filled(RANK + 1.0), np.full((3, 4), RANK + 1.0)
@@ -55,7 +80,9 @@ def a_mix_is_the_weighted_mean_of_parameters_and_statistics() -> None:
             COMM.Barrier()
             taken = traffic.take()
             assert len(taken) == len(exchange.in_neighbours)
-            traffic.mix(state, taken)
+            with Kernels() as kernels:
+                traffic.mix(state, taken)
+            assert kernels.names == ([] if DEVICE is None else ["lerp_"]), kernels.names
             traffic.begin()
             expected = exchange.topology.mixing_matrix(1)[RANK] @ np.arange(1.0, SIZE + 1)
             for parameter in model.parameters():
@@ -131,6 +158,15 @@ def messages_go(ways: set[str]) -> None:
         assert set().union(*COMM.allgather(set(exchange.ways.values()))) == ways
 
 
+def what_mpi_needs_of_a_device(device: Device) -> None:
+    """As far as one node can show it."""
+    payload = np.random.default_rng(RANK).integers(0, 256, 80_000, np.uint8)
+    there = torch.from_numpy(payload).to(device.place)
+    assert int(digest(there.view(torch.int64))) % 2**64 == _native.digest(payload)
+    with ThreadPoolExecutor() as courier:
+        assert courier.submit(device.address_for_mpi, there).result() == there.data_ptr()
+
+
 def reaches_nobody(device: StandIn) -> StandIn:
     """A device that cannot open the others' memory, or opens some that is not theirs."""
 
@@ -149,7 +185,8 @@ def main() -> None:
     faulthandler.dump_traceback_later(300, exit=True)
     connections.device_of = lambda flat: DEVICE
     own = own_device()
-    between = {"background"} if len(set(COMM.allgather(platform.node()))) > 1 else set()
+    what_mpi_needs_of_a_device(own)
+    between = set(sys.argv[2:])
     several = {"device", "inline"} | between
     rounds = [
         (lambda: own, {"device"} | between),

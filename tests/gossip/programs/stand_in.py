@@ -7,6 +7,9 @@ on the CPU can learn.
 
 As on a GPU, an error in some work is told by the next look at an event. Who goes on copying into the memory of a
 process that has ended gets one.
+
+Any MPI library can read its memory, as a CUDA-aware one reads a GPU's. With MPI_READS=nothing it cannot, and crashes as
+other libraries do. With MPI_READS=once it sends what it found at an address the first time.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ import torch
 LONGEST_DELAY_S = 2e-3
 # Between the death of a process and the last copy that may have been given to the device before.
 GRACE_S = 1.0
+# No process has memory there.
+UNREADABLE = 4096
 
 
 class Event:
@@ -81,7 +86,8 @@ class StandIn:
     def __init__(self, folder: Path, seed: int, *, late: bool) -> None:
         self._folder, self._made = folder, 0
         self._training = Lane(2 * seed) if late else None
-        self._beside = Lane(2 * seed + 1)
+        self._beside, self._early = Lane(2 * seed + 1), Lane(seed + 1000)
+        self._mpi_reads, self._copies = os.environ.get("MPI_READS", ""), {}
         self._random = random.Random(seed)
         self._opened: dict[int, tuple[np.memmap, int]] = {}
         self._ended_at_s: dict[int, float] = {}
@@ -101,6 +107,17 @@ class StandIn:
         before = self._training.give(lambda: None)
         self._beside.give(before.wait)
         return self._beside.give(work)
+
+    def ahead(self, work: Callable[[], object]) -> None:
+        done = self._early.give(work)
+        self.train(lambda: done.wait() or done())
+
+    def address_for_mpi(self, memory: torch.Tensor) -> int:
+        if self._mpi_reads == "nothing":
+            return UNREADABLE
+        if self._mpi_reads == "once":
+            memory = self._copies.setdefault(memory.data_ptr(), memory.clone())
+        return memory.data_ptr()
 
     def page_locked(self, nbytes: int) -> torch.Tensor:
         return torch.zeros(nbytes, dtype=torch.uint8)

@@ -98,6 +98,7 @@ def main() -> None:
     parser.add_argument("--updates", type=int, default=2000)
     parser.add_argument("--topology", choices=("ring", "complete"), default="ring")
     parser.add_argument("--wire", choices=CYCLE, default="float32")
+    parser.add_argument("--way", default="device", help="that all messages are expected to take")
     parser.add_argument("--broken", choices=BROKEN, help="a wrong rank")
     arguments = parser.parse_args()
     faulthandler.dump_traceback_later(300, exit=True)
@@ -109,7 +110,7 @@ def main() -> None:
     flat = FlatParameters(nn.ParameterList([nn.Parameter(torch.zeros(PARAMETERS, device=device.place))]))
     check = Check(device.place)
     with gala_mpi.Gossip(flat, comm, arguments.topology, wire=arguments.wire, delivery="device") as exchange:
-        assert set(exchange.ways.values()) == {"device"}, exchange.ways
+        assert set(exchange.ways.values()) == {arguments.way}, exchange.ways
         neighbours = exchange.in_neighbours
         update, met, apart = 0, None, dict.fromkeys(neighbours, math.nan)
         # Who ends sooner than the others would have them hear of somebody else.
