@@ -39,7 +39,7 @@ warned_s=300
 # Seconds that a job waits for another that goes on with its run.
 held_s="${GALA_MPI_HELD_S:-900}"
 
-# <Binding of ranks to cores, where your site's Slurm leaves it to you; `gala-mpi doctor` tells whether ranks share cores.>
+# <How srun binds ranks to cores, where your site leaves it to you; `gala-mpi doctor` tells whether ranks share cores.>
 # export SLURM_CPU_BIND=cores
 
 # <What your MPI library, your fabric or your GPUs need.>

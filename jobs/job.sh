@@ -151,13 +151,15 @@ find_the_ranks() {
 find_the_library() {
     library=$(python -c 'import mpi4py; mpi4py.rc.initialize = False
 from mpi4py import MPI; print(" ".join(MPI.Get_library_version().split("\n")[0].split(",")[0].strip("\0").split()))' 2>&1) ||
-        refuse "no MPI library can be loaded (${library##*$'\n'}): load your site's in jobs/env.sh, or pip install mpich"
+        refuse "no MPI library can be loaded (${library##*$'\n'}): $(remedy)"
     library=${library##*$'\n'}
     around=() passed=USR1 srun_serves=1
     case "$library" in
         *"Open MPI"*)
             # With pmix Slurm ends a step that has lost a rank. The launcher may not know PBS or LSF.
             own=(mpirun ${hosts:+--hostfile "$hosts"} -n "$ranks") fitting=pmix srun_serves=""
+            # It may bind a rank to one core, whatever the rank was given.
+            if ((cores > 1)); then own+=(--bind-to none); fi
             if [[ -n "$hosts" ]]; then
                 # shellcheck disable=SC2046  # names
                 pass_variables PATH LD_LIBRARY_PATH PYTHONPATH OMP_NUM_THREADS MPI4PY_LIBMPI \
@@ -183,6 +185,16 @@ from mpi4py import MPI; print(" ".join(MPI.Get_library_version().split("\n")[0].
             ;;
         *) own=(mpirun -n "$ranks") fitting=pmi2 ;;
     esac
+}
+
+# What helps where mpi4py finds no library.
+remedy() {
+    if command -v mpicc > /dev/null; then
+        echo "build mpi4py for the MPI of this machine: MPICC=$(command -v mpicc) pip install --force-reinstall --no-deps" \
+            "--no-cache-dir --no-binary mpi4py mpi4py"
+    else
+        echo "load your site's in jobs/env.sh, or pip install mpich"
+    fi
 }
 
 # Where Open MPI does not know the scheduler, it reaches other nodes by ssh. Ranks there get only the variables named here.
@@ -264,7 +276,8 @@ start_mps() {
     fi
 }
 
-# A library that cannot may crash, and launchers' exit codes mislead: only the probe's record counts.
+# A library that cannot may crash, and launchers' exit codes mislead: only the probe's record counts. It comes before MPS,
+# whose server may not outlive such a crash.
 probe_gpu_put() {
     local count=${SLURM_NNODES:-1}
     if [[ -n "$hosts" ]]; then count=$(sort -u "$hosts" | wc -l); fi
@@ -273,8 +286,10 @@ probe_gpu_put() {
     # shellcheck disable=SC2016  # it is expanded at the end
     leaving+=('rm -f "$runs/.gpu-put-$number"')
     { mkdir -p "$runs" && rm -f "$GALA_MPI_GPU_PUT"; } 2> /dev/null || :
-    say "trying whether MPI can send from GPU memory; a crash of this probe does no harm"
-    on_ranks gala-mpi doctor --probe-gpu-put "$GALA_MPI_GPU_PUT" || :
+    say "trying whether MPI can send from GPU memory; if this probe crashes, the job goes on"
+    take_a_new_step
+    # Ranks end by the doctor's deadline, but a launcher whose ranks have crashed may not.
+    timeout -k 10 150 "${launcher[@]}" gala-mpi doctor --probe-gpu-put "$GALA_MPI_GPU_PUT" < /dev/null || :
     if [[ ! -s "$GALA_MPI_GPU_PUT" ]]; then
         unset GALA_MPI_GPU_PUT
         say "the probe has failed: messages to other nodes go through host memory"
@@ -290,19 +305,20 @@ on_ranks() {
 
 # What a later start of this job is to know: steps that were taken, starts in a row that came no further, and that waited;
 # and its number, which LSF does not tell. Each start has taken a step, if no more is known. In a line of its own, the last
-# segment and the folder of each run that had ended before this job, with | between them.
-older="${GALA_MPI_OLDER:-}" begins_again=""
+# segment and the folder of each run that had ended before this job, with | between them. In a third, the steps that those
+# starts came no further than.
+older="${GALA_MPI_OLDER:-}" idle_at="${GALA_MPI_IDLE_AT:-}" begins_again=""
 read_notes() {
     [[ -z "$notes" ]] || return 0
     notes="$runs/.job-$number" steps=$restarts idle="${GALA_MPI_IDLE:-0}" held="${GALA_MPI_HELD:-0}"
     if [[ "$restarts" != 0 && -s "$notes" ]]; then
-        { read -r steps idle held _ && read -r older; } < "$notes" || :
+        { read -r steps idle held _ && read -r older && read -r idle_at; } < "$notes" || :
     fi
     leaving+=(drop_notes)
 }
 
 write_notes() {
-    mkdir -p "$runs" && printf '%s\n' "$steps $idle $held $((restarts + 1))" "$older" > "$notes" || :
+    mkdir -p "$runs" && printf '%s\n' "$steps $idle $held $((restarts + 1))" "$older" "$idle_at" > "$notes" || :
 } 2> /dev/null
 
 drop_notes() {
@@ -547,7 +563,8 @@ finish() {
     local code=$1
     if [[ "$code" == 75 ]] && may_go_again 75; then
         held=0
-        if comes_further; then go_again; fi
+        # To be preempted early is no fault of the job's.
+        if [[ -z "$warned" && -n "$(fact PreemptTime)" ]] || comes_further; then go_again; fi
     elif [[ "$code" == 6 ]] && may_go_again 6; then
         idle=0 held=$((held + 1))
         if ((held < most_held)); then go_again; else say "another job has gone on with $out for $held starts of this one"; fi
@@ -564,6 +581,9 @@ finish() {
 
 # Whether starts still get somewhere: a run that is killed or told again and again before its next checkpoint does not.
 comes_further() {
+    # A start that the scheduler has ended may have come further without a note of it.
+    if ((steps_before > ${idle_at:-$steps_before})); then idle=0; fi
+    idle_at=$run_steps
     if ((run_steps > steps_before)); then idle=0; else idle=$((idle + 1)); fi
     ((idle >= most_idle)) || return 0
     say "the last $idle starts came no further than $run_steps steps: not begun again; their lines say why"
@@ -639,6 +659,7 @@ resubmit() {
     local options=() field value script
     # An array has a folder for all of its members.
     export GALA_MPI_OUT="${folder:-$out}" GALA_MPI_IDLE="$idle" GALA_MPI_HELD="$held" GALA_MPI_OLDER="$older"
+    export GALA_MPI_IDLE_AT="$idle_at"
     case "$scheduler" in
         slurm)
             ask
@@ -649,6 +670,7 @@ resubmit() {
                 field=${field##*:}
                 if [[ -n "$value" ]]; then options+=("--${field,,}=$value"); fi
             done
+            if [[ -n "${SLURM_NTASKS_PER_NODE:-}" ]]; then options+=(--ntasks-per-node="$SLURM_NTASKS_PER_NODE"); fi
             # Slurm tells the script with its arguments.
             script=$(sed -n 's/^ *Command=//p' <<< "$about_job")
             script=${script%" ${submitted[*]-}"}

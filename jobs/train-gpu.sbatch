@@ -30,6 +30,6 @@ here="${SLURM_SUBMIT_DIR:-.}/jobs"
 # shellcheck source=jobs/job.sh
 source "$here/job.sh" || { echo "submit this from the folder that has jobs/ in it" >&2; exit 2; }
 begin "$@"
-start_mps
 probe_gpu_put
+start_mps
 train "${GALA_MPI_OUT:-$runs/$SLURM_JOB_NAME-$SLURM_JOB_ID}" --device cuda "$@"

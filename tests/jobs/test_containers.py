@@ -114,8 +114,10 @@ def test_the_file_is_the_command_that_it_is_named_for(image: Path) -> None:
 def test_what_is_missing_is_told_in_a_line(image: Path, wrong: str) -> None:
     if wrong == "no runner":
         (image.parent / "apptainer").unlink()
-        assert not any(Path(folder, "apptainer").exists() for folder in ("/usr/bin", "/bin"))
-    done = run(image.parent, GALA_MPI_IMAGE="" if wrong == "no image" else str(image))
+    # The machine may have an Apptainer of its own.
+    for name in ("bash", "basename"):
+        (image.parent / name).symlink_to(shutil.which(name))
+    done = run(image.parent, PATH=str(image.parent), GALA_MPI_IMAGE="" if wrong == "no image" else str(image))
     assert done.returncode == 2 and done.stdout == ""
     [line] = done.stderr.splitlines()
     named = "GALA_MPI_IMAGE: ''" if wrong == "no image" else "apptainer"

@@ -56,7 +56,8 @@ def start(
     given: Mapping[str, str] = SLURM,
 ) -> subprocess.Popen[str]:
     """Run a job script as its scheduler would, with a queue that only writes down what it is asked."""
-    state = "JobState=RUNNING Reason=None Restarts=${SLURM_RESTART_COUNT:-0} PreemptTime=None TimeLimit=08:00:00"
+    state = "JobState=RUNNING Reason=None Restarts=${SLURM_RESTART_COUNT:-0} TimeLimit=08:00:00"
+    state += " PreemptTime=${PREEMPTED:-None}"
     command(folder, "scontrol", f'[ "$1" = show ] && echo "{state}" || echo "$@" >> {folder}/queue')
     clean = clean_environment()
     ours = {"GALA_MPI_ENV": str(environment), "GALA_MPI_LAUNCHER": launcher, "GALA_MPI_OUT": str(folder / "run")}
@@ -166,6 +167,7 @@ def test_an_environment_that_is_none_is_told(tmp_path: Path) -> None:
             {"GALA_MPI_PMI": "pmix_v4"},
             "srun --mpi=pmix_v4 --kill-on-bad-exit=0 --cpus-per-task=1 gala-mpi train",
         ),
+        ("Open MPI v5.0.11", "auto", {"SLURM_CPUS_PER_TASK": "4"}, "mpirun -n 2 --bind-to none --enable-recovery"),
         # Version 4 may never end with that option.
         ("Open MPI v4.1.4", "auto", {}, "mpirun -n 2 gala-mpi train"),
         # By srun Intel MPI finds the other ranks only if it is told of Slurm's library.
@@ -643,3 +645,25 @@ def test_mpi_gets_gpu_memory_only_after_a_probe_has_left_its_record(
     said = finish(job, 60).stdout
     assert ("probes\n" in said) == (probe is not None) and f"trains with [{'{}' * shown}]" in said
     assert not list(tmp_path.rglob(".gpu-put*"))
+
+
+def test_a_library_that_mpi4py_does_not_find_is_told_with_the_command_that_helps(tmp_path: Path) -> None:
+    environment = stand_ins(tmp_path)
+    command(environment, "python", "echo libmpi.so.12: not found; exit 1")
+    compiler = command(environment, "mpicc", "")
+    ended = finish(start(tmp_path, environment=environment), 60)
+    assert ended.returncode == 2 and f"MPICC={compiler} pip install --force-reinstall" in ended.stderr
+
+
+@pytest.mark.parametrize("why", ["came further", "preempted"])
+def test_only_starts_in_a_row_that_had_their_time_count_against_a_job(why: str, tmp_path: Path) -> None:
+    """No start here takes a step. But between two of them one did, whose node died; or each is preempted at once."""
+    environment = stand_ins(tmp_path)
+    ends = "exit 75" if why == "preempted" else "kill -USR1 $PPID; exec sleep 60"
+    command(environment, "mpirun", f"echo >> starts; {ends}")
+    command(environment, "gala-mpi", 'echo 75 "$(wc -l < starts)" "$STEPS" stopped')
+    (tmp_path / "starts").touch()
+    for restart, steps in enumerate(["100", "100", "200", "200"]):
+        given = {"STEPS": "100", "PREEMPTED": "now"} if why == "preempted" else {"STEPS": steps}
+        given |= {**SLURM, "SLURM_RESTART_COUNT": str(restart)}
+        assert "into the queue again" in finish(start(tmp_path, environment=environment, given=given), 60).stdout

@@ -268,6 +268,7 @@ def test_where_a_job_may_not_queue_itself_again_it_submits_itself_or_says_how_to
     last = again + 1
     site.says(last, "goes on from")
     assert slurm.fact(last, "NumNodes") == "2" and slurm.fact(last, "TimeLimit") == "1-00:00:00"
+    assert slurm.fact(last, "NtasksPerN:B:S:C").startswith("1:")
     slurm.run("scancel", str(last))
 
 
