@@ -38,7 +38,7 @@ from __future__ import annotations
 import mmap
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
@@ -116,16 +116,16 @@ class Snapshot:
         self.memory[end : end + WORD_BYTES] = self.header["number"].view(np.uint8)
         return self.memory[: end + WORD_BYTES]
 
-    def start_puts(self, window: Window, target: int, slot: int) -> list[Request]:
-        """Seal the message, and start to write it into that slot. No order is asked of several Puts either."""
+    def puts(self, window: Window, target: int, slot: int) -> Iterator[list[Request]]:
+        """Seal the message, and start to write it into that slot; each further step once the last is complete."""
         if self.on_device is None or not self.from_device:
-            return [window.start_put(self.sealed(), target, slot)]
+            yield [window.start_put(self.sealed(), target, slot)]
+            return
         self.header["checksum"] = self._seed() ^ self.on_device.digest
-        return [
-            window.start_put_from(self.on_device.address(), self.nbytes, target, slot + HEADER_BYTES),
-            window.start_put(self.header["number"].view(np.uint8), target, slot + HEADER_BYTES + self.nbytes),
-            window.start_put(self.memory[:HEADER_BYTES], target, slot),
-        ]
+        yield [window.start_put_from(self.on_device.address(), self.nbytes, target, slot + HEADER_BYTES)]
+        # No order is needed. But small Puts would overtake the large one, and the receiver would look in vain.
+        number, end = self.header["number"].view(np.uint8), slot + HEADER_BYTES + self.nbytes
+        yield [window.start_put(number, target, end), window.start_put(self.memory[:HEADER_BYTES], target, slot)]
 
     def copy_whole(self, slot: Bytes, number: int, capacity: int) -> bool:
         """Copy the message of that number from memory that others write; whether it is whole."""
@@ -161,6 +161,8 @@ class End:
         self._puts: list[Request] = []
         self.failed = False
         """Whether the other end cannot be reached, as far as is known."""
+        self.wanted = True
+        """False while it starts nothing. The learner writes it."""
 
     def fail(self) -> None:
         """Note that MPI has raised an error for it. What was under way is so no more."""
@@ -198,6 +200,7 @@ class BackgroundOutbox(End):
         self._spare, *self._free = self.snapshots
         self._waiting: Snapshot | None = None
         self._in_flight: Snapshot | None = None
+        self._steps: Iterator[list[Request]] = iter(())
         self._sent_at_s = 0.0
         self._attempt = 0
         self._ended = False
@@ -280,12 +283,15 @@ class BackgroundOutbox(End):
         if self._in_flight is None:
             with self._lock:
                 self._in_flight, self._waiting = self._waiting, None
-        elif time.monotonic() - self._sent_at_s < REPEAT_AFTER_S:
-            return
+        else:
+            self._puts = next(self._steps, [])
+            if self._puts or time.monotonic() - self._sent_at_s < REPEAT_AFTER_S:
+                return
         if self._in_flight is not None:
             self._attempt += 1
             self._in_flight.header["attempt"] = self._attempt
-            self._puts = self._in_flight.start_puts(self._window, self.target, self._slot)
+            self._steps = self._in_flight.puts(self._window, self.target, self._slot)
+            self._puts = next(self._steps)
             self._sent_at_s = time.monotonic()
 
 

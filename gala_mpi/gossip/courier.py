@@ -73,6 +73,11 @@ class Peer:
         """Carry for one end more."""
         self.ends = (*self.ends, end)
 
+    @property
+    def pinged(self) -> bool:
+        """Whether it is pinged: the library needs that, and some end may start something."""
+        return self._pings is not None and any(end.wanted for end in self.ends)
+
     def carry(self) -> None:
         """One step of all mailboxes, as far as it goes without waiting."""
         if time.monotonic() < self._again_at_s:
@@ -96,7 +101,8 @@ class Peer:
         if self._ping is None or self._ping.Test():
             for end in ends:
                 end.start()
-            if self._pings is not None:
+            self._ping = None
+            if self._pings is not None and self.pinged:
                 self._ping = self._pings.start_read(self._word, self.rank, 0)
 
     def settle(self, timeout_s: float) -> None:
@@ -226,7 +232,7 @@ class Courier:
                 for peer in self._peers.values():
                     peer.carry()
                 self._never.Test()
-                pinged = 0 if self._pings is None else len(self._peers)
+                pinged = sum(peer.pinged for peer in self._peers.values())
                 time.sleep(max(SLEEP_S, SLEEP_A_PING_S * pinged) if self._peers else IDLE_S)
         except BaseException as error:
             self._error = error

@@ -14,7 +14,9 @@ any number of times (`shared_rows`), and the next round brings another call.
 Nothing orders these words, and several ranks may write them at once. Win_sync makes them visible. The checksum is made
 of the reader's copy, so what is torn is dropped (see `background`). It is looked at again until it is whole.
 
-Growth with N ranks: a slot of 64 N bytes for each rank, and one for each node. A look at both is two loads.
+Growth with N ranks: a slot of 64 N bytes for each rank, and one for each node. A look at both is two loads. A
+leader makes one call a round at most, unless it searches. Then it may call all N ranks. But it has only one Put under
+way to each, and the search ends when the next node is heard of.
 """
 
 from __future__ import annotations
@@ -73,7 +75,7 @@ class Call(End):
 
     def start(self) -> None:
         """Send what waits, if nothing is under way."""
-        if self._in_flight is None and self.waiting:
+        if self.wanted and self._in_flight is None and self.waiting:
             self._in_flight = self.waiting.pop()
             self._puts = [self._window.start_put(self._in_flight, self._target, 0)]
 
@@ -85,6 +87,7 @@ class Lifeline:
         self._window, self._courier = window, courier
         self._own, self._of_node = Slot(window.memory(0, len(of_node))), Slot(of_node)
         self._calls: dict[int, Call] = {}
+        self._targets: set[int] = set()
 
     def read(self, rows: Rows) -> None:
         """Bring rows (N, 8) up to date by calls to any rank of this node. Local."""
@@ -94,7 +97,10 @@ class Lifeline:
             self._of_node.memory[:] = sealed(rows)
 
     def call(self, targets: Sequence[int], rows: Rows) -> None:
-        """Send rows (N, 8) to some ranks. Local, and never waits."""
+        """Send rows (N, 8) to some ranks, and hang up on all others. Local, and never waits."""
+        for target in self._targets.difference(targets):
+            self._calls[target].wanted = False
+        self._targets = set(targets)
         if not targets:
             return
         message = sealed(rows)
@@ -102,6 +108,7 @@ class Lifeline:
             if target not in self._calls:
                 self._calls[target] = self._courier.add(Call(self._window, target), target)
             self._calls[target].waiting.append(message)
+            self._calls[target].wanted = True
         self._courier.carry()
 
     def free(self) -> None:

@@ -95,17 +95,21 @@ class Callees:
     given a sign since it was found: the first sign after a silence may be the last that a dead rank gave.
 
     Nodes before that one are silent: dead, or cut off from this one. Where heirs of a neighbour live, they would hear
-    of the node's heirs, and a node without heirs calls by itself. The other nodes are searched, if this rank
-    `may_search`: it calls one of their ranks, then ever more, and all within half the timeout. It begins no call to a
-    rank that is lost. It goes on with those that it has begun, so a node that comes back is found.
+    of the node's heirs, and a node without heirs calls by itself. The other nodes are searched: it calls one of their
+    ranks, then ever more, and all within half the timeout. It begins no call to a rank that is lost. It goes on with
+    those that it has begun, so a node that comes back is found.
+
+    Where such a call `may_hang`, a search may cost the rank that makes it. There heirs do not search: one that hears
+    nobody is mostly right. Nor does a rank repeat a search in which the leader before it has fallen silent.
     """
 
-    def __init__(self, heirs: Heirs, rank: int, patience: Patience, *, may_search: bool) -> None:
-        self._heirs, self._rank, self._patience, self._may_search = heirs, rank, patience, may_search
+    def __init__(self, heirs: Heirs, rank: int, patience: Patience, *, may_hang: bool) -> None:
+        self._heirs, self._rank, self._patience, self._may_hang = heirs, rank, patience, may_hang
         self._by_mailbox = set(heirs.out_neighbours(rank))
         self._called: set[int] = set()
         # The beats of the next node's ranks when they were found.
         self._found: dict[int, int] = {}
+        self._leader: int | None = None
         self._usual = next(heirs.lines_after(rank), [rank])[0]
         self._as_usual = self._usual in self._by_mailbox
 
@@ -114,16 +118,16 @@ class Callees:
         if self._as_usual and not self._patience.wavers(self._usual):
             return []
         firm, silent = self._next_node()
+        if self._leader is not None and self._leader not in firm:
+            # Others may have died with it.
+            self._found = {}
         self._found = {rank: self._found.get(rank, int(beats[rank])) for rank in firm}
-        leader = next((rank for rank in firm if beats[rank] != self._found[rank]), None)
+        self._leader = leader = next((rank for rank in firm if beats[rank] != self._found[rank]), None)
         if leader is not None:
             self._called &= set().union(*silent)
             self._called |= {leader} - self._by_mailbox
-        if self._may_search:
-            self._called.update(self._sought(silent))
+        self._called.update(self._sought(silent))
         self._as_usual = leader == self._usual and not self._called
-        if self._as_usual:
-            self._found = {}
         return sorted(self._called)
 
     def _next_node(self) -> tuple[list[int], list[list[int]]]:
@@ -141,8 +145,14 @@ class Callees:
         unheard = [line for line in silent if all(map(patience.wavers, self._heirs.in_neighbours(line[0])))]
         parts = [line[HEIRS:] for line in unheard] + [line[:HEIRS] for line in unheard]
         ranks = [rank for part in parts for rank in reversed(part) if not lost[rank] and rank not in self._by_mailbox]
-        if not ranks:
+        if not ranks or (self._may_hang and not self._dares(ranks[0])):
             return []
         # From 0, when the first of them wavers, to 1, after half the timeout more.
         progress = 2 * (patience.silent_s(ranks[0]) / patience.timeout_s - 1 / 4)
         return ranks[: int(len(ranks) ** progress)]
+
+    def _dares(self, sought: int) -> bool:
+        """Whether this rank is no heir, and no other such leader has outlived the last sign of the `sought` rank."""
+        patience, line = self._patience, self._heirs.line_of(self._rank)
+        place, least_s = line.index(self._rank), patience.silent_s(sought) - patience.timeout_s / 8
+        return place >= HEIRS and all(patience.silent_s(rank) > least_s for rank in line[HEIRS:place])

@@ -32,8 +32,10 @@ def circumstances(comm: Intracomm) -> dict[str, Any]:
     """What a probe of this job would hold for; only rank 0 gets the hosts. Collective."""
     from gala_mpi.mpi.window import library_version
 
+    # One version may be built with CUDA and without.
+    files = set(re.findall(r"/\S*/libmpi[^/\s]*", Path("/proc/self/maps").read_text(errors="replace")))
     return {
-        "library": library_version(),
+        "library": " ".join([library_version(), *sorted(files)]),
         "settings": {name: value for name, value in sorted(os.environ.items()) if SETTINGS.match(name)},
         "hosts": sorted(set(comm.gather(platform.node()) or ())),
     }

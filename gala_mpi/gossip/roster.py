@@ -35,7 +35,8 @@ Growth with N ranks on M nodes. A row has 64 bytes, and a node d neighbours, 2 l
                                        with warm ones (benchmarks/roster.py). It calls MPI for fences alone, and on an
                                        heir for its mailboxes
 
-With a short timeout a round is shorter: all neighbours hear of a node four times within the timeout.
+With a short timeout a round is shorter: all neighbours hear of a node four times within the timeout. Calls come on
+top where heirs are gone: see `lifeline`.
 """
 
 from __future__ import annotations
@@ -108,9 +109,7 @@ class Roster:
                 raise
         line = heirs.line_of(comm.rank)
         self._is_heir, self._before = number in heirs_here, line[: line.index(comm.rank)]
-        # An heir that hears nobody is mostly right: the others are dead, or out of reach.
-        may_search = not (self._is_heir and may_hang_on_the_dead())
-        self._callees = Callees(heirs, comm.rank, self._patience, may_search=may_search)
+        self._callees = Callees(heirs, comm.rank, self._patience, may_hang=may_hang_on_the_dead())
         self._round_s = round_s(comm.size, len(self._neighbours), timeout_s)
         self._next, self._sent_at_s, self._told_at_s = 0, 0.0, 0.0
         # Sums of all flags now, when `gone` was found, and when they were told: as flags only rise, so do sums of them.
@@ -140,6 +139,8 @@ class Roster:
         self._settle()
         if self._leads():
             self._send_if_due(now_s)
+        elif self._lifeline is not None:
+            self._lifeline.call((), self.rows)
 
     def tell(self) -> None:
         """Come by, and pass on what is known to all neighbours at once."""

@@ -23,10 +23,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import gala_mpi
 from gala_mpi import _native
 from gala_mpi.gossip import connections
+from gala_mpi.gossip.background import BackgroundOutbox
 from gala_mpi.gossip.cuda import Device
-from gala_mpi.gossip.device_put import digest
+from gala_mpi.gossip.device_put import DevicePuts
 from gala_mpi.gossip.device_traffic import DeviceTraffic
 from gala_mpi.mpi.waiting import wait_until
+from gala_mpi.mpi.window import Window
 
 COMM = MPI.COMM_WORLD
 RANK, SIZE = COMM.rank, COMM.size
@@ -160,11 +162,18 @@ def messages_go(ways: set[str]) -> None:
 
 def what_mpi_needs_of_a_device(device: Device) -> None:
     """As far as one node can show it."""
-    payload = np.random.default_rng(RANK).integers(0, 256, 80_000, np.uint8)
-    there = torch.from_numpy(payload).to(device.place)
-    assert int(digest(there.view(torch.int64))) % 2**64 == _native.digest(payload)
-    with ThreadPoolExecutor() as courier:
-        assert courier.submit(device.address_for_mpi, there).result() == there.data_ptr()
+    payload = np.random.default_rng(RANK).integers(0, 256, 80_004, np.uint8)
+    with Window(MPI.COMM_SELF, 8, shared=True) as window, ThreadPoolExecutor() as courier:
+        outbox = BackgroundOutbox(window, 0, 0, 0, len(payload))
+        puts, snapshot = DevicePuts(device, [outbox], len(payload)), outbox.spare
+        parts = torch.from_numpy(payload[:-24]).to(device.place), torch.from_numpy(payload[-24:])
+        assert wait_until(device.aside(lambda: puts.fill([outbox], *parts)), TIMEOUT_S)
+        puts.publish(outbox, {"update": 1, "time_s": 0.0, "agent_steps": 0})
+        there = puts._payloads[snapshot]
+        assert np.array_equal(there[: len(payload)].cpu().numpy(), payload)
+        assert snapshot.on_device.digest == _native.digest(payload)
+        assert courier.submit(snapshot.on_device.address).result() == there.data_ptr()
+        puts.free()
 
 
 def reaches_nobody(device: StandIn) -> StandIn:

@@ -10,7 +10,7 @@ import itertools
 import logging
 import random
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,7 +19,7 @@ import numpy as np
 from gala_mpi.gossip.lifeline import Slot, sealed
 
 sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks"))
-from roster import TIMEOUT_S, Cluster, heirs_among, module
+from roster import TIMEOUT_S, Cluster, Roster, heirs_among, module
 
 PER_NODE = 5
 UPDATE_S = TIMEOUT_S / 30
@@ -36,15 +36,21 @@ class Run:
         self.rosters = [cluster.roster(rank, delivers=True) for rank in range(cluster.size)]
         self.without((), timeouts=0.2)
 
-    def without(self, silent: Collection[int], timeouts: float = 2.0) -> set[int]:
-        """Go on for so long; then the others have lost just those. Whom any of them had lost at any time."""
-        others, ever = [one for rank, one in enumerate(self.rosters) if rank not in silent], False
+    def updates(self, silent: Collection[int], timeouts: float) -> Iterator[list[Roster]]:
+        """The others' rosters after each update, for so long."""
+        others = [one for rank, one in enumerate(self.rosters) if rank not in silent]
         for _ in range(int(timeouts * TIMEOUT_S / UPDATE_S)):
             self._now_s += UPDATE_S
             self._chance.shuffle(others)
             for roster in others:
                 roster.come_by()
-                ever = ever | roster.lost
+            yield others
+
+    def without(self, silent: Collection[int], timeouts: float = 2.0) -> set[int]:
+        """Go on for so long; then the others have lost just those. Whom any of them had lost at any time."""
+        ever = False
+        for others in self.updates(silent, timeouts):
+            ever = ever | np.any([roster.lost for roster in others], axis=0)
         for roster in others:
             assert np.flatnonzero(roster.lost).tolist() == sorted(silent), (sorted(silent), np.flatnonzero(roster.lost))
         return set(np.flatnonzero(ever).tolist())
@@ -67,7 +73,7 @@ def nodes_without_heirs_are_never_lost_and_heirs_may_come_back() -> None:
         run = Run(nodes, may_hang=True)
         assert run.without(dead) == dead and not run.called() & dead, dead
         run.without((), timeouts=0.5)
-        assert not any(roster._callees.now(roster.rows[:, 0]) for roster in run.rosters if roster._leads())
+        assert not any(call.wanted for roster in run.rosters for call in roster._courier.ends.values())
 
 
 def heirs_call_nobody_who_is_dead() -> None:
@@ -75,6 +81,16 @@ def heirs_call_nobody_who_is_dead() -> None:
         run = Run(8, may_hang=True)
         assert run.without(dead) == dead and not run.called() & dead, dead
         assert len(dead) > PER_NODE or not run.called()
+
+
+def a_search_that_hangs_is_not_repeated() -> None:
+    """Rank 2 leads its node, calls a dead rank, and falls silent for that. Rank 4 is the last."""
+    run, dead = Run(2, may_hang=True), heirs(0) | whole(1)
+    run.without(heirs(0))
+    known = set(run.rosters[2]._courier.ends)
+    assert any(set(run.rosters[2]._courier.ends) > known for _ in run.updates(dead, timeouts=1.0))
+    run.without(dead | {2})
+    assert not run.rosters[4]._courier.ends
 
 
 def nodes_whose_neighbours_die_find_each_other() -> None:
@@ -115,6 +131,7 @@ if __name__ == "__main__":
     logging.disable(logging.WARNING)
     nodes_without_heirs_are_never_lost_and_heirs_may_come_back()
     heirs_call_nobody_who_is_dead()
+    a_search_that_hangs_is_not_repeated()
     nodes_whose_neighbours_die_find_each_other()
     a_node_without_heirs_comes_back_from_a_pause()
     what_is_torn_is_not_taken()
