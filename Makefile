@@ -83,7 +83,7 @@ dist: $(VENV)/.dev
 	$(BIN)/pyproject-build --outdir build/dist
 
 docs: $(VENV)/.dev
-	$(BIN)/mkdocs build --quiet --strict
+	$(BIN)/mkdocs build --strict
 
 docs-serve: $(VENV)/.dev
 	$(BIN)/mkdocs serve

@@ -128,6 +128,7 @@ def strings_of_the_package() -> Iterator[str]:
 
 def test_every_variable_exists() -> None:
     places = [*(ROOT / "gala_mpi").rglob("*.py"), *(ROOT / "src").glob("*.c"), *(ROOT / "tests").rglob("*.py")]
+    places += [ROOT / ".ci" / "run"]
     places += [ROOT / "Makefile", *(ROOT / "jobs").iterdir(), *(ROOT / "containers" / "bin").iterdir()]
     code = "\n".join(path.read_text("utf-8") for path in places if path.is_file())
     for page in PAGES:
@@ -137,7 +138,7 @@ def test_every_variable_exists() -> None:
 
 def test_every_message_of_the_troubleshooting_page_is_one() -> None:
     text = (ROOT / "docs" / "troubleshooting.md").read_text("utf-8").partition("\n## From other programs")[0]
-    said = list(strings_of_the_package())
+    said = [*strings_of_the_package(), *(ROOT / "jobs" / "job.sh").read_text("utf-8").splitlines()]
     messages = re.findall(r"^### `(.*)`$", text, flags=re.M)
     assert len(messages) > 20
     for message in messages:

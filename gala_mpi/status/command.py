@@ -40,7 +40,7 @@ AT_ONCE = 64
 
 @dataclass(frozen=True)
 class StatusOptions:
-    """What `gala-mpi status` can be told."""
+    """Which runs to report on, and what to print."""
 
     run: tyro.conf.Positional[tuple[Path, ...]]
     """Folders of runs."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import logging
 import os
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
@@ -101,7 +103,8 @@ def _learn(
     slow_s = START_WITHIN_S + config.environment.simulator_timeout_s
     with watchdog.limit(slow_s, f"{LATE.format(slow_s)} (--simulator-timeout-s gives simulators longer)"):
         # Only now: torch takes seconds to import, and a bad setting should be told at once.
-        from gala_mpi.train.agent import Agent
+        with _for_good():
+            from gala_mpi.train.agent import Agent
 
         info = reopen_run(config, comm) if config.run.resume else create_run(config, comm)
         lease = Lease(info.folder, info.run_id, info.segment)
@@ -141,6 +144,17 @@ def _learn(
         leave(code, speaks=comm.rank == summary.speaker)
     agent.free()
     return code
+
+
+@contextmanager
+def _for_good() -> Iterator[None]:
+    """What the block makes stays. So Python's garbage collector need not go through it, meanwhile or later."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def _refuse_singletons(comm: MPI.Intracomm) -> None:
