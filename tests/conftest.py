@@ -11,6 +11,7 @@ import atexit
 import contextlib
 import fcntl
 import functools
+import gc
 import json
 import os
 import shutil
@@ -43,6 +44,9 @@ if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
 # Open MPI's launcher does not start where a killed one that had its process number left a session folder.
 SESSIONS = tempfile.TemporaryDirectory(prefix="mpi-", ignore_cleanup_errors=True)
 atexit.register(SESSIONS.cleanup)
+# Idle threads of NumPy and torch are not to spin on cores that other tests need.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 # An example may be held up for seconds.
 settings.register_profile("shared machine", deadline=None)
 settings.load_profile("shared machine")
@@ -120,7 +124,7 @@ class Mpi:
 
         The ranks are forked, unless they are to start in some way of their own.
         """
-        options = args[0].startswith("-") and args[0] not in ("-c", "-m")
+        options = args[0].startswith("-") and args[0] not in ("-c", "-m", "-W")
         own_start = options or any(name.startswith(READ_AT_IMPORT) for name in (env or {}).keys() - {"PYTHONPATH"})
         return finish(self.start(size, *args, env=env, cwd=cwd, forked=not own_start), timeout_s)
 
@@ -178,6 +182,8 @@ def _descendants(pid: int) -> list[int]:
 
 # Open MPI's launcher wants to be told so; that of Open MPI 4 before it tells its version.
 AS_ROOT = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
+# There are more ranks than cores: who waits is to leave them to others.
+MPICH_SLEEPS = {"MPIR_CVAR_CH4_PROGRESS_THROTTLE": "1"}
 
 
 def _mpis() -> dict[str, Mpi]:
@@ -199,8 +205,7 @@ def _mpis() -> dict[str, Mpi]:
             }
             found["openmpi"] = Mpi("openmpi", launcher, str(python), tuple(environment.items()))
         else:
-            # There are more ranks than cores: who waits is to leave them to others.
-            found["mpich"] = Mpi("mpich", launcher, str(python), (("MPIR_CVAR_CH4_PROGRESS_THROTTLE", "1"),))
+            found["mpich"] = Mpi("mpich", launcher, str(python), tuple(MPICH_SLEEPS.items()))
     return found
 
 
@@ -218,6 +223,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if STARTS_RANKS.intersection(getattr(item, "fixturenames", ())):
             item.add_marker("job")
     items.sort(key=lambda item: item.get_closest_marker("slow") is None)
+    # What has been imported stays: Python's collector need not go through it again and again.
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: Any, exitstatus: int) -> None:

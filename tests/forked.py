@@ -26,6 +26,7 @@ import struct
 import subprocess
 import sys
 import tempfile
+import warnings
 import weakref
 from collections.abc import Sequence
 from pathlib import Path
@@ -56,7 +57,7 @@ PASSED_ON = (
 class Forks:
     """A server of forks of `python`, an environment's. It ends when this process does.
 
-    `command` is what takes the place of `python` in a command line whose next word is -m, -c or a program.
+    `command` is what takes the place of `python` in a command line whose next word is -W, -m, -c or a program.
     """
 
     def __init__(self, python: str) -> None:
@@ -232,7 +233,10 @@ def _become(request: dict[str, Any], received: Sequence[int]) -> list[str]:
 
 def run(args: Sequence[str]) -> None:
     """Do what `python ARGS` does."""
-    if args[0] == "-c":
+    if args[0] == "-W":
+        warnings.simplefilter(args[1])
+        run(args[2:])
+    elif args[0] == "-c":
         sys.argv, sys.path[0] = ["-c", *args[2:]], ""
         sys.modules["__main__"] = main = ModuleType("__main__")
         exec(compile(args[1], "<string>", "exec"), main.__dict__)

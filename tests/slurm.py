@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import MappingProxyType
 
-from conftest import clean_environment
+from conftest import MPICH_SLEEPS, clean_environment
 
 SCRIPT = Path(__file__).with_name("slurm.sh")
 # A stand-in for NVIDIA's.
@@ -41,7 +41,7 @@ class Slurm:
         # Jobs may begin again after some seconds, and a node is down after some more.
         settings = {"PORT": str(_free_ports(3)), "REQUEUE_S": "8", "TIMEOUT_S": "40", "KILL_WAIT_S": "5"}
         self.environment = {
-            **clean_environment(**settings, GALA_MPI_ENV=str(venv), OMP_NUM_THREADS="1"),
+            **clean_environment(**settings, **MPICH_SLEEPS, GALA_MPI_ENV=str(venv), OMP_NUM_THREADS="1"),
             "BASE": str(self.base),
             "SLURM_CONF": str(self.base / "slurm.conf"),
         }

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from conftest import SECOND_ENV, Mpi
+from conftest import ROOT, SECOND_ENV, Mpi
 from slurm import MPS, ONE_NODE, TWO_NODES, Site, Slurm, SlurmUnavailable, wait_for
 
 from gala_mpi.status.command import status_of
@@ -21,6 +21,7 @@ from gala_mpi.status.command import status_of
 ENVIRONMENT = Path(sys.executable).parent.parent
 QUICK = ("--preset", "cartpole", "--total-steps", "2_000")
 ENDLESS = ("--preset", "cartpole", "--total-steps", "1_000_000_000", "--progress-every-s", "1")
+ENDLESS += ("--simulators", "1", "--wrapper", "slow:all_slow")
 # A user's scancel, between a job's question how it stands and its wish to be queued again.
 CANCELLED_MEANWHILE = """
 scontrol() {
@@ -54,6 +55,7 @@ def slurm() -> Iterator[Slurm]:
             if os.environ.get("GALA_MPI_REQUIRE_SLURM"):
                 pytest.fail(f"a Slurm is required: {error}")
             pytest.skip(f"no Slurm: {error}")
+        made.environment["PYTHONPATH"] = str(ROOT / "tests" / "train" / "programs")
         yield made
 
 

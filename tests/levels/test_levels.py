@@ -36,7 +36,9 @@ def learned(mpi: Mpi, ranks: int, options: str, folder: Path) -> list[float]:
     runs = {f"seed-{seed}": (*options.split(), "--seed", str(seed)) for seed in SEEDS}
     example = f"import sys; sys.path.insert(0, {str(ROOT / 'examples')!r})"
     train_all(mpi, ranks, runs, folder, first=example, timeout_s=TIMEOUT_S)
-    return [last_games(folder / name) for name in runs]
+    found = [last_games(folder / name) for name in runs]
+    print(f"{ranks} ranks, {options}: {', '.join(f'{one:.2f}' for one in found)}")
+    return found
 
 
 def last_games(run: Path) -> float:

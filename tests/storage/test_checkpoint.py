@@ -438,7 +438,8 @@ def test_a_setting_that_changes_what_a_checkpoint_holds_is_fixed() -> None:
         plain = kind()
         names = [field.name for field in dataclasses.fields(plain)]
         others = [*choices(kind), *(with_another(plain, name) for name in names)]
-        unfit = [other for other in others if held(other) != held(plain)]
+        usual = held(plain)
+        unfit = [other for other in others if held(other) != usual]
         must_be |= {name for other in unfit for name in names if vars(other)[name] != vars(plain)[name]}
     assert {"hidden", "network", "core", "optimiser"} <= must_be
     assert must_be <= set(FIXED), f"add {must_be - set(FIXED)} to FIXED in gala_mpi/storage/resume.py"

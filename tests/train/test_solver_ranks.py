@@ -105,7 +105,7 @@ def test_a_killed_rank_takes_its_solver_with_it_and_no_other(one_mpi: Mpi, rank:
     """The others train on, then end all that is left of the job. A launcher may give the code of the killed rank."""
     run = tmp_path / "run"
     limits = ("--neighbour-timeout-s", "5", "--simulator-timeout-s", "5", "--time-limit-s", "30")
-    process = start(one_mpi.surviving(), run, *limits)
+    process = start(one_mpi.surviving(), run, *limits, "--wrapper", "slow:all_slow")
     os.kill(rank_process(process.pid, rank), signal.SIGKILL)
     done = finish(process, 90)
     assert done.returncode != 0 and "lost ranks: 1" in done.stdout, done.stderr

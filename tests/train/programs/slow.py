@@ -22,3 +22,8 @@ class Slow(gymnasium.Wrapper):
 def slow(env: gymnasium.Env) -> gymnasium.Env:
     """The environment, on rank 1 a slow one."""
     return Slow(env) if RANK == "1" else env
+
+
+def all_slow(env: gymnasium.Env) -> gymnasium.Env:
+    """A slow one on every rank: a run that is only waited for leaves the cores to other tests."""
+    return Slow(env)
