@@ -242,6 +242,8 @@ start_mps() {
     # srun reaches all nodes at once, PBS's command one.
     if [[ $scheduler == slurm ]]; then
         reach=("srun --mpi=none --nodes=$SLURM_NNODES --ntasks=$SLURM_NNODES --ntasks-per-node=1 --cpus-per-task=1 --overlap")
+        # The two below are steps like any other.
+        taken=$((taken + 2))
     else
         for each in ${nodes//,/ }; do reach+=("pbs_tmrsh $each"); done
     fi
@@ -276,8 +278,8 @@ start_mps() {
     fi
 }
 
-# A library that cannot may crash, and launchers' exit codes mislead: only the probe's record counts. It comes before MPS,
-# whose server may not outlive such a crash.
+# A library that cannot may crash, and launchers' exit codes mislead: only the probe's record counts. It comes before
+# start_mps: the server may not outlive such a crash.
 probe_gpu_put() {
     local count=${SLURM_NNODES:-1}
     if [[ -n "$hosts" ]]; then count=$(sort -u "$hosts" | wc -l); fi

@@ -130,6 +130,10 @@ class Callees:
         self._as_usual = leader == self._usual and not self._called
         return sorted(self._called)
 
+    def forget(self) -> None:
+        """Begin anew, as this rank leads no more: who was called may be dead when it leads again."""
+        self._called, self._found, self._leader = set(), {}, None
+
     def _next_node(self) -> tuple[list[int], list[list[int]]]:
         """The ranks that do not waver of the next node that has any; and the lines of the silent nodes before it."""
         silent: list[list[int]] = []
@@ -152,7 +156,10 @@ class Callees:
         return ranks[: int(len(ranks) ** progress)]
 
     def _dares(self, sought: int) -> bool:
-        """Whether this rank is no heir, and no other such leader has outlived the last sign of the `sought` rank."""
+        """Whether this rank is no heir, and none such before it has lived to search for the `sought` rank.
+
+        That would have begun after a quarter of the timeout; by this rank's looks, a little sooner or later.
+        """
         patience, line = self._patience, self._heirs.line_of(self._rank)
-        place, least_s = line.index(self._rank), patience.silent_s(sought) - patience.timeout_s / 8
+        place, least_s = line.index(self._rank), patience.silent_s(sought) - patience.timeout_s / 5
         return place >= HEIRS and all(patience.silent_s(rank) > least_s for rank in line[HEIRS:place])

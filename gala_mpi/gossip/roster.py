@@ -140,6 +140,7 @@ class Roster:
         if self._leads():
             self._send_if_due(now_s)
         elif self._lifeline is not None:
+            self._callees.forget()
             self._lifeline.call((), self.rows)
 
     def tell(self) -> None:

@@ -21,6 +21,7 @@ PROGRAM = str(Path(__file__).parent / "programs" / "courier_properties.py")
         "what_came_before_a_pause_counts_for_nothing_after_it",
         "what_came_before_a_rank_was_turned_to_counts_for_nothing",
         "ends_that_are_turned_from_give_their_memory_back",
+        "half_a_message_is_no_sign_of_life",
         "three_threads",
         "a_lost_rank_costs_its_own_messages_alone",
         "a_rank_that_is_back_after_an_error_gets_messages_again",

@@ -59,7 +59,7 @@ def test_the_package_offers_it_without_importing_anything_before_it_is_used() ->
         "import gala_mpi.gossip.gossip\n"
         "assert Gossip is gala_mpi.gossip.gossip.Gossip and issubclass(DisagreementError, ValueError)\n"
     )
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=240)
+    subprocess.run([sys.executable, "-W", "error", "-c", code], check=True, timeout=240)
 
 
 def test_a_name_that_the_package_does_not_have_is_an_attribute_error() -> None:

@@ -34,7 +34,7 @@ from hypothesis.stateful import (
 )
 from mpi4py import MPI
 
-from gala_mpi.gossip import background
+from gala_mpi.gossip import background, neighbours
 from gala_mpi.gossip import courier as couriers
 from gala_mpi.gossip.background import BackgroundInbox, BackgroundOutbox, lay_out
 from gala_mpi.gossip.courier import Courier, Peer
@@ -741,6 +741,28 @@ def nothing_is_started_before_the_peer_has_answered() -> None:
     network.land_all()
     sending.carry()
     assert not mailbox.outbox.pending
+    for wanted in (False, False, True):
+        mailbox.outbox.wanted, before = wanted, pings.started
+        sending.carry()
+        assert pings.started - before == sending.pinged == wanted
+
+
+def half_a_message_is_no_sign_of_life() -> None:
+    """Its sender has died in the middle of it: the header and the number behind the payload have landed."""
+    background.time = neighbours.time = CLOCK  # type: ignore[assignment]
+    network = Network(lambda: True)
+    mailbox = Mailbox(network, BackgroundOutbox, BackgroundInbox)
+    post(mailbox.outbox, 1)
+    mailbox.sending.carry()
+    network.land_all()
+    network.memory[RECEIVER][SLOT + 1024 : SLOT + 2048] = 0
+    sender = neighbours.InNeighbour(SENDER, mailbox.inbox)
+    heard = neighbours.InNeighbours([sender], 10.0, make_topology("ring", 2).rounds(RECEIVER), None)
+    for _ in range(13):
+        CLOCK.now_s += 1.0
+        mailbox.receiving.carry()
+        assert heard.look() == (False, False)
+    assert sender.lost
 
 
 def first_of_a_ring() -> tuple[Survivors, SimpleNamespace]:
@@ -810,6 +832,7 @@ CHECKS = {
         edges_that_turn,
         what_came_before_a_pause_counts_for_nothing_after_it,
         ends_that_are_turned_from_give_their_memory_back,
+        half_a_message_is_no_sign_of_life,
         three_threads,
         a_lost_rank_costs_its_own_messages_alone,
         a_rank_that_is_back_after_an_error_gets_messages_again,

@@ -93,6 +93,22 @@ def a_search_that_hangs_is_not_repeated() -> None:
     assert not run.rosters[4]._courier.ends
 
 
+def a_rank_that_dies_before_it_searches_keeps_no_other_from_it() -> None:
+    run = Run(2, may_hang=True)
+    list(run.updates(heirs(0), timeouts=0.15))
+    run.without(heirs(0) | {2})
+
+
+def who_leads_again_calls_nobody_who_has_died_meanwhile() -> None:
+    run = Run(2, may_hang=True)
+    run.without(heirs(0))
+    call = run.rosters[2]._courier.ends[PER_NODE]
+    assert call.wanted
+    run.without((), timeouts=0.5)
+    run.without({PER_NODE})
+    assert not any(call.wanted for _ in run.updates(heirs(0) | {PER_NODE}, timeouts=1.0))
+
+
 def nodes_whose_neighbours_die_find_each_other() -> None:
     Run(6, may_hang=False).without(whole(1, 2, 4, 5))
     run = Run(6, may_hang=True)
@@ -132,6 +148,8 @@ if __name__ == "__main__":
     nodes_without_heirs_are_never_lost_and_heirs_may_come_back()
     heirs_call_nobody_who_is_dead()
     a_search_that_hangs_is_not_repeated()
+    a_rank_that_dies_before_it_searches_keeps_no_other_from_it()
+    who_leads_again_calls_nobody_who_has_died_meanwhile()
     nodes_whose_neighbours_die_find_each_other()
     a_node_without_heirs_comes_back_from_a_pause()
     what_is_torn_is_not_taken()
