@@ -308,6 +308,11 @@ class Job:
         command += [] if self._open_mpi else ["sh", str(outlive)]
         command += [sys.executable, __file__, "--thin", setting.to_json(), "--folder", str(folder)]
         environment = {**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+        # Ranks share cores: in the collective calls of the start, who waits is to leave its core at once.
+        environment |= {
+            "MPIR_CVAR_CH4_PROGRESS_THROTTLE": "1",
+            "MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT": "16",
+        }
         if setting.nodes > 1:
             if self._open_mpi or setting.ranks % setting.nodes:
                 sys.exit(f"{setting.nodes} nodes: they take MPICH, and ranks in a number that they divide")

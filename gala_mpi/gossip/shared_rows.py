@@ -38,6 +38,7 @@ from gala_mpi.gossip.news import ROW_BYTES, ROW_WORDS, call_bytes
 from gala_mpi.mpi.window import Bytes, Window
 
 BEAT, FLAGS = 0, 1
+WHOLE_ROW = np.dtype((np.void, ROW_BYTES))
 
 Rows = npt.NDArray[np.int64]
 
@@ -56,8 +57,9 @@ def shared_bytes(number: int, ranks_here: int, size: int, heirs: Sequence[int]) 
 def merge(rows: Rows, found: Rows) -> bool:
     """Take over the rows that are newer; whether there were any."""
     newer = found[:, BEAT] > rows[:, BEAT]
-    rows[newer] = found[newer]
-    return bool(newer.any())
+    # Rows as single items: to pick them by their numbers takes several times as long.
+    np.copyto(rows.view(WHOLE_ROW)[:, 0], found.view(WHOLE_ROW)[:, 0], where=newer)
+    return bool(np.count_nonzero(newer))
 
 
 class SharedRows:
@@ -122,12 +124,11 @@ class SharedRows:
         if version <= self._seen[heir]:
             return
         self._window.sync()
-        copy = self._copies[heir]
-        newer = np.flatnonzero(copy[:, BEAT] > rows[:, BEAT])
-        found = copy[newer]
+        found = self._copies[heir].copy()
         self._window.sync()
         if self._window.load(heir, self._version_at) == version:
-            rows[newer], self._seen[heir] = found, version
+            merge(rows, found)
+            self._seen[heir] = version
 
 
 def _rows(window: Window, target: int, offset: int, count: int) -> Rows:
