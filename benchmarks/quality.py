@@ -17,6 +17,7 @@ import argparse
 import json
 import math
 import os
+import shlex
 import statistics
 import subprocess
 import sys
@@ -28,7 +29,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 from host import launcher, machine
-from zoo import TASKS
+from zoo import EXAMPLES, TASKS
 
 RESULTS = Path(__file__).parent / "results" / "quality.json"
 GAMES = 100
@@ -65,7 +66,7 @@ def ours(run: Run) -> float:
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch) / "run"
         command = [launcher(), "-n", str(task.ranks), sys.executable, "-m", "gala_mpi", "train", "--env", task.env]
-        command += [*task.ours[run.algorithm].split(), "--total-steps", str(run.steps), "--seed", str(run.seed)]
+        command += [*shlex.split(task.ours[run.algorithm]), "--total-steps", str(run.steps), "--seed", str(run.seed)]
         command += ["--device", "cpu", "--out", str(folder)]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=TIMEOUT_S)
         tables = []
@@ -95,6 +96,9 @@ def run_peer(run: Run) -> float:
     from gala_mpi.learning.tasks import check_environment, make_one
 
     torch.set_num_threads(1)
+    # These two, and the fused Adam below, save time. They change only the rounding.
+    torch.set_flush_denormal(True)
+    torch.distributions.Distribution.set_default_validate_args(False)
     task = TASKS[run.task]
     config, settings = EnvironmentConfig(env=task.env), dict(task.zoo[run.algorithm])
     check_environment(config)
@@ -105,10 +109,12 @@ def run_peer(run: Run) -> float:
         if isinstance(value, dict) and "from" in value:
             settings[setting] = lambda left, start=value["from"]: left * start
     named = {"relu": torch.nn.ReLU, "rmsprop-tf": RMSpropTFLike}
-    if kwargs := settings.get("policy_kwargs"):
-        settings["policy_kwargs"] = {
-            name: named[value] if isinstance(value, str) else value for name, value in kwargs.items()
-        }
+    settings["policy_kwargs"] = {
+        name: named[value] if isinstance(value, str) else value
+        for name, value in settings.get("policy_kwargs", {}).items()
+    }
+    if run.algorithm == "ppo":
+        settings["policy_kwargs"]["optimizer_kwargs"] = {"eps": 1e-5, "fused": True}
     model = {"a2c": A2C, "ppo": PPO}[run.algorithm]("MlpPolicy", env, seed=run.seed, device="cpu", **settings)
     model.learn(run.steps, log_interval=10**9)
     assert model.ep_info_buffer is not None
@@ -178,6 +184,7 @@ def main() -> None:
         table(args.out)
     else:
         os.environ["OMP_NUM_THREADS"] = "1"
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(EXAMPLES), os.environ.get("PYTHONPATH"))))
         complete(runs(args), args.out, args.at_once)
 
 

@@ -1,13 +1,14 @@
 """The tasks of benchmarks/quality.py, and what stable-baselines3's zoo has for them (hyperparams/a2c.yml and ppo.yml).
 
-Left out is the noise that depends on the state (use_sde), which has no counterpart here, and the first deviation that
-A2C has with it. For MinAtar the zoo has nothing: there they are its settings for Atari, with layers in place of
-convolutions.
+The zoo has no settings for MinAtar or for the memory task. MinAtar gets the zoo's settings for Atari, with dense layers
+in place of convolutions. The memory task gets the library's defaults, with 16 simulators.
 """
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 
@@ -18,7 +19,7 @@ def linear(start: float) -> dict[str, float]:
 
 MUJOCO = {"policy_kwargs": {"log_std_init": -2, "ortho_init": False, "activation_fn": "relu", "net_arch": [256, 256]}}
 MUJOCO |= {"n_envs": 1, "n_steps": 512, "normalize": True}
-A2C_REAL = {"normalize": True, "n_steps": 8, "gae_lambda": 0.9, "vf_coef": 0.4, "ent_coef": 0.0, "gamma": 0.99}
+EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
 
 
 @dataclass(frozen=True)
@@ -61,9 +62,11 @@ TASKS = {
         2,
         {"ppo": "--preset pendulum"},
         {
-            "a2c": A2C_REAL | {"n_envs": 8, "learning_rate": linear(7e-4)},
+            "a2c": {"normalize": True, "n_envs": 8, "n_steps": 8, "gae_lambda": 0.9, "vf_coef": 0.4, "ent_coef": 0.0}
+            | {"gamma": 0.99, "learning_rate": linear(7e-4), "use_sde": True}
+            | {"policy_kwargs": {"log_std_init": -2, "ortho_init": False}},
             "ppo": {"n_envs": 4, "n_steps": 1024, "gae_lambda": 0.95, "gamma": 0.9, "n_epochs": 10, "ent_coef": 0.0}
-            | {"learning_rate": 1e-3, "clip_range": 0.2},
+            | {"learning_rate": 1e-3, "clip_range": 0.2, "use_sde": True, "sde_sample_freq": 4},
         },
     ),
     "lunarlander": Task(
@@ -76,6 +79,13 @@ TASKS = {
             "ppo": {"n_envs": 16, "n_steps": 1024, "batch_size": 64, "gae_lambda": 0.98, "gamma": 0.999, "n_epochs": 4}
             | {"ent_coef": 0.01},
         },
+    ),
+    "recall": Task(
+        "recall:Recall-v0",
+        60_000,
+        2,
+        {"ppo": f"--preset {shlex.quote(str(EXAMPLES / 'recall.toml'))}"},
+        {"a2c": {"n_envs": 16}, "ppo": {"n_envs": 16, "n_steps": 128}},
     ),
     "breakout": Task(
         "MinAtar/Breakout-v1",
@@ -95,9 +105,10 @@ TASKS = {
         2,
         {"ppo": "--preset halfcheetah"},
         {
+            "a2c": {"normalize": True, "n_envs": 1},
             "ppo": MUJOCO
             | {"batch_size": 64, "gamma": 0.98, "learning_rate": 2.0633e-05, "ent_coef": 0.000401762, "clip_range": 0.1}
-            | {"n_epochs": 20, "gae_lambda": 0.92, "max_grad_norm": 0.8, "vf_coef": 0.58096}
+            | {"n_epochs": 20, "gae_lambda": 0.92, "max_grad_norm": 0.8, "vf_coef": 0.58096},
         },
     ),
 }
