@@ -56,7 +56,9 @@ words_of() {
 # Sleep in a way that a signal's trap does not wait for.
 pause() {
     sleep "$1" &
-    wait "$!" || :
+    local sleeping=$!
+    # What is left of it would keep the job's output open.
+    wait "$sleeping" || kill "$sleeping" 2> /dev/null || :
 }
 
 # Do something some seconds later, unless this script has ended by then.
