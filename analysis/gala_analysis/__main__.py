@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import sys
 from typing import NoReturn
@@ -42,12 +43,17 @@ def main() -> NoReturn:
         sys.exit(0)
     if name not in COMMANDS:
         fail(f"{name!r} is no command; expected one of {', '.join(COMMANDS)}")
+    # Imported libraries stay to the end, so the garbage collector need not go through them.
+    gc.disable()
     try:
         command = importlib.import_module(f"gala_analysis.{name.replace('-', '_')}")
     except ModuleNotFoundError as error:
         if (error.name or "").startswith("gala_analysis"):
             raise
         fail(f"{NAME} needs {error.name}, which is not installed: pip install 'gala-mpi[analysis]'")
+    finally:
+        gc.freeze()
+        gc.enable()
     # An OSError of our own making says enough too.
     from gala_analysis.rank_file import RunError
 
