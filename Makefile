@@ -18,8 +18,8 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTHON ?= python3
 RANKS ?= 4
 DEMO_SECONDS ?= 120
-# Five at a time: many tests wait for ranks that are slow, silent or gone.
-PYTEST_ARGS ?= -n 5 --dist worksteal
+# Six at a time: many tests wait for ranks that are slow, silent or gone.
+PYTEST_ARGS ?= -n 6 --dist worksteal
 VENV := .venv
 BIN := $(VENV)/bin
 SECOND := .venv-openmpi
@@ -68,7 +68,7 @@ quick: style
 	GALA_MPI_SECOND_ENV=none $(BIN)/python -m pytest -q -m "not slow" $(T)
 
 check: style
-	GALA_MPI_SECOND_ENV=none $(BIN)/python -m pytest -q -n 2 --dist worksteal -m "not slow and (check or not job)" --durations=20
+	GALA_MPI_SECOND_ENV=none $(BIN)/python -m pytest -q -n 3 --dist worksteal -m "not slow and (check or not job)" --durations=20
 
 lint: style
 	$(BIN)/shellcheck -x -s bash jobs/*.sbatch jobs/*.pbs jobs/*.lsf jobs/*.sh tests/*.sh containers/bin/gala-mpi .ci/run \

@@ -47,6 +47,8 @@ atexit.register(SESSIONS.cleanup)
 # Idle threads of NumPy and torch are not to spin on cores that other tests need.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+# Imports and figures make millions of objects. By default Python looks for garbage after every 700.
+gc.set_threshold(50_000)
 # An example may be held up for seconds.
 settings.register_profile("shared machine", deadline=None)
 settings.load_profile("shared machine")
@@ -223,6 +225,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if STARTS_RANKS.intersection(getattr(item, "fixturenames", ())):
             item.add_marker("job")
     items.sort(key=lambda item: item.get_closest_marker("slow") is None)
+    if torch := sys.modules.get("torch"):
+        torch.set_num_threads(1)
     # What has been imported stays: Python's collector need not go through it again and again.
     gc.freeze()
 

@@ -3,7 +3,7 @@
 To import torch takes two seconds of a core, most of what a short run takes, and the tests start thousands of ranks.
 `[*Forks.command, *ARGS]` does what `python ARGS` does, so that a launcher can start it on every rank. It has a server
 fork, hands its descriptors, environment, folder and cores to the fork, passes signals on to it, and ends as it ends.
-Before ARGS run, nothing of this package has been imported, and no MPI.
+Before ARGS run, MPI has not been imported.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ import ctypes
 import fcntl
 import gc
 import importlib
-import json
+import marshal
 import os
 import pkgutil
 import platform
 import runpy
 import selectors
+import shlex
 import signal
 import socket
 import struct
@@ -33,31 +34,22 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import fork_client
+from fork_client import FORK, NUMBER
+
 IMPORTED = ("torch", "gymnasium", "h5py", "tyro", "rich.console")
-PACKAGES = ("cli", "gossip", "learning", "mpi", "storage", "train")
-NUMBER = struct.Struct("q")
+PACKAGES = ("cli", "gossip", "learning", "mpi", "status", "storage", "train")
 LONGEST = 200_000  # bytes of a request, which is one message
 MOST_DESCRIPTORS = 250  # Linux takes 253 with one
-FORK = "fork "  # and its number: the name of a process that has asked for one
-OWN_NAME = Path("/proc/self/comm")
 PR_SET_PDEATHSIG = 1  # of prctl
 NAMESPACES = ("net", "uts", "ipc", "mnt")
-# What launchers and users tell a program, of what can be caught.
-PASSED_ON = (
-    signal.SIGHUP,
-    signal.SIGINT,
-    signal.SIGQUIT,
-    signal.SIGTERM,
-    signal.SIGUSR1,
-    signal.SIGUSR2,
-    signal.SIGCONT,
-)
 
 
 class Forks:
     """A server of forks of `python`, an environment's. It ends when this process does.
 
     `command` is what takes the place of `python` in a command line whose next word is -W, -m, -c or a program.
+    `environment` is for job scripts: its `gala-mpi` is forked.
     """
 
     def __init__(self, python: str) -> None:
@@ -66,55 +58,28 @@ class Forks:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind(address)
             listener.listen(64)
-            serving = [python, __file__, "--serve", str(listener.fileno())]
+            serving = [python, __file__, str(listener.fileno())]
             self._server = subprocess.Popen(
                 serving, stdin=subprocess.PIPE, pass_fds=[listener.fileno()], start_new_session=True
             )
         # It needs nothing of the environment's, which takes Python longer to find than all that it does.
-        self.command = [python, "-I", "-S", __file__, address]
+        self.command = [python, "-I", "-S", fork_client.__file__, address]
+        self.environment = Path(self._folder.name)
+        _wrap_environment(Path(python).parent, self.environment / "bin", self.command)
 
 
-def ask(address: str, args: Sequence[str]) -> int:
-    """Have a fork run ARGS; the status that it ends with, as os.wait gives it."""
-    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    connection.connect(address)
-    inherited = [int(path.name) for path in Path("/proc/self/fd").iterdir() if _is_inherited(int(path.name))]
-    request = {
-        "args": args,
-        "environment": dict(os.environ),
-        "folder": str(Path.cwd()),
-        "cores": list(os.sched_getaffinity(0)),
-        "descriptors": inherited,
-        "ignored": [number for number in PASSED_ON if signal.getsignal(number) == signal.SIG_IGN],
-    }
-    socket.send_fds(connection, [json.dumps(request).encode()], inherited)
-    (pid,) = NUMBER.unpack(connection.recv(NUMBER.size))
-    OWN_NAME.write_text(f"{FORK}{pid}")
-    for number in set(PASSED_ON) - set(request["ignored"]):
-        signal.signal(number, lambda number, _: os.kill(pid, number))
-    return int(*NUMBER.unpack(connection.recv(NUMBER.size)))
+def _wrap_environment(real: Path, made: Path, python: Sequence[str]) -> None:
+    """Make the `bin` of an environment that is like a real one, except that its `gala-mpi` runs on `python`."""
+    made.mkdir()
+    (made / "activate").write_text(f'source "{real}/activate"\nPATH="{made}:$PATH"\n')
+    (made / "gala-mpi").write_text(f'#!/bin/sh\nexec {shlex.join(python)} -m gala_mpi "$@"\n')
+    (made / "gala-mpi").chmod(0o755)
 
 
 def program_of(pid: int) -> int:
     """The fork that a process has had made, or the process itself if it is no such one."""
     name = Path(f"/proc/{pid}/comm").read_text().strip()
     return int(name.removeprefix(FORK)) if name.startswith(FORK) else pid
-
-
-def _is_inherited(fd: int) -> bool:
-    try:
-        return os.get_inheritable(fd)
-    except OSError:  # that by which the folder was read
-        return False
-
-
-def end_as(status: int) -> None:
-    """End this process in the way that `status` says."""
-    if os.WIFSIGNALED(status):
-        with contextlib.suppress(OSError):  # SIGKILL
-            signal.signal(os.WTERMSIG(status), signal.SIG_DFL)
-        os.kill(os.getpid(), os.WTERMSIG(status))
-    os._exit(os.waitstatus_to_exitcode(status))
 
 
 def serve(listener: socket.socket) -> list[str]:
@@ -159,7 +124,7 @@ def serve(listener: socket.socket) -> list[str]:
                 os.close(fd)
             listener.detach()
             selector.close()
-            return _become(json.loads(said), received)
+            return _become(marshal.loads(said), received)
         for fd in received:
             os.close(fd)
         if pid < 0:  # who asked has ended already
@@ -249,7 +214,4 @@ def run(args: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == "--serve":
-        run(serve(socket.socket(fileno=int(sys.argv[2]))))
-    else:
-        end_as(ask(sys.argv[1], sys.argv[2:]))
+    run(serve(socket.socket(fileno=int(sys.argv[1]))))

@@ -25,6 +25,8 @@ MPS = Path(__file__).parent / "jobs" / "programs" / "nvidia-cuda-mps-control"
 NONE: Mapping[str, str] = MappingProxyType({})
 BASES = Path("/tmp")  # munge's own user reads a part of it, which it may not in a folder of pytest's
 WAIT_S = 400
+# Each question to Slurm starts a program.
+LOOK_EVERY_S = 0.5
 ONE_NODE = ("--nodes=1", "--ntasks-per-node=2", "--mem-per-cpu=1G", "--time=20")
 TWO_NODES = ("--nodes=2", "--ntasks-per-node=1", "--mem-per-cpu=1G", "--time=20")
 
@@ -136,7 +138,7 @@ def wait_for(happened: Callable[[], object], what: str) -> None:
     while not happened():
         if time.monotonic() > deadline:
             raise TimeoutError(what)
-        time.sleep(0.2)
+        time.sleep(LOOK_EVERY_S)
 
 
 class Site:

@@ -20,8 +20,7 @@ import pytest
 from gala_analysis.__main__ import main
 
 CONTEXT = multiprocessing.get_context("forkserver")
-# All that the commands import and that starts no thread, which a fork would lose.
-CONTEXT.set_forkserver_preload(["h5py", "pandas", "matplotlib.pyplot"])
+CONTEXT.set_forkserver_preload(["warm_server"])
 
 
 def analyse(*args: str | Path, timeout_s: float = 480) -> subprocess.CompletedProcess[str]:
@@ -29,6 +28,8 @@ def analyse(*args: str | Path, timeout_s: float = 480) -> subprocess.CompletedPr
     with pytest.MonkeyPatch.context() as patch:
         # Where the tests run there may be a notebook's.
         patch.setenv("MPLBACKEND", "Agg")
+        # The server does not get the path of this process.
+        patch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
         forkserver.ensure_running()
     command = ["gala-mpi-analysis", *map(str, args)]
     with tempfile.TemporaryDirectory() as folder:

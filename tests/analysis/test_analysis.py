@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import h5py
+import matplotlib.font_manager
 import numpy as np
 import pandas as pd
 import pytest
@@ -239,9 +240,8 @@ def test_drawings_come_out_whatever_the_environment_holds(script: str, tmp_path:
         recorder.close()
     environment = {"MPLBACKEND": "module://not_here.backend", "HOME": str(tmp_path), "PYTHONIOENCODING": "ascii"}
     # Who finds no list of fonts there makes one, and says so where that takes longer than 5 s.
-    fonts = "import matplotlib.font_manager; print(matplotlib.get_configdir())"
-    made = subprocess.run([sys.executable, "-c", fonts], capture_output=True, text=True, check=True)
-    environment["MPLCONFIGDIR"] = made.stdout.strip()
+    assert matplotlib.font_manager.fontManager.ttflist
+    environment["MPLCONFIGDIR"] = matplotlib.get_cachedir()
     command = [sys.executable, "-W", "error", "-m", "gala_analysis", script, str(run), "--out=~/figures"]
     done = subprocess.run(command, env={**os.environ, **environment}, capture_output=True, text=True, check=False)
     assert done.returncode == 0 and done.stderr == "", done.stderr

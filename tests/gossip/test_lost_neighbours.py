@@ -46,11 +46,10 @@ def started(
     pause_s: float = 0.05,
     budget: int = BUDGET,
     env: Mapping[str, str] | None = None,
-    forked: bool = True,
 ) -> Iterator[subprocess.Popen[str]]:
     """A run that has taken its first updates on all ranks."""
     settings = ("--total-steps", str(budget), "--neighbour-timeout-s", str(timeout_s), "--out", str(folder))
-    process = mpi.start(size, PACED, str(pause_s), *ARGS, *settings, *args, env=env, forked=forked)
+    process = mpi.start(size, PACED, str(pause_s), *ARGS, *settings, *args, env=env, forked=True)
     try:
         deadline = time.monotonic() + 360
         while not all(has_rows(folder / f"rank-{rank:05d}.h5", 6) for rank in range(size)):
@@ -139,7 +138,7 @@ def test_a_staleness_bound_does_not_hold_survivors_up(mpi: Mpi, tmp_path: Path) 
 @pytest.mark.parametrize("victim", [0, 2])
 def test_a_rank_that_is_stopped_for_good_does_not_hold_the_job(mpi: Mpi, victim: int, tmp_path: Path) -> None:
     # The kernel ends what is stopped and has lost its launcher, but no fork.
-    with started(mpi.surviving(), tmp_path / "run", 3, forked=False) as process:
+    with started(mpi.surviving(), tmp_path / "run", 3, env={"UNFORKED_RANK": str(victim)}) as process:
         stopped = rank_process(process.pid, victim)
         os.kill(stopped, signal.SIGSTOP)
         assert_survived(finish(process, 90), tmp_path / "run", 3, {victim})
@@ -221,7 +220,7 @@ def test_survivors_on_other_hosts_finish(cluster: Cluster, mpich: Mpi, victim: i
 def test_a_rank_that_is_stopped_for_good_does_not_hold_those_on_other_hosts(
     cluster: Cluster, mpi: Mpi, victim: int, tmp_path: Path
 ) -> None:
-    with started(on_cluster(cluster, mpi), tmp_path / "run", 3, forked=False) as process:  # as above
+    with started(on_cluster(cluster, mpi), tmp_path / "run", 3, env={"UNFORKED_RANK": str(victim)}) as process:
         os.kill(rank_on(cluster, victim), signal.SIGSTOP)
         assert_survived(finish(process, 90), tmp_path / "run", 3, {victim})
 

@@ -47,8 +47,7 @@ def test_every_message_in_shared_memory_is_whole_in_order_and_the_newest(mpi: Mp
     assert totals["tcp_bytes"] < totals["bytes_posted"] / 100
 
 
-@pytest.mark.check
-@pytest.mark.parametrize("size", IN_SHARED_MEMORY)
+@pytest.mark.parametrize("size", [pytest.param(2, marks=pytest.mark.check), 3, 5])
 def test_every_message_that_its_sender_stores_itself_is_whole_in_order_and_the_newest(mpi: Mpi, size: int) -> None:
     totals = exchange(mpi, size, IN_SHARED_MEMORY[size], "--shared")
     assert totals["streamed"] > totals["posted"] / 10

@@ -1,4 +1,7 @@
-"""The job scripts on a real Slurm of two nodes: to their end, and through what happens to jobs in a night."""
+"""The job scripts on a real Slurm of two nodes: to their end, and through what happens to jobs in a night.
+
+Most jobs have forked ranks, which start sooner. Jobs with REAL have ranks that are Slurm's own processes.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from conftest import ROOT, SECOND_ENV, Mpi
+from conftest import ROOT, SECOND_ENV, Mpi, forks
 from slurm import MPS, ONE_NODE, TWO_NODES, Site, Slurm, SlurmUnavailable, wait_for
 
 from gala_mpi.status.command import status_of
 
 ENVIRONMENT = Path(sys.executable).parent.parent
+REAL = {"GALA_MPI_ENV": str(ENVIRONMENT)}
 QUICK = ("--preset", "cartpole", "--total-steps", "2_000")
 ENDLESS = ("--preset", "cartpole", "--total-steps", "1_000_000_000", "--progress-every-s", "1")
 ENDLESS += ("--simulators", "1", "--wrapper", "slow:all_slow")
@@ -50,7 +54,7 @@ pytestmark = [
 def slurm() -> Iterator[Slurm]:
     with contextlib.ExitStack() as stack:
         try:
-            made = stack.enter_context(Slurm(ENVIRONMENT))
+            made = stack.enter_context(Slurm(forks(str(ENVIRONMENT / "bin" / "python")).environment))
         except SlurmUnavailable as error:
             if os.environ.get("GALA_MPI_REQUIRE_SLURM"):
                 pytest.fail(f"a Slurm is required: {error}")
@@ -68,9 +72,14 @@ def site(slurm: Slurm, tmp_path: Path) -> Iterator[Site]:
         made.close()
 
 
+def forked_by(mpi: Mpi) -> dict[str, str]:
+    """The variables of a job whose forked ranks use this library."""
+    return {**dict(mpi.environment), "GALA_MPI_ENV": str(forks(mpi.python).environment)}
+
+
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
 def test_a_run_over_two_nodes_ends(site: Site, launcher: str) -> None:
-    job = site.train(*QUICK, GALA_MPI_LAUNCHER=launcher)
+    job = site.train(*QUICK, GALA_MPI_LAUNCHER=launcher, **REAL)
     assert site.ends(job) == 0
     log = site.log(job)
     assert f", gala-mpi {job}, restart 0\n" in log and "job: 2 ranks of 1 core(s) on n[1-2]\n" in log
@@ -93,7 +102,7 @@ def test_a_job_goes_on_after_its_limit_and_after_a_requeue_and_ends_when_it_is_c
     slurm = site.slurm
     with (site.folder / "jobs" / "env.sh").open("a") as site_settings:
         site_settings.write(CANCELLED_MEANWHILE)
-    job = site.train(*ENDLESS)
+    job = site.train(*ENDLESS, **REAL)
     site.says(job, "steps/s")
     # Its limit is near.
     slurm.warn(job)
@@ -136,7 +145,7 @@ def test_slurm_itself_tells_a_job_of_its_limit(site: Site) -> None:
 @pytest.mark.parametrize(("launcher", "told"), [("srun", ["--signal=USR1"]), ("mpirun", ["--batch", "--signal=TERM"])])
 def test_a_job_that_a_user_tells_to_end_ends_in_order(site: Site, launcher: str, told: list[str]) -> None:
     """scancel alone gives the ranks no time."""
-    job = site.train(*ENDLESS, GALA_MPI_LAUNCHER=launcher)
+    job = site.train(*ENDLESS, GALA_MPI_LAUNCHER=launcher, **REAL)
     site.says(job, "steps/s")
     site.slurm.run("scancel", *told, str(job))
     assert site.ends(job) == 75
@@ -147,7 +156,7 @@ def test_a_job_that_a_user_tells_to_end_ends_in_order(site: Site, launcher: str,
 def test_a_job_that_is_preempted_goes_on_later(site: Site, mpis: dict[str, Mpi], started_by: str) -> None:
     slurm, env = site.slurm, {"GALA_MPI_LAUNCHER": started_by.partition(" ")[0]}
     if "Open MPI" in started_by:
-        env |= {**dict(mpis["openmpi"].environment), "GALA_MPI_ENV": str(SECOND_ENV)}
+        env |= forked_by(mpis["openmpi"])
     job = site.train(*ENDLESS, **env)
     site.says(job, "steps/s")
     urgent = site.submit("--partition=urgent", "--nodes=2", "--exclusive", "--output=/dev/null", "--wrap=sleep 1")
@@ -183,7 +192,7 @@ def test_the_survivors_of_a_killed_rank_tell_the_jobs_code(site: Site, launcher:
 
 def test_where_all_ranks_end_with_one_the_job_begins_them_again(site: Site, mpis: dict[str, Mpi]) -> None:
     """As Slurm has it with PMIx."""
-    env = {**dict(mpis["openmpi"].environment), "GALA_MPI_ENV": str(SECOND_ENV)}
+    env = forked_by(mpis["openmpi"])
     job = site.train(*ENDLESS, "--checkpoint-every-s", "1", nodes=ONE_NODE, GALA_MPI_LAUNCHER="srun", **env)
     site.says(job, "steps/s", 2)
     os.kill(site.ranks(job)[1], signal.SIGKILL)
@@ -199,7 +208,7 @@ def test_a_rank_that_is_killed_before_mpi_starts_does_not_hold_the_allocation(si
     program.chmod(0o755)
     with (site.folder / "jobs" / "env.sh").open("a") as site_settings:
         site_settings.write('environment="" PATH="$PWD/bin:$GALA_MPI_ENV/bin:$PATH"\n')
-    job = site.train(*QUICK, GALA_MPI_LAUNCHER="srun", GALA_MPI_START_TIMEOUT_S="5")
+    job = site.train(*QUICK, GALA_MPI_LAUNCHER="srun", GALA_MPI_START_TIMEOUT_S="5", **REAL)
     assert site.ends(job) != 0
     # A rank may be killed by chance, so there are three starts.
     assert site.log(job).count("error: MPI has not started within 5 s") == 3
@@ -227,7 +236,7 @@ def test_ranks_that_outlive_their_nodes_daemon_keep_the_run_until_they_end(site:
 
 def test_a_job_that_loses_one_of_its_nodes_goes_on_when_it_is_back(site: Site, mpis: dict[str, Mpi]) -> None:
     """Open MPI tells the other ranks to end. Slurm finds the dead node later."""
-    slurm, env = site.slurm, {**dict(mpis["openmpi"].environment), "GALA_MPI_ENV": str(SECOND_ENV)}
+    slurm, env = site.slurm, forked_by(mpis["openmpi"])
     job = site.train(*ENDLESS, **env)
     site.says(job, "steps/s", 2)
     slurm.kill_node("n2", whole=True)
@@ -242,7 +251,7 @@ def test_a_job_that_loses_one_of_its_nodes_goes_on_when_it_is_back(site: Site, m
 
 def test_a_job_whose_node_dies_goes_on_on_another(site: Site) -> None:
     slurm = site.slurm
-    job = site.train(*ENDLESS, "--checkpoint-every-s", "1", nodes=("--nodelist=n2", *ONE_NODE))
+    job = site.train(*ENDLESS, "--checkpoint-every-s", "1", nodes=("--nodelist=n2", *ONE_NODE), **REAL)
     site.says(job, "steps/s", 2)
     slurm.kill_node("n2", whole=True)
     try:

@@ -21,7 +21,7 @@ from types import SimpleNamespace
 import h5py
 import numpy as np
 import pytest
-from conftest import Mpi, finish
+from conftest import Mpi, either, finish, forks
 from test_cli import assert_closed
 
 from gala_mpi import files
@@ -428,7 +428,10 @@ def test_a_file_on_a_disk_of_any_size_stays_readable(space: int, small_disk: Pat
     """Whatever does not fit any more: a chunk, its index, or the file's own list of rows."""
     path = rank_file(small_disk, 0)
     with subprocess.Popen(
-        [sys.executable, "-c", WRITER, str(path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        [*forks(either().python).command, "-c", WRITER, str(path)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
     ) as writer:
         assert writer.stdin is not None and writer.stdout is not None
 

@@ -109,7 +109,6 @@ def test_all_ranks_share_the_runs_attributes(one_mpi: Mpi, once: Once) -> None:
     assert (run / "config.toml").exists()
 
 
-@pytest.mark.check
 def test_all_reduce_keeps_every_rank_on_the_same_parameters(mpi: Mpi, once: Once) -> None:
     run = short_runs(once, mpi, 3) / "allreduce"
     tables = [rows(run, rank, "updates") for rank in range(3)]
