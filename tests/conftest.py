@@ -14,17 +14,19 @@ import functools
 import gc
 import json
 import os
+import select
 import shutil
 import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import pytest
 from cluster import Cluster, ClusterUnavailable
@@ -145,6 +147,30 @@ def finish(process: subprocess.Popen[str], timeout_s: float) -> subprocess.Compl
         out, err = process.communicate()
         pytest.fail(f"no end after {timeout_s:g} s: {process.args}\n{out[-2000:]}\n{err[-4000:]}")
     return subprocess.CompletedProcess(process.args, process.returncode, out, err)
+
+
+def wait_while_running(process: subprocess.Popen[str], happened: Callable[[], object], what: str) -> None:
+    """Wait until something has happened. A job that ends first, or never gets there, is a failure."""
+    deadline = time.monotonic() + 90 * PATIENCE
+    while not happened():
+        if process.poll() is not None or time.monotonic() > deadline:
+            kill(process)
+            pytest.fail(f"waited in vain for {what}: {process.communicate()}")
+        time.sleep(0.2)
+
+
+def read_until(process: subprocess.Popen[str], stream: IO[str] | None, enough: Callable[[str], object]) -> str:
+    """Read a job's output until the text is enough. `finish` gives what comes after it."""
+    assert stream is not None
+    found = bytearray()
+
+    def has_enough() -> object:
+        if select.select([stream], [], [], 0)[0]:
+            found.extend(os.read(stream.fileno(), 2**16))
+        return enough(found.decode(errors="replace"))
+
+    wait_while_running(process, has_enough, "its output")
+    return found.decode(errors="replace")
 
 
 def told(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:

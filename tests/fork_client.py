@@ -13,13 +13,16 @@ import struct
 import sys
 
 NUMBER = struct.Struct("q")
-FORK = "fork "  # and its number: the name of a process that has asked for one
+# With the fork's number, this names the process that has asked for it. Slurm overlooks a name that has a space.
+FORK = "fork-"
 # What launchers and users tell a program, of what can be caught.
 PASSED_ON = [getattr(_signal, f"SIG{name}") for name in ("HUP", "INT", "QUIT", "TERM", "USR1", "USR2", "CONT")]
 
 
 def ask(address: str, args: list[str]) -> int:
     """Have a fork run ARGS; the status that it ends with, as os.wait gives it."""
+    # The server may still be importing. Signals wait until there is a fork to pass them on to.
+    blocked = _signal.pthread_sigmask(_signal.SIG_BLOCK, PASSED_ON)
     connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
     connection.connect(address)
     inherited = list(filter(_is_inherited, map(int, os.listdir("/proc/self/fd"))))
@@ -39,6 +42,7 @@ def ask(address: str, args: list[str]) -> int:
         name.write(f"{FORK}{pid}")
     for number in set(PASSED_ON) - set(ignored):
         _signal.signal(number, lambda number, _: _pass_on(pid, number))
+    _signal.pthread_sigmask(_signal.SIG_SETMASK, blocked)
     return int(*NUMBER.unpack(connection.recv(NUMBER.size)))
 
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 from conftest import MPICH_SLEEPS, clean_environment
+from forked import program_of
 
 SCRIPT = Path(__file__).with_name("slurm.sh")
 # A stand-in for NVIDIA's.
@@ -193,7 +194,7 @@ class Site:
                 if b"train" in words and any(b"python" in word for word in words[:1]):
                     of = dict(variable.split(b"=", 1) for variable in variables if b"=" in variable)
                     if of[b"SLURM_JOB_ID"] == str(job).encode():
-                        found[int(of.get(b"PMI_RANK") or of[b"SLURM_PROCID"])] = int(entry.name)
+                        found[int(of.get(b"PMI_RANK") or of[b"SLURM_PROCID"])] = program_of(int(entry.name))
         return [found[rank] for rank in sorted(found)]
 
     def close(self) -> None:

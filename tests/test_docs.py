@@ -166,6 +166,8 @@ def test_every_column_that_measures_something_has_a_word_in_reading() -> None:
     names_and_times = {"time_s", "update", "agent_steps", "env_index", "rank", "sketch", "kind", "text", "device"}
     silent = {column.name for table in TABLES for column in table.columns} - READING.keys() - names_and_times
     assert not silent, f"gala_mpi/storage/schema.py: columns without a word in READING: {silent}"
+    half = [name for name, text in READING.items() if "Bad: " not in text and not text.startswith("as `")]
+    assert not half, f"gala_mpi/storage/schema.py: READING does not say what is `Bad: ` for {half}"
 
 
 def test_every_word_in_reading_is_on_a_column() -> None:
@@ -201,6 +203,22 @@ def test_every_column_that_a_page_names_exists() -> None:
         unknown = set(found) - columns
         assert not unknown, f"{page} names columns that no table of gala_mpi/storage/schema.py has: {unknown}"
     assert len(found) > 3
+
+
+def test_every_name_with_an_underscore_is_in_the_code() -> None:
+    """Columns and settings that a page names without their table or their dashes."""
+    folders = ("gala_mpi", "analysis", "benchmarks", "examples", "jobs", "src")
+    files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.suffix in (".py", ".sh", ".c")]
+    known = {word for path in files for word in re.findall(r"\w+", path.read_text("utf-8"))}
+    known |= {column.name for table in TABLES for column in table.columns}
+    known |= {name for path in (ROOT / "tests").rglob("*.py") for name in re.findall(r"test_\w+", path.read_text())}
+    # Of Slurm, EasyBuild and BlueFog.
+    known |= {"slurm_job_id", "slurm_job_name", "exts_list"}
+    known |= {"win_put", "neighbor_allreduce", "hierarchical_neighbor_allreduce"}
+    # That page names what a developer is about to add.
+    text = "".join(page.read_text("utf-8") for page in PAGES if page.name != "developing.md")
+    unknown = set(re.findall(r"`([a-z]+(?:_[a-z]+)+)`", text)) - known
+    assert not unknown, f"the documentation names what the code does not have: {unknown}"
 
 
 def test_every_counter_that_the_library_page_names_exists() -> None:

@@ -45,6 +45,7 @@ def analyse(*args: str | Path, timeout_s: float = 480) -> subprocess.CompletedPr
 
 def _run(command: Sequence[str], said: Sequence[Path]) -> None:
     """In the new process: the command line, which ends as its SystemExit says."""
+    assert "warm_server" in sys.modules, "the server could not import it"
     for descriptor, path in enumerate(said, 1):
         with path.open("wb") as file:
             os.dup2(file.fileno(), descriptor)

@@ -65,11 +65,11 @@ def test_what_ranks_exchange_passes_the_links_unless_they_share_a_host(cluster: 
 @pytest.mark.parametrize("slow", [0, 1])
 def test_a_link_is_no_faster_than_its_limit_whichever_end_it_is_at(cluster: Cluster, mpi: Mpi, slow: int) -> None:
     on_cluster = cluster.mpi(mpi)
-    unlimited = transfer(on_cluster, 2, "--mbytes", str(MEGABYTES))["send_s"]
+    expected = MESSAGE_BYTES * 8 / 20e6
+    # Other work can only make a transfer slower.
+    assert any(transfer(on_cluster, 2, "--mbytes", str(MEGABYTES))["send_s"] < 0.8 * expected for _ in range(5))
     cluster.limit(cluster.hosts[slow], "20mbit")
     limited = transfer(on_cluster, 2, "--mbytes", str(MEGABYTES))["send_s"]
-    expected = MESSAGE_BYTES * 8 / 20e6
-    assert unlimited < 0.8 * expected
     assert 0.8 * expected < limited < 5 * expected
 
 

@@ -12,18 +12,21 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from itertools import starmap
 from pathlib import Path
 
 import h5py
 import numpy as np
 import pytest
 from cluster import Cluster
-from conftest import ROOT, Mpi, finish, kill, rank_process
+from conftest import ROOT, Mpi, finish, kill, rank_process, wait_while_running
 from forked import program_of
 from test_cli import has_rows
 from test_training import rows
 
 from gala_mpi.status.command import status_of
+from gala_mpi.storage.run_folder import rank_file
 
 PACED = str(ROOT / "tests" / "train" / "programs" / "paced.py")
 # 8 steps in 50 ms or more: some 8 s for three ranks, 12 s for two. Alone, the budget outlasts what happens to ranks.
@@ -31,6 +34,7 @@ BUDGET = 4_000
 ARGS = ("--preset", "cartpole", "--simulators", "2", "--rollout-steps", "4", "--flush-every-s", "0.2")
 ARGS += ("--record-every", "1")
 EXIT_LOST = 3
+TIMEOUT_S = 4.0
 # No rank is held up for so long on a busy machine. The budget outlasts it (four ranks take 640 steps a second): who
 # finds a loss only at the end of the run may end the job before the others have told of it.
 PATIENT_S, PATIENT_BUDGET = 8.0, 9_000
@@ -42,7 +46,7 @@ def started(
     folder: Path,
     size: int,
     *args: str,
-    timeout_s: float = 4.0,
+    timeout_s: float = TIMEOUT_S,
     pause_s: float = 0.05,
     budget: int = BUDGET,
     env: Mapping[str, str] | None = None,
@@ -93,18 +97,63 @@ def assert_nobody_else_was_missed(done: subprocess.CompletedProcess[str], lost: 
     assert missed(done.stderr) == lost
 
 
-def assert_mixed_again(folder: Path, size: int, victim: int) -> None:
-    """The rank after the victim in the ring lost it, found it, and then mixed most of what it can have sent."""
-    after = (victim + 1) % size
-    lost = rows(folder, after, "neighbours")["lost"]
-    updates = rows(folder, after, "updates")
-    mixed = updates["messages_mixed"]
-    assert lost.any() and not lost[-1]
-    back = int(np.flatnonzero(lost)[-1]) + 1
-    # There is one message for each of the victim's updates, and one is mixed at each of its own: one may be slower.
-    sent = int((rows(folder, victim, "updates")["time_s"] > updates["time_s"][back]).sum())
-    assert sent > 0.25 * (len(mixed) - back)
-    assert mixed[-1] - mixed[back] > 0.5 * min(len(mixed) - back, sent) > 10
+@dataclass
+class Absence:
+    """A run in which one rank is away for a while. It lasts until the test has seen what it waits for."""
+
+    process: subprocess.Popen[str]
+    folder: Path
+    size: int
+    victim: int
+
+    @property
+    def after(self) -> int:
+        """The rank after the victim in the ring."""
+        return (self.victim + 1) % self.size
+
+    def _seen(self) -> np.ndarray:
+        """What that rank has recorded of the victim."""
+        neighbours = rows(self.folder, self.after, "neighbours")
+        return neighbours[neighbours["rank"] == self.victim]
+
+    def wait_until_lost(self) -> None:
+        """Until the victim is lost, and every other rank has made 30 updates since."""
+        wait_while_running(self.process, lambda: self._seen()["lost"][-1], "the loss")
+        others = set(range(self.size)) - {self.victim}
+        wanted = {rank_file(self.folder, rank): len(rows(self.folder, rank, "updates")) + 30 for rank in others}
+        wait_while_running(self.process, lambda: all(starmap(has_rows, wanted.items())), "updates of the others")
+
+    def _mixes_again(self) -> bool:
+        """Whether the next rank has found the victim again, and has mixed most of what it can have sent since."""
+        seen = self._seen()
+        back_s = seen["time_s"][seen["lost"]][-1]
+        own, sent = (rows(self.folder, rank, "updates") for rank in (self.after, self.victim))
+        own, sent = own[own["time_s"] > back_s], sent[sent["time_s"] > back_s]
+        # Each update of the victim sends one message, and each of its own mixes one. Either may be the slower.
+        most = min(len(own), len(sent))
+        return most > 40 and len(sent) > 0.25 * len(own) and np.ptp(own["messages_mixed"]) > 0.5 * most
+
+    def end_when_mixed_again(self) -> str:
+        """The run must end as if nothing had happened. Returns its warnings."""
+        wait_while_running(self.process, self._mixes_again, "mixes with the rank that is back")
+        self.folder.with_name("up").touch()
+        done = finish(self.process, 90)
+        assert done.returncode == 0 and not self._seen()["lost"][-1], done.stderr
+        return done.stderr
+
+    def stop_for_a_while(self, pid: int) -> str:
+        """Stop the victim's process until it is lost. Returns the run's warnings."""
+        os.kill(pid, signal.SIGSTOP)
+        self.wait_until_lost()
+        os.kill(pid, signal.SIGCONT)
+        return self.end_when_mixed_again()
+
+
+@contextlib.contextmanager
+def absence(mpi: Mpi, folder: Path, size: int, victim: int) -> Iterator[Absence]:
+    """Start such a run in `folder`."""
+    with started(mpi, folder / "run", size, budget=10**9, env={"TIME_IS_UP": str(folder / "up")}) as process:
+        yield Absence(process, folder / "run", size, victim)
 
 
 @pytest.mark.parametrize("victim", [0, 1, 2])
@@ -159,19 +208,13 @@ def test_two_of_four_ranks_may_be_killed(one_mpi: Mpi, victims: set[int], tmp_pa
 
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_stopped_rank_that_comes_back_is_mixed_with_again(mpi: Mpi, victim: int, tmp_path: Path) -> None:
-    with started(mpi, tmp_path / "run", 3, timeout_s=2.0) as process:
-        stopped = rank_process(process.pid, victim)
-        os.kill(stopped, signal.SIGSTOP)
-        time.sleep(4)
-        os.kill(stopped, signal.SIGCONT)
-        done = finish(process, 90)
-        assert done.returncode == 0, done.stderr
-        assert f"rank {victim} is back in the run" in done.stderr
-        events = rows(tmp_path / "run", (victim + 1) % 3, "events")
-        assert events["kind"][events["rank"] == victim].tolist() == [b"lost", b"back"]
-        # The others went on while it could not look.
-        assert not missed(done.stderr, f"[{victim}/3] WARNING: ")
-        assert_mixed_again(tmp_path / "run", 3, victim)
+    with absence(mpi, tmp_path, 3, victim) as run:
+        said = run.stop_for_a_while(rank_process(run.process.pid, victim))
+    assert f"rank {victim} is back in the run" in said
+    events = rows(run.folder, run.after, "events")
+    assert events["kind"][events["rank"] == victim].tolist() == [b"lost", b"back"]
+    # The others went on while it could not look.
+    assert not missed(said, f"[{victim}/3] WARNING: ")
 
 
 def test_a_dead_rank_is_found_although_updates_take_most_of_the_timeout(mpi: Mpi, tmp_path: Path) -> None:
@@ -251,41 +294,27 @@ def test_when_a_hosts_first_rank_is_killed_nobody_else_is_lost(
 
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_stopped_rank_on_another_host_comes_back(cluster: Cluster, mpi: Mpi, victim: int, tmp_path: Path) -> None:
-    with started(on_cluster(cluster, mpi), tmp_path / "run", 3, timeout_s=2.0) as process:
-        stopped = rank_on(cluster, victim)
-        os.kill(stopped, signal.SIGSTOP)
-        time.sleep(4)
-        os.kill(stopped, signal.SIGCONT)
-        done = finish(process, 90)
-        assert done.returncode == 0, done.stderr
-        assert_mixed_again(tmp_path / "run", 3, victim)
+    with absence(on_cluster(cluster, mpi), tmp_path, 3, victim) as run:
+        run.stop_for_a_while(rank_on(cluster, victim))
 
 
 def test_neighbours_inside_a_node_go_on_beside_a_silent_one_elsewhere(
     cluster: Cluster, mpich: Mpi, tmp_path: Path
 ) -> None:
     """Ranks 0 and 1 share a node, and rank 1 sends to rank 2, which is stopped for a while."""
-    with started(on_cluster(cluster, mpich, 2), tmp_path / "run", 4, timeout_s=2.0) as process:
-        stopped = rank_on(cluster, 2)
-        os.kill(stopped, signal.SIGSTOP)
-        time.sleep(4)
-        os.kill(stopped, signal.SIGCONT)
-        done = finish(process, 90)
-        assert done.returncode == 0, done.stderr
-        assert_mixed_again(tmp_path / "run", 4, 2)
-        for rank in (0, 1):
-            assert np.diff(rows(tmp_path / "run", rank, "updates")["time_s"]).max() < 2
+    with absence(on_cluster(cluster, mpich, 2), tmp_path, 4, 2) as run:
+        run.stop_for_a_while(rank_on(cluster, 2))
+    # Neither has waited until rank 2 was lost.
+    for rank in (0, 1):
+        assert np.diff(rows(run.folder, rank, "updates")["time_s"]).max() < 0.75 * TIMEOUT_S
 
 
 def test_a_host_that_is_cut_off_for_a_while_is_mixed_with_again(cluster: Cluster, mpi: Mpi, tmp_path: Path) -> None:
-    # It may take seconds until a link that was cut carries again.
-    with started(on_cluster(cluster, mpi), tmp_path / "run", 3, timeout_s=2.0, budget=5_600) as process:
+    with absence(on_cluster(cluster, mpi), tmp_path, 3, 1) as run:
         cluster.cut(cluster.hosts[1])
-        time.sleep(4)
+        run.wait_until_lost()
         cluster.heal(cluster.hosts[1])
-        done = finish(process, 90)
-        assert done.returncode == 0, done.stderr
-        assert_mixed_again(tmp_path / "run", 3, 1)
+        run.end_when_mixed_again()
 
 
 @pytest.mark.parametrize("size", [2, 4])

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import h5py
 import numpy as np
@@ -13,18 +13,16 @@ from conftest import Mpi
 from gala_mpi.stopwatch import LEARN, PARTS, ROLLOUT, Stopwatch, profile_table
 
 
-def test_laps_add_up_to_the_time_that_passed() -> None:
-    settled = []
-    begin = time.perf_counter()
+def test_laps_add_up_to_the_time_that_passed(monkeypatch: pytest.MonkeyPatch) -> None:
+    settled, now_s = [], 100.0
+    monkeypatch.setattr("gala_mpi.stopwatch.time", SimpleNamespace(perf_counter=lambda: now_s))
     watch = Stopwatch(lambda: settled.append(1))
-    time.sleep(0.02)
+    now_s += 2
     watch.lap("emulator")
     watch.lap("forward")
-    time.sleep(0.01)
+    now_s += 1
     watch.lap("backward")
-    passed = time.perf_counter() - begin
-    assert watch.seconds["emulator"] >= 0.02 and watch.seconds["forward"] < 0.01 and watch.seconds["backward"] >= 0.01
-    assert sum(watch.seconds.values()) == pytest.approx(passed, abs=0.005)
+    assert watch.seconds == dict.fromkeys(PARTS, 0.0) | {"emulator": 2.0, "backward": 1.0}
     assert watch.sum(*ROLLOUT) + watch.sum(*LEARN) == pytest.approx(sum(watch.seconds.values()))
     assert len(settled) == 3
 

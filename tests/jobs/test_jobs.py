@@ -470,8 +470,10 @@ def test_under_pbs_a_job_tells_itself_of_its_limit_and_submits_itself_again(tmp_
     environment = stand_ins(tmp_path)
     command(tmp_path, "qstat", "echo '    Resource_List.walltime = 01:00:00'")
     command(tmp_path, "qsub", f'echo "$@" with $GALA_MPI_OUT $GALA_MPI_ARGS >> {tmp_path}/queue')
-    command(tmp_path, "sleep", '[ "${1%.*}" -gt 1000 ] && exec /bin/sleep 0.5 || exec /bin/sleep "$1"')
-    command(environment, "mpirun", "trap 'exit 138' USR1\necho mpirun \"$@\"\nwhile :; do /bin/sleep 0.1; done")
+    until_started = f"until [ -e {tmp_path}/started ]; do /bin/sleep 0.1; done"
+    command(tmp_path, "sleep", f'[ "${{1%.*}}" -gt 1000 ] || exec /bin/sleep "$1"\n{until_started}')
+    runs = f'echo mpirun "$@"\ntouch {tmp_path}/started\nwhile :; do /bin/sleep 0.1; done'
+    command(environment, "mpirun", f"trap 'exit 138' USR1\n{runs}")
     given = {**pbs(tmp_path), "GALA_MPI_ARGS": "--seed 2"}
     ended = finish(start(tmp_path, script="train.pbs", launcher="auto", environment=environment, given=given), 60)
     assert ended.returncode == 75, ended

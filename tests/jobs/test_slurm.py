@@ -157,6 +157,8 @@ def test_a_job_that_is_preempted_goes_on_later(site: Site, mpis: dict[str, Mpi],
     slurm, env = site.slurm, {"GALA_MPI_LAUNCHER": started_by.partition(" ")[0]}
     if "Open MPI" in started_by:
         env |= forked_by(mpis["openmpi"])
+    elif started_by == "srun":
+        env |= REAL
     job = site.train(*ENDLESS, **env)
     site.says(job, "steps/s")
     urgent = site.submit("--partition=urgent", "--nodes=2", "--exclusive", "--output=/dev/null", "--wrap=sleep 1")
@@ -216,7 +218,7 @@ def test_a_rank_that_is_killed_before_mpi_starts_does_not_hold_the_allocation(si
 
 def test_ranks_that_outlive_their_nodes_daemon_keep_the_run_until_they_end(site: Site) -> None:
     slurm = site.slurm
-    job = site.train(*ENDLESS, nodes=("--nodelist=n2", *ONE_NODE))
+    job = site.train(*ENDLESS, nodes=("--nodelist=n2", *ONE_NODE), **REAL)
     site.says(job, "steps/s")
     ranks = site.ranks(job)
     slurm.script("kill-node", "n2")
@@ -337,10 +339,12 @@ def test_a_member_of_an_array_that_is_told_goes_on_alone(site: Site) -> None:
 
 def test_a_comparison_that_is_told_goes_on_where_it_was(site: Site) -> None:
     slurm = site.slurm
-    budget = ("--preset", "cartpole", "--total-steps", "30_000", "--progress-every-s", "0.5")
+    budget = ("--preset", "cartpole", "--total-steps", "2_000", "--simulators", "1", "--wrapper", "slow:held")
+    (site.folder / "hold").touch()
     job = site.submit(*ONE_NODE, "jobs/compare.sbatch", *budget)
     folder = site.folder / "runs" / f"compare-{job}"
     wait_for(lambda: list(folder.glob("allreduce/checkpoints/rank-00001/segment-0-*")), "the second run")
+    (site.folder / "hold").unlink()
     slurm.warn(job)
     site.says(job, "into the queue again")
     assert site.ends(job) == 0

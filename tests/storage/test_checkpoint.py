@@ -501,7 +501,8 @@ def write(segment):
         recorder.flush()
         about = replace(facts, update=number)
         folder.save({"big": np.full(50_000, number, np.float32)}, about, best=number % 3 == 0)
-        print(number, flush=True)
+        # One call: an unbuffered print may be killed before its end of line.
+        os.write(1, b"%d\\n" % number)
 
 for line in sys.stdin:
     child = os.fork()

@@ -416,10 +416,12 @@ from gala_mpi.train.signals import StopRequest, heard_by
 stop = StopRequest()
 with heard_by(stop):
     for _ in range(2):
+        reads, writes = os.pipe()
         child = os.fork()
         if child == 0:
+            os.write(writes, b"!")
             time.sleep(60)
-        time.sleep(0.2)
+        os.read(reads, 1)
         os.kill(child, signal.SIGTERM)
         print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
         time.sleep(1.5)

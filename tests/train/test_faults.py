@@ -21,7 +21,7 @@ from types import SimpleNamespace
 import h5py
 import numpy as np
 import pytest
-from conftest import Mpi, either, finish, forks
+from conftest import Mpi, finish, forks, read_until
 from test_cli import assert_closed
 
 from gala_mpi import files
@@ -34,6 +34,7 @@ from gala_mpi.storage.run_folder import rank_file
 from gala_mpi.storage.schema import TABLES
 
 TRAIN = ("-m", "gala_mpi", "train", "--preset", "cartpole", "--record-every", "1", "--flush-every-s", "0.2")
+PACED = str(Path(__file__).parent / "programs" / "paced.py")
 LONG = ("--total-steps", "100_000_000")
 
 # A fault in rank 1, after some updates.
@@ -234,8 +235,10 @@ def fill(place: Path) -> Path:
     return filler
 
 
-def start(mpi: Mpi, run: Path, *args: str) -> subprocess.Popen[str]:
-    return mpi.start(2, *TRAIN, *args, "--checkpoint-every-s", "0.5", "--out", str(run), forked=True)
+def start(mpi: Mpi, run: Path, up: Path) -> subprocess.Popen[str]:
+    """A run that reaches its time limit when the file `up` is there."""
+    args = (*TRAIN[3:], *LONG, "--checkpoint-every-s", "0.5", "--out", str(run))
+    return mpi.start(2, PACED, "0", *args, env={"TIME_IS_UP": str(up)}, forked=True)
 
 
 def wait_for_rows(run: Path, count: int, newer_than: int = 0) -> None:
@@ -254,10 +257,12 @@ def wait_for_rows(run: Path, count: int, newer_than: int = 0) -> None:
 
 def test_a_full_disk_is_waited_out(mpi: Mpi, small_disk: Path) -> None:
     run = small_disk / "run"
-    process = start(mpi, run, *LONG)
+    process = start(mpi, run, small_disk.with_name("up"))
     wait_for_rows(run, 5)
     filler = fill(small_disk)
-    time.sleep(6)
+    ends = (".h5: metrics cannot be written", ": no checkpoint can be written")
+    warnings = [f"rank-{rank:05d}{end}" for rank in range(2) for end in ends]
+    read_until(process, process.stderr, lambda said: all(warning in said for warning in warnings))
     # All that is there can be read, on a disk that is still full.
     before = [len(updates(run, rank)) for rank in range(2)]
     newest = 0
@@ -275,8 +280,6 @@ def test_a_full_disk_is_waited_out(mpi: Mpi, small_disk: Path) -> None:
     done = finish(process, 60)
     assert done.returncode == 75, done.stderr
     for rank in range(2):
-        assert f"rank-{rank:05d}.h5: metrics cannot be written" in done.stderr
-        assert f"rank-{rank:05d}: no checkpoint can be written" in done.stderr
         assert f"rank-{rank:05d}.h5: is written again" in done.stderr
         assert f"rank-{rank:05d}: checkpoints are written again" in done.stderr
         table = updates(run, rank)
@@ -288,11 +291,14 @@ def test_a_full_disk_is_waited_out(mpi: Mpi, small_disk: Path) -> None:
 def test_a_disk_that_stays_full_costs_what_could_not_be_written(one_mpi: Mpi, ended: str, small_disk: Path) -> None:
     """Also where the run was told to end: who queues it again at once would lose the same again."""
     run = small_disk / "run"
-    process = start(one_mpi, run, *LONG, "--time-limit-s", "20" if ended == "time" else "1000")
+    process = start(one_mpi, run, small_disk.with_name("up"))
     wait_for_rows(run, 1)
     fill(small_disk)
     if ended == "signal":
         process.send_signal(signal.SIGUSR1)
+    else:
+        read_until(process, process.stderr, lambda said: said.count("metrics cannot be written") >= 2)
+        small_disk.with_name("up").touch()
     done = finish(process, 100)
     assert done.returncode == 5, done.stderr
     assert "ranks that could not write all metrics, or their last checkpoint: 0, 1" in done.stdout
@@ -308,7 +314,7 @@ def test_a_folder_that_cannot_be_written_any_more_does_not_end_the_run(
 ) -> None:
     resize(small_disk, "size=200m")
     run = small_disk / "run"
-    process = start(one_mpi, run, *LONG, "--time-limit-s", "8")
+    process = start(one_mpi, run, small_disk.with_name("up"))
     wait_for_rows(run, 5)
     if how == "removed":
         # At once: it is being written.
@@ -318,12 +324,13 @@ def test_a_folder_that_cannot_be_written_any_more_does_not_end_the_run(
         # Files that are open for writing stay so: those are written on.
         subprocess.run(["mount", "-o", "bind", str(small_disk), str(small_disk)], check=True)
         subprocess.run(["mount", "-o", "remount,bind,ro", str(small_disk)], check=True)
+    warnings = [r"rank-0000\d: no checkpoint can be written \(.*(No such file|Read-only)"]
+    warnings += [r"rank-0000\d.h5: metrics cannot be written"] * (how == "removed")
+    read_until(process, process.stderr, lambda said: all(re.search(warning, said) for warning in warnings))
+    small_disk.with_name("up").touch()
     done = finish(process, 60)
     assert done.returncode == 5, done.stderr
-    assert re.search(r"rank-0000\d: no checkpoint can be written \(.*(No such file|Read-only)", done.stderr)
-    if how == "removed":
-        assert re.search(r"rank-0000\d.h5: metrics cannot be written", done.stderr)
-    else:
+    if how == "read-only":
         subprocess.run(["umount", str(small_disk)], check=True)
 
 
@@ -428,7 +435,7 @@ def test_a_file_on_a_disk_of_any_size_stays_readable(space: int, small_disk: Pat
     """Whatever does not fit any more: a chunk, its index, or the file's own list of rows."""
     path = rank_file(small_disk, 0)
     with subprocess.Popen(
-        [*forks(either().python).command, "-c", WRITER, str(path)],
+        [*forks(sys.executable).command, "-c", WRITER, str(path)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -447,7 +454,6 @@ def test_a_file_on_a_disk_of_any_size_stays_readable(space: int, small_disk: Pat
         for count in range(500, 15_000, 500):
             written = tell("flush")
             failures += not written
-            assert written or failures > 0
             with h5py.File(path, "r", swmr=True, locking=False) as file:
                 for table in ("episodes", "updates"):
                     rows = file[table]["update"]

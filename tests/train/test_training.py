@@ -10,7 +10,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from conftest import Mpi, Once
+from conftest import Mpi, Once, finish, read_until
 from several import train_all
 
 COMMAND = ("-m", "gala_mpi", "train", "--preset", "cartpole", "--flush-every-s", "0.5", "--record-every", "1")
@@ -362,10 +362,13 @@ def test_a_time_limit_ends_all_ranks(one_mpi: Mpi, tmp_path: Path) -> None:
 
 
 def test_progress_is_shown(one_mpi: Mpi, tmp_path: Path) -> None:
-    args = ("--time-limit-s", "8", "--total-steps", "900_000_000", "--progress-every-s", "1")
-    done = one_mpi.run(2, *COMMAND, *args, "--out", str(tmp_path / "run"))
-    lines = [line for line in done.stdout.splitlines() if "steps/s" in line and "left" in line]
-    assert len(lines) >= 3, done.stdout
+    args = ("--total-steps", "900_000_000", "--progress-every-s", "1", "--out", str(tmp_path / "run"))
+    process = one_mpi.start(2, *COMMAND, *args, forked=True)
+    said = read_until(process, process.stdout, lambda said: said.count("left\n") >= 3)
+    process.terminate()
+    finish(process, 60)
+    lines = [line for line in said.splitlines() if "steps/s" in line and "left" in line]
+    assert len(lines) >= 3, said
     steps = [int(re.search(r"([\d,]+) of 900,000,000 steps", line).group(1).replace(",", "")) for line in lines]
     assert all(later > sooner for sooner, later in itertools.pairwise(steps))
     for word in ("mean return", r"over [1-9]\d* episodes", "staleness"):

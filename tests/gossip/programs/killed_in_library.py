@@ -41,7 +41,7 @@ def names_the_lost(call: Callable[..., object]) -> None:
 def main() -> None:
     faulthandler.dump_traceback_later(HANGS_AFTER_S, exit=True)
     in_close = "--in-close" in sys.argv
-    gossip = gala_mpi.Gossip(np.zeros(1000, np.float32), COMM, neighbour_timeout_s=1.0)
+    gossip = gala_mpi.Gossip(np.zeros(1000, np.float32), COMM, neighbour_timeout_s=3.0)
     for _ in range(20):
         gossip.step()
         time.sleep(PAUSE_S)

@@ -21,9 +21,7 @@ import time
 from collections.abc import Callable
 
 import numpy as np
-import torch
 from mpi4py import MPI
-from torch import nn
 
 import gala_mpi
 
@@ -32,21 +30,12 @@ COMM = MPI.COMM_WORLD
 RANK, SIZE = COMM.rank, COMM.size
 
 
-class Marks(nn.Module):
-    """An element for each rank in each act."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.marks = nn.Parameter(torch.zeros(5, SIZE))
-
-
-def gossip_until(gossip: gala_mpi.Gossip, model: Marks, act: int, done: Callable[[], bool]) -> None:
+def gossip_until(gossip: gala_mpi.Gossip, act: int, done: Callable[[], bool]) -> None:
     """Step, with this rank's mark of the act, until all that step are done."""
     members = COMM.Create_group(COMM.group.Incl(stepping[act]))
     met: MPI.Request | None = None
     while met is None or not met.Test():
-        with torch.no_grad():
-            model.marks[act, RANK] = counts[act, RANK] = 1.0
+        marks[act, RANK] = counts[act, RANK] = 1.0
         gossip.step()
         if met is None and done():
             met = members.Ibarrier()
@@ -64,18 +53,19 @@ everyone = list(range(SIZE))
 survivors = [rank for rank in everyone if rank not in arguments.silent]
 stepping = {1: everyone, 2: survivors, 3: everyone, 4: everyone[:-1]}
 
-model, moments = Marks(), np.zeros((3, 5 * SIZE))
+# An element for each rank in each act.
+marks, moments = np.zeros((5, SIZE), np.float32), np.zeros((3, 5 * SIZE))
 counts = moments[0].reshape(5, SIZE)
 with gala_mpi.Gossip(
-    model, COMM, arguments.topology, neighbour_timeout_s=arguments.timeout_s, moments=moments
+    marks.reshape(-1), COMM, arguments.topology, neighbour_timeout_s=arguments.timeout_s, moments=moments
 ) as gossip:
 
     def heard(act: int) -> bool:
-        return bool((model.marks[act, stepping[act]] > 0).all() and (counts[act, stepping[act]] > 0).all())
+        return bool((marks[act, stepping[act]] > 0).all() and (counts[act, stepping[act]] > 0).all())
 
-    gossip_until(gossip, model, 1, lambda: heard(1) and gossip.share == 1)
+    gossip_until(gossip, 1, lambda: heard(1) and gossip.share == 1)
     if RANK in survivors:
-        gossip_until(gossip, model, 2, lambda: heard(2) and gossip.share == len(survivors) / SIZE)
+        gossip_until(gossip, 2, lambda: heard(2) and gossip.share == len(survivors) / SIZE)
         if RANK == 0:
             print("survivors are one graph", flush=True)
             for rank in arguments.silent:
@@ -84,11 +74,11 @@ with gala_mpi.Gossip(
         request = COMM.irecv(source=0)
         while not request.test()[0]:
             time.sleep(0.01)
-    gossip_until(gossip, model, 3, lambda: heard(3) and gossip.share == 1 and gossip.detour == (None, None))
+    gossip_until(gossip, 3, lambda: heard(3) and gossip.share == 1 and gossip.detour == (None, None))
     if RANK == 0:
         print("all are back", flush=True)
     # As with a budget for each rank: who has spent it waits for the others in the exchange's end.
     if RANK in stepping[4]:
-        gossip_until(gossip, model, 4, lambda: heard(4) and gossip.share == len(stepping[4]) / SIZE)
+        gossip_until(gossip, 4, lambda: heard(4) and gossip.share == len(stepping[4]) / SIZE)
         if RANK == 0:
             print("they go on without who has ended", flush=True)

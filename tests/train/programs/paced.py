@@ -3,6 +3,7 @@
 The first argument is the pause after each update, in seconds, so that runs last as long on any machine. With
 NAN_AT=RANK:UPDATE in the environment the parameters of that rank (or of all) turn NaN at that update, by its
 learner's hand. With TELL_SHARES each rank says at the end for what shares of all ranks it has learned.
+With TIME_IS_UP=FILE the run reaches its time limit as soon as that file is there.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import math
 import os
 import sys
 import time
+from pathlib import Path
 
 from mpi4py import MPI
 
@@ -25,7 +27,12 @@ calls, shares = [], set()
 
 
 def paced(self, stop):
-    summary = train(self, stop, on_update=lambda _: time.sleep(pause_s))
+    def pause(_):
+        time.sleep(pause_s)
+        if "TIME_IS_UP" in os.environ and Path(os.environ["TIME_IS_UP"]).exists():
+            object.__setattr__(self._config.run, "time_limit_s", 1e-3)
+
+    summary = train(self, stop, on_update=pause)
     if "TELL_SHARES" in os.environ:
         sys.stderr.write(f"[{MPI.COMM_WORLD.rank}] shares {sorted(shares)}\n")
     return summary
