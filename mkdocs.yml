@@ -19,23 +19,25 @@ theme:
 nav:
   - Home: index.md
   - Getting started: getting-started.md
-  - A task of your own: own-task.md
   - How gossip works: how-gossip-works.md
-  - Reading a run: reading-a-run.md
-  - Runs in other tools: other-tools.md
-  - Using a policy: using-a-policy.md
-  - Guides:
-      - Policies and algorithms: policies.md
-      - Clusters: clusters.md
-      - Runs that survive: survival.md
-      - Troubleshooting: troubleshooting.md
-      - Compatibility: compatibility.md
-      - Gossip in your own loop: library.md
   - Reference:
       - Configuration: reference/configuration.md
       - Metrics: reference/metrics.md
       - Exit codes: reference/exit-codes.md
-      - Library: reference/library.md
+  - On a cluster:
+      - Clusters: clusters.md
+      - Troubleshooting: troubleshooting.md
+      - Compatibility: compatibility.md
+      - Runs that survive: survival.md
+  - Guides:
+      - A task of your own: own-task.md
+      - Policies and algorithms: policies.md
+      - Reading a run: reading-a-run.md
+      - Runs in other tools: other-tools.md
+      - Using a policy: using-a-policy.md
+  - Library:
+      - Gossip in your own loop: library.md
+      - API: reference/library.md
   - Results:
       - Overview: results/index.md
       - Pong and CartPole: results/learning.md

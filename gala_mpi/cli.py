@@ -29,7 +29,7 @@ commands, each with a --help of its own:
              gala-mpi status runs/pong
   watch      show a run while it goes on: its curves, its ranks, and what has happened
              gala-mpi watch runs/pong
-  eval       play whole games with a run's policy, and say how well; or film one
+  eval       measure the return of a run's policy, or record a video
              gala-mpi eval runs/pong --video pong.mp4
   export     write a run's policy for programs without this package
              gala-mpi export runs/pong --out policy.onnx

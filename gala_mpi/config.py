@@ -77,7 +77,7 @@ class EnvironmentConfig:
     noop_max: int = 30
     """Atari: greatest number of random no-op steps at the start of a game."""
     episodic_life: bool = True
-    """Atari: the return that is learned ends when a life is lost, though the game goes on."""
+    """Atari: learning treats a lost life as the end of an episode. The game continues."""
     clip_rewards: bool = True
     """Atari: learn from the sign of the reward. Recorded returns are never clipped."""
     sticky_actions: float = 0.0
@@ -85,7 +85,7 @@ class EnvironmentConfig:
     max_frames: int = 108_000
     """Atari: emulator frames after which a game is truncated."""
     simulator_timeout_s: float = 600.0
-    """Seconds that a rollout may take. After that the rank takes its simulators for hung, and ends."""
+    """Seconds that a rollout may take. The rank ends with an error if a rollout takes longer."""
 
     def __post_init__(self) -> None:
         # The emulators' own spelling: they are imported in any case.
@@ -175,7 +175,7 @@ class LearnerConfig:
     rollout_steps: int = 5
     """Steps of every simulator between two updates (T)."""
     learning_rate: float = 7e-4
-    """Learning rate for 16 simulators in all."""
+    """Base learning rate, for 16 simulators. --learning-rate-scaling adjusts it to the number of all simulators."""
     learning_rate_scaling: Literal["sqrt", "effective", "none"] = "sqrt"
     """sqrt: multiply the learning rate by sqrt(n / 16), where n counts the simulators of all ranks that share what they
     learn; effective: the same, but n counts only the topology's effective neighbours, which `gala-mpi topology` prints;
@@ -192,7 +192,7 @@ class LearnerConfig:
     entropy_weight: float = 0.01
     """Weight of the policy's entropy in the loss."""
     entropy_weight_final: float | None = None
-    """The same at the end of the budget. The weight changes linearly to this value. None: it stays the same."""
+    """Entropy weight at the end of training. It changes linearly to this value. None: it stays the same."""
     value_weight: float = 0.5
     """Weight of the squared error of the value in the loss."""
     max_grad_norm: float = 0.5
@@ -213,12 +213,12 @@ class LearnerConfig:
     epochs: int = 4
     """PPO: passes of an update over its rollout."""
     minibatches: int = 4
-    """PPO: parts of a rollout. Each part gives one optimiser step. With a recurrent core there can be at most as many
-    as a rank has simulators."""
+    """PPO: parts of a rollout. Each part gives one optimiser step. With a recurrent core this must not exceed
+    --simulators."""
     clip_range: float = 0.2
     """PPO: how far an update may change the probability of an action, as a share of its probability in the rollout."""
     clip_range_final: float | None = None
-    """PPO: the same at the end of the budget. The range changes linearly to this value. None: it stays the same."""
+    """PPO: clip range at the end of training. It changes linearly to this value. None: it stays the same."""
     target_divergence: float | None = None
     """PPO: an update ends early if the policy's Kullback-Leibler divergence from the rollout's exceeds this (in nat).
     None: it never does."""
@@ -268,7 +268,7 @@ class ExchangeConfig:
     wire: Literal["float32", "bfloat16", "float16"] = "float32"
     """Number format of the parameters in messages to neighbours."""
     delivery: Literal["auto", "inline", "background", "device"] = "auto"
-    """How messages are sent. inline: the learner sends them itself, within a node by stores into shared memory;
+    """How messages are sent. inline: the learner sends them itself, within a node through shared memory;
     background: a communication thread sends them; auto: inline to neighbours on the same node, background to others;
     device: as auto, but from GPU to GPU within a node. device has not been tried on a GPU yet."""
     on_divergence: Literal["adopt", "stop"] = "adopt"
@@ -334,7 +334,7 @@ class RunConfig:
     budget: Literal["shared", "per-rank"] = "shared"
     """shared: all ranks end when they have taken total-steps together; per-rank: each rank takes an equal share."""
     time_limit_s: float | None = None
-    """The run ends after this many seconds of training, counted from this start, even if steps are left."""
+    """The run ends after this many seconds of training, even if steps are left. The count restarts at each resume."""
     seed: int = 1
     """Seed of the run. Seed and rank together fix every random stream."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
