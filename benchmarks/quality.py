@@ -87,6 +87,7 @@ def theirs(run: Run) -> float:
 def run_peer(run: Run) -> float:
     """Train with stable-baselines3; the mean return of the last games."""
     import torch
+    from gymnasium.spaces import Dict
     from stable_baselines3 import A2C, PPO
     from stable_baselines3.common.env_util import make_vec_env
     from stable_baselines3.common.sb2_compat.rmsprop_tf_like import RMSpropTFLike
@@ -115,7 +116,8 @@ def run_peer(run: Run) -> float:
     }
     if run.algorithm == "ppo":
         settings["policy_kwargs"]["optimizer_kwargs"] = {"eps": 1e-5, "fused": True}
-    model = {"a2c": A2C, "ppo": PPO}[run.algorithm]("MlpPolicy", env, seed=run.seed, device="cpu", **settings)
+    policy = "MultiInputPolicy" if isinstance(env.observation_space, Dict) else "MlpPolicy"
+    model = {"a2c": A2C, "ppo": PPO}[run.algorithm](policy, env, seed=run.seed, device="cpu", **settings)
     model.learn(run.steps, log_interval=10**9)
     assert model.ep_info_buffer is not None
     return statistics.fmean(game["r"] for game in model.ep_info_buffer)
