@@ -42,6 +42,8 @@ FRAMES_A_STEP = 4
 MPS = "nvidia-cuda-mps-control"
 # What a run may take beyond its time; 256 simulators need half of it to start.
 LONGEST_START_S = 60
+# A dry run ends after so many steps of each simulator, however slow the machine is.
+DRY_STEPS, LONGEST_DRY_S = 400, 900
 
 
 def look(gpu: str) -> list[float] | None:
@@ -59,14 +61,18 @@ def look(gpu: str) -> list[float] | None:
 def train(ranks: int, simulators: int, gpu: str, args: argparse.Namespace, *more: str) -> dict[str, Any]:
     """One run, and what it took."""
     env, device = ("CartPole-v1", "cpu") if args.dry_run else (args.env, "cuda")
+    length = ["--total-steps", "1_000_000_000", "--time-limit-s", str(args.seconds)]
+    longest_s, tail_s = args.seconds + LONGEST_START_S, 1.0
+    if args.dry_run:
+        length = ["--total-steps", str(DRY_STEPS * ranks * simulators), "--budget", "per-rank"]
+        longest_s, tail_s = LONGEST_DRY_S, 0.0
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch:
         folder, output = Path(scratch) / "run", Path(scratch) / "output"
-        command = ["timeout", "--foreground", "--kill-after=10", str(args.seconds + LONGEST_START_S)]
+        command = ["timeout", "--foreground", "--kill-after=10", str(longest_s)]
         command += [launcher(), "-n", str(ranks), sys.executable, "-m", "gala_mpi", "--env", env, "--device", device]
         command += ["--delivery", args.delivery]
         # For each row the host waits for the device.
-        command += ["--simulators", str(simulators), "--record-every", "5", "--total-steps", "1_000_000_000"]
-        command += ["--time-limit-s", str(args.seconds), "--out", str(folder), *more]
+        command += ["--simulators", str(simulators), "--record-every", "5", *length, "--out", str(folder), *more]
         samples: list[tuple[float, list[float]]] = []
         with output.open("w") as file:
             process = subprocess.Popen(command, stdout=file, stderr=subprocess.STDOUT)
@@ -81,7 +87,7 @@ def train(ranks: int, simulators: int, gpu: str, args: argparse.Namespace, *more
             return {"failed": f"exit code {process.returncode}", "said": output.read_text()[-2000:]}
         files = [folder / f"rank-{rank:05d}.h5" for rank in range(ranks)]
         try:
-            found: dict[str, Any] = {"frames_per_s": FRAMES_A_STEP * sum(read(file)[0] for file in files)}
+            found: dict[str, Any] = {"frames_per_s": FRAMES_A_STEP * sum(read(file, tail_s)[0] for file in files)}
         except SystemExit as error:
             return {"failed": str(error)}
         # Of the same part of the run as the speed. Its files are made as it begins to learn.

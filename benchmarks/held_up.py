@@ -105,12 +105,12 @@ def run(ranks: int, exchange: str, held_up: Straggling, args: argparse.Namespace
         return Run(*map(list, zip(*(read(folder / f"rank-{r:05d}.h5") for r in range(ranks)), strict=True)))
 
 
-def read(path: Path) -> tuple[float, list[int], list[float], list[float], float]:
-    """What a `Run` has of one rank."""
+def read(path: Path, tail_s: float = 1.0) -> tuple[float, list[int], list[float], list[float], float]:
+    """What a `Run` has of one rank, without the first quarter of its time and the last `tail_s`."""
     with h5py.File(path, "r", locking=False) as file:
         updates, profile = file["updates"][:], file["profile"][:]
     times, checkpoint_s = updates["time_s"], float(profile["checkpoint_s"][0])
-    inside = (times > times[-1] / 4) & (times < times[-1] - 1)
+    inside = (times > times[-1] / 4) & (times < times[-1] - tail_s)
     updates, profile, times = updates[inside], profile[inside], times[inside]
     if len(times) < 3:
         sys.exit(f"{path.name}: too few updates to measure; take more --seconds")

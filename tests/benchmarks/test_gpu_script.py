@@ -14,10 +14,11 @@ from conftest import ROOT, clean_environment
 
 @pytest.mark.job
 @pytest.mark.slow
+@pytest.mark.timeout(3600)
 def test_its_steps_run_on_a_cpu_and_leave_their_results(tmp_path: Path) -> None:
     steps = {"tests", "agents", "exchange", "groups", "profile", "learning"}
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    command = ["bash", str(ROOT / "benchmarks" / "gpu.sh"), "--dry-run"]
+    command = ["bash", str(ROOT / "benchmarks" / "gpu.sh"), "--dry-run", "--minutes", "50"]
     done = subprocess.run(
         [*command, "--out", str(tmp_path)],
         env=clean_environment(PATH=path),

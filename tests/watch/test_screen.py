@@ -31,7 +31,9 @@ def test_keys_sort_explain_and_quit(size: tuple[int, int], tmp_path: Path) -> No
     eyes = Observer(tmp_path / "run")
 
     def look() -> View:
-        (tmp_path / "run" / "lease.json").touch()
+        # However long the test takes, no other rank falls silent.
+        for name in ("lease.json", *(f"rank-{rank:05d}.h5" for rank in range(12) if rank != 7)):
+            (tmp_path / "run" / name).touch()
         return eyes.look(1)
 
     def column(ranks: Ranks, index: int) -> list[str]:
