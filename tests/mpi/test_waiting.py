@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -43,12 +44,11 @@ def test_a_process_that_is_stuck_ends_with_its_stack(where: str) -> None:
 
 def test_a_process_that_was_stopped_for_longer_than_a_limit_goes_on() -> None:
     """As a job that a scheduler suspends."""
-    program = PROGRAM.format("print('in', flush=True); time.sleep(0.5)")
+    program = PROGRAM.format("import signal; signal.raise_signal(signal.SIGSTOP); time.sleep(1)")
     process = subprocess.Popen(
         [sys.executable, "-c", program.replace("limit(1.0", "limit(5.0")], stdout=subprocess.PIPE, text=True
     )
-    assert process.stdout is not None and process.stdout.readline() == "in\n"
-    process.send_signal(signal.SIGSTOP)
+    assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
     time.sleep(9)
     process.send_signal(signal.SIGCONT)
     assert process.communicate(timeout=120)[0] == "went on\n" and process.returncode == 0
