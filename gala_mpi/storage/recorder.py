@@ -79,6 +79,7 @@ class Recorder:
             dtype = table.dtype(config.sketch_dimension)
             chunk = max(table.chunk_bytes // dtype.itemsize, 1)
             dataset = self._file.create_dataset(table.name, (0,), _in_file(dtype), maxshape=(None,), chunks=(chunk,))
+            _make_index(dataset)
             dataset.attrs["units"] = table.units()
             dataset.attrs["row"] = table.row_is
             dataset.attrs["meaning"] = json.dumps({column.name: column.meaning for column in table.columns})
@@ -174,6 +175,17 @@ class Recorder:
             give_back(own)
         os.close(own)
         return written and not self.dropped_rows
+
+
+def _make_index(dataset: Any) -> None:
+    """Have HDF5 make the index of an empty table's chunks now, and not with its first rows.
+
+    HDF5 writes a table's length before the address of a new index. Between the two writes, readers see rows of zeros.
+    A rank that is killed there leaves them for good.
+    """
+    dataset.resize((1,))
+    dataset[:] = np.zeros(1, dataset.dtype)
+    dataset.resize((0,))
 
 
 def _in_file(dtype: np.dtype[np.void]) -> h5py.Datatype:

@@ -64,6 +64,16 @@ def wait_for_rows(path: Path, process: subprocess.Popen[str], seconds: float = 1
     pytest.fail("the writer wrote nothing")
 
 
+def test_each_table_has_its_index_before_its_first_row(tmp_path: Path) -> None:
+    """Else a kill in the first flush may leave rows of zeros. In HDF5's format such an index begins with EAHD."""
+    path = rank_file(tmp_path, 0)
+    recorder = Recorder(path, {}, RecordConfig(), seed=1)
+    assert path.read_bytes().count(b"EAHD") == len(TABLES)
+    recorder.close()
+    with open_for_reading(path) as file:
+        assert not any(len(file[table.name]) for table in TABLES)
+
+
 def test_a_killed_writer_loses_no_more_than_the_last_interval(tmp_path: Path) -> None:
     path = rank_file(tmp_path, 0)
     process = start_writer(path)
