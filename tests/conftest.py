@@ -183,8 +183,10 @@ def told(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
 def kill(process: subprocess.Popen[str]) -> None:
     """Kill a started job, launcher and all."""
     for pid in (*_descendants(process.pid), process.pid):
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
+        with contextlib.suppress(ProcessLookupError, FileNotFoundError):
+            # The server would kill a fork only a while after its client.
+            for one in dict.fromkeys((pid, program_of(pid))):
+                os.kill(one, signal.SIGKILL)
 
 
 def rank_process(launcher: int, rank: int) -> int:

@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from conftest import PATIENCE
 from made_runs import episode, make_older, row, write_rank
 from playwright.sync_api import Page, sync_playwright
 from stories import Story, make
@@ -196,7 +197,9 @@ def browser_page() -> Iterator[Page]:
         pytest.skip(reason)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=path, args=["--no-sandbox"])
-        yield browser.new_page()
+        page = browser.new_page()
+        page.set_default_timeout(PATIENCE * 100_000)
+        yield page
         browser.close()
 
 
