@@ -48,11 +48,13 @@ class Watch:
         return min(LONGEST_WAIT_S, self.left_s() / 4)
 
     def _watch(self) -> None:
-        time.sleep(self.left_s() + self._grace_s)
+        time.sleep(self.left_s())
         late = f"not done within {self._allowed_s:g} s (--deadline-s), while {self.doing}"
         # Open MPI's launcher may never end if this rank ends while others connect. Once MPI has begun to start, this
         # thread runs only when it is done.
         wait_until(lambda: self.doing != STARTING, STARTS_WITHIN_S)
+        # Rank 0 speaks first, however long the start took.
+        time.sleep(self._grace_s)
         output.complain(f"{self._name}: error: {late}")
         os._exit(EXIT_ERROR)
 
