@@ -44,7 +44,14 @@ nav:
       - Learning beside stable-baselines3: results/quality.md
       - Why networks died: results/evidence.md
       - Throughput: results/throughput.md
-      - Exchange and scaling: results/exchange.md
+      - Exchange and scaling:
+          - An exchange, beside memcpy and all-reduce: results/exchange.md
+          - Two hosts: results/two-hosts.md
+          - Ranks that are held up: results/held-up.md
+          - From 8 ranks to 4,096: results/scaling.md
+          - The board: results/board.md
+          - 256 ranks on two cores: results/256-ranks.md
+          - Start-up and memory: results/start-up.md
       - Topologies compared: results/topologies.md
       - Soaks: results/soaks.md
   - Project:
