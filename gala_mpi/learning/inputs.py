@@ -26,9 +26,9 @@ class Inputs:
             self.shape = self._image.channels_first
 
     def make(self, rows: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        """Room for the inputs of so many observations, in float32 or bfloat16."""
-        room = torch.zeros(rows, *self.shape, dtype=dtype, device=device)
-        return room if self._as_numbers else room.to(memory_format=torch.channels_last)
+        """Room for the inputs of so many observations, in float32 or bfloat16. It is not cleared."""
+        layout = torch.contiguous_format if self._as_numbers else torch.channels_last
+        return torch.empty(rows, *self.shape, dtype=dtype, device=device, memory_format=layout)
 
     def of(self, observations: torch.Tensor) -> torch.Tensor:
         """Those of observations (N, ...), in float32."""

@@ -35,6 +35,9 @@ class Recomputation:
         self._policy, self._steps, self._count, self._precision = policy, steps, count, precision
         self._device = next(policy.parameters()).device
         self._groups = groups
+        # A convolution whose weight has channels last would reorder its inputs in each pass, forward and backward.
+        first = next(iter(policy.body), None)
+        self._channels_last = isinstance(first, torch.nn.Conv2d) and not first.weight.is_contiguous()
         turns, rows = (steps + 1) * groups, count // groups
         # torch chooses no rows of these. The policy makes float32 of them in any case.
         dtype = torch.float32 if dtype in (torch.uint16, torch.uint32, torch.uint64) else dtype
@@ -59,8 +62,13 @@ class Recomputation:
         self._begins.zero_()
 
     def _features(self, observations: torch.Tensor) -> torch.Tensor:
+        if self._channels_last:
+            inputs = self._policy.inputs.make(len(observations), torch.float32, self._device)
+            self._policy.inputs.write(observations.contiguous(), inputs)
+        else:
+            inputs = self._policy.inputs.of(observations)
         with torch.autocast(self._device.type, self._precision, enabled=self._precision != torch.float32):
-            features: torch.Tensor = self._policy.body(self._policy.inputs.of(observations))
+            features: torch.Tensor = self._policy.body(inputs)
         return features.to(torch.float32)
 
     @torch.no_grad()

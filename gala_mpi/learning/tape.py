@@ -161,7 +161,7 @@ class Tape:
         rows, chains, device = (steps + 1) * count, policy.chains, next(policy.parameters()).device
         if any(sum(isinstance(layer, WEIGHTED) for layer in layers) == 1 for layers in chains):
             dtype = torch.float32
-        self._inputs = policy.inputs.make(rows, dtype, device)
+        self._inputs = policy.inputs.make(rows, dtype, device).zero_()
         self._outputs = torch.zeros(rows, policy.distribution.width + 1, device=device)
         self.memory = torch.zeros(count, 0)
         """What the policy remembers of each game: nothing."""
