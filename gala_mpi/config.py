@@ -330,7 +330,8 @@ class RunConfig:
     """Folder of a run to continue. It keeps its settings, except those that you give here. The number of ranks may
     change."""
     total_steps: int = 10_000_000
-    """Agent steps of all ranks together. For Atari, an agent step is frame-skip frames."""
+    """Agent steps of all ranks together. Ranks finish their rollouts, so a run may take some more. For Atari, an agent
+    step is frame-skip frames."""
     budget: Literal["shared", "per-rank"] = "shared"
     """shared: all ranks end when they have taken total-steps together; per-rank: each rank takes an equal share."""
     time_limit_s: float | None = None

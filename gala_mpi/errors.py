@@ -50,6 +50,7 @@ def at_home(name: str, path: Path) -> Path:
 def check_writable(name: str, path: Path, allowed: str = "a file in a folder that can be written") -> None:
     """Raise ConfigError, of the setting that gave the path, if no file can be written there."""
     with reaching(name, path):
-        writable = not path.is_dir() and path.parent.is_dir() and os.access(path.parent, os.W_OK)
-    if not writable:
-        raise ConfigError(name, str(path), allowed)
+        if not path.parent.is_dir():
+            raise ConfigError(name, str(path), f"{allowed} (there is no folder {str(path.parent)!r})")
+        if path.is_dir() or not os.access(path.parent, os.W_OK):
+            raise ConfigError(name, str(path), allowed)

@@ -68,6 +68,8 @@ def _prepare(args: list[str]) -> Job:
     for name in ("csv", "video"):
         if (path := getattr(options, name)) is not None:
             check_writable(name, path)
+            # An environment may change the working folder.
+            options = replace(options, **{name: path.absolute()})
     config = configuration(options)
     config = replace(config, environment=_environment(options, config.environment))
     return Job(options, config, find(options.run, options.policy, config))

@@ -123,5 +123,10 @@ def _games(count: int, kind: str = "") -> str:
 
 def _with_interval(one: Estimate) -> str:
     if one.low is None or one.high is None:
-        return f"{one.value:,.1f}"
-    return f"{one.value:,.1f} ({one.low:,.1f} to {one.high:,.1f})"
+        return _number(one.value)
+    return f"{_number(one.value)} ({_number(one.low)} to {_number(one.high)})"
+
+
+def _number(value: float) -> str:
+    """Three digits at least: the returns of some tasks are fractions."""
+    return f"{value:,.1f}" if abs(value) >= 10 else f"{value:#.3g}"

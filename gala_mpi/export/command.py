@@ -47,6 +47,8 @@ def report(args: list[str]) -> str:
     """Write the file; what there is to say of it. Raises UsageError."""
     options = arguments.parse(ExportOptions, "export", HELP, args)
     check_writable("out", options.out)
+    # An environment may change the working folder.
+    out = options.out.absolute()
     config = configuration(options)
     (learned,) = find(options.run, (options.policy,), config)
     # Only now: torch takes seconds to import, and a bad option should be told at once.
@@ -73,12 +75,14 @@ def report(args: list[str]) -> str:
             f"--out: nothing is written, as the exported policy differs from the run's: {'; '.join(unlike)}"
         )
     with reaching("out", str(options.out)):
-        write_file(options.out, data)
+        write_file(out, data)
     lines = [f"{options.out}: {learned.name}, update {learned.update:,}, {len(data):,} bytes"]
     for title, arrays in (("takes", inputs), ("gives", found)):
         lines += [f"  {title} {name}: {values.dtype} (N{_axes(values.shape)})" for name, values in arrays.items()]
     if not observations.plain:
         lines.append(f"  a row of observations: {observations.contents}, as by gymnasium.spaces.flatten")
+    if config.learner.normalise_rewards:
+        lines.append("  values are returns of normalised rewards, not of the task's own")
     return "\n".join(lines)
 
 

@@ -24,8 +24,8 @@ class Player:
         self._policy, self._games, self._greedy = policy, games, greedy
         distribution = policy.distribution
         self._generator = torch.Generator().manual_seed(seed)
-        self._noise = torch.zeros(GAMES, distribution.noise)
-        self._state = torch.zeros(games, policy.state_size)
+        self._noise = torch.zeros(GAMES, distribution.noise, dtype=torch.float32)
+        self._state = torch.zeros(games, policy.state_size, dtype=torch.float32)
 
     @torch.no_grad()
     def act(self, observations: npt.NDArray[Any]) -> npt.NDArray[Any]:

@@ -177,7 +177,7 @@ class Actions:
 def fitted(value: object, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
     """`value` as an array of this shape and type. Raises ValueError, which says what was given, if it is of another.
 
-    Types of one kind pass for each other, as float64 for float32; what the type cannot hold becomes infinite.
+    Types of one kind pass for each other, as float64 for float32; a float that is too large becomes infinite.
     """
     try:
         found = np.asarray(value)
@@ -188,6 +188,8 @@ def fitted(value: object, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array
         raise ValueError(f"{what}; its space says {shape} and {dtype}")
     with np.errstate(over="ignore"):
         row: Array = found.astype(dtype, copy=False)
+    if row is not found and dtype.kind in "iu" and (wrapped := row != found).any():
+        raise ValueError(f"with the value {found[wrapped][0]}; its space says {dtype}, which cannot hold it")
     return row
 
 

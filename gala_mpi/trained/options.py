@@ -22,10 +22,11 @@ class RunOptions:
     run: tyro.conf.Positional[Annotated[Path, tyro.conf.arg(metavar="RUN")]]
     """Folder of the run. It may still go on."""
     env: str | None = None
-    """Gymnasium id to play, with the same observations and actions; by default the run's own, like the next four. No
-    file chooses what code runs: name here again what the run imports."""
+    """Gymnasium id to play; by default that of the run. It must have the same observations and actions. If the run uses
+    code of yours, repeat the option that names it: for safety, only the command line can import code."""
     env_kwargs: Repeated = ()
-    """A setting of the environment's own, as key=value. Again for each."""
+    """An argument for the environment, as key=value. Repeat the option for each. The run's other arguments stay, unless
+    --env names another environment too."""
     import_: Annotated[Repeated, tyro.conf.arg(name="import")] = ()
     """A module to import first. Again for each."""
     wrapper: Repeated = ()
@@ -47,6 +48,9 @@ def configuration(options: RunOptions) -> TrainConfig:
         raise ConfigError("network", options.network, f"{config.policy.network}, by which the run was trained")
     names = ("env", "env_kwargs", "import_", "wrapper")
     given = {name: value for name in names if (value := getattr(options, name))}
+    if options.env in (None, config.environment.env):
+        both = (*config.environment.env_kwargs, *options.env_kwargs)
+        given["env_kwargs"] = tuple({text.partition("=")[0]: text for text in both}.values())
     config = replace(config, environment=replace(config.environment, **given))
     named = {f"--{name.rstrip('_')}" for name in (*given, *(["network"] if options.network else []))}
     if unasked := [f"{option} {value}" for option, value in config.code if option not in named]:

@@ -19,6 +19,8 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
 
     Raises UsageError if the parameters are not those of this task.
     """
+    # An environment may have set another.
+    torch.set_default_dtype(torch.float32)
     # A network of the user's may have drawn more than its parameters.
     policy = make_policy(config.policy, observations, actions, drawn_by(config.run.seed))
     for name, parameter in policy.requires_grad_(False).named_parameters():

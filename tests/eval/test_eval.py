@@ -9,6 +9,7 @@ import json
 import shutil
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import gymnasium
@@ -26,6 +27,7 @@ from gala_mpi.eval.estimates import estimate
 from gala_mpi.eval.games import Rules, play, seeds
 from gala_mpi.eval.pictures import shown
 from gala_mpi.eval.screens import Film, Window
+from gala_mpi.export.command import report as export
 from gala_mpi.learning.environments import Simulators
 from gala_mpi.learning.tasks import check_environment, make_simulators
 from gala_mpi.learning.vector_env import SerialVectorEnv
@@ -100,6 +102,31 @@ def test_any_number_of_ranks_plays_the_same_games(one_mpi: Mpi, evaluate: Any, r
 
     pictures, seconds = imageio_ffmpeg.count_frames_and_secs(str(tmp_path / "game.mp4"))
     assert pictures == int(alone[0]["length"]) and seconds == pytest.approx(pictures / 50, abs=0.1)
+
+
+def test_a_task_may_change_the_folder_and_the_default_type(
+    evaluate: Any, run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """For the export too."""
+    (elsewhere := tmp_path / "elsewhere").mkdir()
+
+    def meddle(env: Any) -> Any:
+        monkeypatch.chdir(elsewhere)
+        torch.set_default_dtype(torch.float64)
+        return env
+
+    monkeypatch.setitem(sys.modules, "meddling", SimpleNamespace(meddle=meddle))
+    wrapper, short = ("--wrapper", "meddling:meddle"), ("--episodes", "1", "--max-episode-steps", "5")
+    try:
+        monkeypatch.chdir(tmp_path)
+        printed, _ = evaluate(*wrapper, *short, "--video", "game.gif")
+        monkeypatch.chdir(tmp_path)
+        export([str(run), *wrapper, "--out", "policy.pt2"])
+    finally:
+        torch.set_default_dtype(torch.float32)
+    assert " 5.00 " in printed and (tmp_path / "game.gif").exists() and not list(elsewhere.iterdir())
+    actions, outputs, values = torch.export.load(tmp_path / "policy.pt2").module()(torch.zeros(1, 4))
+    assert (actions.dtype, outputs.shape, values.dtype) == (torch.int64, (1, 2), torch.float32)
 
 
 class Lasting(gymnasium.Env[Any, Any]):

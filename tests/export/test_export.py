@@ -53,11 +53,12 @@ NARROW = spaces.Box(np.array([-0.001, 0.0]), np.array([0.001, np.inf]), (2,), np
     ("suffix", "seen", "taken", "settings"),
     [
         (".onnx", NUMBERS, NARROW, {"core": "lstm", "core_size": 8}),
+        (".onnx", spaces.Box(0, 255, (4, 84, 84), np.uint8), spaces.Discrete(6), {}),
         (".pt2", MIXED, spaces.MultiDiscrete([3, 4], start=[1, -1]), {}),
         (".pt2", IMAGE, spaces.Discrete(3, start=-2, dtype=np.int32), {"core": "gru", "core_size": 8}),
         (".pt2", NUMBERS, spaces.MultiBinary((2, 2)), {}),
     ],
-    ids=["real-lstm", "mixed-choices", "image-gru", "binary"],
+    ids=["real-lstm", "atari", "mixed-choices", "image-gru", "binary"],
 )
 def test_actions_are_those_that_the_environment_takes(
     suffix: str, seen: Any, taken: Any, settings: dict[str, Any]

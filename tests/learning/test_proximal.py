@@ -8,15 +8,16 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 import torch
-from policies import mlp
+from policies import policy_for
 from test_learner import Remembering, every_edge, small_learner
 from test_rollout import rollout_of
 
-from gala_mpi.config import LearnerConfig
+from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.proximal import ProximalLearner, Taken, proximal_loss
 from gala_mpi.learning.returns import returns_of
 from gala_mpi.learning.rollout import Collector
+from gala_mpi.learning.tasks import make_simulators
 
 CONFIG = LearnerConfig(
     algorithm="ppo", gamma=0.9, gae_lambda=0.8, optimiser="adam", epochs=3, minibatches=4, learning_rate_warmup=0
@@ -78,13 +79,17 @@ def test_returns_with_a_trace_are_those_of_generalised_advantage_estimation() ->
         following = values[t]
 
 
-@pytest.mark.parametrize("groups", [1, 2])
-def test_updates_give_the_parameters_of_a_plain_implementation(groups: int) -> None:
-    """Over tasks with lost lives, ends, cuts and rows that are not valid, which are taken out here."""
+@pytest.mark.parametrize("task", ["one group", "two groups", "real actions"])
+def test_updates_give_the_parameters_of_a_plain_implementation(task: str) -> None:
+    """Over lost lives, ends, cuts, and rows that are not valid, which are taken out here; and actions beyond bounds."""
     torch.set_num_threads(1)
     steps, rate = 12, 1e-3
-    tape = Remembering(every_edge(groups))
-    policy, plain = (mlp(2, (16,), 3, torch.Generator().manual_seed(4)) for _ in range(2))
+    if task == "real actions":
+        simulators = make_simulators(EnvironmentConfig(env="MountainCarContinuous-v0", max_episode_steps=17), 1)
+    else:
+        simulators = every_edge(1 if task == "one group" else 2)
+    tape, spaces = Remembering(simulators), (simulators.observations.space, simulators.actions.space)
+    policy, plain = (policy_for(*spaces, torch.Generator().manual_seed(4), hidden=(16,)) for _ in range(2))
     # Half-way the clip range is the default's 0.2.
     config = dataclasses.replace(CONFIG, clip_range=0.3, clip_range_final=0.1)
     learner = ProximalLearner(FlatParameters(policy), config, rate)
@@ -107,6 +112,12 @@ def test_updates_give_the_parameters_of_a_plain_implementation(groups: int) -> N
         torch.testing.assert_close(policy.state_dict()[name], expected, rtol=1e-3, atol=1e-4)
 
 
+def plain_distribution(policy: torch.nn.Module, outputs: torch.Tensor) -> torch.distributions.Distribution:
+    if outputs.shape[1] == 1:
+        return torch.distributions.Normal(outputs[:, 0], policy.get_parameter("distribution.log_std").exp())
+    return torch.distributions.Categorical(logits=outputs)
+
+
 def plain_update(
     policy: torch.nn.Module, optimizer: torch.optim.Optimizer, tape: Remembering, steps: int, drawn: list[torch.Tensor]
 ) -> None:
@@ -116,7 +127,7 @@ def plain_update(
     taken = tape.steps[-steps:]
     with torch.no_grad():
         values = torch.stack([policy(shown)[1] for shown in observations])
-        old = torch.distributions.Categorical(logits=policy(observations[:-1].flatten(0, 1))[0]).log_prob(actions)
+        old = plain_distribution(policy, policy(observations[:-1].flatten(0, 1))[0]).log_prob(actions)
         advantages, advantage = [], torch.zeros(tape.count)
         for t in reversed(range(steps)):
             step, after = taken[t], values[t + 1].clone()
@@ -131,7 +142,7 @@ def plain_update(
     for rows in drawn:
         rows = rows[valid[rows]]
         outputs, seen = policy(observations[:-1].flatten(0, 1)[rows])
-        distribution = torch.distributions.Categorical(logits=outputs)
+        distribution = plain_distribution(policy, outputs)
         ratio = (distribution.log_prob(actions[rows]) - old[rows]).exp()
         scaled = (advantages[rows] - advantages[rows].mean()) / (advantages[rows].std(unbiased=False) + 1e-8)
         policy_loss = -torch.min(scaled * ratio, scaled * ratio.clamp(0.8, 1.2)).mean()

@@ -163,3 +163,10 @@ def test_a_part_that_is_missing_or_outside_its_space_is_named() -> None:
     rows[2, -1], rows[1, 2] = 7, -3
     assert observations.outside(rows) == (1, "observation['place'][1, 0] is -3, not -1 to 1")
     assert observations.outside(rows[2:]) == (0, "observation['speed'][1][3] is 7, not 0 to 5")
+
+
+def test_an_integer_that_its_type_cannot_hold_is_told() -> None:
+    seen = Observations.of(spaces.Box(-100, 100, (2,), np.int8))
+    assert seen.encode([1, -100]).tolist() == [1, -100]
+    with pytest.raises(ValueError, match="with the value 300; its space says int8"):
+        seen.encode([1, 300])

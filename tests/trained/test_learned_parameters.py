@@ -163,3 +163,10 @@ def test_no_file_chooses_what_code_runs(section: str, option: str, value: str, r
         configuration(RunOptions(run))
     config = configuration(RunOptions(run, **{section: given}))
     assert config.code == [(option, value)]
+
+
+def test_one_argument_of_the_environment_is_changed_and_the_others_stay(run: Path) -> None:
+    file = run / "config.toml"
+    file.write_text(file.read_text().replace("env_kwargs = []", 'env_kwargs = ["gravity=-5", "wind=1"]'))
+    assert configuration(RunOptions(run, env_kwargs=("wind=2",))).environment.keywords == {"gravity": -5, "wind": 2}
+    assert configuration(RunOptions(run, "Acrobot-v1", ("wind=2",))).environment.keywords == {"wind": 2}
