@@ -44,7 +44,8 @@ BROKEN = {
     "SendsTheReplacedOneLater": "assert len|a message has not arrived",
     "CallsItDoneInFlight": "called arrived before it was|a message has not arrived",
     "CallsItDoneWhenTheNetworkHasIt": "called arrived before it was|a message has not arrived",
-    "GivesOutTheSlot": "a message changed while held",
+    # The next message lands in the slot after the take, or just before it.
+    "GivesOutTheSlot": "a message changed while held|a torn message",
     "TakesWithoutACheck": "a torn message|an older message after a newer one",
     "AnswersBeforeItHasTaken": "called arrived before it was|a message has not arrived",
     "NeverAnswersAgain": "a message has not arrived",

@@ -857,6 +857,9 @@ def main() -> None:
     for machine in (Delivery, Turning):
         machine.outboxes = BROKEN_BACKGROUND_OUTBOXES.get(arguments.broken, BackgroundOutbox)
         machine.inboxes = BROKEN_BACKGROUND_INBOXES.get(arguments.broken, BackgroundInbox)
+    # A broken end has several symptoms. The same search finds the same one first.
+    settings.register_profile("broken", derandomize=True)
+    settings.load_profile("broken")
     # By chance a few hundred may miss it; the first that does not ends the search.
     {any_order.__name__: any_order, edges_that_turn.__name__: edges_that_turn}[arguments.check](examples=20_000)
 
