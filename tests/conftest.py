@@ -56,6 +56,10 @@ settings.register_profile("shared machine", deadline=None)
 settings.load_profile("shared machine")
 # Tests pass on a machine that does other work too: a load of 12 on 2 cores makes everything some six times as long.
 PATIENCE = float(os.environ.get("GALA_MPI_PATIENCE", "4"))
+# In some jobs ranks wait for each other's answer many thousand times, and beside other work each answer waits for a
+# core. Such a job took 30 times as long at a load of 40. These are its `timeout_s`, and the mark of its test.
+ROUND_TRIPS_S = 600
+round_trips = pytest.mark.timeout(ROUND_TRIPS_S * PATIENCE + 60)
 # What changes a run: variables of launchers, of what is below MPI, and our own.
 CHANGES_RUNS = ("PMI_", "PMIX_", "PRTE_", "OMPI_", "MPIR_", "I_MPI_", "HYDRA_", "SLURM_", "FI_", "UCX_", "GALA_MPI_")
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from cluster import NAMESPACES, Cluster
-from conftest import ROOT, Mpi, finish, told
+from conftest import ROOT, ROUND_TRIPS_S, Mpi, finish, round_trips, told
 
 PROGRAMS = Path(__file__).parent / "programs"
 TRANSFER = str(PROGRAMS / "cluster_transfer.py")
@@ -95,11 +95,12 @@ def test_a_transfer_stops_while_its_receiver_is_cut_off_and_then_goes_on(cluster
     assert cluster.received_bytes(node1) > 5 * MESSAGE_BYTES
 
 
+@round_trips
 @pytest.mark.parametrize("delivery", ["inline", "background"])
 def test_the_mailbox_keeps_its_promises_across_hosts(cluster: Cluster, mpi: Mpi, delivery: str) -> None:
     program = str(PROGRAMS / "stress_mailbox.py")
     arguments = ("--exchanges", "2000", "--delivery", delivery, "--deadline-s", "900")
-    done = cluster.mpi(mpi).run(3, program, *arguments, timeout_s=240)
+    done = cluster.mpi(mpi).run(3, program, *arguments, timeout_s=ROUND_TRIPS_S)
     assert done.returncode == 0, done.stderr
     totals = told(done)
     assert totals["posted"] > totals["taken"] >= 2000

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from conftest import Mpi, Once
+from conftest import ROUND_TRIPS_S, Mpi, Once, round_trips
 
 import gala_mpi
 
@@ -25,13 +25,14 @@ def output_of_all_sizes(once: Once, mpi: Mpi) -> str:
     """Of one launch, in which all scenarios run on as many of its ranks as each size says."""
 
     def make(folder: Path) -> None:
-        done = mpi.run(max(SIZES), *COMMAND, "--sizes", *map(str, SIZES), timeout_s=280)
+        done = mpi.run(max(SIZES), *COMMAND, "--sizes", *map(str, SIZES), timeout_s=ROUND_TRIPS_S)
         assert done.returncode == 0, done.stderr[-4000:]
         (folder / "output").write_text(done.stdout)
 
     return (once(f"library-{mpi.name}", make) / "output").read_text()
 
 
+@round_trips
 @pytest.mark.parametrize("size", SIZES)
 def test_what_a_user_may_rely_on(mpi: Mpi, size: int, once: Once) -> None:
     assert SCENARIOS is not None

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 from cluster import UCX_OVER_TCP
-from conftest import Mpi, told
+from conftest import ROUND_TRIPS_S, Mpi, round_trips, told
 
+pytestmark = round_trips
 PROGRAMS = Path(__file__).parent / "programs"
 PROGRAM = str(PROGRAMS / "stress_mailbox.py")
 # MPICH's, Intel's, and those of Debian's MPICH, which has UCX alone.
@@ -32,7 +33,7 @@ def exchange(
     """Totals of a run of the program, which checks every message itself."""
     # Beside other work an exchange over a network, which waits for the other rank, takes many times as long.
     limit = ("--deadline-s", "900")
-    done = mpi.run(size, PROGRAM, "--exchanges", str(exchanges), *limit, *arguments, timeout_s=240, env=env)
+    done = mpi.run(size, PROGRAM, "--exchanges", str(exchanges), *limit, *arguments, timeout_s=ROUND_TRIPS_S, env=env)
     assert done.returncode == 0, done.stderr
     totals = told(done)
     assert totals["posted"] > totals["taken"] >= exchanges

@@ -408,6 +408,7 @@ def stress(comm: MPI.Intracomm, arguments: argparse.Namespace) -> dict[str, int 
         begin = time.monotonic()
         phase, totals = 0, {"taken": 0}
         while totals["taken"] < arguments.exchanges:
+            faulthandler.dump_traceback_later(arguments.deadline_s, exit=True)
             rank.phase(phase)
             phase += 1
             values = {
@@ -443,7 +444,7 @@ def main() -> None:
     parser.add_argument("--posts-per-phase", type=int, default=POSTS_PER_PHASE, help="of each sender")
     parser.add_argument("--courier-sleep-s", type=float, default=0.5e-3, help="of the courier, between two looks")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--deadline-s", type=float, default=200.0)
+    parser.add_argument("--deadline-s", type=float, default=200.0, help="of the start, and of each phase")
     kinds = [*BROKEN_OUTBOXES, *BROKEN_INBOXES, *BROKEN_BACKGROUND_OUTBOXES, *BROKEN_BACKGROUND_INBOXES]
     parser.add_argument("--broken", choices=kinds, help="a wrong end of the mailbox")
     arguments = parser.parse_args()
