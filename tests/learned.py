@@ -31,17 +31,9 @@ def learned_run(once: Once, exchange: str = "allreduce") -> Path:
     """
 
     def make(folder: Path) -> None:
-        args = (
-            "--preset",
-            "cartpole",
-            "--normalise-observations",
-            "--exchange",
-            exchange,
-            "--total-steps",
-            STEPS,
-            "--out",
-            str(folder / "run"),
-        )
+        args = ["--preset", "cartpole", "--normalise-observations", "--exchange", exchange, "--total-steps", STEPS]
+        # Of a shared budget, a rank that waits for a core may get too little to end a game.
+        args += ["--budget", "per-rank", "--out", str(folder / "run")]
         done = either().run(2, "-m", "gala_mpi", "train", *args)
         assert done.returncode == 0, done.stderr
 
