@@ -32,8 +32,10 @@ def learned_run(once: Once, exchange: str = "allreduce") -> Path:
 
     def make(folder: Path) -> None:
         args = ["--preset", "cartpole", "--normalise-observations", "--exchange", exchange, "--total-steps", STEPS]
-        # Of a shared budget, a rank that waits for a core may get too little to end a game.
-        args += ["--budget", "per-rank", "--out", str(folder / "run")]
+        if exchange == "gossip":
+            # Each rank ends enough games to know its best policy, however slow it is and however well it plays.
+            args += ["--budget", "per-rank", "--max-episode-steps", "200"]
+        args += ["--out", str(folder / "run")]
         done = either().run(2, "-m", "gala_mpi", "train", *args)
         assert done.returncode == 0, done.stderr
 
