@@ -44,8 +44,7 @@ BROKEN = {
     "SendsTheReplacedOneLater": "assert len|a message has not arrived",
     "CallsItDoneInFlight": "called arrived before it was|a message has not arrived",
     "CallsItDoneWhenTheNetworkHasIt": "called arrived before it was|a message has not arrived",
-    # The next message lands in the slot after the take, or just before it.
-    "GivesOutTheSlot": "a message changed while held|a torn message",
+    "GivesOutTheSlot": "a message changed while held",
     "TakesWithoutACheck": "a torn message|an older message after a newer one",
     "AnswersBeforeItHasTaken": "called arrived before it was|a message has not arrived",
     "NeverAnswersAgain": "a message has not arrived",
