@@ -1,7 +1,7 @@
 # make demo   trains Pong on 4 ranks for two minutes and draws the learning curve
 # make setup  sets up .venv and .venv-openmpi, and runs nothing
 # make quick  ruff, mypy and the tests T: make quick T="tests/test_docs.py"
-# make check  what a developer runs before a commit: lint, types, all tests that start no job, and one job of each kind
+# make check  what a developer runs before a commit: lint, types, tests that start no job and are not slow, one job of each kind
 # make test   runs the whole test suite, on MPICH and on Open MPI
 # make levels trains tasks until they are learned, with three seeds each: minutes for each task
 # make mpis   runs a part of it on Debian's MPICH and Open MPI and on Intel MPI

@@ -211,14 +211,16 @@ def test_every_name_with_an_underscore_is_in_the_code() -> None:
     files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.suffix in (".py", ".sh", ".c")]
     known = {word for path in files for word in re.findall(r"\w+", path.read_text("utf-8"))}
     known |= {column.name for table in TABLES for column in table.columns}
-    known |= {name for path in (ROOT / "tests").rglob("*.py") for name in re.findall(r"test_\w+", path.read_text())}
+    of_tests = {word for path in (ROOT / "tests").rglob("*.py") for word in re.findall(r"\w+", path.read_text("utf-8"))}
+    known |= {word for word in of_tests if word.startswith("test_")}
     # Of Slurm, EasyBuild and BlueFog.
     known |= {"slurm_job_id", "slurm_job_name", "exts_list"}
     known |= {"win_put", "neighbor_allreduce", "hierarchical_neighbor_allreduce"}
-    # That page names what a developer is about to add.
-    text = "".join(page.read_text("utf-8") for page in PAGES if page.name != "developing.md")
-    unknown = set(re.findall(r"`([a-z]+(?:_[a-z]+)+)`", text)) - known
-    assert not unknown, f"the documentation names what the code does not have: {unknown}"
+    for page in PAGES:
+        # That page also names what tests are made of.
+        allowed = known | of_tests if page.name == "developing.md" else known
+        unknown = set(re.findall(r"`(_?[a-z]+(?:_[a-z]+)+)`", page.read_text("utf-8"))) - allowed
+        assert not unknown, f"{page} names what the code does not have: {unknown}"
 
 
 def test_every_counter_that_the_library_page_names_exists() -> None:

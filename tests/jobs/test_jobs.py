@@ -103,6 +103,7 @@ def stand_ins(folder: Path, library: str = "MPICH Version: 5.0.2") -> Path:
     return environment
 
 
+@pytest.mark.check
 def test_a_job_that_is_told_of_its_limit_queues_itself_and_goes_on(mpi: Mpi, tmp_path: Path) -> None:
     where: dict[str, Any] = {"environment": Path(mpi.python).parent.parent, "given": {**SLURM, **dict(mpi.environment)}}
     first = start(tmp_path, *CARTPOLE, "--total-steps", "100_000_000", **where)
