@@ -104,7 +104,7 @@ $(VENV)/.demo: $(BIN)/python $(SOURCES)
 	@touch $@
 
 $(VENV)/.dev: $(BIN)/python $(SOURCES)
-	@echo "setting up $(VENV): a few minutes the first time"
+	@test -e $@ && echo "updating $(VENV) and the C extension" || echo "setting up $(VENV): a few minutes the first time"
 	$(BIN)/python $(PIP) -e '.[mpich,dev]'
 	@touch $@ $(VENV)/.demo
 

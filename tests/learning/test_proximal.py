@@ -180,3 +180,10 @@ def test_a_run_that_is_to_end_is_heard_between_two_steps() -> None:
     learner.leaves_off = lambda: True
     learner.update(collector.collect(), 0.0, measure=False)
     assert int(learner.optimiser.steps) == 4 and learner.updates == 2
+
+
+def test_what_an_update_cannot_tell() -> None:
+    learner, _, collector = small_learner(CONFIG)
+    losses = learner.update(collector.collect(), 0.0, measure=True)
+    unknown = {name for name, value in vars(losses).items() if value.isnan()}
+    assert unknown == {"dead_units"}, "ProximalLearner.update gives these fields of Losses no value"
