@@ -104,9 +104,9 @@ def test_the_mailbox_keeps_its_promises_across_hosts(cluster: Cluster, mpi: Mpi,
     assert done.returncode == 0, done.stderr
     totals = told(done)
     assert totals["posted"] > totals["taken"] >= 2000
-    # In the background, much is replaced before it is sent.
-    share = 1 if delivery == "inline" else 10
-    assert sum(map(cluster.sent_bytes, cluster.hosts)) > totals["bytes_posted"] / share
+    # In the background much is replaced before it is sent, the more the busier the machine is. What arrived was sent.
+    carried = totals["bytes_posted" if delivery == "inline" else "bytes_taken"]
+    assert sum(map(cluster.sent_bytes, cluster.hosts)) > carried > 0
 
 
 def test_ranks_are_found_on_their_hosts_and_end_with_the_cluster(cluster: Cluster, mpi: Mpi) -> None:

@@ -76,8 +76,8 @@ def test_every_message_in_the_background_is_whole_in_order_and_the_newest(mpi: M
 def test_every_message_in_the_background_over_tcp_is_whole_in_order_and_the_newest(mpich: Mpi, size: int) -> None:
     totals = exchange(mpich, size, IN_BACKGROUND[size], "--delivery", "background", env=TCP)
     assert totals["overtaking"] > 1000
-    # Less than was posted, since much is replaced before it is sent.
-    assert totals["tcp_bytes"] > totals["bytes_posted"] / 10
+    # All that arrived went through the sockets. How much more was posted, and replaced, depends on the machine's load.
+    assert totals["tcp_bytes"] > totals["bytes_taken"] > 0
 
 
 BROKEN = {

@@ -167,7 +167,7 @@ class Receiver:
         self.inbox = inbox
         self.held: Message | None = None
         self.update = 0
-        self.taken = 0
+        self.taken = self.bytes_taken = 0
         self.most_skipped = 0
 
     def poll(self, *, last: bool = False) -> bool:
@@ -180,6 +180,7 @@ class Receiver:
             self.most_skipped = max(self.most_skipped, message.update - self.update - 1)
             self.held, self.update = message, message.update
             self.taken += 1
+            self.bytes_taken += message.payload.nbytes
             self._check_payload("whole")
         if self.update < announced:
             raise Violation(f"newest: holds update {self.update}, {announced} was announced; {self._name()}")
@@ -417,6 +418,7 @@ def stress(comm: MPI.Intracomm, arguments: argparse.Namespace) -> dict[str, int 
                 "streamed": sum(sender.streamed for sender in rank.senders),
                 "taken": sum(receiver.taken for receiver in rank.receivers),
                 "bytes_posted": sum(sender.bytes_posted for sender in rank.senders),
+                "bytes_taken": sum(receiver.bytes_taken for receiver in rank.receivers),
                 "tcp_bytes": tcp_bytes_sent(),
             }
             totals = dict(zip(values, rank.sum(list(values.values())), strict=True))
