@@ -187,7 +187,9 @@ def test_the_page_on_resuming_names_each_state_of_an_optimiser() -> None:
         name for choice in LEARNERS for name in Learner(FlatParameters(nn.Linear(1, 1)), choice, 1.0).optimiser.state
     }
     named = set(re.findall(r"`optimiser\.(\w+)\.\*`", (ROOT / "docs" / "survival.md").read_text("utf-8")))
-    assert named == states, "docs/survival.md, What a checkpoint holds: a row for each state of an optimiser, and for no other"
+    assert named == states, (
+        "docs/survival.md, What a checkpoint holds: a row for each state of an optimiser, and for no other"
+    )
 
 
 def test_every_column_that_a_page_names_exists() -> None:

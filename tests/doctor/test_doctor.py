@@ -20,7 +20,9 @@ from conftest import ROOT, Mpi, clean_environment, finish
 from rights import without_rights
 
 from gala_mpi.doctor.findings import FAIL, OK, WARN
+from gala_mpi.doctor.links import PAYLOAD_BYTES
 from gala_mpi.doctor.placement import cores_of_node
+from gala_mpi.doctor.verdicts import SLOW_PUT_S
 from gala_mpi.gossip.topology import make_topology
 
 COMMAND = ("-m", "gala_mpi", "doctor")
@@ -205,9 +207,13 @@ def test_nodes_are_told_apart(mpich: Mpi, level: str, tmp_path: Path) -> None:
     assert list(one(entries, "clocks.offset")["values"]["offsets_s"]) == ["host1"]
     assert one(entries, "mpi.threads")["status"] == (OK if level == "multiple" else WARN)
     found = [(finding["status"], each) for finding in entries for each in finding["values"].get("links", [])]
-    across = {(each["origin"], each["target"]): status for status, each in found if not each["same_node"]}
+    across = {(each["origin"], each["target"]): (status, each) for status, each in found if not each["same_node"]}
     assert set(across) == {(0, 2), (1, 2), (2, 0), (2, 1)}
-    assert set(across.values()) == {OK if level == "multiple" else WARN}
+    for status, each in across.values():
+        # On a busy machine a link is slow, and the doctor is to say so. The speed that it tells is rounded.
+        spare = each["put_mb_per_s"] - PAYLOAD_BYTES / SLOW_PUT_S / 1e6
+        if level != "multiple" or abs(spare) > 0.1:
+            assert status == (OK if level == "multiple" and spare > 0 else WARN), each
 
 
 def test_the_topology_is_that_of_the_nodes_that_there_are(cluster: Cluster, mpich: Mpi, tmp_path: Path) -> None:

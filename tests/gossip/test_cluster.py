@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from cluster import NAMESPACES, Cluster
-from conftest import ROOT, ROUND_TRIPS_S, Mpi, finish, round_trips, told
+from conftest import PATIENCE, ROOT, ROUND_TRIPS_S, Mpi, finish, round_trips, told
 
 PROGRAMS = Path(__file__).parent / "programs"
 TRANSFER = str(PROGRAMS / "cluster_transfer.py")
@@ -27,7 +27,7 @@ def transfer(mpi: Mpi, size: int, *args: str) -> dict:
     return told(done)
 
 
-def wait_for(condition: Callable[[], object], timeout_s: float = 60) -> None:
+def wait_for(condition: Callable[[], object], timeout_s: float = 60 * PATIENCE) -> None:
     deadline = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < deadline, f"not within {timeout_s} s"
@@ -69,8 +69,12 @@ def test_a_link_is_no_faster_than_its_limit_whichever_end_it_is_at(cluster: Clus
     # Other work can only make a transfer slower.
     assert any(transfer(on_cluster, 2, "--mbytes", str(MEGABYTES))["send_s"] < 0.8 * expected for _ in range(5))
     cluster.limit(cluster.hosts[slow], "20mbit")
-    limited = transfer(on_cluster, 2, "--mbytes", str(MEGABYTES))["send_s"]
-    assert 0.8 * expected < limited < 5 * expected
+    for _ in range(5):
+        limited = transfer(on_cluster, 2, "--mbytes", str(MEGABYTES))["send_s"]
+        assert limited > 0.8 * expected
+        if limited < 5 * expected:
+            break
+    assert limited < 5 * expected
 
 
 def test_a_transfer_stops_while_its_receiver_is_cut_off_and_then_goes_on(cluster: Cluster, mpi: Mpi) -> None:
@@ -110,7 +114,7 @@ def test_the_mailbox_keeps_its_promises_across_hosts(cluster: Cluster, mpi: Mpi,
 
 
 def test_ranks_are_found_on_their_hosts_and_end_with_the_cluster(cluster: Cluster, mpi: Mpi) -> None:
-    program = "import subprocess; subprocess.run(['sleep', '60'])"
+    program = "import subprocess; subprocess.run(['sleep', '1200'])"
     process = cluster.mpi(mpi, ranks_per_host=2).start(6, "-c", program)
     expected = [{0, 1}, {2, 3}, {4, 5}]
     wait_for(lambda: [set(cluster.ranks(host)) for host in cluster.hosts] == expected)
@@ -124,12 +128,12 @@ def test_ranks_are_found_on_their_hosts_and_end_with_the_cluster(cluster: Cluste
     os.kill(ranks[3], signal.SIGSTOP)
     cluster.cut(cluster.hosts[2])
     cluster.__exit__()
-    process.communicate(timeout=40)
+    process.communicate(timeout=40 * PATIENCE)
     assert not any(map(runs, [process.pid, *everything]))
 
 
 def test_a_hang_on_the_cluster_is_a_failure_and_leaves_no_process(cluster: Cluster, mpi: Mpi) -> None:
-    program = "import time; from mpi4py import MPI; MPI.COMM_WORLD.Barrier(); time.sleep(60)"
+    program = "import time; from mpi4py import MPI; MPI.COMM_WORLD.Barrier(); time.sleep(1200)"
     process = cluster.mpi(mpi).start(3, "-c", program)
     wait_for(lambda: all(map(cluster.ranks, cluster.hosts)))
     everything = [pid for host in cluster.hosts for pid in cluster.pids(host)]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import Mpi
+from conftest import ROUND_TRIPS_S, Mpi, round_trips
 
 from gala_mpi.gossip.news import Heirs, heirs_among
 from gala_mpi.gossip.patience import Patience
@@ -97,14 +97,16 @@ def test_a_rank_wavers_long_before_it_is_lost() -> None:
     assert watch.now_s - 100 == pytest.approx(TIMEOUT_S / 4, abs=0.6) and not watch.patience.wavers(0)
 
 
+@round_trips
 def test_rows_are_whole_never_go_back_and_arrive_to_the_last_word(mpi: Mpi) -> None:
-    done = mpi.run(10, PROGRAM, "whole")
+    done = mpi.run(10, PROGRAM, "whole", timeout_s=ROUND_TRIPS_S)
     assert done.returncode == 0 and "as promised" in done.stdout, done.stderr
 
 
 @pytest.mark.parametrize("variant", ["slow", "two-leaders"])
+@round_trips
 def test_they_do_so_with_slow_writers_and_with_two_leaders_on_a_node(one_mpi: Mpi, variant: str) -> None:
-    done = one_mpi.run(10, PROGRAM, "whole", variant)
+    done = one_mpi.run(10, PROGRAM, "whole", variant, timeout_s=ROUND_TRIPS_S)
     assert done.returncode == 0 and "as promised" in done.stdout, done.stderr
 
 

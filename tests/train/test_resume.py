@@ -157,6 +157,7 @@ def test_a_signal_and_a_resume_lose_nothing(mpi: Mpi, tmp_path: Path) -> None:
     before = [newest(run, rank).facts for rank in range(3)]
     total = sum(facts.agent_steps for facts in before)
     assert f"{total:,} steps in" in done.stdout
+    resumed_at = time.time()
     said = resume(mpi, run, 3, "--total-steps", str(total + 3 * 64 * 50))
     assert "changed: --total-steps from 1000000000 to" in said
     events = read_run(run).table("events")
@@ -180,10 +181,14 @@ def test_a_signal_and_a_resume_lose_nothing(mpi: Mpi, tmp_path: Path) -> None:
         with h5py.File(run / "segment-1" / f"rank-{rank:05d}.h5", "r") as file:
             resumed = json.loads(file.attrs["resumed"])
             assert file.attrs["segment"] == 1 and file.attrs["run_id"] == facts.run_id
+            t0 = file.attrs["t0"]
             assert file["events"][0]["kind"] == b"resumed" and file["events"][0]["update"] == facts.update
         assert resumed["updates"] == [f.update for f in before] and resumed["agent_steps"] == facts.agent_steps
-        # No time passes between the end of one segment and the beginning of the next.
-        assert 0 <= after["time_s"].iloc[0] - facts.time_s < 2
+        # No time passes between the end of one segment and the beginning of the next: the clock was set to the last
+        # rank's end when the ranks had started again.
+        assert resumed["time_s"] == max(f.time_s for f in before) <= after["time_s"].iloc[0]
+        assert t0 + resumed["time_s"] > resumed_at
+        assert t0 + after["time_s"].iloc[0] < time.time()
 
 
 def test_a_signal_after_the_last_update_stops_nothing(one_mpi: Mpi, tmp_path: Path) -> None:

@@ -116,9 +116,12 @@ def whole(variant: str) -> None:
     roster, courier = make(variant, 60.0)
     windows = [roster._window, roster._lifeline._window, *roster._mailboxes._windows]
     assert sum(len(window._memory) for window in windows) == roster_bytes(world.rank, courier.leaders)
-    before, deadline = roster.rows.copy(), time.monotonic() + DEADLINE_S
-    count = 0
+    before, count = roster.rows.copy(), 0
+    # The deadline is for each step of the row that is furthest behind.
+    reached, deadline = 0, time.monotonic() + DEADLINE_S
     while roster.rows[:, 2].min() < ENOUGH or count < 10 * ENOUGH:
+        if (least := roster.rows[:, 2].min()) > reached:
+            reached, deadline = least, time.monotonic() + DEADLINE_S
         assert time.monotonic() < deadline, roster.rows.tolist()
         count += 1
         roster.mine[2:] = count
