@@ -42,6 +42,7 @@ nav:
       - Overview: results/index.md
       - Pong and CartPole: results/learning.md
       - Learning beside stable-baselines3: results/quality.md
+      - Presets beside published returns: results/presets.md
       - Why networks died: results/evidence.md
       - Throughput: results/throughput.md
       - Exchange and scaling:

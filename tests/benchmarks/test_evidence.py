@@ -52,7 +52,8 @@ def test_the_analysis_reads_and_draws_every_table_that_is_published(tmp_path: Pa
     tables = sorted((ROOT / "benchmarks" / "results" / "evidence").glob("*.csv"))
     assert tables
     for path in tables:
-        done = analyse("evidence", path, "--x", "optimiser", "--out", tmp_path)
+        varied = "env" if path.stem == "presets" else "optimiser"
+        done = analyse("evidence", path, "--x", varied, "--out", tmp_path)
         assert done.returncode == 0, done.stderr
         assert (tmp_path / f"{path.stem}.png").stat().st_size > 0
 
