@@ -1,13 +1,15 @@
-"""Agent steps a second of training, all cores together, beside stable-baselines3 and the machine's limit.
+"""Agent steps a second of training, all cores together, beside other programs and the machine's limit.
 
     pip install -c constraints.txt -e '.[minatar,peers]'
     python benchmarks/throughput.py --out throughput.json
     python benchmarks/throughput.py --algorithm ppo --games ALE/Pong-v5 MinAtar/Breakout-v1
+    python benchmarks/throughput.py --games ALE/Pong-v5 --peers stable-baselines3 plain-torch
+    python benchmarks/throughput.py --algorithm ppo --network nature-cnn --peers sample-factory cleanrl
 
-For each game, in turn (A B A B): gala-mpi with one rank a core, and stable-baselines3 in one process with all cores and
-its own environment, of the same game, with as many simulators in all, the same network (this project's, as its features
-extractor), the same rollout length, epochs and minibatches, and the same optimiser. Each run's first seconds are left
-out.
+For each game, in turn (A B A B): gala-mpi with one rank a core, and each peer with all cores and its own environment,
+of the same game, with as many simulators in all, the same network, the same rollout length, epochs and minibatches, and
+the same optimiser. Each run's first seconds are left out. The peers' programs are in benchmarks/peers. Sample Factory
+and CleanRL need environments of their own, which benchmarks/peers/setup.sh makes.
 
 Before each game's runs the limit is measured, on all cores at once: the emulator alone, at random actions, and the peak
 of torch's matrix product, in the precision of the run. With them a step takes at least
@@ -22,27 +24,36 @@ torch counts them. What both would do at the same time is not taken off: one cor
 from __future__ import annotations
 
 import argparse
+import collections
+import contextlib
 import json
+import operator
 import os
-import platform
+import shlex
+import signal
 import statistics
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import h5py
-from host import launcher
+from host import launcher, machine
+from peers.protocol import UPDATED
 
+ROOT = Path(__file__).resolve().parent.parent
 GAMES = ("ALE/Pong-v5", "ALE/Breakout-v5", "ALE/SpaceInvaders-v5")
 FRAME_SKIP = 4
 ATARI = "ALE/"
 # Of a run, at its beginning: workers start, memory and caches fill.
 WARM_UP_S = 5.0
+# A run may take so much longer than it trains.
+START_S = 300
 
 
 @dataclass(frozen=True)
@@ -61,9 +72,30 @@ ALGORITHMS = {
 }
 
 
+@dataclass(frozen=True)
+class Peer:
+    """A program of benchmarks/peers, the Python that runs it, and the values of options that it is restricted to."""
+
+    program: str
+    python: str = sys.executable
+    only: tuple[tuple[str, str], ...] = ()
+    atari_only: bool = True
+
+
+PPO_OF_NATURE = (("algorithm", "ppo"), ("network", "nature-cnn"))
+PEERS = {
+    "stable-baselines3": Peer("stable_baselines.py", atari_only=False),
+    "plain-torch": Peer("plain_a2c.py", only=(("algorithm", "a2c"),)),
+    "sample-factory": Peer("sample_factory_ppo.py", f"{ROOT}/.venv-sample-factory/bin/python", PPO_OF_NATURE),
+    "cleanrl": Peer("cleanrl_ppo.py", f"{ROOT}/.venv-cleanrl/bin/python", PPO_OF_NATURE),
+}
+
+
 def speed(times: list[float], steps: list[int]) -> float:
     """Steps a second after the warm-up; `times` are seconds since the run began."""
     inside = [index for index, seconds in enumerate(times) if seconds > WARM_UP_S]
+    if len(inside) < 2:
+        sys.exit(f"--seconds: is too short for two updates after the first {WARM_UP_S:g} s; expected more")
     first, last = inside[0], inside[-1]
     return (steps[last] - steps[first]) / (times[last] - times[first])
 
@@ -75,116 +107,54 @@ def ours(game: str, precision: str, args: argparse.Namespace) -> float:
         folder = Path(scratch) / "run"
         command = [launcher(), "-n", str(args.ranks), sys.executable, "-m", "gala_mpi", "train", "--env", game]
         command += ["--simulators", str(args.simulators), "--device", "cpu", "--precision", precision]
-        command += [*algorithm.ours.split(), "--rollout-steps", str(algorithm.rollout)]
+        command += [*algorithm.ours.split(), "--rollout-steps", str(algorithm.rollout), "--network", args.network]
         command += ["--frame-skip", str(FRAME_SKIP), "--total-steps", "1_000_000_000"]
         command += ["--time-limit-s", str(args.seconds), "--record-every", "1", "--out", str(folder)]
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=args.seconds + 300)
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=args.seconds + START_S)
         total = 0.0
         for rank in range(args.ranks):
             with h5py.File(folder / f"rank-{rank:05d}.h5", "r") as file:
-                rows = file["updates"][:]
+                # The end of the time may have cut the last update short.
+                rows = file["updates"][:-1]
             total += speed(rows["time_s"].tolist(), rows["agent_steps"].tolist())
         return total
 
 
-def peers(game: str, args: argparse.Namespace) -> float:
-    """One run of stable-baselines3, in a process of its own."""
-    command = [sys.executable, __file__, "--peer", game, "--algorithm", args.algorithm, "--seconds", str(args.seconds)]
-    command += ["--simulators", str(args.ranks * args.simulators), "--peer-processes", str(args.peer_processes)]
-    done = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=args.seconds + 300)
-    return float(done.stdout.splitlines()[-1])
+def theirs(name: str, game: str, args: argparse.Namespace) -> float:
+    """One run of a peer, in processes of its own. It ends with the first update that comes after the run's time."""
+    algorithm, simulators = ALGORITHMS[args.algorithm], args.ranks * args.simulators
+    command = [PEERS[name].python, str(ROOT / "benchmarks" / "peers" / PEERS[name].program), f"--game={game}"]
+    command += [f"--simulators={simulators}", f"--network={args.network}", f"--algorithm={args.algorithm}"]
+    command += [f"--{setting}={getattr(algorithm, setting)}" for setting in ("rollout", "epochs", "minibatches")]
+    command += ["--processes"] * args.peer_processes
+    times = updates_of(command, args.seconds)
+    return speed(times, [update * simulators * algorithm.rollout for update in range(len(times))])
 
 
-def run_peer(game: str, algorithm: str, simulators: int, seconds: float, processes: int) -> float:
-    """Train with stable-baselines3 for `seconds`; its speed. `processes`: whether simulators get their own."""
-    import gymnasium
-    import torch
-    from stable_baselines3 import A2C, PPO
-    from stable_baselines3.common.callbacks import BaseCallback
-    from stable_baselines3.common.torch_layers import BaseFeaturesExtractor
-
-    from gala_mpi.learning.bodies import convolutions, fitting
-
-    torch.set_num_threads(len(os.sched_getaffinity(0)))
-
-    class Body(BaseFeaturesExtractor):
-        """The body of gala-mpi's policy; stable-baselines3 scales the frames and adds its heads."""
-
-        def __init__(self, space: gymnasium.spaces.Box) -> None:
-            layers, width = convolutions(fitting(space.shape), space.shape, torch.Generator())
-            super().__init__(space, features_dim=width)
-            self.body = torch.nn.Sequential(*layers)
-            # In the memory format that stable-baselines3 works with.
-            for parameter in self.body.parameters():
-                parameter.data = parameter.data.contiguous()
-
-        def forward(self, observations: torch.Tensor) -> torch.Tensor:
-            return self.body(observations)
-
-    class Watch(BaseCallback):
-        """Notes the steps at the end of each rollout, and ends the run."""
-
-        def __init__(self) -> None:
-            super().__init__()
-            self.begin, self.times, self.steps = time.perf_counter(), [], []
-
-        def _on_rollout_end(self) -> None:
-            self.times.append(time.perf_counter() - self.begin)
-            self.steps.append(self.num_timesteps)
-
-        def _on_step(self) -> bool:
-            return time.perf_counter() - self.begin < seconds
-
-    settings = ALGORITHMS[algorithm]
-    env = peer_simulators(game, simulators, processes)
-    own = {"n_steps": settings.rollout, "device": "cpu", "policy_kwargs": {"features_extractor_class": Body}}
-    if algorithm == "a2c":
-        model = A2C("CnnPolicy", env, **own)
-    else:
-        rows = simulators * settings.rollout
-        model = PPO("CnnPolicy", env, n_epochs=settings.epochs, batch_size=rows // settings.minibatches, **own)
-    watch = Watch()
-    model.learn(2**31 - 1, callback=watch, log_interval=10**9)
-    model.env.close()
-    return speed(watch.times, watch.steps)
-
-
-def peer_simulators(game: str, simulators: int, processes: int) -> Any:
-    """stable-baselines3's own vector of a game's simulators."""
-    import ale_py
-    import gymnasium
-    from stable_baselines3.common.env_util import make_atari_env, make_vec_env
-    from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecFrameStack
-
-    from gala_mpi.config import EnvironmentConfig
-    from gala_mpi.learning.tasks import check_environment
-
-    how = {
-        "vec_env_cls": SubprocVecEnv if processes else DummyVecEnv,
-        "vec_env_kwargs": {"start_method": "forkserver"} if processes else {},
-    }
-    if game.startswith(ATARI):
-        gymnasium.register_envs(ale_py)
-        # The wrapper skips frames itself.
-        own = {"frameskip": 1, "repeat_action_probability": 0.0}
-        env = make_atari_env(game, simulators, env_kwargs=own, wrapper_kwargs={"frame_skip": FRAME_SKIP}, **how)
-        return VecFrameStack(env, 4)
-    check_environment(EnvironmentConfig(env=game))
-    return make_vec_env(partial(channels_first, game), simulators, **how)
-
-
-def channels_first(game: str) -> Any:
-    """A simulator of MinAtar whose planes are numbers, and lie as torch's convolutions want them."""
-    import gymnasium
-    import numpy as np
-
-    from gala_mpi.config import EnvironmentConfig
-    from gala_mpi.learning.tasks import make_one
-
-    env = make_one(EnvironmentConfig(env=game))
-    height, width, channels = env.observation_space.shape
-    space = gymnasium.spaces.Box(0, 1, (channels, height, width), np.float32)
-    return gymnasium.wrappers.TransformObservation(env, lambda o: o.transpose(2, 0, 1).astype(np.float32), space)
+def updates_of(command: list[str], seconds: float) -> list[float]:
+    """When each update of a program ends, in seconds since the first one; the program is ended after `seconds`."""
+    times, said = [], collections.deque(maxlen=30)
+    how = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    how["env"] = {**os.environ, "PYTHONUNBUFFERED": "1"}
+    # Peers write logs where they stand, and start processes of their own.
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        subprocess.Popen(command, cwd=scratch, start_new_session=True, **how) as process,
+    ):
+        deadline = threading.Timer(seconds + START_S, os.killpg, (process.pid, signal.SIGKILL))
+        deadline.start()
+        try:
+            for line in process.stdout:
+                said.append(line)
+                if line.startswith(UPDATED):
+                    times.append(time.perf_counter())
+                    if times[-1] - times[0] > seconds:
+                        return [one - times[0] for one in times]
+        finally:
+            deadline.cancel()
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+    sys.exit(f"{''.join(said)}{shlex.join(command)}: ended or hung after {len(times)} updates")
 
 
 def run_emulator(game: str, simulators: int, seconds: float) -> float:
@@ -219,7 +189,7 @@ def run_product(precision: str, seconds: float) -> float:
     return 2 * side**3 * products / (time.perf_counter() - begin)
 
 
-def operations(game: str, algorithm: Algorithm) -> float:
+def operations(game: str, algorithm: Algorithm, network: str) -> float:
     """Floating-point operations of a step in training."""
     import torch
     from torch.utils.flop_counter import FlopCounterMode
@@ -229,7 +199,7 @@ def operations(game: str, algorithm: Algorithm) -> float:
     from gala_mpi.learning.tasks import make_simulators
 
     made = make_simulators(EnvironmentConfig(env=game, simulators=1), 1)
-    policy = make_policy(PolicyConfig(), made.observations, made.actions, torch.Generator())
+    policy = make_policy(PolicyConfig(network), made.observations, made.actions, torch.Generator())
     frames = torch.as_tensor(made.reset(0))
     with FlopCounterMode(display=False) as forward, torch.no_grad():
         policy(frames)
@@ -263,7 +233,7 @@ def limit(game: str, args: argparse.Namespace) -> dict[str, Any]:
     """The roofline of this machine for one game."""
     emulator = on_all_cores("--emulator", game, "--simulators", str(args.simulators))
     products = {precision: on_all_cores("--product", precision) for precision in args.precisions}
-    work = operations(game, ALGORITHMS[args.algorithm])
+    work = operations(game, ALGORITHMS[args.algorithm], args.network)
     steps = {
         precision: sum(1 / (1 / alone + work / peak) for alone, peak in zip(emulator, product, strict=True))
         for precision, product in products.items()
@@ -277,29 +247,51 @@ def limit(game: str, args: argparse.Namespace) -> dict[str, Any]:
 
 
 def measure(game: str, args: argparse.Namespace) -> dict[str, Any]:
-    """All figures of one game; prints them."""
+    """All figures of one game; prints them. Ratios are by precision and peer, of runs of the same turn."""
     roof = limit(game, args)
-    theirs: list[float] = []
     mine: dict[str, list[float]] = {precision: [] for precision in args.precisions}
+    others: dict[str, list[float]] = {name: [] for name in args.peers}
     for _ in range(args.repeats):
         for precision, speeds in mine.items():
             speeds.append(ours(game, precision, args))
-        theirs.append(peers(game, args))
-    print(f"{game}: stable-baselines3 {statistics.median(theirs):,.0f} steps/s", flush=True)
+        for name, speeds in others.items():
+            speeds.append(theirs(name, game, args))
+    print(game, flush=True)
     ratios, shares = {}, {}
     for precision, speeds in mine.items():
         highest = roof["steps_per_s"][precision]
-        ratio = ratios[precision] = [own / other for own, other in zip(speeds, theirs, strict=True)]
-        share = shares[precision] = [own / highest for own in speeds]
-        middle = statistics.median(speeds)
+        shares[precision] = [own / highest for own in speeds]
         print(
-            f"  gala-mpi, {precision}: {middle:,.0f} steps/s, ratio "
-            f"{statistics.median(ratio):.2f} ({min(ratio):.2f} to {max(ratio):.2f}); {statistics.median(share):.2f} of "
-            f"the limit, {highest:,.0f} steps/s",
-            flush=True,
+            f"  gala-mpi, {precision}: {statistics.median(speeds):,.0f} steps/s, "
+            f"{statistics.median(shares[precision]):.2f} of the limit of {highest:,.0f}"
         )
-    speeds_of_all = {**{f"gala-mpi, {name}": speeds for name, speeds in mine.items()}, "stable-baselines3": theirs}
+        ratios[precision] = {name: [*map(operator.truediv, speeds, other)] for name, other in others.items()}
+        for name, ratio in ratios[precision].items():
+            print(
+                f"    {statistics.median(ratio):.2f} ({min(ratio):.2f} to {max(ratio):.2f}) times {name}, which makes "
+                f"{statistics.median(others[name]):,.0f} steps/s",
+                flush=True,
+            )
+    speeds_of_all = {**{f"gala-mpi, {name}": speeds for name, speeds in mine.items()}, **others}
     return {"limit": roof, "steps_per_s": speeds_of_all, "ratio": ratios, "share_of_limit": shares}
+
+
+def objections(args: argparse.Namespace) -> Iterator[str]:
+    """Why the command line cannot be used."""
+    if args.seconds < 2 * WARM_UP_S:
+        yield f"--seconds: {args.seconds:g} is too short; at least {2 * WARM_UP_S:g}"
+    other_games = [game for game in args.games if not game.startswith(ATARI)]
+    if other_games and args.network != "auto":
+        yield f"--network: {args.network} cannot be used for {other_games[0]}; expected auto"
+    for name in args.peers:
+        peer = PEERS[name]
+        for option, value in peer.only:
+            if getattr(args, option) != value:
+                yield f"--{option}: {getattr(args, option)} cannot be used with {name}; expected {value}"
+        if other_games and peer.atari_only:
+            yield f"--games: {other_games[0]} cannot be used with {name}; expected Atari games"
+        if not Path(peer.python).exists():
+            yield f"--peers: {name} is not installed; bash benchmarks/peers/setup.sh {name} .venv installs it"
 
 
 def main() -> None:
@@ -307,28 +299,30 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--games", nargs="+", default=list(GAMES), help="of Atari or MinAtar")
     parser.add_argument("--algorithm", choices=ALGORITHMS, default="a2c")
+    parser.add_argument("--peers", nargs="+", choices=PEERS, default=["stable-baselines3"])
+    parser.add_argument("--network", choices=("auto", "gala-cnn", "nature-cnn"), default="auto")
     parser.add_argument("--ranks", type=int, default=len(os.sched_getaffinity(0)), help="one a core is the default")
     parser.add_argument("--simulators", type=int, default=16, help="of a rank")
     parser.add_argument("--precisions", nargs="+", choices=("float32", "bfloat16"), default=["float32"])
     parser.add_argument("--seconds", type=float, default=40, help="length of a run")
     parser.add_argument("--repeats", type=int, default=3)
-    parser.add_argument("--peer-processes", type=int, choices=(0, 1), default=0, help="1: its simulators get processes")
+    parser.add_argument(
+        "--peer-processes", type=int, choices=(0, 1), default=0, help="1: SubprocVecEnv in place of DummyVecEnv"
+    )
     parser.add_argument("--out", type=Path, help="write the raw figures to this JSON file")
-    for worker in ("--peer", "--emulator", "--product"):
+    for worker in ("--emulator", "--product"):
         parser.add_argument(worker, help=argparse.SUPPRESS)
     args = parser.parse_args()
-    if args.peer:
-        print(run_peer(args.peer, args.algorithm, args.simulators, args.seconds, args.peer_processes))
-    elif args.emulator:
+    if args.emulator:
         print(run_emulator(args.emulator, args.simulators, 5))
     elif args.product:
         print(run_product(args.product, 5))
     else:
-        if args.seconds < 2 * WARM_UP_S:
-            parser.error(f"--seconds: {args.seconds:g} is too short; at least {2 * WARM_UP_S:g}")
+        for objection in objections(args):
+            parser.error(objection)
         results = {game: measure(game, args) for game in args.games}
         if args.out:
-            settings = {**vars(args), "out": None, "machine": platform.processor() or platform.machine()}
+            settings = {**vars(args), "out": None, "machine": machine()}
             args.out.write_text(json.dumps({"settings": settings, "results": results}, indent=1) + "\n")
 
 
