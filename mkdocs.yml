@@ -45,6 +45,7 @@ nav:
       - Presets beside published returns: results/presets.md
       - Why networks died: results/evidence.md
       - Throughput: results/throughput.md
+      - Speed beside other programs: results/peers.md
       - Exchange and scaling:
           - An exchange, beside memcpy and all-reduce: results/exchange.md
           - Two hosts: results/two-hosts.md

@@ -48,7 +48,6 @@ from peers.protocol import UPDATED
 
 ROOT = Path(__file__).resolve().parent.parent
 GAMES = ("ALE/Pong-v5", "ALE/Breakout-v5", "ALE/SpaceInvaders-v5")
-FRAME_SKIP = 4
 ATARI = "ALE/"
 # Of a run, at its beginning: workers start, memory and caches fill.
 WARM_UP_S = 5.0
@@ -108,7 +107,7 @@ def ours(game: str, precision: str, args: argparse.Namespace) -> float:
         command = [launcher(), "-n", str(args.ranks), sys.executable, "-m", "gala_mpi", "train", "--env", game]
         command += ["--simulators", str(args.simulators), "--device", "cpu", "--precision", precision]
         command += [*algorithm.ours.split(), "--rollout-steps", str(algorithm.rollout), "--network", args.network]
-        command += ["--frame-skip", str(FRAME_SKIP), "--total-steps", "1_000_000_000"]
+        command += ["--total-steps", "1_000_000_000"]
         command += ["--time-limit-s", str(args.seconds), "--record-every", "1", "--out", str(folder)]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=args.seconds + START_S)
         total = 0.0
@@ -164,7 +163,7 @@ def run_emulator(game: str, simulators: int, seconds: float) -> float:
     from gala_mpi.config import EnvironmentConfig
     from gala_mpi.learning.tasks import make_simulators
 
-    made = make_simulators(EnvironmentConfig(env=game, simulators=simulators, frame_skip=FRAME_SKIP), 1)
+    made = make_simulators(EnvironmentConfig(env=game, simulators=simulators), 1)
     rng, steps = np.random.default_rng(0), 0
     made.reset(0)
     begin = time.perf_counter()

@@ -229,8 +229,8 @@ class LearnerConfig:
     """Divide rewards by the running standard deviation of the discounted return. Recorded returns are not scaled."""
     precision: Literal["float32", "bfloat16"] = "float32"
     """Number format in which the network computes, except for its last layers. Parameters, gradients and the optimiser
-    always use float32. bfloat16 is faster on a CPU with AMX, and much slower on most others. On NVIDIA GPUs,
-    convolutions in float32 use TF32, as is torch's default."""
+    always use float32. bfloat16 is faster on a CPU with AMX or AVX512_BF16, and much slower on most others. On NVIDIA
+    GPUs, convolutions in float32 use TF32, as is torch's default."""
 
     def __post_init__(self) -> None:
         _at_least(self, 1, "rollout_steps", below=2**20)
