@@ -324,8 +324,9 @@ class RunConfig:
     """Budget, seed and device."""
 
     preset: str = "gala-atari"
-    """Settings to start from: a built-in preset (gala-atari, atari-ppo, ppo, minatar, cartpole, cartpole-ppo, acrobot,
-    pendulum, lunarlander, bipedalwalker, halfcheetah, hopper, walker2d), or the path of your own TOML file."""
+    """Settings to start from: a built-in preset (gala-atari, atari-ppo, ppo, minatar, minatar-long, cartpole,
+    cartpole-ppo, acrobot, pendulum, lunarlander, bipedalwalker, halfcheetah, hopper, walker2d), or the path of your
+    own TOML file."""
     resume: Path | None = None
     """Folder of a run to continue. It keeps its settings, except those that you give here. The number of ranks may
     change."""

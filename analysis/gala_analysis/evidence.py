@@ -4,8 +4,8 @@
 
 Runs that differ in nothing but their seed are one line of the table: the median of each number, with the least and the
 greatest behind it. `blind` counts the runs at whose end values no longer varied with what was seen (explained variance
-below 0.0001 in size). In the figure each run is a dot, and lines join the medians. It goes to --out (by default the
-CSV's folder), under the CSV's name.
+below 0.0001 in size). A setting that a run took from its preset is left empty. In the figure each run that names --x
+is a dot, and lines join the medians. It goes to --out (by default the CSV's folder), under the CSV's name.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ def read(path: Path, where: list[str]) -> tuple[pd.DataFrame, list[str]]:
     if absent := [name for name in ("seed", *FACTS, *NUMBERS) if name not in data]:
         raise RunError(f"{path}: has no column {absent[0]}; expected a table of benchmarks/evidence/gather.py")
     settings = [name for name in data if name not in (*FACTS, *NUMBERS)]
+    # Or whole numbers would be 1.0 in a column with gaps.
+    data[settings] = data[settings].convert_dtypes()
     for condition in where:
         name, _, value = condition.partition("=")
         if name not in settings:
@@ -54,18 +56,27 @@ def table(data: pd.DataFrame, differing: list[str]) -> str:
     for chosen, runs in groups(data, differing):
         blind = (runs["explained_variance"].abs() < BLIND_BELOW).sum()
         seeds = " ".join(map(str, sorted(runs["seed"])))
-        lines.append([*map(str, chosen), seeds, str(blind), *(_spread(runs[name]) for name in NUMBERS)])
+        lines.append([*map(_named, chosen), seeds, str(blind), *(_spread(runs[name]) for name in NUMBERS)])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
+def _named(value: Any) -> str:
+    return "" if pd.isna(value) else str(value)
+
+
+def _number(value: float) -> str:
+    return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
+
+
 def _spread(values: pd.Series) -> str:
-    median = f"{values.median():.3g}"
-    return median if len(values) == 1 else f"{median} ({values.min():.3g} to {values.max():.3g})"
+    median = _number(values.median())
+    return median if len(values) == 1 else f"{median} ({_number(values.min())} to {_number(values.max())})"
 
 
 def draw(data: pd.DataFrame, differing: list[str], x: str, path: Path) -> None:
     """One panel a number, one colour for each combination of the settings that differ beside `x`."""
-    others = [name for name in differing if name != x]
+    data = data.dropna(subset=x)
+    others = [name for name in differing if name != x and data[name].nunique(dropna=False) > 1]
     places = {value: place for place, value in enumerate(sorted(data[x].unique()))}
     with drawing(path, 1, len(DRAWN), (4 * len(DRAWN), 4.4)) as (figure, (panels,)):
         for index, (chosen, runs) in enumerate(groups(data, others)):

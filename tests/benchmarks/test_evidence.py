@@ -12,6 +12,8 @@ import pytest
 from conftest import ROOT
 from warm import analyse
 
+from gala_analysis import evidence
+
 sys.path.insert(0, str(ROOT / "benchmarks" / "evidence"))
 import gather
 import grids
@@ -52,10 +54,21 @@ def test_the_analysis_reads_and_draws_every_table_that_is_published(tmp_path: Pa
     tables = sorted((ROOT / "benchmarks" / "results" / "evidence").glob("*.csv"))
     assert tables
     for path in tables:
-        varied = "env" if path.stem == "presets" else "optimiser"
-        done = analyse("evidence", path, "--x", varied, "--out", tmp_path)
+        _, differing = evidence.read(path, [])
+        done = analyse("evidence", path, "--x", differing[-1], "--out", tmp_path)
         assert done.returncode == 0, done.stderr
         assert (tmp_path / f"{path.stem}.png").stat().st_size > 0
+
+
+def test_a_setting_that_only_some_runs_name_is_empty_for_the_others(tmp_path: Path) -> None:
+    path, rest = tmp_path / "why.csv", [*evidence.FACTS, *evidence.NUMBERS]
+    rows = [["1", "hopper", "", ""], ["1", "minatar", "A", "64"], ["1", "minatar", "B", "16"]]
+    lines = [["seed", "preset", "env", "simulators", *rest], *(row + ["2389"] * len(rest) for row in rows)]
+    path.write_text("\n".join(map(",".join, lines)))
+    done = analyse("evidence", path, "--x", "env")
+    assert done.returncode == 0, done.stderr
+    assert "| hopper |  |  | 1 | 0 | 2,389 |" in done.stdout and "| minatar | A | 64 | 1 |" in done.stdout
+    assert len(evidence.read(path, ["simulators=64"])[0]) == 1
 
 
 @pytest.mark.job
