@@ -67,8 +67,8 @@ class EnvironmentConfig:
     """Groups of equal size in which a rank's simulators step. With 2, a GPU chooses actions for one group while the
     other steps. On a CPU more than 1 gains nothing."""
     workers: int = 0
-    """Processes of each rank that step its simulators, each on its own core. 0: the rank steps them itself. Workers pay
-    off if the simulators take longer than the network."""
+    """Processes that step a rank's simulators, each on its own core. Each simulator group has so many. 0: the rank
+    steps them itself. Workers pay off if the simulators take longer than the network."""
     ranks_per_simulator: int = 1
     """MPI ranks that run each simulator together, if the environment is itself an MPI program. It gets their
     communicator as `comm`. The first of these ranks learns."""
@@ -89,7 +89,8 @@ class EnvironmentConfig:
 
     def __post_init__(self) -> None:
         # The emulators' own spelling: they are imported in any case.
-        object.__setattr__(self, "env", self.env.removeprefix("ale_py:"))
+        if self.env.startswith("ale_py:ALE/"):
+            object.__setattr__(self, "env", self.env.removeprefix("ale_py:"))
         _above_zero(self, "simulator_timeout_s")
         _at_least(self, 1, "simulators", "simulator_groups", "ranks_per_simulator", below=2**20)
         if self.simulators % self.simulator_groups:
@@ -147,7 +148,7 @@ class PolicyConfig:
     hidden: tuple[int, ...] = (64, 64)
     """Widths of the hidden layers, for observations that are numbers or have several parts."""
     activation: Literal["tanh", "relu"] = "tanh"
-    """Activation of the hidden layers."""
+    """Activation of these hidden layers. The networks for images always have ReLU."""
     initial_log_std: float = 0.0
     """Continuous actions: logarithm of their standard deviation at the start. Training changes it."""
     core: Literal["none", "gru", "lstm"] = "none"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,13 @@ class Alone:
         return [value]
 
     gather = allgather
+
+
+class Patient:
+    """A watchdog that leaves the tests' process alone."""
+
+    def limit(self, timeout_s: float, complaint: str) -> Any:
+        return contextlib.nullcontext()
 
 
 def learned_run(once: Once, exchange: str = "allreduce") -> Path:

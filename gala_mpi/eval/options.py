@@ -50,6 +50,8 @@ class EvalOptions(RunOptions):
         for name in ("episodes", "max_episode_steps"):
             if not 1 <= getattr(self, name) < 2**31:
                 raise ConfigError(name, getattr(self, name), "a number of at least 1, below 2**31")
+        if not self.policy:
+            raise ConfigError("policy", "", "mean, best, members, or the number of a rank")
         if not 0 <= self.seed < 2**63:
             raise ConfigError("seed", self.seed, "an integer from 0 to 2**63 - 1")
         if self.video is not None and self.video.suffix not in FILMS:

@@ -12,8 +12,7 @@ from typing import Any
 from gala_mpi.eval.estimates import Estimate, estimate
 from gala_mpi.eval.games import Game
 from gala_mpi.eval.options import Job
-from gala_mpi.learning.atari import is_atari
-from gala_mpi.learning.tasks import step_limit
+from gala_mpi.learning.tasks import rules_of
 
 COLUMNS = ("policy", "game", "return", "length", "cut")
 
@@ -46,18 +45,11 @@ def protocol(job: Job) -> dict[str, Any]:
         "seed": options.seed,
         "max_episode_steps": options.max_episode_steps,
     }
-    # The environment's own, which does not cut a game, but ends it.
-    if limit := step_limit(environment):
-        found["truncated_after"] = limit
     # What makes another game of it.
     for name in ("env_kwargs", "wrapper"):
         if given := getattr(environment, name):
             found[name] = list(given)
-    if is_atari(environment.env):
-        for name in ("frame_skip", "max_frames", "noop_max", "sticky_actions"):
-            found[name] = getattr(environment, name)
-        found["fire_after_lost_life"] = environment.episodic_life
-    return found
+    return found | rules_of(environment)
 
 
 def as_csv(found: Sequence[Result]) -> str:

@@ -105,6 +105,13 @@ def make_policy(
     return Policy(inputs, [], heads, distribution)
 
 
+def unused_settings(config: PolicyConfig, policy: Policy) -> list[str]:
+    """Options for hidden layers that are not the default, though the policy is a built-in network of convolutions."""
+    if len(policy.inputs.shape) != 3 or is_user_module(config.network):
+        return []
+    return [f"--{name}" for name in ("hidden", "activation") if getattr(config, name) != getattr(PolicyConfig, name)]
+
+
 def _body(
     config: PolicyConfig, observations: Observations, inputs: Inputs, generator: torch.Generator
 ) -> tuple[list[nn.Module], int]:

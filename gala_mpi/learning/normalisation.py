@@ -1,7 +1,8 @@
 """What a policy sees and learns from in place of raw observations and rewards: both by running statistics.
 
-Of an observation each value becomes (x - mean) / deviation. Rewards are divided by the deviation of the discounted
-return so far, which begins anew with each episode; their mean stays, as it says what is worth doing.
+Of an observation each value becomes (x - mean) / deviation; images stay as they are. Rewards are divided by the
+deviation of the discounted return so far, which begins anew with each episode; their mean stays, as it says what is
+worth doing.
 
 All statistics of a rank are one array, `moments` (3, n), float64: the count, the mean and M2, the sum of squared
 distances to the mean, of n values. They belong to the weights that were learned with them. So an exchange takes that
@@ -67,13 +68,23 @@ class RunningStatistics:
 class Normaliser:
     """Normalises what a rank's simulators give; where `observations` or `rewards` is False those stay as they are.
 
-    shape: of one observation. gamma: the discount of returns.
+    shape: of one observation. gamma: the discount of returns. columns: those of a flat observation that are normalised,
+    if not all.
     """
 
     def __init__(
-        self, simulators: int, shape: tuple[int, ...], gamma: float, *, observations: bool, rewards: bool
+        self,
+        simulators: int,
+        shape: tuple[int, ...],
+        gamma: float,
+        *,
+        observations: bool,
+        rewards: bool,
+        columns: Array | None = None,
     ) -> None:
-        width = math.prod(shape) if observations else 0
+        self._size = math.prod(shape)
+        self._columns = slice(None) if columns is None or len(columns) == self._size else columns
+        width = len(np.arange(self._size)[self._columns]) if observations else 0
         self.moments = np.zeros((3, width + rewards))
         """Of each value of an observation, then of the return. The exchange's, too."""
         self._gamma, self._returns = gamma, np.zeros(simulators)
@@ -83,17 +94,19 @@ class Normaliser:
     def observe(self, observations: Array) -> Array:
         """Take in what the simulators show, (N, *shape), and give it as the policy is to see it."""
         if self._seen is not None:
-            self._seen.update(observations.reshape(len(observations), -1))
+            self._seen.update(observations.reshape(-1, self._size)[:, self._columns])
         return self.normalise(observations)
 
     def normalise(self, observations: Array) -> Array:
         """The same without taking it in, for any number of observations: final ones, say. float32."""
         if self._seen is None:
             return observations
-        found = np.empty((len(observations), self._seen.mean.size), np.float32)
-        np.subtract(observations.reshape(found.shape), self._seen.mean, out=found, casting="same_kind")
-        found *= (1 / self._seen.deviation).astype(np.float32)
-        return np.clip(found, -FARTHEST, FARTHEST, out=found).reshape(observations.shape)
+        rows = observations.reshape(-1, self._size)
+        numbers = (rows[:, self._columns] - self._seen.mean).astype(np.float32)
+        numbers *= (1 / self._seen.deviation).astype(np.float32)
+        found = rows.astype(np.float32)
+        found[:, self._columns] = np.clip(numbers, -FARTHEST, FARTHEST, out=numbers)
+        return found.reshape(observations.shape)
 
     def scale(self, rewards: Array, over: npt.NDArray[np.bool_], rows: slice = slice(None)) -> Array:
         """The rewards of a step of simulators `rows` as they are to be learned from, float32.
@@ -180,26 +193,30 @@ class NormalisedInputs(Inputs):
 
     def __init__(self, observations: Observations, moments: npt.NDArray[np.float64]) -> None:
         super().__init__(observations)
+        columns, size = observations.numbers, math.prod(observations.shape)
         # Of the return there may be statistics as well.
-        seen = RunningStatistics(moments[:, : math.prod(observations.shape)])
-        self._mean = torch.from_numpy(seen.mean.copy())
-        self._factor = torch.from_numpy((1 / seen.deviation).astype(np.float32))
+        seen = RunningStatistics(moments[:, : len(columns)])
+        mean, factor, farthest = np.zeros(size), np.ones(size, np.float32), np.full(size, np.inf, np.float32)
+        mean[columns], factor[columns], farthest[columns] = seen.mean, 1 / seen.deviation, FARTHEST
+        self._mean, self._factor, self._farthest = map(torch.from_numpy, (mean, factor, farthest))
 
     def of(self, observations: torch.Tensor) -> torch.Tensor:
         """Those of observations (N, ...) as the environment gives them, in float32."""
         apart = (observations.flatten(1).to(torch.float64) - self._mean).to(torch.float32)
-        return torch.clamp(apart * self._factor, -FARTHEST, FARTHEST)
+        return torch.clamp(apart * self._factor, -self._farthest, self._farthest)
 
 
 def normalised(simulators: Simulators, config: LearnerConfig) -> Simulators:
-    """The simulators, normalised as the configuration asks for. Raises ConfigError for images."""
+    """The simulators, normalised as the configuration asks for. Raises ConfigError if all they show is images."""
     observations, rewards = config.normalise_observations, config.normalise_rewards
-    if observations and any(part.sides is not None for part in simulators.observations.parts):
-        raise ConfigError("normalise_observations", True, "a task whose observations have no images")
+    shape, columns = simulators.observations.shape, simulators.observations.numbers
+    if observations and not len(columns):
+        raise ConfigError("normalise_observations", True, "a task that shows numbers, and not only images")
     if not (observations or rewards):
         return simulators
-    shape = simulators.observations.shape
-    made = Normaliser(simulators.count, shape, config.gamma, observations=observations, rewards=rewards)
+    made = Normaliser(
+        simulators.count, shape, config.gamma, observations=observations, rewards=rewards, columns=columns
+    )
     return NormalisedSimulators(simulators, made)
 
 

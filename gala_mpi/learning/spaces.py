@@ -104,6 +104,11 @@ class Observations:
         return isinstance(self.space, spaces.Box) and bool(self.space.shape)
 
     @property
+    def numbers(self) -> npt.NDArray[np.intp]:
+        """The columns of a flat row that belong to no image."""
+        return np.flatnonzero(np.concatenate([np.full(part.size, part.sides is None) for part in self.parts]))
+
+    @property
     def contents(self) -> str:
         """The parts of a flat row, with the numbers of each: observation['place'] (2), observation['phase'] (3)."""
         return ", ".join(f"{name} ({_size(box)})" for name, box in _leaves(self.space))

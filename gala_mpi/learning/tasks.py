@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any
 
 import gymnasium
+from gymnasium.envs.registration import EnvSpec
 from gymnasium.vector import VectorEnv
 
 from gala_mpi.config import EnvironmentConfig
@@ -36,6 +37,8 @@ MakeEnv = Callable[[EnvironmentConfig], Env]
 MINATAR = "MinAtar/"
 # Games without a limit of their own can last for ever: a ball that hits nothing, say.
 MINATAR_STEPS = 10_000
+# MinAtar's own default of the probability that a game repeats the action before.
+MINATAR_STICKY = 0.1
 # Families whose simulators come with an extra: where Gymnasium has them, the module that they need, and the extra.
 EXTRAS = {"gymnasium.envs.box2d": ("Box2D", "box2d"), "gymnasium.envs.mujoco": ("mujoco", "mujoco")}
 VERSION = re.compile(r"-v\d+$")
@@ -125,6 +128,25 @@ def step_limit(config: EnvironmentConfig) -> int | None:
     return config.max_episode_steps or (MINATAR_STEPS if config.env.startswith(MINATAR) else None)
 
 
+def rules_of(config: EnvironmentConfig) -> dict[str, Any]:
+    """The rules that games are played by, by name, whether they were chosen or are the environment's own.
+
+    After `check_environment`.
+    """
+    if is_atari(config.env):
+        found = {name: getattr(config, name) for name in ("frame_skip", "max_frames", "noop_max", "sticky_actions")}
+        return found | {"fire_after_lost_life": config.episodic_life}
+    limit = step_limit(config) or config.keywords.get("max_episode_steps") or _spec(config).max_episode_steps
+    found = {"truncated_after": limit} if limit else {}
+    if config.env.startswith(MINATAR):
+        found["sticky_actions"] = config.keywords.get("sticky_action_prob", MINATAR_STICKY)
+    return found
+
+
+def _spec(config: EnvironmentConfig) -> EnvSpec:
+    return gymnasium.spec(config.env.rpartition(":")[2])
+
+
 def make_one(config: EnvironmentConfig, **given: Any) -> Env:
     """One simulator, with its wrappers, after `check_environment`. It is given `given` beside its own settings."""
     options = config.keywords | given
@@ -173,7 +195,7 @@ def _vectorised(config: EnvironmentConfig, numbers: range, make_shared: MakeEnv)
         return SerialVectorEnv([partial(make_shared, config)] * len(numbers), numbers.start)
     if config.workers:
         return WorkerVectorEnv(numbers, config.workers, partial(make_worker, config), config.simulator_timeout_s)
-    spec = gymnasium.spec(config.env.rpartition(":")[2])
+    spec = _spec(config)
     if spec.vector_entry_point and not config.wrapper and not str(spec.entry_point).startswith(SAVABLE):
         limit = {} if config.max_episode_steps is None else {"max_episode_steps": config.max_episode_steps}
         try:

@@ -69,4 +69,6 @@ def make_user_module(
     if not isinstance(features, torch.Tensor) or features.dtype != torch.float32 or features.ndim != 2:
         found = f"{features.dtype} {tuple(features.shape)}" if isinstance(features, torch.Tensor) else type(features)
         raise refuse(f"of inputs {tuple(inputs.shape)} it makes {found}, not float32 (2, features)")
+    # Images may have their channels last in memory. `view` would fail on what convolutions make of those.
+    module.register_forward_pre_hook(lambda _, given: given[0].contiguous())
     return [module], features.shape[1]

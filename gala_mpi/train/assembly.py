@@ -24,7 +24,7 @@ from gala_mpi.learning.algorithms import learner_class, sees_again
 from gala_mpi.learning.atari import is_atari
 from gala_mpi.learning.environments import Simulators
 from gala_mpi.learning.learner import Learner
-from gala_mpi.learning.networks import Policy, drawn_by, make_policy
+from gala_mpi.learning.networks import Policy, drawn_by, make_policy, unused_settings
 from gala_mpi.learning.normalisation import moments_of, normalised
 from gala_mpi.learning.rollout import Collector
 from gala_mpi.learning.stalls import StallWatch
@@ -182,7 +182,10 @@ def _make_network(config: TrainConfig, comm: Intracomm, simulators: Simulators, 
     def make() -> Policy:
         return make_policy(config.policy, simulators.observations, simulators.actions, shared).to(device)
 
-    return on_all_ranks(comm, lambda: within_memory(make))
+    policy = on_all_ranks(comm, lambda: within_memory(make))
+    if comm.rank == 0 and (unused := unused_settings(config.policy, policy)):
+        log.warning("%s: without effect, as the network for an image has layers of its own", ", ".join(unused))
+    return policy
 
 
 def _open_windows(

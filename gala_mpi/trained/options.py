@@ -26,7 +26,7 @@ class RunOptions:
     code of yours, repeat the option that names it: for safety, only the command line can import code."""
     env_kwargs: Repeated = ()
     """An argument for the environment, as key=value. Repeat the option for each. The run's other arguments stay, unless
-    --env names another environment too."""
+    --env names another environment."""
     import_: Annotated[Repeated, tyro.conf.arg(name="import")] = ()
     """A module to import first. Again for each."""
     wrapper: Repeated = ()
@@ -48,9 +48,8 @@ def configuration(options: RunOptions) -> TrainConfig:
         raise ConfigError("network", options.network, f"{config.policy.network}, by which the run was trained")
     names = ("env", "env_kwargs", "import_", "wrapper")
     given = {name: value for name in names if (value := getattr(options, name))}
-    if options.env in (None, config.environment.env):
-        both = (*config.environment.env_kwargs, *options.env_kwargs)
-        given["env_kwargs"] = tuple({text.partition("=")[0]: text for text in both}.values())
+    kept = config.environment.env_kwargs if options.env in (None, config.environment.env) else ()
+    given["env_kwargs"] = tuple({text.partition("=")[0]: text for text in (*kept, *options.env_kwargs)}.values())
     config = replace(config, environment=replace(config.environment, **given))
     named = {f"--{name.rstrip('_')}" for name in (*given, *(["network"] if options.network else []))}
     if unasked := [f"{option} {value}" for option, value in config.code if option not in named]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-
 import torch
 
 from gala_mpi.config import TrainConfig
@@ -33,7 +31,7 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
             )
         parameter.copy_(torch.from_numpy(values))
     if config.learner.normalise_observations:
-        if learned.moments.shape[1] < math.prod(observations.shape):
+        if learned.moments.shape[1] < len(observations.numbers):
             raise UsageError(f"{learned.name}: it has no statistics of observations with {observations.shape} numbers")
         policy.inputs = NormalisedInputs(observations, learned.moments)
     return policy.eval()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import csv
 import io
 import json
@@ -17,7 +16,7 @@ import numpy as np
 import pytest
 import torch
 from conftest import Mpi, Once
-from learned import Alone, learned_run
+from learned import Alone, Patient, learned_run
 from policies import policy_for
 
 from gala_mpi.config import EnvironmentConfig
@@ -55,17 +54,11 @@ def evaluate(run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monk
     return evaluated
 
 
-class Patient:
-    """A watchdog that leaves the tests' process alone."""
-
-    def limit(self, timeout_s: float, complaint: str) -> Any:
-        return contextlib.nullcontext()
-
-
 def test_the_summary_is_that_of_the_games(evaluate: Any) -> None:
     printed, rows = evaluate("--episodes", "10", "--policy", "mean", "members", "--json")
     found = json.loads(printed)
     assert found["env"] == "CartPole-v1" and found["protocol"]["actions"] == "sampled"
+    assert found["protocol"]["truncated_after"] == 500
     assert [one["policy"] for one in found["policies"]] == ["mean of 2 ranks", "rank 0", "rank 1"]
     for one in found["policies"]:
         returns = [float(row["return"]) for row in rows if row["policy"] == one["policy"]]
@@ -229,11 +222,18 @@ def test_a_window_shows_the_game_until_it_is_closed(monkeypatch: pytest.MonkeyPa
     window.close(whole=True)
 
 
+def test_the_first_game_is_watched(evaluate: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SDL_VIDEODRIVER", "dummy")
+    printed, _ = evaluate("--watch", "--episodes", "1", "--max-episode-steps", "5")
+    assert "Shown: a game of 5 steps with a return of 5." in printed
+
+
 @pytest.mark.parametrize(
     ("args", "message"),
     [
         (("--episodes", "0"), "--episodes: 0 cannot be used"),
         (("--policy", "median"), "--policy: 'median' cannot be used; expected mean, best, members, or the number"),
+        (("--policy",), "--policy: '' cannot be used; expected mean, best, members, or the number"),
         (("--policy", "2"), "--policy: '2' cannot be used; expected .* from 0 to 1"),
         (("--video", "game.avi"), "--video: 'game.avi' cannot be used; expected a file whose name ends with .mp4"),
         (("--video", "no/such/game.gif"), "--video: .* expected a file in a folder that can be written"),

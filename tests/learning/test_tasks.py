@@ -15,7 +15,7 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.environments import Simulators, Step
 from gala_mpi.learning.own_vector import OwnVectorEnv
-from gala_mpi.learning.tasks import check_environment, make_one, make_simulators
+from gala_mpi.learning.tasks import check_environment, make_one, make_simulators, rules_of
 from gala_mpi.learning.vector_env import SerialVectorEnv
 from gala_mpi.user_code import SimulatorError
 
@@ -184,3 +184,17 @@ def test_without_its_simulator_a_task_is_refused_with_the_way_to_get_it(
 def test_an_id_that_is_not_known_is_refused_with_those_that_may_be_meant(env: str, meant: str) -> None:
     with pytest.raises(ConfigError, match=f"^--env: '{env}' cannot be used; expected {meant}"):
         check_environment(EnvironmentConfig(env=env))
+
+
+def test_an_older_id_of_an_atari_game_is_a_task_like_any_other() -> None:
+    simulators = make_simulators(EnvironmentConfig(env="ale_py:PongNoFrameskip-v4", simulators=1), 1)
+    assert simulators.reset(0).shape == (1, 210, 160, 3)
+    simulators.close()
+
+
+def test_minatar_gets_a_time_limit_and_its_rules_are_those_that_are_told() -> None:
+    config = EnvironmentConfig(env="MinAtar/Breakout-v1")
+    check_environment(config)
+    env: Any = make_one(config)
+    played_by = {"truncated_after": env.spec.max_episode_steps, "sticky_actions": env.unwrapped.game.sticky_action_prob}
+    assert rules_of(config) == played_by == {"truncated_after": 10_000, "sticky_actions": 0.1}

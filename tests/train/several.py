@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -22,7 +23,7 @@ for args in json.loads(sys.argv[1]):
 
 def train_all(
     mpi: Mpi, size: int, runs: Mapping[str, Sequence[str]], folder: Path, *, first: str = "", timeout_s: float = 240
-) -> None:
+) -> subprocess.CompletedProcess[str]:
     """Make each of `runs`, options of `gala-mpi train` by name, in `folder / name`: one after the other.
 
     All must end with exit code 0. The code `first` is run once, before them.
@@ -32,3 +33,4 @@ def train_all(
     # By `-m mpi4py` an error on one rank ends them all.
     done = mpi.run(size, "-m", "mpi4py", "-c", first + RUNS, args, timeout_s=timeout_s)
     assert done.returncode == 0, done.stderr
+    return done

@@ -170,3 +170,4 @@ def test_one_argument_of_the_environment_is_changed_and_the_others_stay(run: Pat
     file.write_text(file.read_text().replace("env_kwargs = []", 'env_kwargs = ["gravity=-5", "wind=1"]'))
     assert configuration(RunOptions(run, env_kwargs=("wind=2",))).environment.keywords == {"gravity": -5, "wind": 2}
     assert configuration(RunOptions(run, "Acrobot-v1", ("wind=2",))).environment.keywords == {"wind": 2}
+    assert not configuration(RunOptions(run, "Acrobot-v1")).environment.keywords
