@@ -86,8 +86,10 @@ class Simulators:
         self._resets_next_step = mode == AutoresetMode.NEXT_STEP
         self._clip_rewards, self._episodic_life = clip_rewards, episodic_life
         self._fire_after_life = fire_after_life
-        self.looks = 1 + len(groups)
-        """So many more times observations are compared with their space: at first, and after the first step."""
+        self.looks = len(groups)
+        """After so many more steps observations are compared with their space: after each group's first."""
+        self.outside: str | None = None
+        """Which simulator began with a value outside its space, if one did. The first step tells it."""
         self._numbers = np.arange(self.count)
         self._returns = np.zeros(self.count)
         self._lengths = np.zeros(self.count, np.int64)
@@ -102,7 +104,7 @@ class Simulators:
         observations = np.concatenate([shown for shown, _ in begun])
         self._check("observations", observations, self._numbers)
         if self.looks:
-            self._compare(observations, self._numbers)
+            self.outside = self._outside(observations, self._numbers)
         self._returns[:], self._lengths[:] = 0, 0
         self._resetting[:], self._fire_next[:] = False, False
         for group, (_, info) in enumerate(begun):
@@ -160,15 +162,15 @@ class Simulators:
     def _compare(self, observations: npt.NDArray[Any], numbers: Integers) -> None:
         """Warn of a value outside its space. Good tasks leave it now and then: what is wrong with one shows at once."""
         self.looks -= 1
-        if (found := self.observations.outside(observations)) is not None:
+        if found := self.outside or self._outside(observations, numbers):
             self.looks = 0
-            row, what = found
-            log.warning(
-                "simulator %d of this rank gave an observation outside its space (%s): inputs may be scaled by its "
-                "bounds, so give it the true ones",
-                numbers[row],
-                what,
-            )
+            log.warning("%s: inputs may be scaled by its bounds, so give it the true ones", found)
+
+    def _outside(self, observations: npt.NDArray[Any], numbers: Integers) -> str | None:
+        if (found := self.observations.outside(observations)) is None:
+            return None
+        row, what = found
+        return f"simulator {numbers[row]} of this rank gave an observation outside its space ({what})"
 
     def _check(
         self, name: str, values: npt.NDArray[Any], numbers: Integers, largest: float = LARGEST_OBSERVATION

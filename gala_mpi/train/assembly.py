@@ -107,10 +107,11 @@ def assemble(
     simulators = on_all_ranks(comm, lambda: make_simulators(config.environment, threads, make))
     try:
         shown = on_all_ranks(comm, lambda: normalised(simulators, config.learner))
-        if comm.rank:
-            # What is wrong with a space is so on all ranks, and one tells it.
+        rank = _around(shown, config, comm, info, lease, watchdog, threads, device)
+        # What is wrong with a space is mostly so on all ranks. The first that has seen it tells it.
+        if any(comm.allgather(simulators.outside is not None)[: comm.rank]):
             simulators.looks = 0
-        return _around(shown, config, comm, info, lease, watchdog, threads, device)
+        return rank
     except BaseException:
         # Their threads and windows would outlive a start that is refused.
         simulators.close()

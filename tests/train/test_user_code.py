@@ -124,6 +124,17 @@ def test_one_rank_that_is_ended_before_the_first_step_ends_all(mpi: Mpi, task: s
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.parametrize(("what", "rank"), [("begin outside", None), ("begin outside", 2), ("step outside", 1)])
+def test_a_value_outside_its_space_is_told_once_on_whichever_rank(
+    one_mpi: Mpi, what: str, rank: int | None, tmp_path: Path
+) -> None:
+    args = (*TRAIN, *SHORT, "--budget", "per-rank", "--out", str(tmp_path / "run"))
+    done = one_mpi.run(3, *args, env=doing(f"module:{what}", rank), timeout_s=90)
+    assert done.returncode == 0, done.stderr
+    (line,) = (line for line in done.stderr.splitlines() if "outside its space" in line)
+    assert f"[{rank or 0}/3]" in line and "simulator 0 of this rank" in line
+
+
 ENDS_SOON = "import sys; from gala_mpi import cli, job; job.END_WITHIN_S = 5.0; sys.exit(cli.train(sys.argv[1:]))"
 
 

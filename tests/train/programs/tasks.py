@@ -51,6 +51,14 @@ def set_torch() -> None:
     torch.set_default_dtype(torch.float64)
 
 
+def begin_outside() -> None:
+    Task.observation_space = Box(1.0, 1e6, (2,))
+
+
+def step_outside() -> None:
+    Task.step = lambda *_: (np.array([0, -2], np.float32), 1.0, False, False, {})
+
+
 DOES = {
     "argparse": lambda: argparse.ArgumentParser().parse_args(["--lr", "0.1"]),
     "sys.exit": lambda: sys.exit(0),
@@ -67,6 +75,8 @@ DOES = {
     "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
     "set torch": set_torch,
     "close output": lambda: sys.stdout.close(),
+    "begin outside": begin_outside,
+    "step outside": step_outside,
 }
 
 
