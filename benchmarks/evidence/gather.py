@@ -2,10 +2,12 @@
 
     python benchmarks/evidence/gather.py why-networks-died
     python benchmarks/evidence/gather.py --quick
+    python benchmarks/evidence/gather.py epsilon-ball --where seed=1 ranks=8
 
 The first command may be interrupted at any point, or killed: given again it goes on. A run that was stopped goes on
 from its checkpoints, and one that has its row is not made again. The second runs the smallest instance of every
-question, and keeps its tables with its runs. `gala-mpi-analysis evidence` draws figures and tables from either.
+question, and keeps its tables with its runs. The third makes a part of a question. `gala-mpi-analysis evidence` draws
+figures and tables from all of them.
 
 Runs are ordinary `mpirun -n N gala-mpi train`, one at a time on each core, whatever its number of ranks. A question is
 a file of its name beside this one (see `grids`); what is measured, `measures` says.
@@ -17,6 +19,7 @@ import argparse
 import contextlib
 import csv
 import io
+import math
 import os
 import queue
 import signal
@@ -90,7 +93,7 @@ class Gatherer:
             print(f"{cell.name}: has not come to its end; see {folder}.log", file=sys.stderr, flush=True)
             return
         facts = {"exit_code": status.code, "starts": status.segment + 1, "steps": status.steps}
-        numbers = {name: f"{value:.4g}" for name, value in measure(folder).items()}
+        numbers = {name: f"{value:.4g}" for name, value in measure(folder).items() if not math.isnan(value)}
         table.add({**cell.settings, "run": cell.name, **self._about, **facts, **numbers})
         print(f"{cell.name}: {', '.join(f'{name} {value}' for name, value in numbers.items())}", flush=True)
 
@@ -136,10 +139,17 @@ def arguments() -> argparse.Namespace:
     names, cores = questions(), len(os.sched_getaffinity(0))
     parser.add_argument("questions", nargs="*", metavar="QUESTION", help=f"{', '.join(names)}; by default all")
     parser.add_argument("--quick", action="store_true", help="the smallest instance of each alone")
+    parser.add_argument("--where", nargs="*", default=[], metavar="SETTING=VALUE", help="these runs alone")
     parser.add_argument("--at-once", type=int, default=cores, help="runs at a time; by default one a core")
     args = parser.parse_args()
     if unknown := set(args.questions) - {*names}:
         parser.error(f"QUESTION: {', '.join(sorted(unknown))} cannot be used; expected {', '.join(names)}")
+    args.cells = {
+        question: [cell for cell in cells(question, quick=args.quick) if cell.has(args.where)]
+        for question in args.questions or names
+    }
+    if not any(args.cells.values()):
+        parser.error(f"--where: {' '.join(args.where)} cannot be used; expected settings that one of the runs has")
     if not 1 <= args.at_once <= cores:
         parser.error(f"--at-once: {args.at_once} cannot be used; expected 1 to {cores}, the cores there are")
     return args
@@ -160,9 +170,9 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with ThreadPoolExecutor(args.at_once, initializer=_pin, initargs=(cores,)) as pool:
         work = []
-        for question in args.questions or questions():
+        for question, wanted in args.cells.items():
             table = Table(results / f"{question}.csv")
-            left = [cell for cell in cells(question, quick=args.quick) if cell.name not in table.runs]
+            left = [cell for cell in wanted if cell.name not in table.runs]
             print(f"{question}: {len(left)} runs to make; rows in {results / question}.csv", flush=True)
             work += [pool.submit(gatherer.gather, cell, table) for cell in left]
         try:

@@ -4,6 +4,10 @@
     [[grid]]     the same, and `ranks`; a list stands for one run with each of its values, in all combinations
     [[quick]]    the smallest grid that shows the claim
 
+A value may be a table of settings that go together. Its own name means nothing:
+
+    size = [{ ranks = 2, total_steps = 80_000 }, { ranks = 4, total_steps = 160_000 }]
+
 Runs come in the order of the file, and within a grid the first list changes slowest: put `seed` first, and a question
 that is interrupted has whole seeds.
 """
@@ -40,6 +44,10 @@ class Cell:
         given = ((name, value) for name, value in self.settings.items() if name != RANKS)
         return [text for name, value in given for text in (f"--{name.replace('_', '-')}", str(value))]
 
+    def has(self, conditions: list[str]) -> bool:
+        """Whether all of them hold; each is `setting=value`."""
+        return {*conditions} <= {f"{name}={value}" for name, value in self.settings.items()}
+
 
 def questions() -> list[str]:
     """The names of all questions."""
@@ -54,6 +62,8 @@ def cells(question: str, *, quick: bool) -> list[Cell]:
         settings = {**text.get("common", {}), **grid}
         values = [value if isinstance(value, list) else [value] for value in settings.values()]
         for chosen in itertools.product(*values):
-            cell = Cell(dict(zip(settings, chosen, strict=True)))
+            cell = Cell({})
+            for name, value in zip(settings, chosen, strict=True):
+                cell.settings.update(value if isinstance(value, dict) else {name: value})
             found[cell.name] = cell
     return list(found.values())

@@ -7,6 +7,14 @@ update_norm
 greatest_update      the greatest update_norm of the run
 dead_units           mean over ranks of the share of units that are 0 whatever the policy sees, in the layer that has
                      most of them. A unit is a channel of a convolution, or one number of another layer, behind a ReLU
+seconds              of training, without the starts
+
+Of several ranks that do not average their gradients:
+
+radius               the greatest distance of a rank to the mean of all; median over the later half of the sketches
+bound, expected      the same median of the two lines that `gala-mpi-analysis consensus` draws
+radius_to_bound      the greatest ratio of the two, over all sketches: above 1 the bound does not hold
+gap                  1 - sigma for each update, of the weights that the ranks have recorded
 """
 
 from __future__ import annotations
@@ -16,10 +24,12 @@ import statistics
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import torch
 from torch import nn
 
-from gala_analysis.runs import read_run
+from gala_analysis import ball, consensus
+from gala_analysis.runs import Run, read_run
 from gala_mpi.learning.environments import Simulators
 from gala_mpi.learning.networks import Policy
 from gala_mpi.learning.player import GAMES, Player
@@ -46,7 +56,25 @@ def measure(folder: Path) -> dict[str, float]:
         **{name: last[name].median() for name in ("explained_variance", "entropy", "update_norm")},
         "greatest_update": updates["update_norm"].max(),
         "dead_units": dead_units(folder),
+        "seconds": updates["time_s"].max(),
+        **(of_ball(run) if run.size > 1 and run.setting("exchange") != "allreduce" else {}),
     }
+
+
+def of_ball(run: Run) -> dict[str, float]:
+    """How far the ranks are apart, and how far they may be."""
+    distances = consensus.distances(run)
+    instants = consensus.by_instant(distances[distances["ranks"] == run.size]).astype(float)
+    later = instants[len(instants) // 2 :].median()
+    found = {"radius": later["greatest"], "bound": later["bound"], "expected": later["expected"]}
+    found["radius_to_bound"] = (instants["greatest"] / instants["bound"].where(instants["bound"] > 0)).max()
+    if rounds := ball.mixing(run.segments[-1]):
+        period = np.eye(run.size)
+        for weights in rounds:
+            period = (weights.toarray() + np.diag(1 - weights.sum(axis=1))) @ period
+        # A root would make much of a rounding error.
+        found["gap"] = 1 - np.sort(np.abs(np.linalg.eigvals(period)))[-2].round(9) ** (1 / len(rounds))
+    return found
 
 
 def dead_units(folder: Path) -> float:
