@@ -8,6 +8,8 @@ A value may be a table of settings that go together. Its own name means nothing:
 
     size = [{ ranks = 2, total_steps = 80_000 }, { ranks = 4, total_steps = 160_000 }]
 
+A topology may be an edge list in the folder `graphs` beside this file: "graphs/ring-0.05.txt".
+
 Runs come in the order of the file, and within a grid the first list changes slowest: put `seed` first, and a question
 that is interrupted has whole seeds.
 """
@@ -41,8 +43,10 @@ class Cell:
     @property
     def options(self) -> list[str]:
         """What `gala-mpi train` is told."""
-        given = ((name, value) for name, value in self.settings.items() if name != RANKS)
-        return [text for name, value in given for text in (f"--{name.replace('_', '-')}", str(value))]
+        given = {name: value for name, value in self.settings.items() if name != RANKS}
+        if str(given.get("topology")).startswith("graphs/"):
+            given["topology"] = HERE / given["topology"]
+        return [text for name, value in given.items() for text in (f"--{name.replace('_', '-')}", str(value))]
 
     def has(self, conditions: list[str]) -> bool:
         """Whether all of them hold; each is `setting=value`."""

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import csv
+import itertools
 import sys
 import threading
 import time
 from pathlib import Path
 
+import numpy as np
+import pandas as pd
 import pytest
 from conftest import ROOT
 from warm import analyse
@@ -36,6 +39,33 @@ def test_a_grid_is_all_combinations_and_each_run_has_a_name_of_its_own(
     assert len({cell.name for cell in found}) == 4
     assert found[0].options == ["--env", "A", "--seed", "1"]
     assert len(grids.cells("why", quick=True)) == 1
+
+
+def test_settings_that_go_together_are_not_combined_with_each_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(grids, "HERE", tmp_path)
+    text = "[common]\ntopology = 'ring'\n[[grid]]\nseed = [1, 2]\n"
+    (tmp_path / "why.toml").write_text(f"{text}size = [{{ranks = 2}}, {{ranks = 4, topology = 'graphs/a.txt'}}]\n")
+    found = grids.cells("why", quick=False)
+    assert len(found) == 4 and found[0].settings == {"topology": "ring", "seed": 1, "ranks": 2}
+    (cell,) = (cell for cell in found if cell.has(["ranks=4", "seed=2"]))
+    assert cell.options == ["--topology", str(tmp_path / "graphs" / "a.txt"), "--seed", "2"]
+
+
+def test_slopes_are_those_of_the_power_law_that_made_the_runs(tmp_path: Path) -> None:
+    runs = pd.DataFrame(itertools.product([1, 2], [0.001, 0.003], [0.01, 0.5]), columns=["seed", "rate", "gap"])
+    runs["radius"] = runs["rate"] * runs["gap"] ** -0.5 * np.exp(0.1 * runs["seed"])
+    # Independent agents have no gap.
+    runs.loc[len(runs)] = 1, 0.001, np.nan, 7.0
+    runs.assign(**dict.fromkeys([*evidence.FACTS, *evidence.NUMBERS], 1)).to_csv(tmp_path / "why.csv", index=False)
+    done = analyse("evidence", tmp_path / "why.csv", "--numbers", "radius", "--slopes", "rate", "gap")
+    # Residuals of 0.05 with 5 degrees of freedom: 2.571 * sqrt(8 * 0.05**2 / 5 / 8) / (ln(3) / 2) = 0.105.
+    said = "rate to the power 1.00 (+- 0.10), and gap to the power -0.50 (+- 0.03), over 8 runs"
+    assert said in done.stdout, done.stderr
+    for columns in (["rate", "rate"], ["steps"], ["ranks"]):
+        done = analyse("evidence", tmp_path / "why.csv", "--numbers", "radius", "--slopes", *columns)
+        assert done.returncode == 2 and f"--slopes {columns[0]}" in done.stderr and done.stderr.count("\n") == 1
 
 
 @pytest.mark.parametrize("question", grids.questions())
@@ -69,11 +99,12 @@ def test_a_setting_that_only_some_runs_name_is_empty_for_the_others(tmp_path: Pa
     assert done.returncode == 0, done.stderr
     assert "| hopper |  |  | 1 | 0 | 2,389 |" in done.stdout and "| minatar | A | 64 | 1 |" in done.stdout
     assert len(evidence.read(path, ["simulators=64"])[0]) == 1
+    assert list(evidence.read(path, ["simulators="])[0]["preset"]) == ["hopper"]
 
 
 @pytest.mark.job
 def test_a_run_that_was_stopped_goes_on_and_gets_one_row(tmp_path: Path) -> None:
-    cell, path = Cell(CARTPOLE | {"total_steps": 30_000}), tmp_path / "why.csv"
+    cell, path = Cell(CARTPOLE | {"total_steps": 30_000, "sketch_every_s": 0.05}), tmp_path / "why.csv"
     first = gather.Gatherer(tmp_path)
 
     def stop() -> None:
@@ -93,6 +124,8 @@ def test_a_run_that_was_stopped_goes_on_and_gets_one_row(tmp_path: Path) -> None
     (row,) = csv.DictReader(path.read_text().splitlines())
     assert (row["run"], row["starts"], row["exit_code"]) == (cell.name, "2", "0") and int(row["steps"]) >= 30_000
     assert 0 <= float(row["dead_units"]) < 1 and float(row["mean_return"]) > 0
+    # Two ranks in a ring have their mean after one mix.
+    assert float(row["radius"]) > 0 and float(row["gap"]) == 1
     assert gather.Table(path).runs == {cell.name}
     done = analyse("evidence", path)
     assert done.returncode == 0 and f"| 1 | {0 if abs(float(row['explained_variance'])) > 1e-4 else 1} |" in done.stdout
