@@ -28,7 +28,7 @@ from gala_analysis.segments import Segment
 COLUMNS = ["bound", "expected"]
 # Of a long run so many records of each rank are read, and norms are means of so many.
 RECORDS, TOGETHER = 2000, 10
-# Shares that differ by less are the same. Graphs that need more rounds for it have no bound that says anything.
+# Shares that differ by less are the same. A graph that needs more rounds for it has a bound only in a shorter run.
 ALIKE, MOST_ROUNDS = 1e-3, 5000
 
 
@@ -66,7 +66,7 @@ def _of_segment(
     if not 0 < round_s < np.inf:
         return np.full((len(time_s), 2), np.nan)
     late = np.nan_to_num(whole["message_age_s"].median().max() / round_s)
-    shares = differing(rounds, max(math.ceil(late), 1))
+    shares = differing(rounds, max(math.ceil(late), 1), (time_s.max() - begin_s) / round_s if alike else math.inf)
     if shares is None:
         return np.full((len(time_s), 2), np.nan)
     edges_s = np.linspace(begin_s, rows["time_s"].max(), 2 + int(by_rank.size().min()) // TOGETHER)
@@ -85,11 +85,11 @@ def _of_segment(
     return found if alike else np.where(ago_s[:, -1:] > begin_s, found, np.nan)
 
 
-def differing(rounds: list[sparse.csr_array], late: int) -> np.ndarray | None:
+def differing(rounds: list[sparse.csr_array], late: int, oldest: float) -> np.ndarray | None:
     """By how much the shares of an update that is k rounds old differ between a rank and the mean, (k, 2).
 
     The sum over the ranks that made it, and the sum of squares, of the rank where they are greatest. `late` is the age
-    of messages in rounds. None if ranks mix too slowly.
+    of messages in rounds, and `oldest` that of the first update. None if ranks mix too slowly for so long a run.
     """
     size = rounds[0].shape[0]
     own = [1 - one.sum(axis=1) for one in rounds]
@@ -98,7 +98,7 @@ def differing(rounds: list[sparse.csr_array], late: int) -> np.ndarray | None:
     for age in range(MOST_ROUNDS):
         sums = np.abs(weights).sum(axis=1)
         found.append((sums.max(), np.square(weights).sum(axis=1).max()))
-        if sums.max() + sum(np.abs(one).sum(axis=1).max() for one in under_way) < ALIKE:
+        if age >= oldest or sums.max() + sum(np.abs(one).sum(axis=1).max() for one in under_way) < ALIKE:
             return np.array(found)
         turn = -age % len(rounds)
         under_way.append(weights @ rounds[turn])

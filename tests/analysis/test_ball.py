@@ -15,7 +15,7 @@ UPDATES, DIMENSION = 400, 64
 HALVES = {rank: {"mixing": {0: {1 - rank: 0.5}}} for rank in range(2)}
 
 
-def in_step(folder: Path, steps: np.ndarray, about: dict[int, dict[str, object]]) -> None:
+def in_step(folder: Path, steps: np.ndarray, about: dict[int, dict[str, object]], weight: float = 0.5) -> None:
     """Two ranks that make these steps (update, rank, dimension) of norm 1, and mix messages that are an update old.
 
     They draw a sketch at each update, before the mix.
@@ -28,7 +28,7 @@ def in_step(folder: Path, steps: np.ndarray, about: dict[int, dict[str, object]]
         for recorder, values in zip(recorders, learned, strict=True):
             recorder.append("sketches", **when, norm=1.0, sketch=values.astype(np.float32))
             row(recorder, "updates", **when, update_norm=1.0, messages_mixed=update, message_age_s=10.0)
-        parameters, messages = (learned + messages[::-1]) / 2, learned
+        parameters, messages = (1 - weight) * learned + weight * messages[::-1], learned
     for recorder in recorders:
         recorder.close()
 
@@ -61,6 +61,15 @@ def test_unrelated_updates_lead_as_far_as_expected(tmp_path: Path) -> None:
     assert np.allclose(found["expected"], np.sqrt(3 / 4), rtol=0.01)
     assert np.square(found["greatest"]).mean() == pytest.approx(3 / 4, rel=0.05)
     assert (found["greatest"] < found["bound"]).all()
+
+
+def test_a_graph_that_mixes_more_slowly_than_the_run_lasts_has_a_bound(tmp_path: Path) -> None:
+    steps, weight = np.zeros((UPDATES, 2, DIMENSION)), 1e-4
+    steps[:, :, 0] = 1, -1
+    in_step(tmp_path, steps, {rank: {"mixing": {0: {1 - rank: weight}}} for rank in range(2)}, weight)
+    found = by_instant(distances(read_run(tmp_path)))
+    assert found["greatest"].iloc[-1] == pytest.approx(-np.expm1(-2 * weight * UPDATES) / (2 * weight), rel=0.01)
+    assert np.allclose(found["bound"], found["greatest"], rtol=0.01)
 
 
 def test_there_is_no_bound_where_the_weights_are_not_known(tmp_path: Path) -> None:
