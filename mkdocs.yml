@@ -44,6 +44,8 @@ nav:
       - Learning beside stable-baselines3: results/quality.md
       - Presets beside published returns: results/presets.md
       - Why networks died: results/evidence.md
+      - Pong on 32 ranks: results/32-ranks.md
+      - The epsilon-ball: results/epsilon-ball.md
       - Throughput: results/throughput.md
       - Speed beside other programs: results/peers.md
       - Exchange and scaling:
