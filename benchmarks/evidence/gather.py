@@ -93,9 +93,9 @@ class Gatherer:
             print(f"{cell.name}: has not come to its end; see {folder}.log", file=sys.stderr, flush=True)
             return
         facts = {"exit_code": status.code, "starts": status.segment + 1, "steps": status.steps}
-        numbers = {name: f"{value:.4g}" for name, value in measure(folder).items() if not math.isnan(value)}
+        numbers = {name: "" if math.isnan(value) else f"{value:.4g}" for name, value in measure(folder).items()}
         table.add({**cell.settings, "run": cell.name, **self._about, **facts, **numbers})
-        print(f"{cell.name}: {', '.join(f'{name} {value}' for name, value in numbers.items())}", flush=True)
+        print(f"{cell.name}: {', '.join(f'{name} {value}' for name, value in numbers.items() if value)}", flush=True)
 
     def _train(self, cell: Cell, folder: Path, *, begun: bool) -> None:
         """Begin a run, or go on with it, and wait for its end."""

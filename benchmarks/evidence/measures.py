@@ -14,7 +14,7 @@ Of several ranks that do not average their gradients:
 radius               the greatest distance of a rank to the mean of all; median over the later half of the instants
                      at which all have drawn a sketch
 bound, expected      the same median of the two lines that `gala-mpi-analysis consensus` draws
-radius_to_bound      the greatest ratio of the two, over all those instants: above 1 the bound does not hold
+radius_to_bound      the greatest ratio of radius to bound, over all those instants: above 1 the bound does not hold
 gap                  1 - sigma for each update, of the weights that the ranks have recorded
 """
 
