@@ -90,7 +90,7 @@ def seen(*told: dict[str, Any]) -> Seen:
     return Seen(dict(enumerate(told)), np.zeros((len(told), 3)))
 
 
-def test_what_a_thin_rank_costs_and_what_follows_from_it() -> None:
+def test_what_a_thin_rank_costs_and_what_follows_from_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two ranks for 10 s: one of 100 updates with one peer, one of 50 with three."""
     first = seen(facts(0, 0, 0, 0, 1, 0.1), facts(0, 0, 0, 0, 3, 0.3))
     last = seen(facts(100, 10, 0.2, 0.5, 1, 0.1), facts(50, 10, 0.1, 0.8, 3, 0.3))
@@ -109,8 +109,9 @@ def test_what_a_thin_rank_costs_and_what_follows_from_it() -> None:
     assert cost.update_growth_s == pytest.approx(1e-4) and cost.start_growth_s == pytest.approx(0.01)
     assert cost.launch_s == 2 and cost.look_s == pytest.approx(0.01 * courier_rest_s(32))
     args = argparse.Namespace(checkpoint_every=10.0, timeout_s=60.0, before=20, counted=100)
+    cores = 2
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _process: set(range(cores)))
     foretold = scaling.foretell(32, {**small, "nodes": 4, "update_s": 1.0, "peers": 2.0}, FREE, cost, args)
-    cores = len(os.sched_getaffinity(0))
     # 0.05 of a core if it had one to itself; here it waits for one at times.
     assert foretold["update_cpu_s"] == pytest.approx(0.005) and 0.5 * 2 / 32 < foretold["courier_share"] < 0.05
     alone = scaling.courier_share(cost, {**small, "update_s": 1.0, "peers": 2.0}, 32, 10**6, 0.005)
