@@ -29,7 +29,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 from host import launcher, machine
-from zoo import EXAMPLES, TASKS
+from zoo import EXAMPLES, TASKS, make_model
 
 RESULTS = Path(__file__).parent / "results" / "quality.json"
 GAMES = 100
@@ -86,38 +86,8 @@ def theirs(run: Run) -> float:
 
 def run_peer(run: Run) -> float:
     """Train with stable-baselines3; the mean return of the last games."""
-    import torch
-    from gymnasium.spaces import Dict
-    from stable_baselines3 import A2C, PPO
-    from stable_baselines3.common.env_util import make_vec_env
-    from stable_baselines3.common.sb2_compat.rmsprop_tf_like import RMSpropTFLike
-    from stable_baselines3.common.vec_env import VecNormalize
-
-    from gala_mpi.config import EnvironmentConfig
-    from gala_mpi.learning.tasks import check_environment, make_one
-
-    torch.set_num_threads(1)
-    # These two, and the fused Adam below, save time. They change only the rounding.
-    torch.set_flush_denormal(True)
-    torch.distributions.Distribution.set_default_validate_args(False)
     task = TASKS[run.task]
-    config, settings = EnvironmentConfig(env=task.env), dict(task.zoo[run.algorithm])
-    check_environment(config)
-    env = make_vec_env(lambda: make_one(config), settings.pop("n_envs"), run.seed)
-    if settings.pop("normalize", False):
-        env = VecNormalize(env, gamma=settings.get("gamma", 0.99))
-    for setting, value in settings.items():
-        if isinstance(value, dict) and "from" in value:
-            settings[setting] = lambda left, start=value["from"]: left * start
-    named = {"relu": torch.nn.ReLU, "rmsprop-tf": RMSpropTFLike}
-    settings["policy_kwargs"] = {
-        name: named[value] if isinstance(value, str) else value
-        for name, value in settings.get("policy_kwargs", {}).items()
-    }
-    if run.algorithm == "ppo":
-        settings["policy_kwargs"]["optimizer_kwargs"] = {"eps": 1e-5, "fused": True}
-    policy = "MultiInputPolicy" if isinstance(env.observation_space, Dict) else "MlpPolicy"
-    model = {"a2c": A2C, "ppo": PPO}[run.algorithm](policy, env, seed=run.seed, device="cpu", **settings)
+    model = make_model(task.env, run.algorithm, task.zoo[run.algorithm], run.seed)
     model.learn(run.steps, log_interval=10**9)
     assert model.ep_info_buffer is not None
     return statistics.fmean(game["r"] for game in model.ep_info_buffer)

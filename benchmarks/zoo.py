@@ -19,6 +19,8 @@ def linear(start: float) -> dict[str, float]:
 
 MUJOCO = {"policy_kwargs": {"log_std_init": -2, "ortho_init": False, "activation_fn": "relu", "net_arch": [256, 256]}}
 MUJOCO |= {"n_envs": 1, "n_steps": 512, "normalize": True}
+ATARI_A2C: dict[str, Any] = {"n_envs": 16, "ent_coef": 0.01, "vf_coef": 0.25}
+ATARI_A2C |= {"policy_kwargs": {"optimizer_class": "rmsprop-tf", "optimizer_kwargs": {"eps": 1e-5}}}
 EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
 
 
@@ -93,8 +95,7 @@ TASKS = {
         2,
         {"ppo": "--preset minatar"},
         {
-            "a2c": {"n_envs": 16, "ent_coef": 0.01, "vf_coef": 0.25}
-            | {"policy_kwargs": {"optimizer_class": "rmsprop-tf", "optimizer_kwargs": {"eps": 1e-5}}},
+            "a2c": ATARI_A2C,
             "ppo": {"n_envs": 8, "n_steps": 128, "n_epochs": 4, "batch_size": 256, "learning_rate": linear(2.5e-4)}
             | {"clip_range": linear(0.1), "vf_coef": 0.5, "ent_coef": 0.01},
         },
@@ -112,3 +113,53 @@ TASKS = {
         },
     ),
 }
+
+
+def a2c_settings(env_id: str) -> dict[str, Any]:
+    """The zoo's settings of A2C for a game of Atari or MinAtar, or for the environment of one of TASKS."""
+    if env_id.startswith(("ALE/", "MinAtar/")):
+        return ATARI_A2C
+    return {task.env: task.zoo["a2c"] for task in TASKS.values()}[env_id]
+
+
+def make_model(env_id: str, algorithm: str, settings: dict[str, Any], seed: int) -> Any:
+    """stable-baselines3's A2C or PPO with settings as in TASKS, and its simulators, on one thread."""
+    import torch
+    from gymnasium.spaces import Dict
+    from stable_baselines3 import A2C, PPO
+    from stable_baselines3.common.env_util import make_atari_env, make_vec_env
+    from stable_baselines3.common.sb2_compat.rmsprop_tf_like import RMSpropTFLike
+    from stable_baselines3.common.vec_env import VecFrameStack, VecNormalize
+
+    from gala_mpi.config import EnvironmentConfig
+    from gala_mpi.learning.atari import is_atari
+    from gala_mpi.learning.tasks import check_environment, make_one
+
+    torch.set_num_threads(1)
+    # These two, and the fused Adam below, save time. They change only the rounding.
+    torch.set_flush_denormal(True)
+    torch.distributions.Distribution.set_default_validate_args(False)
+    config, settings = EnvironmentConfig(env=env_id), dict(settings)
+    check_environment(config)
+    if is_atari(env_id):
+        # The wrapper skips frames itself.
+        own = {"frameskip": 1, "repeat_action_probability": 0.0}
+        env = VecFrameStack(make_atari_env(env_id, settings.pop("n_envs"), seed, env_kwargs=own), 4)
+    else:
+        env = make_vec_env(lambda: make_one(config), settings.pop("n_envs"), seed)
+    if settings.pop("normalize", False):
+        env = VecNormalize(env, gamma=settings.get("gamma", 0.99))
+    for setting, value in settings.items():
+        if isinstance(value, dict) and "from" in value:
+            settings[setting] = lambda left, start=value["from"]: left * start
+    named = {"relu": torch.nn.ReLU, "rmsprop-tf": RMSpropTFLike}
+    settings["policy_kwargs"] = {
+        name: named[value] if isinstance(value, str) else value
+        for name, value in settings.get("policy_kwargs", {}).items()
+    }
+    if algorithm == "ppo":
+        settings["policy_kwargs"]["optimizer_kwargs"] = {"eps": 1e-5, "fused": True}
+    policy = "CnnPolicy" if is_atari(env_id) else "MlpPolicy"
+    if isinstance(env.observation_space, Dict):
+        policy = "MultiInputPolicy"
+    return {"a2c": A2C, "ppo": PPO}[algorithm](policy, env, seed=seed, device="cpu", **settings)

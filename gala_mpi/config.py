@@ -223,15 +223,19 @@ class LearnerConfig:
     target_divergence: float | None = None
     """PPO: an update ends early if the policy's Kullback-Leibler divergence from the rollout's exceeds this (in nat).
     None: it never does."""
+    parameter_noise: float = 0.0
+    """Each rank takes each rollout and its gradient with parameters that are moved by this distance, in a random
+    direction. So ranks explore differently, even under allreduce. 0: no noise."""
     normalise_observations: bool = False
     """Scale each observed number by its running mean and standard deviation. Ranks merge these statistics as they mix
     their policies."""
     normalise_rewards: bool = False
     """Divide rewards by the running standard deviation of the discounted return. Recorded returns are not scaled."""
-    precision: Literal["float32", "bfloat16"] = "float32"
+    precision: Literal["float32", "bfloat16", "auto"] = "float32"
     """Number format in which the network computes, except for its last layers. Parameters, gradients and the optimiser
-    always use float32. bfloat16 is faster on a CPU with AMX or AVX512_BF16, and much slower on most others. On NVIDIA
-    GPUs, convolutions in float32 use TF32, as is torch's default."""
+    always use float32. bfloat16 is faster on a CPU with AMX or AVX512_BF16, and much slower on most others. auto: each
+    rank times both at the start, and takes bfloat16 if it is at least a tenth faster; on a GPU it takes float32. On
+    NVIDIA GPUs, convolutions in float32 use TF32, as is torch's default."""
 
     def __post_init__(self) -> None:
         _at_least(self, 1, "rollout_steps", below=2**20)
@@ -242,7 +246,7 @@ class LearnerConfig:
         _fraction(self, "gamma", "gae_lambda", "rmsprop_alpha")
         _at_least(self, 1, "epochs", "minibatches", below=2**20)
         _above_zero(self, "clip_range", "target_divergence")
-        _at_least(self, 0, "clip_range_final")
+        _at_least(self, 0, "clip_range_final", "parameter_noise")
         for name in ("adam_beta1", "adam_beta2"):
             # At 1 a mean would stay what it is at the beginning: nothing.
             if not 0 <= getattr(self, name) < 1:
@@ -297,6 +301,9 @@ class RecordConfig:
     """Seconds between two sketches of the parameters."""
     sketch_dimension: int = 1024
     """Length of a sketch, a power of two. The relative error of a squared distance is sqrt(2 / dimension)."""
+    sketch_gradients: bool = False
+    """Sketch each rank's own gradient too, as often as its parameters. `gala-mpi-analysis gradients` then measures how
+    alike the ranks' gradients are, under any exchange."""
     machine_every_s: float = 10.0
     """Seconds between two rows of the tables memory and devices."""
     progress_every_s: float = 10.0

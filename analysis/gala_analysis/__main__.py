@@ -21,6 +21,7 @@ COMMANDS = {
     "compare": "which setting learns better, and how sure is that?",
     "convert": "files for TensorBoard, CSV, Parquet, Weights & Biases, MLflow and HDF5 tools",
     "evidence": "for developers: a table and a figure of benchmarks/evidence, from its CSV",
+    "robustness": "for developers: which method reaches a level most often, from such a CSV",
 }
 LIST = "\n".join(f"  {name:17}{about}" for name, about in COMMANDS.items())
 HELP = f"""usage: {NAME} COMMAND RUN... [OPTIONS]

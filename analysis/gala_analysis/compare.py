@@ -53,9 +53,13 @@ def scores(runs: Sequence[Given], x: str, window: int) -> pd.DataFrame:
         if reached.empty:
             raise RunError(f"{given.run.folder}: no episode had ended when the shortest run did; expected at least one")
         rows.append((given.name, given.group, given.run.env_id, reached["mean_return"].iloc[-1]))
-    table = pd.DataFrame(rows, columns=["run", "group", "task", "episode_return"])
+    return scored(pd.DataFrame(rows, columns=["run", "group", "task", "episode_return"]))
+
+
+def scored(table: pd.DataFrame) -> pd.DataFrame:
+    """Runs with a `task` and an `episode_return`, and now a `score`: that return, scaled if there are several tasks."""
     returns = table.groupby("task")["episode_return"]
-    table["score"] = table["episode_return"]
+    table = table.assign(score=table["episode_return"])
     if table["task"].nunique() > 1:
         low, high = returns.transform("min"), returns.transform("max")
         table["score"] = ((table["score"] - low) / (high - low).where(high > low)).fillna(0.5)

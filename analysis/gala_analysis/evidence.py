@@ -33,6 +33,7 @@ NUMBERS = ["explained_variance", "dead_units", "greatest_update", "update_norm",
 DRAWN = ["explained_variance", "dead_units", "mean_return"]
 # Not every run has these.
 FURTHER = ["seconds", "radius", "bound", "expected", "radius_to_bound", "gap"]
+FURTHER += ["steps_to_level", "seconds_to_level", "correlation", "diversity"]
 BLIND_BELOW = 1e-4
 
 
@@ -48,7 +49,9 @@ def read(path: Path, where: list[str]) -> tuple[pd.DataFrame, list[str]]:
         name, _, value = condition.partition("=")
         if name not in settings:
             raise RunError(f"--where {condition}: cannot be used; expected NAME=VALUE of {', '.join(settings)}")
-        data = data[data[name].astype(object).map(_named) == value]
+        # 1 is 1.0 too.
+        same = pd.to_numeric(data[name], errors="coerce") == pd.to_numeric(value, errors="coerce")
+        data = data[(data[name].astype(object).map(_named) == value) | same.fillna(False)]
     if data.empty:
         raise RunError(f"{path}: has no such run yet")
     return data, [name for name in settings if name != "seed" and data[name].nunique(dropna=False) > 1]
@@ -61,12 +64,17 @@ def groups(data: pd.DataFrame, names: list[str]) -> list[tuple[tuple[Any, ...], 
 
 def table(data: pd.DataFrame, differing: list[str], numbers: list[str]) -> str:
     """In Markdown."""
-    lines = [[*differing, "seeds", "blind", *numbers], ["---"] * (len(differing) + 2 + len(numbers))]
+    lines = [[*differing, "seeds", "blind", *numbers]]
     for chosen, runs in groups(data, differing):
         blind = (runs["explained_variance"].abs() < BLIND_BELOW).sum()
         seeds = " ".join(map(str, sorted(runs["seed"])))
         lines.append([*map(_named, chosen), seeds, str(blind), *(_spread(runs[name]) for name in numbers)])
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    return markdown(lines[0], lines[1:])
+
+
+def markdown(head: list[str], rows: list[list[str]]) -> str:
+    """A table."""
+    return "\n".join(f"| {' | '.join(line)} |" for line in [head, ["---"] * len(head), *rows])
 
 
 def _named(value: Any) -> str:

@@ -10,11 +10,15 @@ Gradient diversity tells the same: the sum of the squared norms of the ranks' up
 sum. It is 1 / R where all are alike, 1 where they are unrelated, and more where they oppose each other. R times it is
 the number of ranks beyond which more of them add little (Yin et al., Gradient Diversity, AISTATS 2018).
 
-What is known are sketches of the parameters at some instants, not the gradients. Between two instants a rank is moved
-by its own updates, and by the messages that it mixes. The second part is estimated, from how far ranks have come back
-to their mean since the instant before, and taken away. That is right where mixing draws all ranks to the mean alike,
-and rough in a large ring. `mixed` is the share of old differences that mixing has removed between two instants. Above
-0.9 too little is left of what each rank did by itself, and no correlation is given: record sketches more often
+A run with --sketch-gradients has sketches of each rank's own gradient, under any exchange. Both measures are then those
+of the gradients of one instant. The correlation is the mean cosine over all pairs of ranks, `updates` is 1, and `mixed`
+is 0.
+
+Of other runs only sketches of the parameters are known, and both measures are estimates. Between two instants a rank is
+moved by its own updates, and by the messages that it mixes. The second part is estimated, from how far ranks have come
+back to their mean since the instant before, and taken away. That is right where mixing draws all ranks to the mean
+alike, and rough in a large ring. `mixed` is the share of old differences that mixing has removed between two instants.
+Above 0.9 too little is left of what each rank did by itself, and no correlation is given: record sketches more often
 (--sketch-every-s, down to the time of some updates). With --exchange none there is no such doubt. With --exchange
 allreduce the correlation is 1, and says nothing.
 
@@ -39,6 +43,7 @@ from gala_analysis.sketches import Sketches
 from gala_analysis.style import GREY, clock, drawing, plain
 
 COLUMNS = ["begin_s", "end_s", "ranks", "updates", "mixed", "correlation", "diversity"]
+GRADIENTS = "gradient_sketches"
 MOST_MIXED = 0.9
 # Over so many pairs of instants means are taken, of what is mixed and in the drawing.
 SMOOTHED = 20
@@ -78,7 +83,32 @@ def movements(run: Run) -> pd.DataFrame:
 
 
 def correlations(run: Run) -> pd.DataFrame:
-    """One row a pair of successive instants; columns as in the module's docstring."""
+    """Columns as in the module's docstring: measured if the run has sketches of gradients, else estimated."""
+    return measured(run) if run.rows(GRADIENTS) else estimated(run)
+
+
+def measured(run: Run) -> pd.DataFrame:
+    """One row an instant at which two ranks or more have sketched a gradient that is finite and not 0."""
+    drawn = Sketches(run, table=GRADIENTS)
+    totals, directions = np.zeros((2, drawn.length, drawn.dimension))
+    sums = np.zeros((3, drawn.length))
+    for about, sketches in drawn:
+        norms = np.linalg.norm(sketches.astype(float), axis=1)
+        good = (norms > 0) & np.isfinite(norms)
+        instants, sketches, norms = about.index[good], sketches[good], norms[good]
+        totals[instants] += sketches
+        directions[instants] += sketches / norms[:, None]
+        sums[:, instants] += [np.ones(len(norms)), about["time_s"][good], norms**2]
+    several = sums[0] > 1
+    ranks, times_s, squares = sums[:, several]
+    total, direction = (np.square(one[several]).sum(axis=1) for one in (totals, directions))
+    correlation, diversity = (direction - ranks) / (ranks * (ranks - 1)), squares / np.where(total > 0, total, np.nan)
+    columns = (times_s / ranks, times_s / ranks, ranks.astype(int), 1, 0.0, correlation, diversity)
+    return pd.DataFrame(dict(zip(COLUMNS, columns, strict=True)))
+
+
+def estimated(run: Run) -> pd.DataFrame:
+    """One row a pair of successive instants."""
     table = movements(run)
     # Mixing goes on evenly, and a single pair tells little of it.
     near = table[["back", "apart"]].rolling(SMOOTHED, min_periods=1, center=True).sum()
@@ -142,12 +172,15 @@ def main(arguments: Sequence[str]) -> None:
         elif data["correlation"].isna().mean() > 0.5:
             say(
                 f"{given}: too much is mixed to tell: {data['mixed'].median():.0%} of the differences are gone by the "
-                f"next sketch, {data['updates'].median():,.0f} updates later; expected a smaller --sketch-every-s"
+                f"next sketch, {data['updates'].median():,.0f} updates later; expected --sketch-gradients, or a "
+                "smaller --sketch-every-s"
             )
         else:
+            mixed = data["mixed"].median()
+            over = f"pairs of instants; from one to the next {mixed:.0%} of the differences are mixed away"
             say(
                 f"{given}: correlation {data['correlation'].mean():.2f}, gradient diversity "
-                f"{data['diversity'].median():.2f}, over {data['correlation'].count():,} pairs of instants; from one "
-                f"to the next {data['mixed'].median():.0%} of the differences are mixed away"
+                f"{data['diversity'].median():.2f}, over {data['correlation'].count():,} "
+                + ("sketches of gradients" if given.run.rows(GRADIENTS) else over)
             )
     say(table, picture)

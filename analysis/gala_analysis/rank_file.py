@@ -24,7 +24,7 @@ SCHEMA_VERSION = 1
 TRIES, APART_S = 5, 0.1
 TABLES = ("updates", "profile", "episodes", "sketches", "neighbours")
 # Files of earlier versions lack them: to a reader they are empty there.
-LATER_TABLES = ("events", "memory", "devices")
+LATER_TABLES = ("events", "memory", "devices", "gradient_sketches")
 # What the commands cannot do without.
 COLUMNS = {
     "updates": (
@@ -37,6 +37,7 @@ COLUMNS = {
     ),
     "episodes": ("time_s", "update", "agent_steps", "episode_return"),
     "sketches": ("time_s", "update", "sketch"),
+    "gradient_sketches": ("time_s", "update", "sketch"),
     "neighbours": ("time_s", "update", "rank", "staleness", "message_age_s", "lost"),
     "events": ("time_s", "update", "kind", "rank", "text"),
     "memory": ("time_s", "update", "resident_bytes", "shared_bytes", "host_free_bytes", "host_swap_bytes"),

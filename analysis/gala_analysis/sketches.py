@@ -19,12 +19,13 @@ class Sketches:
 
     interval_s: between two instants. dimension: numbers of a sketch. length: instants, numbered from 0 on, of which
     some may be nobody's. Of a long run some are taken, at even distances, so many `together` that follow each other.
+    They are those of `table`: sketches, or gradient_sketches.
     """
 
-    def __init__(self, run: Run, together: int = 1) -> None:
-        self._run = run
+    def __init__(self, run: Run, together: int = 1, table: str = "sketches") -> None:
+        self._run, self._table = run, table
         self.interval_s, self.dimension = sketching(run)
-        last_s = run.table("sketches", ["time_s", "update"], void=True, most=1)["time_s"].max()
+        last_s = run.table(table, ["time_s", "update"], void=True, most=1)["time_s"].max()
         instants = int(np.nan_to_num(last_s / self.interval_s, posinf=0))
         most = max(min(INSTANTS, MOST_NUMBERS // self.dimension), 2)
         self._every = max(together * instants // most, 1)
@@ -38,7 +39,7 @@ class Sketches:
         if sketches are not of one length.
         """
         held: list[pd.DataFrame] = []
-        for piece in self._run.pieces("sketches", ["time_s", "update", "sketch"]):
+        for piece in self._run.pieces(self._table, ["time_s", "update", "sketch"]):
             if held and len(piece) and piece["rank"].iat[0] != held[0]["rank"].iat[0]:
                 yield self._of_rank(held)
                 held = []

@@ -10,7 +10,8 @@ question, and keeps its tables with its runs. The third makes a part of a questi
 figures and tables from all of them.
 
 Runs are ordinary `mpirun -n N gala-mpi train`, one at a time on each core, whatever its number of ranks. A question is
-a file of its name beside this one (see `grids`); what is measured, `measures` says.
+a file of its name beside this one (see `grids`); what is measured, `measures` says. Some questions have runs of
+stable-baselines3 beside ours (see `peer`): for them install the extra `peers`.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ from typing import Any
 ROOT = Path(__file__).resolve().parent.parent.parent
 sys.path.insert(0, str(ROOT / "benchmarks"))
 
-from grids import RANKS, Cell, cells, questions  # noqa: E402
+import peer  # noqa: E402
+from grids import PEER, RANKS, Cell, cells, questions  # noqa: E402
 from host import launcher, machine  # noqa: E402
-from measures import measure  # noqa: E402
+from measures import measure, measure_peer  # noqa: E402
 
 from gala_mpi.errors import UsageError  # noqa: E402
 from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_LOST, EXIT_OK  # noqa: E402
@@ -82,28 +84,30 @@ class Gatherer:
     def gather(self, cell: Cell, table: Table) -> None:
         """Bring a run to its end, from wherever it stands, and add its row."""
         folder = self._folder / cell.name
-        status = _status(folder)
-        if not self._stopped.is_set() and (status is None or status.code not in ENDED):
-            self._train(cell, folder, begun=status is not None)
-            status = _status(folder)
+        if not self._stopped.is_set() and _end_of(cell, folder) is None:
+            self._train(cell, folder)
         if self._stopped.is_set():
             return
-        if status is None or status.code not in ENDED:
+        if (facts := _end_of(cell, folder)) is None:
             self.failed += 1
             print(f"{cell.name}: has not come to its end; see {folder}.log", file=sys.stderr, flush=True)
             return
-        facts = {"exit_code": status.code, "starts": status.segment + 1, "steps": status.steps}
-        numbers = {name: "" if math.isnan(value) else f"{value:.4g}" for name, value in measure(folder).items()}
+        measured = (measure_peer if cell.is_peer else measure)(folder, cell.settings.get("level"))
+        numbers = {name: "" if math.isnan(value) else f"{value:.4g}" for name, value in measured.items()}
         table.add({**cell.settings, "run": cell.name, **self._about, **facts, **numbers})
         print(f"{cell.name}: {', '.join(f'{name} {value}' for name, value in numbers.items() if value)}", flush=True)
 
-    def _train(self, cell: Cell, folder: Path, *, begun: bool) -> None:
+    def _train(self, cell: Cell, folder: Path) -> None:
         """Begin a run, or go on with it, and wait for its end."""
-        ranks, options = str(cell.settings[RANKS]), cell.options
-        print(f"{cell.name}: mpirun -n {ranks} gala-mpi train {' '.join(options)}", flush=True)
-        # Those of a run that was killed before it had noted its settings must be given again.
-        options = [*options, "--resume" if begun else "--out", str(folder)]
-        command = [launcher(), "-n", ranks, sys.executable, "-m", "gala_mpi", "train", *options]
+        if cell.is_peer:
+            shown, command = PEER, [sys.executable, peer.__file__, str(folder), *cell.options]
+        else:
+            ranks = str(cell.settings[RANKS])
+            shown = f"mpirun -n {ranks} gala-mpi train"
+            # The options of a run that was killed before it had noted its settings must be given again.
+            options = [*cell.options, "--out" if _status(folder) is None else "--resume", str(folder)]
+            command = [launcher(), "-n", ranks, sys.executable, "-m", "gala_mpi", "train", *options]
+        print(f"{cell.name}: {shown} {' '.join(cell.options)}", flush=True)
         with Path(f"{folder}.log").open("ab") as log:
             process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT)
             self._under_way.add(process)
@@ -118,6 +122,15 @@ class Gatherer:
         self._stopped.set()
         for process in [*self._under_way]:
             process.terminate()
+
+
+def _end_of(cell: Cell, folder: Path) -> dict[str, int] | None:
+    """How a run has ended; None if it has not."""
+    if cell.is_peer:
+        return {"exit_code": EXIT_OK, "steps": cell.settings["total_steps"]} if (folder / peer.GAMES).exists() else None
+    if (status := _status(folder)) is None or status.code not in ENDED:
+        return None
+    return {"exit_code": status.code, "starts": status.segment + 1, "steps": status.steps}
 
 
 def _status(folder: Path) -> Status | None:
@@ -166,6 +179,8 @@ def main() -> int:
     for core in os.sched_getaffinity(0):
         cores.put(core)
     gatherer = Gatherer(runs)
+    # Ranks share a core. One that waits in MPICH's all-reduce is to leave it to the others.
+    os.environ.setdefault("MPIR_CVAR_ENABLE_HEAVY_YIELD", "1")
     # A batch system asks so.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with ThreadPoolExecutor(args.at_once, initializer=_pin, initargs=(cores,)) as pool:

@@ -8,6 +8,10 @@ A value may be a table of settings that go together. Its own name means nothing:
 
     size = [{ ranks = 2, total_steps = 80_000 }, { ranks = 4, total_steps = 160_000 }]
 
+Three names are labels, which change nothing in a run: `method` and `all_simulators` for the analysis, and `level`, a
+mean return to which steps and seconds are counted. The method stable-baselines3 is no label: that program makes the
+run, with `env`, `seed` and `total_steps` alone. Questions that have the same run share it.
+
 A topology may be an edge list in the folder `graphs` beside this file: "graphs/ring-0.05.txt".
 
 Runs come in the order of the file, and within a grid the first list changes slowest: put `seed` first, and a question
@@ -27,6 +31,8 @@ from typing import Any
 HERE = Path(__file__).resolve().parent
 # Of `gala-mpi train` none is called so: it is the launcher's.
 RANKS = "ranks"
+LABELS = ("method", "all_simulators", "level")
+PEER, OF_PEER = "stable-baselines3", ("env", "seed", "total_steps")
 
 
 @dataclass(frozen=True)
@@ -38,15 +44,25 @@ class Cell:
     @property
     def name(self) -> str:
         """Of its folder: the same for the same settings, in whatever order and file they stand."""
-        return hashlib.sha256(json.dumps(self.settings, sort_keys=True).encode()).hexdigest()[:12]
+        return hashlib.sha256(json.dumps(self._effective, sort_keys=True).encode()).hexdigest()[:12]
+
+    @property
+    def is_peer(self) -> bool:
+        """Whether stable-baselines3 makes it."""
+        return self.settings.get("method") == PEER
+
+    @property
+    def _effective(self) -> dict[str, Any]:
+        return {name: value for name, value in self.settings.items() if name not in LABELS}
 
     @property
     def options(self) -> list[str]:
-        """What `gala-mpi train` is told."""
-        given = {name: value for name, value in self.settings.items() if name != RANKS}
+        """What `gala-mpi train`, or the peer, is told. A setting that is true is an option without a value."""
+        given = {name: value for name, value in self._effective.items() if name != RANKS}
         if str(given.get("topology")).startswith("graphs/"):
             given["topology"] = HERE / given["topology"]
-        return [text for name, value in given.items() for text in (f"--{name.replace('_', '-')}", str(value))]
+        options = {f"--{name.replace('_', '-')}": value for name, value in given.items()}
+        return [text for name, value in options.items() for text in ([name] if value is True else [name, str(value)])]
 
     def has(self, conditions: list[str]) -> bool:
         """Whether all of them hold; each is `setting=value`."""
@@ -69,5 +85,7 @@ def cells(question: str, *, quick: bool) -> list[Cell]:
             cell = Cell({})
             for name, value in zip(settings, chosen, strict=True):
                 cell.settings.update(value if isinstance(value, dict) else {name: value})
+            if cell.is_peer:
+                cell = Cell({name: value for name, value in cell.settings.items() if name in (*OF_PEER, *LABELS)})
             found[cell.name] = cell
     return list(found.values())

@@ -9,6 +9,16 @@ dead_units           mean over ranks of the share of units that are 0 whatever t
                      most of them. A unit is a channel of a convolution, or one number of another layer, behind a ReLU
 seconds              of training, without the starts
 
+Of a run with a `level`, if the mean return of the last 100 episodes has come to it:
+
+steps_to_level       of all ranks together, when it first did
+seconds_to_level
+
+Of several ranks with `sketch_gradients`:
+
+correlation          the mean over the instants, as `gala-mpi-analysis gradients` measures it
+diversity            the median of the same
+
 Of several ranks that do not average their gradients:
 
 radius               the greatest distance of a rank to the mean of all; median over the later half of the instants
@@ -26,11 +36,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
+import peer
 import torch
 from torch import nn
 
-from gala_analysis import ball, consensus
+from gala_analysis import ball, consensus, gradients
+from gala_analysis.learning_curves import curve
 from gala_analysis.runs import Run, read_run
+from gala_mpi.graphs.measures import gap_of
 from gala_mpi.learning.environments import Simulators
 from gala_mpi.learning.networks import Policy
 from gala_mpi.learning.player import GAMES, Player
@@ -46,7 +60,7 @@ LAST = 0.1
 STEPS = 250
 
 
-def measure(folder: Path) -> dict[str, float]:
+def measure(folder: Path, level: float | None = None) -> dict[str, float]:
     """The row of a run."""
     torch.set_num_threads(1)
     run = read_run(folder)
@@ -59,7 +73,30 @@ def measure(folder: Path) -> dict[str, float]:
         "dead_units": dead_units(folder),
         "seconds": updates["time_s"].max(),
         **(of_ball(run) if run.size > 1 and run.setting("exchange") != "allreduce" else {}),
+        **({} if level is None else to_level(curve(run, EPISODES).query(f"episodes >= {EPISODES}"), level)),
+        **(of_gradients(run) if run.size > 1 and run.rows(gradients.GRADIENTS) else {}),
     }
+
+
+def measure_peer(folder: Path, level: float | None = None) -> dict[str, float]:
+    """The row of a run of `peer`, with what its games tell."""
+    games = pd.read_csv(folder / peer.GAMES)
+    games["mean_return"] = games["episode_return"].rolling(EPISODES).mean()
+    found = {"mean_return": games["episode_return"].tail(EPISODES).mean(), "seconds": games["time_s"].max()}
+    return found | ({} if level is None else to_level(games, level))
+
+
+def to_level(points: pd.DataFrame, level: float) -> dict[str, float]:
+    """When a learning curve first came to a level; NaN if it never did."""
+    there = points[points["mean_return"] >= level]
+    return {"steps_to_level": there["agent_steps"].min(), "seconds_to_level": there["time_s"].min()}
+
+
+def of_gradients(run: Run) -> dict[str, float]:
+    """How alike the ranks' own gradients are."""
+    found = gradients.measured(run)
+    whole = found[found["ranks"] == run.size]
+    return {"correlation": whole["correlation"].mean(), "diversity": whole["diversity"].median()}
 
 
 def of_ball(run: Run) -> dict[str, float]:
@@ -73,8 +110,7 @@ def of_ball(run: Run) -> dict[str, float]:
         period = np.eye(run.size)
         for weights in rounds:
             period = (weights.toarray() + np.diag(1 - weights.sum(axis=1))) @ period
-        # A root would make much of a rounding error.
-        found["gap"] = 1 - np.sort(np.abs(np.linalg.eigvals(period)))[-2].round(9) ** (1 / len(rounds))
+        found["gap"] = gap_of(np.abs(np.linalg.eigvals(period)), len(rounds))
     return found
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from gala_mpi.gossip.mixing import GAMMA, Round, effective_neighbours, spectra
+from gala_mpi.gossip.mixing import GAMMA, Round, Values, effective_neighbours, spectra
 from gala_mpi.gossip.topology import Topology
 
 # Eigenvalues of 2048 ranks take 3 s on two cores, and eight times as long for twice as many.
@@ -123,9 +123,14 @@ def spectral_gap(topology: Topology) -> float | None:
             moduli = np.abs(np.linalg.eigvals(product))
         else:
             return None
+    return gap_of(moduli, topology.period)
+
+
+def gap_of(moduli: Values, period: int) -> float:
+    """The gap per update, from the moduli of the eigenvalues of the product of a period's mixing matrices."""
     second = np.sort(moduli)[-2]
     # A root would make much of a rounding error.
-    return float(1 - second ** (1 / topology.period)) if second > 1e-12 else 1.0
+    return float(1 - second ** (1 / period)) if second > 1e-12 else 1.0
 
 
 def diameter(topology: Topology) -> int:

@@ -98,6 +98,8 @@ class Learner:
         """The share from which on it need not: that of the ranks that the rate is for."""
         self.leaves_off: Callable[[], bool] = lambda: False
         """Asked between two steps on one rollout: whether the others are left out, as the run is to end."""
+        self.has_gradient: Callable[[], None] = lambda: None
+        """Called when the flat gradient is this rank's own: before any average, and before it is clipped."""
 
     def forget(self) -> None:
         """Reset the optimiser's state, and begin the warm-up anew, as after parameters that were not finite."""
@@ -126,6 +128,7 @@ class Learner:
 
     def _average(self, *, enough: bool = False) -> bool:
         """Average the gradient over all ranks that do so; whether one of them has taken enough steps."""
+        self.has_gradient()
         if self._average_gradient is None:
             return enough
         ends = self._average_gradient(self._flat.grad, enough)

@@ -86,6 +86,16 @@ def _within_its_words(stream: torch.Tensor) -> bool:
     return (left, following) == (1, 0) or (left + following == 625 and 1 <= following <= 624)
 
 
+def make_passes(
+    policy: Policy, steps: int, observations: torch.Tensor, dtype: torch.dtype, groups: int = 1, *, several: bool
+) -> Tape | Recomputation:
+    """What computes a policy's passes over rollouts of observations like these (N, ...); the rest as `Collector`."""
+    count = len(observations)
+    if serves(policy) and not several:
+        return Tape(policy, steps, count, dtype, groups)
+    return Recomputation(policy, steps, count, observations.shape[1:], observations.dtype, dtype, groups)
+
+
 class Collector:
     """Steps a rank's simulators with its policy. The simulators go on where the last rollout ended.
 
@@ -114,7 +124,7 @@ class Collector:
         self._device = next(policy.parameters()).device
         self._groups = len(simulators.groups)
         observations = simulators.reset(seed)
-        self._passes = self._make_passes(observations, dtype, several=several)
+        self._passes = make_passes(policy, steps, torch.from_numpy(observations), dtype, self._groups, several=several)
         distribution, width = policy.distribution, simulators.actions.count
         turns = steps * self._groups, simulators.count // self._groups
         self._actions = torch.zeros(steps, simulators.count, width, dtype=distribution.dtype, device=self._device)
@@ -135,16 +145,6 @@ class Collector:
     def forget(self) -> None:
         """Forget what a policy remembers of its games, as after parameters that were not finite."""
         self._passes.memory.zero_()
-
-    def _make_passes(
-        self, observations: npt.NDArray[Any], dtype: torch.dtype, *, several: bool
-    ) -> Tape | Recomputation:
-        if serves(self._policy) and not several:
-            return Tape(self._policy, self._steps, self._simulators.count, dtype, self._groups)
-        first = torch.from_numpy(observations)
-        return Recomputation(
-            self._policy, self._steps, self._simulators.count, first.shape[1:], first.dtype, dtype, self._groups
-        )
 
     @property
     def way(self) -> str:

@@ -142,6 +142,16 @@ TABLES = (
         ),
     ),
     Table(
+        "gradient_sketches",
+        "with --sketch-gradients, the first gradient of this rank after each instant of `sketches`",
+        (
+            *_WHEN,
+            Column("norm", "<f8", "1", "norm of this rank's own gradient, before any average or clip, exact"),
+            Column("sketch", "<f4", "1", "count sketch of that gradient, by the hash of `sketches`"),
+        ),
+        SMALL_CHUNK_BYTES,
+    ),
+    Table(
         "neighbours",
         "one record per in-neighbour, and per rank that stands in for a lost one, every --record-every updates",
         (
@@ -218,7 +228,7 @@ READING = {
     "message_age_s": "about the time of an update. Bad: that of many. Slightly below 0 where clocks differ",
     "neighbour_distance": "levels off, far below the parameters' norm. Bad: it grows: the ranks drift apart",
     "episode_return": "rises, with noise. Bad: it stays at the level of random play, or falls for good",
-    "norm": "changes slowly. Bad: jumps",
+    "norm": "of parameters it changes slowly. Bad: jumps. Of a gradient: as `grad_norm` of the table `updates`",
     "distance": "as `neighbour_distance` of the table `updates`",
     "lost": "False. Bad: True for a rank that still runs",
     **dict.fromkeys(

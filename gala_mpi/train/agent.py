@@ -23,6 +23,7 @@ from gala_mpi.exit_codes import code_of_run
 from gala_mpi.files import first_line
 from gala_mpi.gossip.consensus import DivergedError
 from gala_mpi.gossip.exchange import Exchange
+from gala_mpi.learning.noise import perturbed
 from gala_mpi.learning.tasks import MakeEnv
 from gala_mpi.mpi.waiting import Watchdog, wait_until
 from gala_mpi.mpi.window import MpiError
@@ -99,13 +100,13 @@ class Agent:
         parts = rank.parts
         self._collector, self._learner, self._stopwatch = parts.collector, parts.learner, parts.stopwatch
         self._exchange: Exchange = parts.exchange
-        self._board = parts.board
+        self._board, self._parameters = parts.board, parts.flat.data
         self.topology = parts.exchange.topology
         """The graph that messages go over, if they do."""
         self.way = parts.collector.way
         """How gradients are found."""
-        self.origin = rank.origin.lines
-        """Lines on what a run that was resumed goes on from; none for a new one."""
+        self.origin = [*rank.origin.lines, *rank.chosen]
+        """Lines on what a run that was resumed goes on from, and on what was chosen by measuring."""
         self._update, self._agent_steps = rank.origin.update, rank.origin.agent_steps
         self._begin_s, self._steps_before = rank.origin.time_s, rank.origin.total_steps
         self._zero_s = rank.zero_s
@@ -138,6 +139,8 @@ class Agent:
         # Whoever is in a long update must be heard all the same.
         self._stopwatch.between(self._board.come_by, self._timeout_s / 8)
         self._learner.leaves_off = lambda: self._wants_to_stop(stop)
+        if self._config.record.sketch_gradients:
+            self._learner.has_gradient = lambda: self._metrics.sketch_gradient_if_due(self._now_s(), self._update + 1)
         diverged = failed = False
         try:
             # What it needs is loaded before the first update, not in it.
@@ -359,8 +362,10 @@ class Agent:
 
     def _one_update(self) -> None:
         measure = (self._update + 1) % self._config.record.record_every == 0
-        rollout = self._collect()
-        losses = self._learn(rollout, measure=measure)
+        stream = self._config.run.seed, self._comm.rank, self._update
+        with perturbed(self._parameters, self._config.learner.parameter_noise, stream):
+            rollout = self._collect()
+            losses = self._learn(rollout, measure=measure)
         self._note(rollout.episodes)
         self._mix(losses)
         self._record(losses, measure=measure)

@@ -26,6 +26,7 @@ from gala_mpi.learning.environments import Simulators
 from gala_mpi.learning.learner import Learner
 from gala_mpi.learning.networks import Policy, drawn_by, make_policy, unused_settings
 from gala_mpi.learning.normalisation import moments_of, normalised
+from gala_mpi.learning.precision import precision_for, speed_of_bfloat16, told
 from gala_mpi.learning.rollout import Collector
 from gala_mpi.learning.stalls import StallWatch
 from gala_mpi.learning.tasks import MakeEnv, make_simulators, refused
@@ -93,6 +94,8 @@ class Rank:
     gauges: Gauges
     origin: Origin
     zero_s: float
+    chosen: list[str]
+    """Lines on what was chosen by measuring."""
 
 
 def assemble(
@@ -154,7 +157,8 @@ def _around(
         stream += [info.segment, resumption.learner.facts.update]
         # The first observations are seen by them.
         restore_moments(moments, resumption)
-    collector = on_all_ranks(comm, lambda: _make_collector(config, simulators, policy, stream, device, stopwatch))
+    dtype, chosen = _precision(config, comm, simulators, device)
+    collector = on_all_ranks(comm, lambda: _make_collector(config, simulators, policy, stream, dtype, stopwatch))
     take_process_back()
     parts = Parts(flat, moments, learner, collector, exchange, board, stopwatch)
     identity = Identity(info.run_id, info.segment, comm.rank, comm.size, config.as_dict())
@@ -164,7 +168,7 @@ def _around(
     comm.Barrier()
     zero_s = time.monotonic() - origin.time_s
     about = _about(comm, info, exchange, resumption, origin, comm.bcast(time.time()) - origin.time_s)
-    about |= host(device, os.environ)
+    about |= host(device, os.environ) | {"precision": str(dtype).removeprefix("torch.")}
     recorder = on_all_ranks(comm, lambda: open_recorder(config, info, about))
     watch = _stall_watch(config, comm, simulators)
     metrics = Metrics(recorder, config, flat, exchange, stopwatch, origin.time_s, watch)
@@ -172,7 +176,7 @@ def _around(
     if info.segment:
         journal.tell("resumed", "; ".join(origin.lines) or "begins anew, as there was no checkpoint")
     gauges = _make_gauges(config, comm, courier, device, journal)
-    return Rank(simulators, courier, parts, checkpointer, recorder, metrics, journal, gauges, origin, zero_s)
+    return Rank(simulators, courier, parts, checkpointer, recorder, metrics, journal, gauges, origin, zero_s, chosen)
 
 
 def _make_network(config: TrainConfig, comm: Intracomm, simulators: Simulators, device: torch.device) -> Policy:
@@ -245,17 +249,34 @@ def _set_up_process(config: TrainConfig, threads: int, device: torch.device) -> 
         torch.set_num_threads(threads_asked_for() or (threads if is_atari(config.environment.env) else 1))
 
 
+def _precision(
+    config: TrainConfig, comm: Intracomm, simulators: Simulators, device: torch.device
+) -> tuple[torch.dtype, list[str]]:
+    """The number format of this rank's network, and a line on what all ranks have chosen, if they have. Collective."""
+    if config.learner.precision != "auto":
+        return getattr(torch, config.learner.precision), []
+
+    def trial() -> float:
+        seen = simulators.observations
+        policy = make_policy(config.policy, seen, simulators.actions, drawn_by(config.run.seed))
+        blank = torch.from_numpy(np.zeros((simulators.count, *seen.shape), seen.dtype))
+        return speed_of_bfloat16(policy, blank, several=sees_again(config.learner))
+
+    speed = on_all_ranks(comm, lambda: within_memory(trial) if device.type == "cpu" else None)
+    return precision_for(speed), [told(comm.allgather(speed))]
+
+
 def _make_collector(
     config: TrainConfig,
     simulators: Simulators,
     policy: Policy,
     stream: list[int],
-    device: torch.device,
+    dtype: torch.dtype,
     stopwatch: Stopwatch,
 ) -> Collector:
     """The collector, with a game begun in every simulator. Raises ConfigError if one cannot begin."""
     simulator_seed, action_seed = np.random.SeedSequence(stream).generate_state(2)
-    generator, dtype = make_generator(int(action_seed), device), getattr(torch, config.learner.precision)
+    generator = make_generator(int(action_seed), next(policy.parameters()).device)
     # Simulator seeds are int32 in ALE, and consecutive for the simulators of a rank.
     seed, steps = int(simulator_seed) >> 2, config.learner.rollout_steps
     with refused(config.environment.env):

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 import platform
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from importlib.metadata import version
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
 from gala_mpi import __version__, _native
 from gala_mpi.config import TrainConfig
@@ -74,7 +75,8 @@ class Metrics:
         self._watch = watch
         self._recorder, self._flat, self._exchange, self._stopwatch = recorder, flat, exchange, stopwatch
         self._record, self._seed = config.record, config.run.seed
-        self._next_sketch = math.ceil(begin_s / self._record.sketch_every_s)
+        first = math.ceil(begin_s / self._record.sketch_every_s)
+        self._next_instants = {"sketches": first, "gradient_sketches": first}
         self.levels: dict[str, float] = {}
         """Of the last row of `updates` what is no sum."""
 
@@ -118,9 +120,18 @@ class Metrics:
 
     def sketch_if_due(self, time_s: float, update: int) -> None:
         """Sketch the parameters at the first update after each instant t0 + k * interval, on all ranks alike."""
+        self._sketch_if_due("sketches", self._flat.host, time_s, update)
+
+    def sketch_gradient_if_due(self, time_s: float, update: int) -> None:
+        """The same of the gradient, which is that for `update`."""
+        self._sketch_if_due("gradient_sketches", lambda: self._flat.grad.cpu().numpy(), time_s, update)
+
+    def _sketch_if_due(
+        self, table: str, values: Callable[[], npt.NDArray[np.float32]], time_s: float, update: int
+    ) -> None:
         instant = int(time_s // self._record.sketch_every_s)
-        if instant >= self._next_sketch:
-            self._next_sketch = instant + 1
+        if instant >= self._next_instants[table]:
+            self._next_instants[table] = instant + 1
             sketch = np.zeros(self._record.sketch_dimension, np.float32)
-            squared = _native.sketch(self._flat.host(), sketch, self._seed)
-            self._recorder.append("sketches", time_s=time_s, update=update, norm=math.sqrt(squared), sketch=sketch)
+            squared = _native.sketch(values(), sketch, self._seed)
+            self._recorder.append(table, time_s=time_s, update=update, norm=math.sqrt(squared), sketch=sketch)

@@ -1,0 +1,27 @@
+"""Noise in the space of parameters (Plappert et al. 2018): a rank explores with a policy near the one that it learns."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+import torch
+
+
+@contextlib.contextmanager
+def perturbed(data: torch.Tensor, norm: float, stream: Sequence[int]) -> Iterator[None]:
+    """Move the parameters (n,) by `norm` in a random direction, and back afterwards; `stream` fixes the direction.
+
+    What is added to them meanwhile stays, up to rounding. A norm of 0 does nothing. Local.
+    """
+    if not norm:
+        yield
+        return
+    noise = torch.from_numpy(np.random.default_rng(stream).standard_normal(len(data), np.float32))
+    noise = noise.mul_(norm / float(noise.norm())).to(data.device)
+    data.add_(noise)
+    try:
+        yield
+    finally:
+        data.sub_(noise)
