@@ -71,14 +71,19 @@ class Table:
             write_file(self._path, text.getvalue().encode())
 
 
+def about() -> dict[str, str]:
+    """The commit and the machine, for a row."""
+    commit = ["git", "-C", str(ROOT), "rev-parse", "--short", "HEAD"]
+    return {"commit": subprocess.check_output(commit, text=True).strip(), "machine": machine()}
+
+
 class Gatherer:
     """Makes runs in `folder`, each once, until it is told to stop."""
 
     def __init__(self, folder: Path) -> None:
         self._folder, self._stopped = folder, threading.Event()
         self._under_way: set[subprocess.Popen[bytes]] = set()
-        commit = ["git", "-C", str(ROOT), "rev-parse", "--short", "HEAD"]
-        self._about = {"commit": subprocess.check_output(commit, text=True).strip(), "machine": machine()}
+        self._about = about()
         self.failed = 0
 
     def gather(self, cell: Cell, table: Table) -> None:
