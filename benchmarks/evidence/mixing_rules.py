@@ -38,7 +38,7 @@ class Rule:
     peers: exponential (one-peer-exponential), random (pairs), or ring (pairs of neighbours).
     by_age: the weight is divided by 1 + the message's age.
     bound: the weight is a tenth as large while the peer is nearer than this.
-    outer: the momentum of an outer step on all that update and mix have changed (after NoLoCo, Kolehmainen et al. 2025).
+    outer: the momentum of an outer Nesterov step, on what update and mix have changed (after NoLoCo, 2025).
     buffer: the weight of a message in a second copy of the parameters, and the rate at which the two copies pull at
     each other (after A2CiD2, Nabli et al. 2023).
     """
@@ -57,7 +57,7 @@ RULES = {
     "gossip": Rule(),
     "weights by age": Rule(by_age=True),
     "more above a bound": Rule(bound=1.0),
-    "outer step": Rule(peers="random", outer=0.75),
+    "outer step, fresh": Rule(peers="random", fresh=True, outer=0.75),
     "adam, 4 x rate": Rule(optimiser="adam", learning_rate=0.0028),
     "4 x rate": Rule(learning_rate=0.0028),
     "fresh": Rule(fresh=True),

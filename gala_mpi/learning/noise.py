@@ -1,4 +1,4 @@
-"""Noise in the space of parameters (Plappert et al. 2018): a rank explores with a policy near the one that it learns."""
+"""Noise in the space of parameters (Plappert et al. 2018): a rank explores with a policy near its own."""
 
 from __future__ import annotations
 
