@@ -22,12 +22,11 @@ from zoo import a2c_settings, make_model
 from gala_mpi.files import write_file
 
 GAMES, SAVED = "games.csv", "saved.pt"
-SAVE_EVERY_S = 120.0
 # Of an environment that is normalised.
 STATISTICS = ("obs_rms", "ret_rms")
 
 
-def train(folder: Path, env: str, seed: int, total_steps: int, save_every_s: float = SAVE_EVERY_S) -> None:
+def train(folder: Path, env: str, seed: int, total_steps: int, save_every_s: float) -> None:
     """Bring the run in `folder` to its end."""
     import torch
 
@@ -68,4 +67,5 @@ if __name__ == "__main__":
     parser.add_argument("--env", required=True)
     parser.add_argument("--seed", type=int, required=True)
     parser.add_argument("--total-steps", type=int, required=True)
+    parser.add_argument("--save-every-s", type=float, default=120.0)
     train(**vars(parser.parse_args()))

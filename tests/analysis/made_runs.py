@@ -37,9 +37,9 @@ def write_rank(
 
 
 def make_older(path: Path) -> None:
-    """Take from a rank's file what came into the schema later: three tables, and a column of `updates`."""
+    """Take from a rank's file what came into the schema later: four tables, and a column of `updates`."""
     with h5py.File(path, "r+") as file:
-        for name in ("events", "memory", "devices"):
+        for name in ("events", "memory", "devices", "gradient_sketches"):
             del file[name]
         rows, attributes = file["updates"][:], dict(file["updates"].attrs)
         del file["updates"]

@@ -159,6 +159,23 @@ def test_the_correlation_of_updates_is_found_in_spite_of_mixing(
         assert later["mixed"].mean() == pytest.approx(1 - (1 - mixes) ** 20, abs=0.03)
 
 
+def test_sketches_of_gradients_are_compared_as_they_are(tmp_path: Path) -> None:
+    """Three ranks: alike, at right angles, opposed, and one of them without a gradient or not finite."""
+    x, y, z, _ = np.eye(4)
+    instants = [(x, 2 * x, 3 * x), (x, y, z), (x, -2 * x, 0 * x), (x, x + y, np.nan * x), (x, 0 * x, 0 * x)]
+    for rank in range(3):
+        recorder = write_rank(tmp_path, rank, size=3)
+        for number, gradients in enumerate(instants):
+            recorder.append("gradient_sketches", time_s=10.0 * number, update=number, norm=1.0, sketch=gradients[rank])
+        recorder.close()
+    found = correlations(read_run(tmp_path))
+    assert found["ranks"].to_list() == [3, 3, 2, 2]
+    assert found["correlation"].to_list() == pytest.approx([1, 0, -1, 0.5**0.5])
+    assert found["diversity"].to_list() == pytest.approx([14 / 36, 1, 5, 3 / 5])
+    done = analyse("gradients", tmp_path)
+    assert "correlation 0.18, gradient diversity 0.80, over 4 sketches of gradients" in done.stdout, done.stderr
+
+
 def test_of_a_long_run_neighbouring_sketches_are_compared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Further apart all that ranks did by themselves would be mixed away."""
     monkeypatch.setattr(sketches, "INSTANTS", 20)

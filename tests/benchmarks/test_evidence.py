@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import itertools
+import subprocess
 import sys
 import threading
 import time
@@ -12,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+import torch
 from conftest import ROOT
 from warm import analyse
 
@@ -20,6 +22,10 @@ from gala_analysis import evidence
 sys.path.insert(0, str(ROOT / "benchmarks" / "evidence"))
 import gather
 import grids
+import measures
+import mixing_rules
+import peer
+import zoo
 from grids import Cell
 
 CARTPOLE = {"preset": "cartpole", "seed": 1, "ranks": 2, "total_steps": 6000, "activation": "relu"}
@@ -53,6 +59,79 @@ def test_settings_that_go_together_are_not_combined_with_each_other(
     assert cell.options == ["--topology", str(tmp_path / "graphs" / "a.txt"), "--seed", "2"]
 
 
+def test_labels_make_no_other_run_and_the_peer_has_its_own_settings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(grids, "HERE", tmp_path)
+    text = "[[grid]]\nenv = 'A'\nseed = 1\ntotal_steps = 9\nranks = 2\nsketch_gradients = true\nlevel = 3\n"
+    (tmp_path / "why.toml").write_text(f"{text}method = ['one', 'other', 'stable-baselines3']\n")
+    ours, theirs = grids.cells("why", quick=False)
+    assert theirs.is_peer and theirs.options == ["--env", "A", "--seed", "1", "--total-steps", "9"]
+    assert not ours.is_peer and ours.options == [*theirs.options, "--sketch-gradients"]
+    assert ours.name == Cell({name: ours.settings[name] for name in ours.settings.keys() - {"level", "method"}}).name
+
+
+def test_a_level_is_reached_by_a_hundred_games_and_not_by_the_first(tmp_path: Path) -> None:
+    games = pd.DataFrame({"time_s": np.arange(300.0), "agent_steps": 10 * np.arange(300)})
+    games.assign(episode_return=[9] + 199 * [0] + 100 * [10]).to_csv(tmp_path / peer.GAMES, index=False)
+    found = {"mean_return": 10, "seconds": 299, "steps_to_level": 2490, "seconds_to_level": 249}
+    assert measures.measure_peer(tmp_path, 5) == found
+    assert np.isnan(measures.measure_peer(tmp_path, 11)["steps_to_level"])
+
+
+def test_methods_are_held_against_the_level_of_the_peer_and_against_the_first(tmp_path: Path) -> None:
+    returns = {"stable-baselines3": [2, 4], "good": [3, 5, 6, 7], "poor": [0, 1, 2, np.nan]}
+    rows = [
+        {"env": "A", "method": method, "all_simulators": 64 - 48 * (len(own) == 2), "seed": seed, "mean_return": value}
+        for method, own in returns.items()
+        for seed, value in enumerate(own)
+    ]
+    rows += [rows[2] | {"all_simulators": 256}, rows[2] | {"env": "B"}]
+    path, rest = tmp_path / "why.csv", dict.fromkeys([*evidence.FACTS, *evidence.NUMBERS], 1)
+    pd.DataFrame(rest | row for row in rows).to_csv(path, index=False)
+    done = analyse("robustness", path, "--where", "all_simulators=64.0", "--methods", "poor", "good")
+    assert done.returncode == 0 and (tmp_path / "why.png").exists(), done.stderr
+    # The run without an episode counts as the worst.
+    for line in ("| A | good | 4 | 3 | 4 | 5.5 (", "| A | poor | 4 | 3 | 0 | 0.5 (", "| B | good | 1 |  |  | 3 |"):
+        assert line in done.stdout
+    assert "over A\n" in done.stdout and "| beats poor |" in done.stdout and ") | 1 (1 to 1) |" in done.stdout
+    for more, said in (((), "expected --where"), (("--methods", "best"), "--methods best")):
+        done = analyse("robustness", path, *more)
+        assert done.returncode == 2 and said in done.stderr and done.stderr.count("\n") == 1
+
+
+@pytest.mark.parametrize("name", mixing_rules.RULES)
+def test_every_rule_of_mixing_brings_agents_together(name: str) -> None:
+    rule, rng = mixing_rules.RULES[name], np.random.default_rng(1)
+    data = torch.zeros(mixing_rules.AGENTS, 8)
+    mixer = mixing_rules.Mixer(rule, data, rng)
+    mean = data.add_(torch.from_numpy(rng.normal(size=data.shape))).mean(0)
+    for update in range(600):
+        mixer.mix(update)
+    assert (data - data.mean(0)).abs().max() < 1e-3
+    if rule.fresh:
+        # Momentum carries a step on.
+        gain = 1 / (1 - rule.outer)
+        assert data.mean(0).tolist() == pytest.approx((gain * mean).tolist(), abs=1e-3)
+
+
+def test_the_agents_of_one_process_learn() -> None:
+    """Random play gets 0.4."""
+    assert mixing_rules.run(mixing_rules.RULES["adam, 4 x rate"], 1, 100_000)["mean_return"] > 0.8
+
+
+@pytest.mark.job
+def test_the_peer_goes_on_from_what_it_has_saved(tmp_path: Path) -> None:
+    def games(steps: int) -> pd.DataFrame:
+        options = ["--env", "CartPole-v1", "--seed", "1", "--total-steps", str(steps), "--save-every-s", "0"]
+        subprocess.run([sys.executable, peer.__file__, tmp_path, *options], check=True, timeout=280)
+        return pd.read_csv(tmp_path / peer.GAMES)
+
+    before, after = games(400), games(1200)
+    assert len(before) and after[: len(before)].equals(before)
+    assert after["time_s"].is_monotonic_increasing and 400 < after["agent_steps"].max() <= 1200
+
+
 def test_slopes_are_those_of_the_power_law_that_made_the_runs(tmp_path: Path) -> None:
     runs = pd.DataFrame(itertools.product([1, 2], [0.001, 0.003], [0.01, 0.5]), columns=["seed", "rate", "gap"])
     runs["radius"] = runs["rate"] * runs["gap"] ** -0.5 * np.exp(0.1 * runs["seed"])
@@ -75,7 +154,9 @@ def test_every_question_names_settings_that_a_run_has(question: str) -> None:
     seen: set[tuple[str, object]] = set()
     for cell in grids.cells(question, quick=False) + grids.cells(question, quick=True):
         # To check all combinations would take half a minute.
-        if new := {*cell.settings.items()} - seen:
+        if cell.is_peer:
+            assert zoo.a2c_settings(cell.settings["env"])
+        elif new := {*cell.settings.items()} - seen:
             check(parse(cell.options), cell.settings["ranks"])
             seen |= new
 
@@ -104,7 +185,8 @@ def test_a_setting_that_only_some_runs_name_is_empty_for_the_others(tmp_path: Pa
 
 @pytest.mark.job
 def test_a_run_that_was_stopped_goes_on_and_gets_one_row(tmp_path: Path) -> None:
-    cell, path = Cell(CARTPOLE | {"total_steps": 30_000, "sketch_every_s": 0.05}), tmp_path / "why.csv"
+    more = {"total_steps": 30_000, "sketch_every_s": 0.05, "sketch_gradients": True, "level": 10}
+    cell, path = Cell(CARTPOLE | more), tmp_path / "why.csv"
     first = gather.Gatherer(tmp_path)
 
     def stop() -> None:
@@ -126,6 +208,7 @@ def test_a_run_that_was_stopped_goes_on_and_gets_one_row(tmp_path: Path) -> None
     assert 0 <= float(row["dead_units"]) < 1 and float(row["mean_return"]) > 0
     # Two ranks in a ring have their mean after one mix.
     assert float(row["radius"]) > 0 and float(row["gap"]) == 1
+    assert 0 < float(row["steps_to_level"]) < 30_000 and -1 <= float(row["correlation"]) < 1
     assert gather.Table(path).runs == {cell.name}
     done = analyse("evidence", path)
     assert done.returncode == 0 and f"| 1 | {0 if abs(float(row['explained_variance'])) > 1e-4 else 1} |" in done.stdout

@@ -11,7 +11,7 @@ import pytest
 from conftest import Mpi, Once, either
 from several import train_all
 
-from gala_mpi.storage.checkpoint import Checkpoint, CheckpointFolder, read
+from gala_mpi.storage.checkpoint import PARAMETERS, Checkpoint, CheckpointFolder, read
 from gala_mpi.storage.run_folder import rank_file
 
 CARTPOLE = ("--preset", "cartpole", "--total-steps", "12_800")
@@ -21,6 +21,7 @@ OTHERS = {
     "without exchange": ("--exchange", "none", "--budget", "per-rank"),
     "shared budget": ("--exchange", "none", "--learning-rate-decay", "none", "--record-every", "1"),
     "gossip": ("--total-steps", "64"),
+    "noise": ("--exchange", "allreduce", "--parameter-noise", "0.5", "--sketch-gradients"),
 }
 
 
@@ -72,6 +73,30 @@ def test_a_run_in_step_is_the_same_to_the_bit_each_time(mpi: Mpi, once: Once) ->
 
 def test_a_run_without_exchange_is_the_same_to_the_bit_each_time(one_mpi: Mpi, once: Once) -> None:
     check_same(runs_of_3(once, one_mpi), "without exchange", 3)
+
+
+def test_noise_is_the_same_each_time_and_leaves_ranks_in_step_together(one_mpi: Mpi, once: Once) -> None:
+    folder = runs_of_3(once, one_mpi)
+    check_same(folder, "noise", 3)
+
+    def parameters(name: str) -> list[np.ndarray]:
+        tensors = (end.tensors for end in ends(folder / "first" / f"{name} 5", 3))
+        return [np.concatenate([one[key].ravel() for key in one if key.startswith(PARAMETERS)]) for one in tensors]
+
+    first, *others = parameters("noise")
+    assert all(np.linalg.norm(first - other) < 1e-3 for other in others)
+    assert np.linalg.norm(first - parameters("in step")[0]) > 1e-2
+
+
+def test_gradients_are_sketched_before_they_are_averaged_and_only_if_asked(one_mpi: Mpi, once: Once) -> None:
+    def sketches(name: str, rank: int) -> np.ndarray:
+        with h5py.File(rank_file(runs_of_3(once, one_mpi) / "first" / f"{name} 5", rank)) as file:
+            return file["gradient_sketches"][:]
+
+    firsts = [sketches("noise", rank)[0] for rank in range(3)]
+    assert [row["update"] for row in firsts] == [1, 1, 1] and len({row["norm"] for row in firsts}) == 3
+    assert all(np.linalg.norm(row["sketch"]) == pytest.approx(row["norm"], rel=0.3) for row in firsts)
+    assert not len(sketches("in step", 0))
 
 
 def test_ranks_that_share_nothing_but_the_budget_differ_in_their_ends_alone(one_mpi: Mpi, once: Once) -> None:

@@ -104,7 +104,13 @@ GROUPS = ("--simulator-groups", "2")
 
 @pytest.mark.parametrize(
     "more",
-    [(), ("--env", "Acrobot-v1", "--optimiser", "adam"), (*PPO, *REMEMBERING), (*PPO, *REMEMBERING, *GROUPS)],
+    [
+        (),
+        ("--env", "Acrobot-v1", "--optimiser", "adam"),
+        ("--parameter-noise", "0.1"),
+        (*PPO, *REMEMBERING),
+        (*PPO, *REMEMBERING, *GROUPS),
+    ],
     ids=str,
 )
 def test_one_rank_goes_on_to_the_bit(one_mpi: Mpi, more: tuple[str, ...], tmp_path: Path) -> None:

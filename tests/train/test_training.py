@@ -109,6 +109,14 @@ def test_all_ranks_share_the_runs_attributes(one_mpi: Mpi, once: Once) -> None:
     assert (run / "config.toml").exists()
 
 
+def test_each_rank_notes_the_precision_that_the_first_has_told_of(one_mpi: Mpi, tmp_path: Path) -> None:
+    done = one_mpi.run(2, *COMMAND, "--precision", "auto", "--total-steps", "640", "--out", str(tmp_path / "run"))
+    assert done.returncode == 0, done.stderr
+    (line,) = (line for line in done.stdout.splitlines() if line.startswith("precision auto: "))
+    chosen = {attribute(tmp_path / "run", rank, "precision") for rank in range(2)}
+    assert chosen == {name for name in ("float32", "bfloat16") if name in line.partition(";")[0]}
+
+
 def test_all_reduce_keeps_every_rank_on_the_same_parameters(mpi: Mpi, once: Once) -> None:
     run = short_runs(once, mpi, 3) / "allreduce"
     tables = [rows(run, rank, "updates") for rank in range(3)]
