@@ -185,7 +185,8 @@ def main() -> int:
         cores.put(core)
     gatherer = Gatherer(runs)
     # Ranks share a core. One that waits in MPICH's all-reduce is to leave it to the others.
-    os.environ.setdefault("MPIR_CVAR_ENABLE_HEAVY_YIELD", "1")
+    os.environ.setdefault("MPIR_CVAR_CH4_PROGRESS_THROTTLE", "1")
+    os.environ.setdefault("MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT", "16")
     # A batch system asks so.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with ThreadPoolExecutor(args.at_once, initializer=_pin, initargs=(cores,)) as pool:

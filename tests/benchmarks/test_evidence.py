@@ -117,7 +117,7 @@ def test_every_rule_of_mixing_brings_agents_together(name: str) -> None:
 
 def test_the_agents_of_one_process_learn() -> None:
     """Random play gets 0.4."""
-    assert mixing_rules.run(mixing_rules.RULES["adam, 4 x rate"], 1, 100_000)["mean_return"] > 0.8
+    assert mixing_rules.run(mixing_rules.RULES["adam, 4 x rate"], 1, 300_000)["mean_return"] > 1
 
 
 @pytest.mark.job

@@ -81,7 +81,9 @@ def test_noise_is_the_same_each_time_and_leaves_ranks_in_step_together(one_mpi: 
 
     def parameters(name: str) -> list[np.ndarray]:
         tensors = (end.tensors for end in ends(folder / "first" / f"{name} 5", 3))
-        return [np.concatenate([one[key].ravel() for key in one if key.startswith(PARAMETERS)]) for one in tensors]
+        return [
+            np.concatenate([one[key].ravel() for key in sorted(one) if key.startswith(PARAMETERS)]) for one in tensors
+        ]
 
     first, *others = parameters("noise")
     assert all(np.linalg.norm(first - other) < 1e-3 for other in others)
