@@ -86,10 +86,12 @@ def _number(value: float) -> str:
 
 
 def _spread(values: pd.Series) -> str:
-    if (values := values.dropna()).empty:
+    if (known := values.dropna()).empty:
         return ""
-    median = _number(values.median())
-    return median if len(values) == 1 else f"{median} ({_number(values.min())} to {_number(values.max())})"
+    spread = f" ({_number(known.min())} to {_number(known.max())})" if len(known) > 1 else ""
+    # Such as steps to a level that some have not reached.
+    some = f", in {len(known)} of {len(values)}" if len(known) < len(values) else ""
+    return f"{_number(known.median())}{spread}{some}"
 
 
 def slopes(data: pd.DataFrame, number: str, columns: list[str]) -> str:

@@ -1,7 +1,7 @@
 """Which method learns most surely? Tables and a figure from a CSV that benchmarks/evidence/gather.py has written.
 
     gala-mpi-analysis robustness benchmarks/results/evidence/robustness.csv --where all_simulators=256
-    gala-mpi-analysis robustness benchmarks/results/evidence/mixing.csv --methods gossip ring
+    gala-mpi-analysis robustness benchmarks/results/evidence/mixing-rules.csv --methods gossip fresh
 
 The first table has a line for each task and method. A task's level is the mean return of all its runs of
 stable-baselines3, whatever --where says. `reached` counts the runs that ended at the level or above. `iqm` is the mean
@@ -26,6 +26,8 @@ from gala_analysis.evidence import markdown, read
 from gala_analysis.rank_file import RunError
 
 PEER = "stable-baselines3"
+# An exit code.
+DIVERGED = 4
 
 
 def levels(path: Path) -> pd.Series:
@@ -45,9 +47,11 @@ def chosen(path: Path, where: list[str], methods: list[str]) -> pd.DataFrame:
     data = pd.concat(data[data["method"] == name] for name in dict.fromkeys(methods or known))
     if data.duplicated(["method", "env", "seed"]).any():
         raise RunError(f"{path}: a method has several runs of a task and seed; expected --where, to take one of them")
-    # A run that has finished no episode must count too.
-    returns = data["mean_return"].fillna(data.groupby("env")["mean_return"].transform("min"))
-    return data.assign(group=data["method"], task=data["env"], episode_return=returns)
+    # A run that has diverged, or finished no episode, counts as the worst of its task.
+    returns = data["mean_return"].mask(data["exit_code"] == DIVERGED)
+    worst = data["env"].map(read(path, [])[0].groupby("env")["mean_return"].min())
+    data = data.assign(mean_return=returns, episode_return=returns.fillna(worst))
+    return data.assign(group=data["method"], task=data["env"])
 
 
 def _interval(value: float, low: float, high: float) -> str:
@@ -59,7 +63,7 @@ def by_task(runs: pd.DataFrame, level: pd.Series) -> str:
     rows = []
     for (task, method), own in runs.sort_values("task", kind="stable").groupby(["task", "group"], sort=False):
         returns = own["episode_return"].to_numpy(float)
-        against = [f"{level[task]:.3g}", str((returns >= level[task]).sum())] if task in level else ["", ""]
+        against = [f"{level[task]:.3g}", str((own["mean_return"] >= level[task]).sum())] if task in level else ["", ""]
         middle = _interval(*compare.estimate(compare.middle, [returns]))
         rows.append([task, method, str(len(own)), *against, middle, f"{returns.min():.3g}", f"{returns.max():.3g}"])
     return markdown(["task", "method", "seeds", "level", "reached", "iqm", "least", "greatest"], rows)

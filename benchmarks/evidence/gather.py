@@ -39,6 +39,7 @@ from grids import PEER, RANKS, Cell, cells, questions  # noqa: E402
 from host import launcher, machine  # noqa: E402
 from measures import measure, measure_peer  # noqa: E402
 
+from gala_analysis.evidence import FACTS, NUMBERS  # noqa: E402
 from gala_mpi.errors import UsageError  # noqa: E402
 from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_LOST, EXIT_OK  # noqa: E402
 from gala_mpi.files import write_file  # noqa: E402
@@ -64,7 +65,7 @@ class Table:
         with self._lock:
             self._rows.append(row)
             text = io.StringIO()
-            columns = dict.fromkeys(name for one in self._rows for name in one)
+            columns = dict.fromkeys(name for one in [*self._rows, FACTS, NUMBERS] for name in one)
             writer = csv.DictWriter(text, list(columns), lineterminator="\n")
             writer.writeheader()
             writer.writerows(self._rows)

@@ -4,7 +4,7 @@
     gala-mpi-analysis robustness benchmarks/results/evidence/mixing-rules.csv
 
 The agents have the simulators, the network `mlp` with ReLU, the optimisers and the learning rates of an ordinary run.
-Their networks are one batch of matrix products, so a run takes a fifth of the time. All make their updates in step. A
+Their networks are one batch of matrix products, which takes less time. All make their updates in step. A
 message is 0, 1 or 2 updates old, by chance, unless a rule is `fresh`. A run that has its row is not made again.
 """
 
@@ -22,7 +22,6 @@ import numpy as np
 import torch
 from gather import RESULTS, Table, about
 
-from gala_analysis.evidence import FACTS, NUMBERS
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.learning.environments import Simulators
 from gala_mpi.learning.optimisers import OPTIMISERS
@@ -37,7 +36,8 @@ class Rule:
 
     peers: exponential (one-peer-exponential), random (pairs), or ring (pairs of neighbours).
     by_age: the weight is divided by 1 + the message's age.
-    bound: the weight is a tenth as large while the peer is nearer than this.
+    below: the weight is a tenth as large while the peer is nearer than this.
+    above: while the peer is further than this, the agent also mixes a message of the peer of the next update.
     outer: the momentum of an outer Nesterov step, on what update and mix have changed (after NoLoCo, 2025).
     buffer: the weight of a message in a second copy of the parameters, and the rate at which the two copies pull at
     each other (after A2CiD2, Nabli et al. 2023).
@@ -46,7 +46,8 @@ class Rule:
     peers: str = "exponential"
     fresh: bool = False
     by_age: bool = False
-    bound: float = 0.0
+    below: float = 0.0
+    above: float = 0.0
     outer: float = 0.0
     buffer: tuple[float, float] | None = None
     optimiser: str = "rmsprop"
@@ -56,8 +57,10 @@ class Rule:
 RULES = {
     "gossip": Rule(),
     "weights by age": Rule(by_age=True),
-    "more above a bound": Rule(bound=1.0),
+    "less below a bound": Rule(below=1.0),
+    "more above a bound": Rule(above=0.25),
     "outer step, fresh": Rule(peers="random", fresh=True, outer=0.75),
+    "random, fresh, 4 x rate": Rule(peers="random", fresh=True, learning_rate=0.0028),
     "adam, 4 x rate": Rule(optimiser="adam", learning_rate=0.0028),
     "4 x rate": Rule(learning_rate=0.0028),
     "fresh": Rule(fresh=True),
@@ -90,11 +93,14 @@ class Mixer:
         ages = self._rng.integers(1 if rule.fresh else OLDEST + 1, size=AGENTS)
         pull = self._posts[(update - ages) % len(self._posts), self._peers(update)].sub_(data)
         weights = torch.tensor(0.5 / (1 + ages * rule.by_age), dtype=torch.float32)
-        if rule.bound:
-            weights[pull.norm(dim=1) < rule.bound] /= 10
+        if rule.below:
+            weights[pull.norm(dim=1) < rule.below] /= 10
         if rule.buffer:
             self._buffer.add_(data).sub_(self._before).add_(pull, alpha=rule.buffer[0])
         data.addcmul_(pull, weights[:, None])
+        if rule.above:
+            again = self._posts[(update - ages) % len(self._posts), self._peers(update + 1)].sub_(data)
+            data.addcmul_(again, (weights * (pull.norm(dim=1) > rule.above))[:, None])
         if rule.buffer:
             moved = (self._buffer - data).mul_((1 - math.exp(-2 * rule.buffer[1])) / 2)
             data.add_(moved)
@@ -159,7 +165,7 @@ def gradients(networks: Networks, simulators: Simulators, seed: int, games: dequ
 
 
 def run(rule: Rule, seed: int, steps: int) -> dict[str, float]:
-    """The mean return of the last GAMES games, and the radius at the end. A run that diverges ends there."""
+    """The mean return of the last GAMES games, and the radius at the end. The first is NaN after a divergence."""
     torch.manual_seed(seed)
     config, games = LearnerConfig(), deque[float](maxlen=GAMES)
     simulators = make_simulators(EnvironmentConfig(env=ENV, simulators=AGENTS * SIMULATORS), 1)
@@ -171,6 +177,7 @@ def run(rule: Rule, seed: int, steps: int) -> dict[str, float]:
         rate = rule.learning_rate * (1 + (math.sqrt(AGENTS) - 1) * min(update / config.learning_rate_warmup, 1))
         norms = networks.grad.norm(dim=1)
         if not norms.isfinite().all():
+            games.append(math.nan)
             break
         for optimiser, norm in zip(optimisers, norms.tolist(), strict=True):
             optimiser.step(min(config.max_grad_norm / (norm + 1e-6), 1), rate)
@@ -190,7 +197,7 @@ def main() -> None:
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
-    table, facts = Table(args.out), dict.fromkeys([*FACTS, *NUMBERS], "") | about()
+    table, facts = Table(args.out), about()
     for seed in args.seeds:
         for name in args.rules:
             if (called := f"{name}, seed {seed}, {args.steps} steps") in table.runs:

@@ -9,11 +9,14 @@ import torch
 
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.networks import Policy
+from gala_mpi.learning.recomputation import Recomputation
 from gala_mpi.learning.rollout import make_passes
+from gala_mpi.learning.tape import Tape
 
-# Of a trial. A longer rollout has more of the same.
+# Of a trial: A2C's usual rollout. PPO's minibatches are mostly larger, so for PPO the trial is an estimate.
 STEPS = 5
 TRIALS = 4
+FORMATS = (torch.float32, torch.bfloat16)
 # A smaller gain may be noise, and is not worth the rounding.
 LEAST_GAIN = 1.1
 # Without instructions for it bfloat16 may take many times as long. No more trials are needed to see that.
@@ -21,13 +24,22 @@ HOPELESS = 0.25
 
 
 def speed_of_bfloat16(policy: Policy, observations: torch.Tensor, *, several: bool) -> float:
-    """How many times as fast as float32 it computes a short rollout and its gradient, on a CPU. Local.
+    """How many times as fast as float32 it computes a short rollout and its gradient on a CPU; 0 if it fails. Local.
 
     `policy` must be one that is not needed afterwards. `observations` (N, ...) are those of all simulators; `several`
     is as for a `Collector`. The time is that of this thread, so other programs on its core count for little.
     """
     FlatParameters(policy)
-    ways = [make_passes(policy, STEPS, observations, one, several=several) for one in (torch.float32, torch.bfloat16)]
+    try:
+        ways = [make_passes(policy, STEPS, observations, one, several=several) for one in FORMATS]
+        return _ratio(ways, observations)
+    except RuntimeError:
+        # A user's network may need what torch lacks in bfloat16. Any other error comes again with the first rollout.
+        return 0.0
+
+
+def _ratio(ways: Sequence[Tape | Recomputation], observations: torch.Tensor) -> float:
+    """The best time of the first way over that of the second."""
     best_s = [float("inf")] * 2
     for trial in range(TRIALS):
         for index, passes in enumerate(ways):
