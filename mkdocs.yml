@@ -46,6 +46,9 @@ nav:
       - Why networks died: results/evidence.md
       - Pong on 32 ranks: results/32-ranks.md
       - The epsilon-ball: results/epsilon-ball.md
+      - Robustness as simulators are added: results/robustness.md
+      - Other rules of mixing: results/mixing.md
+      - Learning in bfloat16: results/precision.md
       - Throughput: results/throughput.md
       - Speed beside other programs: results/peers.md
       - Exchange and scaling:
