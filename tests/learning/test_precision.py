@@ -32,7 +32,12 @@ def test_the_best_trials_count_and_a_hopeless_one_is_the_last(
 def test_a_network_that_cannot_compute_in_bfloat16_gets_float32() -> None:
     seen = Observations.of(spaces.Box(0, 1, (10, 10, 4), np.uint8))
     policy = make_policy(PolicyConfig(), seen, Actions.of(spaces.Discrete(3)), drawn_by(1))
-    policy.body.register_forward_hook(lambda _module, _given, features: torch.fft.fft(features).real)
+
+    def refuse(_module: object, _given: object, features: torch.Tensor) -> None:
+        if features.dtype == torch.bfloat16:
+            raise RuntimeError("not implemented for 'BFloat16'")
+
+    policy.body.register_forward_hook(refuse)
     speed = precision.speed_of_bfloat16(policy, torch.zeros(2, *seen.shape, dtype=torch.uint8), several=True)
     assert speed == 0 and precision.precision_for(speed) == torch.float32
 
