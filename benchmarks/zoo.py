@@ -122,14 +122,27 @@ def a2c_settings(env_id: str) -> dict[str, Any]:
     return {task.env: task.zoo["a2c"] for task in TASKS.values()}[env_id]
 
 
+def atari_simulators(game: str, count: int, **how: Any) -> Any:
+    """stable-baselines3's vector of an Atari game, with four frames stacked. `how` goes to its make_atari_env."""
+    import ale_py
+    import gymnasium
+    from stable_baselines3.common.env_util import make_atari_env
+    from stable_baselines3.common.vec_env import VecFrameStack
+
+    gymnasium.register_envs(ale_py)
+    # The wrapper skips frames itself.
+    own = {"frameskip": 1, "repeat_action_probability": 0.0}
+    return VecFrameStack(make_atari_env(game, count, env_kwargs=own, **how), 4)
+
+
 def make_model(env_id: str, algorithm: str, settings: dict[str, Any], seed: int) -> Any:
     """stable-baselines3's A2C or PPO with settings as in TASKS, and its simulators, on one thread."""
     import torch
     from gymnasium.spaces import Dict
     from stable_baselines3 import A2C, PPO
-    from stable_baselines3.common.env_util import make_atari_env, make_vec_env
+    from stable_baselines3.common.env_util import make_vec_env
     from stable_baselines3.common.sb2_compat.rmsprop_tf_like import RMSpropTFLike
-    from stable_baselines3.common.vec_env import VecFrameStack, VecNormalize
+    from stable_baselines3.common.vec_env import VecNormalize
 
     from gala_mpi.config import EnvironmentConfig
     from gala_mpi.learning.atari import is_atari
@@ -142,9 +155,7 @@ def make_model(env_id: str, algorithm: str, settings: dict[str, Any], seed: int)
     config, settings = EnvironmentConfig(env=env_id), dict(settings)
     check_environment(config)
     if is_atari(env_id):
-        # The wrapper skips frames itself.
-        own = {"frameskip": 1, "repeat_action_probability": 0.0}
-        env = VecFrameStack(make_atari_env(env_id, settings.pop("n_envs"), seed, env_kwargs=own), 4)
+        env = atari_simulators(env_id, settings.pop("n_envs"), seed=seed)
     else:
         env = make_vec_env(lambda: make_one(config), settings.pop("n_envs"), seed)
     if settings.pop("normalize", False):

@@ -64,12 +64,12 @@ def groups(data: pd.DataFrame, names: list[str]) -> list[tuple[tuple[Any, ...], 
 
 def table(data: pd.DataFrame, differing: list[str], numbers: list[str]) -> str:
     """In Markdown."""
-    lines = [[*differing, "seeds", "blind", *numbers]]
+    lines = []
     for chosen, runs in groups(data, differing):
         blind = (runs["explained_variance"].abs() < BLIND_BELOW).sum()
         seeds = " ".join(map(str, sorted(runs["seed"])))
         lines.append([*map(_named, chosen), seeds, str(blind), *(_spread(runs[name]) for name in numbers)])
-    return markdown(lines[0], lines[1:])
+    return markdown([*differing, "seeds", "blind", *numbers], lines)
 
 
 def markdown(head: list[str], rows: list[list[str]]) -> str:

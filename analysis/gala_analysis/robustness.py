@@ -30,16 +30,11 @@ PEER = "stable-baselines3"
 DIVERGED = 4
 
 
-def levels(path: Path) -> pd.Series:
-    """By task. Raises RunError if the table has no methods."""
-    data, _ = read(path, [])
-    if absent := [name for name in ("method", "env") if name not in data]:
-        raise RunError(f"{path}: has no column {absent[0]}; expected a question that compares methods")
-    return data[data["method"] == PEER].groupby("env")["mean_return"].mean()
+def chosen(path: Path, where: list[str], methods: list[str], worst: pd.Series) -> pd.DataFrame:
+    """Runs with `group`, `task` and `episode_return`, by the order of the methods. Raises RunError.
 
-
-def chosen(path: Path, where: list[str], methods: list[str]) -> pd.DataFrame:
-    """Runs with `group`, `task` and `episode_return`, by the order of the methods. Raises RunError."""
+    `worst` is the least return of each task.
+    """
     data, _ = read(path, where)
     known = [*data["method"].dropna().unique()]
     if unknown := [name for name in methods if name not in known]:
@@ -49,8 +44,7 @@ def chosen(path: Path, where: list[str], methods: list[str]) -> pd.DataFrame:
         raise RunError(f"{path}: a method has several runs of a task and seed; expected --where, to take one of them")
     # A run that has diverged, or finished no episode, counts as the worst of its task.
     returns = data["mean_return"].mask(data["exit_code"] == DIVERGED)
-    worst = data["env"].map(read(path, [])[0].groupby("env")["mean_return"].min())
-    data = data.assign(mean_return=returns, episode_return=returns.fillna(worst))
+    data = data.assign(mean_return=returns, episode_return=returns.fillna(data["env"].map(worst)))
     return data.assign(group=data["method"], task=data["env"])
 
 
@@ -95,8 +89,11 @@ def main(arguments: Sequence[str]) -> None:
     parser.add_argument("--methods", nargs="+", default=[], metavar="METHOD", help="these alone, in this order")
     parser.add_argument("--out", type=given_path, help="folder for the figure; by default that of the CSV")
     args = parser.parse_args(arguments)
-    level = levels(args.table)
-    runs = chosen(args.table, args.where, args.methods)
+    whole, _ = read(args.table, [])
+    if absent := [name for name in ("method", "env") if name not in whole]:
+        raise RunError(f"{args.table}: has no column {absent[0]}; expected a question that compares methods")
+    level = whole[whole["method"] == PEER].groupby("env")["mean_return"].mean()
+    runs = chosen(args.table, args.where, args.methods, whole.groupby("env")["mean_return"].min())
     say(by_task(runs, level))
     shared = runs[runs.groupby("task")["group"].transform("nunique") == runs["group"].nunique()]
     if shared.empty:

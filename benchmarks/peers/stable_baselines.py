@@ -6,23 +6,28 @@ Its features extractor is this project's network. It prints a line after each up
 from __future__ import annotations
 
 import os
+import sys
 from functools import partial
+from pathlib import Path
 
-import ale_py
+import ale_py  # noqa: F401  Simulators in processes of their own import this file, and so know the games.
 import gymnasium
 import numpy as np
 import torch
 from protocol import arguments, updated
 from stable_baselines3 import A2C, PPO
 from stable_baselines3.common.callbacks import BaseCallback
-from stable_baselines3.common.env_util import make_atari_env, make_vec_env
+from stable_baselines3.common.env_util import make_vec_env
 from stable_baselines3.common.torch_layers import BaseFeaturesExtractor
-from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecEnv, VecFrameStack
+from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecEnv
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.learning.atari import is_atari
 from gala_mpi.learning.bodies import convolutions, fitting
 from gala_mpi.learning.tasks import check_environment, make_one
+
+sys.path.append(str(Path(__file__).resolve().parent.parent))
+from zoo import atari_simulators
 
 
 class Body(BaseFeaturesExtractor):
@@ -59,10 +64,7 @@ def simulators(game: str, count: int, processes: bool) -> VecEnv:
         "vec_env_kwargs": {"start_method": "forkserver"} if processes else {},
     }
     if is_atari(game):
-        gymnasium.register_envs(ale_py)
-        # The wrapper skips frames itself.
-        own = {"frameskip": 1, "repeat_action_probability": 0.0}
-        return VecFrameStack(make_atari_env(game, count, env_kwargs=own, **how), 4)
+        return atari_simulators(game, count, **how)
     check_environment(EnvironmentConfig(env=game))
     return make_vec_env(partial(channels_first, game), count, **how)
 
