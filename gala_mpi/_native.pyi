@@ -28,6 +28,13 @@ def checked_copy(source: npt.NDArray[np.uint8], out: npt.NDArray[np.uint8], seed
 def digest(buffer: npt.NDArray[np.uint8], /) -> int: ...
 def sketch(state: npt.NDArray[np.float32], out: npt.NDArray[np.float32], seed: int) -> float: ...
 def scale_frames(frames: npt.NDArray[np.uint8], out: npt.NDArray[np.float32]) -> None: ...
+def normalise_frames(
+    frames: npt.NDArray[np.uint8],
+    out: npt.NDArray[np.float32],
+    mean: npt.NDArray[np.float32],
+    factor: npt.NDArray[np.float32],
+    farthest: float,
+) -> None: ...
 def rmsprop(
     data: npt.NDArray[np.float32],
     grad: npt.NDArray[np.float32],

@@ -80,6 +80,8 @@ class EnvironmentConfig:
     """Atari: learning treats a lost life as the end of an episode. The game continues."""
     clip_rewards: bool = True
     """Atari: learn from the sign of the reward. Recorded returns are never clipped."""
+    normalise_frames: bool = False
+    """Atari: scale each pixel by its running mean and standard deviation, so that what moves stands out."""
     sticky_actions: float = 0.0
     """Atari: probability that the emulator repeats the previous action."""
     max_frames: int = 108_000
@@ -177,10 +179,13 @@ class LearnerConfig:
     """Steps of every simulator between two updates (T)."""
     learning_rate: float = 7e-4
     """Base learning rate, for 16 simulators. --learning-rate-scaling adjusts it to the number of all simulators."""
-    learning_rate_scaling: Literal["sqrt", "effective", "none"] = "sqrt"
+    learning_rate_scaling: Literal["sqrt", "linear", "effective", "none"] = "sqrt"
     """sqrt: multiply the learning rate by sqrt(n / 16), where n counts the simulators of all ranks that share what they
-    learn; effective: the same, but n counts only the topology's effective neighbours, which `gala-mpi topology` prints;
-    none: use the rate as it is. Under gossip a scaled rate falls when ranks are lost or have finished."""
+    learn; linear: as sqrt, but under gossip the rate grows in proportion to the ranks; effective: as sqrt, but n counts
+    only the topology's effective neighbours, which `gala-mpi topology` prints; none: use the rate as it is. Under
+    gossip a scaled rate falls when ranks are lost or have finished."""
+    learning_rate_max: float | None = None
+    """Scaling does not raise the learning rate above this. None: no limit."""
     learning_rate_warmup: int = 1000
     """Updates over which the learning rate rises from learning-rate to its scaled value, if that is higher. 0: it
     starts at its scaled value."""
@@ -211,6 +216,8 @@ class LearnerConfig:
     """Decay of Adam's running mean square."""
     adam_epsilon: float = 1e-5
     """Term that keeps Adam's divisor above zero."""
+    centre_gradients: bool = False
+    """A2C: each layer learns as if its inputs had a mean of zero. Far fewer units die at a high learning rate."""
     epochs: int = 4
     """PPO: passes of an update over its rollout."""
     minibatches: int = 4
@@ -239,7 +246,7 @@ class LearnerConfig:
 
     def __post_init__(self) -> None:
         _at_least(self, 1, "rollout_steps", below=2**20)
-        _above_zero(self, "learning_rate", "max_grad_norm")
+        _above_zero(self, "learning_rate", "learning_rate_max", "max_grad_norm")
         # Smaller ones may be zero in float32, and a weight without a gradient would be 0 / 0.
         _at_least(self, 1e-30, "rmsprop_epsilon", "adam_epsilon")
         _at_least(self, 0, "entropy_weight", "entropy_weight_final", "value_weight", "learning_rate_warmup")
@@ -332,9 +339,9 @@ class RunConfig:
     """Budget, seed and device."""
 
     preset: str = "gala-atari"
-    """Settings to start from: a built-in preset (gala-atari, atari-ppo, ppo, minatar, minatar-long, cartpole,
-    cartpole-ppo, acrobot, pendulum, lunarlander, bipedalwalker, halfcheetah, hopper, walker2d), or the path of your
-    own TOML file."""
+    """Settings to start from: a built-in preset (gala-atari, atari, atari-ppo, ppo, minatar, minatar-long,
+    cartpole, cartpole-ppo, acrobot, pendulum, lunarlander, bipedalwalker, halfcheetah, hopper, walker2d), or the path
+    of your own TOML file."""
     resume: Path | None = None
     """Folder of a run to continue. It keeps its settings, except those that you give here. The number of ranks may
     change."""

@@ -3,6 +3,22 @@
 #include "learn.h"
 #include "module.h"
 
+/* Take the buffer for `frames` with the planes of a pixel side by side. */
+static struct taken *take_interleaved(struct held *held, PyObject *object, const struct taken *frames)
+{
+    struct taken *out = take_aligned(held, object, "out", "fH", WRITE);
+    if (out == NULL)
+        return NULL;
+    const Py_ssize_t *in_shape = frames->view.shape, *out_shape = out->view.shape;
+    if (frames->view.ndim != 4 || out->view.ndim != 4 || out_shape[0] != in_shape[0] || out_shape[1] != in_shape[2] ||
+        out_shape[2] != in_shape[3] || out_shape[3] != in_shape[1]) {
+        PyErr_Format(PyExc_ValueError, "out: expected the shape (n, height, width, planes) for frames (n, planes, "
+                                       "height, width)");
+        return NULL;
+    }
+    return refuse_overlap_with_earlier(held, out) < 0 ? NULL : out;
+}
+
 PyDoc_STRVAR(scale_frames_doc,
 "scale_frames(frames, out)\n--\n\n"
 "out <- frames / 255, with the planes of a pixel side by side.\n\n"
@@ -20,21 +36,53 @@ static PyObject *py_scale_frames(PyObject *Py_UNUSED(module), PyObject *args, Py
     begin(&held);
     if (!PyArg_ParseTupleAndKeywords(args, kwargs, "OO", names, &frames_object, &out_object) ||
         (frames = take(&held, frames_object, "frames", "B", READ)) == NULL ||
-        (out = take_aligned(&held, out_object, "out", "fH", WRITE)) == NULL)
+        (out = take_interleaved(&held, out_object, frames)) == NULL)
         return finish(&held, NULL);
-    const Py_ssize_t *in_shape = frames->view.shape, *out_shape = out->view.shape;
-    if (frames->view.ndim != 4 || out->view.ndim != 4 || out_shape[0] != in_shape[0] || out_shape[1] != in_shape[2] ||
-        out_shape[2] != in_shape[3] || out_shape[3] != in_shape[1])
-        return finish(&held, PyErr_Format(PyExc_ValueError, "out: expected the shape (n, height, width, planes) for "
-                                                            "frames (n, planes, height, width)"));
-    if (refuse_overlap(out, frames) < 0)
-        return finish(&held, NULL);
+    const Py_ssize_t *in_shape = frames->view.shape;
     Py_BEGIN_ALLOW_THREADS
     size_t images = (size_t)in_shape[0], planes = (size_t)in_shape[1], pixels = (size_t)(in_shape[2] * in_shape[3]);
     if (out->view.itemsize == sizeof(uint16_t))
         scale_frames_bfloat16(images, planes, pixels, frames->view.buf, out->view.buf);
     else
         scale_frames(images, planes, pixels, frames->view.buf, out->view.buf);
+    Py_END_ALLOW_THREADS
+    return finish(&held, Py_NewRef(Py_None));
+}
+
+PyDoc_STRVAR(normalise_frames_doc,
+"normalise_frames(frames, out, mean, factor, farthest)\n--\n\n"
+"out <- (frames - mean) * factor, within `farthest` of 0; a plane of zeros gives zeros.\n\n"
+"frames, out: as for scale_frames, with 4 planes. mean, factor: float32 buffers of height * width values. Raises\n"
+"TypeError for a wrong type, ValueError for a wrong shape, layout or overlap. Local.");
+
+static PyObject *py_normalise_frames(PyObject *Py_UNUSED(module), PyObject *args, PyObject *kwargs)
+{
+    static char *names[] = {"frames", "out", "mean", "factor", "farthest", NULL};
+    PyObject *frames_object, *out_object, *mean_object, *factor_object;
+    float farthest;
+    struct taken *frames, *out, *mean, *factor;
+    struct held held;
+
+    begin(&held);
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "OOOOf", names, &frames_object, &out_object, &mean_object,
+                                     &factor_object, &farthest) ||
+        (frames = take(&held, frames_object, "frames", "B", READ)) == NULL ||
+        (mean = take_float32(&held, mean_object, "mean", READ)) == NULL ||
+        (factor = take_float32(&held, factor_object, "factor", READ)) == NULL ||
+        (out = take_interleaved(&held, out_object, frames)) == NULL)
+        return finish(&held, NULL);
+    const Py_ssize_t *shape = frames->view.shape;
+    size_t images = (size_t)shape[0], pixels = (size_t)shape[2] * (size_t)shape[3];
+    if (shape[1] != 4)
+        return finish(&held, PyErr_Format(PyExc_ValueError, "frames: expected 4 planes, got %zd", shape[1]));
+    if (floats_in(mean) != pixels || floats_in(factor) != pixels)
+        return finish(&held, PyErr_Format(PyExc_ValueError, "mean, factor: expected %zu values each", pixels));
+    Py_BEGIN_ALLOW_THREADS
+    if (out->view.itemsize == sizeof(uint16_t))
+        normalise_frames_bfloat16(images, pixels, frames->view.buf, mean->view.buf, factor->view.buf, farthest,
+                                  out->view.buf);
+    else
+        normalise_frames(images, pixels, frames->view.buf, mean->view.buf, factor->view.buf, farthest, out->view.buf);
     Py_END_ALLOW_THREADS
     return finish(&held, Py_NewRef(Py_None));
 }
@@ -119,6 +167,8 @@ static PyObject *py_adam(PyObject *Py_UNUSED(module), PyObject *args, PyObject *
 
 static PyMethodDef methods[] = {
     {"scale_frames", (PyCFunction)(void (*)(void))py_scale_frames, METH_VARARGS | METH_KEYWORDS, scale_frames_doc},
+    {"normalise_frames", (PyCFunction)(void (*)(void))py_normalise_frames, METH_VARARGS | METH_KEYWORDS,
+     normalise_frames_doc},
     {"rmsprop", (PyCFunction)(void (*)(void))py_rmsprop, METH_VARARGS | METH_KEYWORDS, rmsprop_doc},
     {"adam", (PyCFunction)(void (*)(void))py_adam, METH_VARARGS | METH_KEYWORDS, adam_doc},
     {NULL, NULL, 0, NULL},

@@ -20,13 +20,17 @@ INLINE void scale(size_t count, const uint8_t *restrict in, float *restrict out)
         out[i] = (float)in[i] / 255.0f;
 }
 
+/* To nearest, ties to even; no value is near the largest, or not a number. */
+INLINE uint16_t bits_of_bfloat16(float value)
+{
+    union { float value; uint32_t bits; } x = {.value = value};
+    return (uint16_t)((x.bits + 0x7fffu + ((x.bits >> 16) & 1u)) >> 16);
+}
+
 INLINE void scale_bfloat16(size_t count, const uint8_t *restrict in, uint16_t *restrict out)
 {
-    for (size_t i = 0; i < count; i++) {
-        union { float value; uint32_t bits; } x = {.value = (float)in[i] / 255.0f};
-        /* To nearest, ties to even; no value is near the largest, or not a number. */
-        out[i] = (uint16_t)((x.bits + 0x7fffu + ((x.bits >> 16) & 1u)) >> 16);
-    }
+    for (size_t i = 0; i < count; i++)
+        out[i] = bits_of_bfloat16((float)in[i] / 255.0f);
 }
 
 /* Four planes, the usual number, are known when it is compiled; others may be many: a pixel at a time. */
@@ -50,6 +54,37 @@ INLINE void scale_bfloat16(size_t count, const uint8_t *restrict in, uint16_t *r
 
 SCALE_FRAMES(scale_frames, float, scale)
 SCALE_FRAMES(scale_frames_bfloat16, uint16_t, scale_bfloat16)
+
+INLINE int is_black(size_t pixels, const uint8_t *restrict plane)
+{
+    uint8_t any = 0;
+    for (size_t p = 0; p < pixels; p++)
+        any |= plane[p];
+    return !any;
+}
+
+INLINE float within(float value, float bound)
+{
+    value = value < bound ? value : bound;
+    return value > -bound ? value : -bound;
+}
+
+#define NORMALISE_FRAMES(NAME, TYPE, CONVERT)                                                                          \
+    MULTIVERSION void NAME(size_t frames, size_t pixels, const uint8_t *restrict in, const float *restrict mean,       \
+                           const float *restrict factor, float farthest, TYPE *restrict out)                           \
+    {                                                                                                                  \
+        for (size_t f = 0; f < frames; f++, in += 4 * pixels, out += 4 * pixels) {                                     \
+            float bound[4];                                                                                            \
+            for (size_t c = 0; c < 4; c++)                                                                             \
+                bound[c] = is_black(pixels, in + c * pixels) ? 0.0f : farthest;                                        \
+            for (size_t p = 0; p < pixels; p++)                                                                        \
+                for (size_t c = 0; c < 4; c++)                                                                         \
+                    out[4 * p + c] = CONVERT(within(((float)in[c * pixels + p] - mean[p]) * factor[p], bound[c]));     \
+        }                                                                                                              \
+    }
+
+NORMALISE_FRAMES(normalise_frames, float, (float))
+NORMALISE_FRAMES(normalise_frames_bfloat16, uint16_t, bits_of_bfloat16)
 
 MULTIVERSION void rmsprop(size_t count, float *restrict data, const float *restrict grad, float *restrict square,
                           float scale, float learning_rate, double alpha, float inside, float outside)

@@ -11,6 +11,13 @@ void scale_frames(size_t frames, size_t planes, size_t pixels, const uint8_t *re
 void scale_frames_bfloat16(size_t frames, size_t planes, size_t pixels, const uint8_t *restrict in,
                            uint16_t *restrict out);
 
+/* The same of four planes, with out[f][p][c] = (in[f][c][p] - mean[p]) * factor[p], within `farthest` of 0. A plane of
+ * zeros gives zeros. */
+void normalise_frames(size_t frames, size_t pixels, const uint8_t *restrict in, const float *restrict mean,
+                      const float *restrict factor, float farthest, float *restrict out);
+void normalise_frames_bfloat16(size_t frames, size_t pixels, const uint8_t *restrict in, const float *restrict mean,
+                               const float *restrict factor, float farthest, uint16_t *restrict out);
+
 /* One step of RMSprop on the gradient g times `scale`, in one pass: square <- alpha * square + (1 - alpha) * g * g, then
  * data <- data - learning_rate * g / (sqrt(square + inside) + outside). */
 void rmsprop(size_t count, float *restrict data, const float *restrict grad, float *restrict square, float scale,

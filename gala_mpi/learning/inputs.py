@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import numpy.typing as npt
 import torch
 
 from gala_mpi import _native
 from gala_mpi.learning.spaces import Observations
 
 BYTES = 255.0
+
+
+def as_buffer(images: torch.Tensor) -> npt.NDArray[Any]:
+    """Images (N, C, H, W) with channels last, as a kernel writes them: (N, H, W, C)."""
+    # NumPy has no bfloat16: its bits go as integers.
+    return (images.view(torch.uint16) if images.dtype == torch.bfloat16 else images).permute(0, 2, 3, 1).numpy()
 
 
 class Inputs:
@@ -30,6 +39,9 @@ class Inputs:
         layout = torch.contiguous_format if self._as_numbers else torch.channels_last
         return torch.empty(rows, *self.shape, dtype=dtype, device=device, memory_format=layout)
 
+    def observe(self, observations: list[torch.Tensor]) -> None:
+        """Be told what each group of simulators shows as a rollout begins. These inputs do not depend on it."""
+
     def of(self, observations: torch.Tensor) -> torch.Tensor:
         """Those of observations (N, ...), in float32."""
         if self._image is None:
@@ -49,8 +61,6 @@ class Inputs:
             and observations.dtype == torch.uint8
             and observations.device.type == "cpu"
         ):
-            # NumPy has no bfloat16: its bits go as integers.
-            out = inputs.view(torch.uint16) if inputs.dtype == torch.bfloat16 else inputs
-            _native.scale_frames(observations.view(-1, *self.shape).numpy(), out.permute(0, 2, 3, 1).numpy())
+            _native.scale_frames(observations.view(-1, *self.shape).numpy(), as_buffer(inputs))
         else:
             inputs.copy_(self.of(observations))

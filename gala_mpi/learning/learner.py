@@ -13,6 +13,7 @@ import torch
 
 from gala_mpi.config import LearnerConfig
 from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.learning.centring import Centring
 from gala_mpi.learning.cuda_graph import CudaGraph
 from gala_mpi.learning.optimisers import OPTIMISERS, Optimiser
 from gala_mpi.learning.returns import returns_of
@@ -68,6 +69,13 @@ def explained_variance(values: torch.Tensor, returns: torch.Tensor, valid: torch
     return 1 - _variance(returns - values, valid) / _variance(returns, valid).clamp(min=1e-12)
 
 
+def _norms(grad_norm: torch.Tensor, data: torch.Tensor, before: torch.Tensor | None) -> Terms:
+    """The terms of Losses that a step gives; the norm of the change if the parameters `before` it were kept."""
+    return {"grad_norm": grad_norm} | (
+        {} if before is None else {"update_norm": torch.linalg.vector_norm(data - before)}
+    )
+
+
 class Learner:
     """A2C's loss, its gradient with a bounded norm, and an optimiser's step on it. For a CPU; see `algorithms`.
 
@@ -98,6 +106,8 @@ class Learner:
         """The share from which on it need not: that of the ranks that the rate is for."""
         self.leaves_off: Callable[[], bool] = lambda: False
         """Asked between two steps on one rollout: whether the others are left out, as the run is to end."""
+        self.centring: Centring | None = None
+        """What centres the steps, if the configuration asks for it."""
         self.has_gradient: Callable[[], None] = lambda: None
         """Called when the flat gradient is this rank's own: before any average, and before it is clipped."""
 
@@ -114,8 +124,13 @@ class Learner:
         """
         learning_rate = self._begin(progress)
         terms = self._gradient(rollout, measure)
-        self._average()
-        norms = self._step(learning_rate, measure)
+        if self.centring is None:
+            self._average()
+            norms = self._step(learning_rate, measure)
+        else:
+            self.centring.observe(rollout.layer_inputs)
+            self._average()
+            norms = self._centred_step(self.centring, learning_rate, measure)
         self._lap("optimiser")
         self.updates += 1
         return Losses(**terms, **norms)
@@ -172,10 +187,18 @@ class Learner:
         if torch.isinf(grad_norm):
             # Squares are beyond float32 long before the gradient is. The scale would be zero, and nothing learned.
             grad_norm = torch.linalg.vector_norm(grad, dtype=torch.float64)
-        before = data.clone() if measure else data
+        before = data.clone() if measure else None
         # A norm that is not a number makes all of them so: no half of the parameters goes on.
         self.optimiser.step(min(self._config.max_grad_norm / (float(grad_norm) + 1e-6), 1.0), learning_rate)
-        return {"grad_norm": grad_norm} | ({"update_norm": torch.linalg.vector_norm(data - before)} if measure else {})
+        return _norms(grad_norm, data, before)
+
+    def _centred_step(self, centring: Centring, learning_rate: float, measure: bool) -> Terms:
+        """The same on the centred gradient. The norm of the change is that of the parameters as they are exchanged."""
+        data = self._flat.data
+        before = data.clone() if measure else None
+        with centring.centred():
+            grad_norm = self._step(learning_rate, measure=False)["grad_norm"]
+        return _norms(grad_norm, data, before)
 
 
 class GpuLearner(Learner):
@@ -226,4 +249,4 @@ class GpuLearner(Learner):
         # Squares may be beyond float32.
         grad_norm, before = torch.linalg.vector_norm(optimiser.grad, dtype=torch.float64), optimiser.data.clone()
         optimiser.step_in_graph((self._config.max_grad_norm / (grad_norm + 1e-6)).clamp(max=1), self._rate)
-        return {"grad_norm": grad_norm, "update_norm": torch.linalg.vector_norm(optimiser.data - before)}
+        return _norms(grad_norm, optimiser.data, before)

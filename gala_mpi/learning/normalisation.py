@@ -7,7 +7,7 @@ worth doing.
 All statistics of a rank are one array, `moments` (3, n), float64: the count, the mean and M2, the sum of squared
 distances to the mean, of n values. They belong to the weights that were learned with them. So an exchange takes that
 array along with the parameters, and merges it by the same weights, in place (`gossip.moments`). Nothing that follows
-from it is kept here. All is local.
+from it is kept here. Its last columns may be those of `frames`, then those of `centring`. All is local.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Normaliser:
     """Normalises what a rank's simulators give; where `observations` or `rewards` is False those stay as they are.
 
     shape: of one observation. gamma: the discount of returns. columns: those of a flat observation that are normalised,
-    if not all.
+    if not all. further: columns of `moments`, behind its own, that others keep.
     """
 
     def __init__(
@@ -81,15 +81,16 @@ class Normaliser:
         observations: bool,
         rewards: bool,
         columns: Array | None = None,
+        further: int = 0,
     ) -> None:
         self._size = math.prod(shape)
         self._columns = slice(None) if columns is None or len(columns) == self._size else columns
         width = len(np.arange(self._size)[self._columns]) if observations else 0
-        self.moments = np.zeros((3, width + rewards))
+        self.moments = np.zeros((3, width + rewards + further))
         """Of each value of an observation, then of the return. The exchange's, too."""
         self._gamma, self._returns = gamma, np.zeros(simulators)
         self._seen = RunningStatistics(self.moments[:, :width]) if observations else None
-        self._earned = RunningStatistics(self.moments[:, width:]) if rewards else None
+        self._earned = RunningStatistics(self.moments[:, width : width + 1]) if rewards else None
 
     def observe(self, observations: Array) -> Array:
         """Take in what the simulators show, (N, *shape), and give it as the policy is to see it."""
@@ -206,16 +207,25 @@ class NormalisedInputs(Inputs):
         return torch.clamp(apart * self._factor, -self._farthest, self._farthest)
 
 
-def normalised(simulators: Simulators, config: LearnerConfig) -> Simulators:
-    """The simulators, normalised as the configuration asks for. Raises ConfigError if all they show is images."""
+def normalised(simulators: Simulators, config: LearnerConfig, further: int = 0) -> Simulators:
+    """The simulators, normalised as the configuration asks for; their moments have `further` columns for others.
+
+    Raises ConfigError if observations are to be normalised, and all they show is images.
+    """
     observations, rewards = config.normalise_observations, config.normalise_rewards
     shape, columns = simulators.observations.shape, simulators.observations.numbers
     if observations and not len(columns):
         raise ConfigError("normalise_observations", True, "a task that shows numbers, and not only images")
-    if not (observations or rewards):
+    if not (observations or rewards or further):
         return simulators
     made = Normaliser(
-        simulators.count, shape, config.gamma, observations=observations, rewards=rewards, columns=columns
+        simulators.count,
+        shape,
+        config.gamma,
+        observations=observations,
+        rewards=rewards,
+        columns=columns,
+        further=further,
     )
     return NormalisedSimulators(simulators, made)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any
 
@@ -32,7 +32,8 @@ class Rollout:
     log-probabilities and values as they were in the rollout. `split` deals out all rows, in an order that is drawn, to
     so many parts of about equal size. `truncated_values` holds the value of the final observation where an episode was
     truncated, 0 elsewhere; `last_values` (N,) that of the observation after the last step. `dead_units` gives the share
-    of hidden units that were 0 throughout; NaN where that is not known.
+    of hidden units that were 0 throughout; NaN where that is not known. `layer_inputs` has what each layer was given in
+    the first step, if a tape has kept it.
     """
 
     evaluate: Callable[[torch.Tensor | None], tuple[torch.Tensor, torch.Tensor, torch.Tensor]]
@@ -47,6 +48,7 @@ class Rollout:
     last_values: torch.Tensor
     episodes: list[Episode]
     dead_units: Callable[[], torch.Tensor] = lambda: torch.tensor(torch.nan)
+    layer_inputs: Mapping[torch.nn.Module, torch.Tensor] = field(default_factory=dict)
 
     def check(self) -> None:
         """Raise RuntimeError if another rollout has been taken since."""
@@ -201,6 +203,7 @@ class Collector:
         self._rollouts += 1
         number = self._rollouts
         self._passes.begin()
+        self._policy.inputs.observe(self._observations)
         self._truncated_values.zero_()
         episodes: list[Episode] = []
         lap = self._stopwatch.lap
@@ -243,6 +246,7 @@ class Collector:
             last_values=self._passes.last_values,
             episodes=episodes,
             dead_units=self._passes.dead_units,
+            layer_inputs=self._passes.layer_inputs if isinstance(self._passes, Tape) else {},
         )
 
     def _act(self, turn: int) -> None:

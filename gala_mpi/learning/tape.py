@@ -171,6 +171,10 @@ class Tape:
             list(_layers(layers, self._inputs, outputs, turn))
             for layers, outputs in zip(chains, torch.split(self._outputs, self._widths, 1), strict=True)
         ]
+        self.layer_inputs: dict[nn.Module, torch.Tensor] = {
+            layer.module: layer.inputs[:count] for network in self._networks for layer in network
+        }
+        """What each layer was given in the first step."""
         self._passes = 0
         self._turns = list(zip(torch.split(self._inputs, turn), torch.split(self._outputs, turn), strict=True))
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 FIXED = (
     "env",
     *("network", "hidden", "activation", "core", "core_size"),
-    *("normalise_observations", "normalise_rewards"),
+    *("normalise_observations", "normalise_rewards", "normalise_frames", "centre_gradients"),
     "optimiser",
     "seed",
     *("sketch_every_s", "sketch_dimension"),

@@ -22,7 +22,9 @@ from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.roster import roster_bytes
 from gala_mpi.learning.algorithms import learner_class, sees_again
 from gala_mpi.learning.atari import is_atari
+from gala_mpi.learning.centring import Centring, means_of
 from gala_mpi.learning.environments import Simulators
+from gala_mpi.learning.frames import NormalisedFrames, pixels_of
 from gala_mpi.learning.learner import Learner
 from gala_mpi.learning.networks import Policy, drawn_by, make_policy, unused_settings
 from gala_mpi.learning.normalisation import moments_of, normalised
@@ -109,8 +111,7 @@ def assemble(
     threads, device = on_all_ranks(comm, lambda: place(comm, config.run.device))
     simulators = on_all_ranks(comm, lambda: make_simulators(config.environment, threads, make))
     try:
-        shown = on_all_ranks(comm, lambda: normalised(simulators, config.learner))
-        rank = _around(shown, config, comm, info, lease, watchdog, threads, device)
+        rank = _around(simulators, config, comm, info, lease, watchdog, threads, device)
         # What is wrong with a space is mostly so on all ranks. The first that has seen it tells it.
         if any(comm.allgather(simulators.outside is not None)[: comm.rank]):
             simulators.looks = 0
@@ -135,6 +136,7 @@ def _around(
     _set_up_process(config, threads, device)
     policy = _make_network(config, comm, simulators, device)
     flat = FlatParameters(policy)
+    simulators, centring = on_all_ranks(comm, lambda: _with_statistics(config, simulators, policy, device))
     moments = moments_of(simulators)
     courier, board, exchange = _open_windows(config, comm, info, lease, watchdog, flat, moments)
     waits = config.run.profile and device.type == "cuda"
@@ -145,7 +147,7 @@ def _around(
     counted = ranks_that_count(config, comm, exchange.topology)
     rate = learning_rate(config, counted)
     learner = learner_class(config.learner, device)(flat, config.learner, rate, exchange.average_gradient, stopwatch)
-    learner.enough = counted / comm.size
+    learner.enough, learner.centring = counted / comm.size, centring
     keep = config.record.keep_checkpoints
     folder = on_all_ranks(comm, lambda: make_checkpoint_folder(info.folder, comm.rank, keep))
     resumption = None
@@ -191,6 +193,19 @@ def _make_network(config: TrainConfig, comm: Intracomm, simulators: Simulators, 
     if comm.rank == 0 and (unused := unused_settings(config.policy, policy)):
         log.warning("%s: without effect, as the network for an image has layers of its own", ", ".join(unused))
     return policy
+
+
+def _with_statistics(
+    config: TrainConfig, simulators: Simulators, policy: Policy, device: torch.device
+) -> tuple[Simulators, Centring | None]:
+    """What keeps the statistics that go with the parameters; the policy gets its part too. Raises ConfigError."""
+    pixels, means = pixels_of(config.environment, simulators.observations), means_of(config.learner, policy)
+    shown = normalised(simulators, config.learner, pixels + means)
+    own = moments_of(shown).shape[1] - pixels - means
+    _, of_pixels, of_layers = np.split(moments_of(shown), [own, own + pixels], axis=1)
+    if pixels:
+        policy.inputs = NormalisedFrames(simulators.observations, of_pixels, device)
+    return shown, Centring(policy, of_layers) if means else None
 
 
 def _open_windows(

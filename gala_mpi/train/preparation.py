@@ -68,9 +68,14 @@ def ranks_that_count(config: TrainConfig, comm: Intracomm, topology: Topology | 
 
 def learning_rate(config: TrainConfig, ranks: float) -> float:
     """The learning rate of a run in which so many ranks count. Local."""
-    if config.learner.learning_rate_scaling == "none":
-        return config.learner.learning_rate
-    return config.learner.learning_rate * math.sqrt(config.environment.simulators * ranks / REFERENCE_SIMULATORS)
+    learner = config.learner
+    if learner.learning_rate_scaling == "none":
+        return learner.learning_rate
+    rate = learner.learning_rate * math.sqrt(config.environment.simulators * ranks / REFERENCE_SIMULATORS)
+    if learner.learning_rate_scaling == "linear" and config.exchange.exchange == "gossip":
+        # A rank divides its gradient by its own noise. That is sqrt(ranks) times the noise of an all-reduce's gradient.
+        rate *= math.sqrt(ranks)
+    return min(rate, max(learner.learning_rate_max or math.inf, learner.learning_rate))
 
 
 def make_generator(seed: int, device: torch.device | None = None) -> torch.Generator:

@@ -6,6 +6,7 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import UsageError
+from gala_mpi.learning.frames import NormalisedFrames, pixels_of
 from gala_mpi.learning.networks import Policy, drawn_by, make_policy
 from gala_mpi.learning.normalisation import NormalisedInputs
 from gala_mpi.learning.spaces import Actions, Observations
@@ -34,4 +35,10 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
         if learned.moments.shape[1] < len(observations.numbers):
             raise UsageError(f"{learned.name}: it has no statistics of observations with {observations.shape} numbers")
         policy.inputs = NormalisedInputs(observations, learned.moments)
+    if pixels := pixels_of(config.environment, observations):
+        # Those of the return come first.
+        moments = learned.moments[:, int(config.learner.normalise_rewards) :][:, :pixels]
+        if moments.shape[1] < pixels:
+            raise UsageError(f"{learned.name}: it has no statistics of frames with {pixels} pixels")
+        policy.inputs = NormalisedFrames(observations, moments, torch.device("cpu"))
     return policy.eval()
