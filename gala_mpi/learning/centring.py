@@ -16,12 +16,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import nn
 
 from gala_mpi.config import LearnerConfig
 from gala_mpi.errors import ConfigError
-from gala_mpi.gossip.moments import Moments
 from gala_mpi.learning.networks import Policy
 from gala_mpi.learning.tape import WEIGHTED, serves
 
@@ -46,7 +47,7 @@ def means_of(config: LearnerConfig, policy: Policy) -> int:
 class Centring:
     """Centres the steps of a policy's layers. `moments` (3, `means_of`) may be changed by others."""
 
-    def __init__(self, policy: Policy, moments: Moments) -> None:
+    def __init__(self, policy: Policy, moments: npt.NDArray[np.float64]) -> None:
         self._layers = _layers(policy)
         self._count, self._means, self._squares = map(torch.from_numpy, moments)
         self._widths = [layer.weight.shape[1] for layer in self._layers]

@@ -11,11 +11,11 @@ from __future__ import annotations
 import math
 
 import numpy as np
+import numpy.typing as npt
 import torch
 
 from gala_mpi import _native
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.gossip.moments import Moments
 from gala_mpi.learning.atari import is_atari
 from gala_mpi.learning.inputs import Inputs, as_buffer
 from gala_mpi.learning.normalisation import RunningStatistics
@@ -35,8 +35,15 @@ def pixels_of(config: EnvironmentConfig, observations: Observations) -> int:
 class NormalisedFrames(Inputs):
     """Those of stacks of frames, bytes (N, 4, H, W), on a device. `moments` (3, H * W) may be changed by others."""
 
-    def __init__(self, observations: Observations, moments: Moments, device: torch.device) -> None:
-        super().__init__(observations)
+    def __init__(
+        self,
+        observations: Observations,
+        moments: npt.NDArray[np.float64],
+        device: torch.device,
+        *,
+        as_numbers: bool = False,
+    ) -> None:
+        super().__init__(observations, as_numbers=as_numbers)
         self._seen = RunningStatistics(moments)
         # They stay where they are, as a CUDA graph needs it.
         self._mean, self._factor = (torch.zeros(observations.shape[1:], device=device) for _ in range(2))

@@ -22,6 +22,7 @@ from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.roster import roster_bytes
 from gala_mpi.learning.algorithms import learner_class, sees_again
 from gala_mpi.learning.atari import is_atari
+from gala_mpi.learning.bodies import MLP
 from gala_mpi.learning.centring import Centring, means_of
 from gala_mpi.learning.environments import Simulators
 from gala_mpi.learning.frames import NormalisedFrames, pixels_of
@@ -204,7 +205,9 @@ def _with_statistics(
     own = moments_of(shown).shape[1] - pixels - means
     _, of_pixels, of_layers = np.split(moments_of(shown), [own, own + pixels], axis=1)
     if pixels:
-        policy.inputs = NormalisedFrames(simulators.observations, of_pixels, device)
+        policy.inputs = NormalisedFrames(
+            simulators.observations, of_pixels, device, as_numbers=config.policy.network == MLP
+        )
     return shown, Centring(policy, of_layers) if means else None
 
 

@@ -6,6 +6,7 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import UsageError
+from gala_mpi.learning.bodies import MLP
 from gala_mpi.learning.frames import NormalisedFrames, pixels_of
 from gala_mpi.learning.networks import Policy, drawn_by, make_policy
 from gala_mpi.learning.normalisation import NormalisedInputs
@@ -40,5 +41,7 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
         moments = learned.moments[:, int(config.learner.normalise_rewards) :][:, :pixels]
         if moments.shape[1] < pixels:
             raise UsageError(f"{learned.name}: it has no statistics of frames with {pixels} pixels")
-        policy.inputs = NormalisedFrames(observations, moments, torch.device("cpu"))
+        policy.inputs = NormalisedFrames(
+            observations, moments, torch.device("cpu"), as_numbers=config.policy.network == MLP
+        )
     return policy.eval()

@@ -6,14 +6,20 @@ import json
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
+import torch
 from conftest import ROOT, Mpi, Once, either, finish, kill, wait_while_running
 from learned import Alone, Patient
 from several import train_all
 
 from gala_mpi.eval import command
 from gala_mpi.export.command import report as export
-from gala_mpi.storage.checkpoint import ranks_with_checkpoints
+from gala_mpi.learning.tasks import make_simulators
+from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, CheckpointFolder, ranks_with_checkpoints, read
+from gala_mpi.trained.options import RunOptions, configuration
+from gala_mpi.trained.parameters import find
+from gala_mpi.trained.policy import make_again
 
 pytestmark = pytest.mark.job
 
@@ -27,6 +33,7 @@ RUNS = {
     "own-network": (*MINATAR, *VIEWING),
     "impala": (*MINATAR, "--network", "impala", "--hidden", "7"),
     "atari": (*SHORT, "--env", "ALE/SpaceInvaders-v5"),
+    "frames": (*SHORT, "--preset", "atari", "--normalise-rewards"),
 }
 # What each must be told again, as it is code.
 CODE = {"choices": ROBOT, "switches": ROBOT, "own-network": VIEWING}
@@ -76,12 +83,24 @@ def test_atari_is_played_unclipped_by_the_rules_that_are_told(runs: Path, evalua
     assert points > 36 and points % 5 == 0
 
 
-@pytest.mark.parametrize("name", ["choices", "own-network", "impala"])
+@pytest.mark.parametrize("name", ["choices", "own-network", "impala", "frames"])
 def test_the_policy_plays_and_is_exported(name: str, runs: Path, evaluate: Any, tmp_path: Path) -> None:
     """The command writes only what gives the same as the policy."""
     assert evaluate(runs / name, "--episodes", "2", "--max-episode-steps", "20")["policies"][0]["episodes"] == 2
     export([str(runs / name), *CODE.get(name, ()), "--out", str(tmp_path / "policy.onnx")])
     assert (tmp_path / "policy.onnx").stat().st_size
+
+
+def test_centred_ranks_stay_one_under_all_reduce_and_their_frames_are_played_as_they_were_seen(runs: Path) -> None:
+    one, other = (read(CheckpointFolder(runs / "frames", rank).newest_first()[0], 10**8).tensors for rank in range(2))
+    assert all(np.array_equal(one[name], other[name]) for name in one if name.startswith((PARAMETERS, MOMENTS)))
+    config = configuration(RunOptions(runs / "frames"))
+    simulators = make_simulators(config.environment, 1)
+    policy = make_again(config, simulators.observations, simulators.actions, find(runs / "frames", ["0"], config)[0])
+    inputs = policy.inputs.of(torch.from_numpy(simulators.reset(0)))
+    simulators.close()
+    # With the statistics of a neighbouring pixel, every edge would stand out.
+    assert (inputs[:, -1].abs() > 1).float().mean() < 0.02 and (inputs[:, -1, :, [0, -1]] == 0).all()
 
 
 def test_a_run_that_goes_on_is_played_from_its_newest_checkpoints(one_mpi: Mpi, evaluate: Any, tmp_path: Path) -> None:

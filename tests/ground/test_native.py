@@ -596,6 +596,21 @@ def test_frames_are_scaled_and_their_planes_put_side_by_side(planes: int, side: 
     np.testing.assert_array_equal(narrow.ravel(), reference.encode(out.ravel(), "bfloat16").view(np.uint16))
 
 
+def test_normalise_frames_refuses_what_it_cannot_take() -> None:
+    frames, out, ones = np.ones((2, 4, 6, 5), np.uint8), np.zeros((2, 6, 5, 4), np.float32), np.ones(30, np.float32)
+    _native.normalise_frames(frames, out, -ones, 2 * ones, 5.0)
+    assert (out == 4).all()
+    for wrong, said in (
+        ((frames[:, :3].copy(), out[..., :3].copy(), ones, ones), "expected 4 planes"),
+        ((frames, out[:1], ones, ones), "expected the shape"),
+        ((frames, out, ones[1:], ones), "expected 30 values"),
+        ((frames, out, ones, ones[1:]), "expected 30 values"),
+        ((frames, out, ones, out.ravel()[:30]), "overlaps"),
+    ):
+        with pytest.raises(ValueError, match=said):
+            _native.normalise_frames(*wrong, 5.0)
+
+
 def test_scale_frames_refuses_what_it_cannot_take() -> None:
     frames, out = np.zeros((2, 4, 6, 5), np.uint8), np.zeros((2, 6, 5, 4), np.float32)
     _native.scale_frames(frames[:0], out[:0])

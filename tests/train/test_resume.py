@@ -108,6 +108,7 @@ GROUPS = ("--simulator-groups", "2")
         (),
         ("--env", "Acrobot-v1", "--optimiser", "adam"),
         ("--parameter-noise", "0.1"),
+        ("--centre-gradients", "--normalise-rewards"),
         (*PPO, *REMEMBERING),
         (*PPO, *REMEMBERING, *GROUPS),
     ],

@@ -209,15 +209,17 @@ from gala_mpi.config import ExchangeConfig, LearnerConfig, TrainConfig
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.train.preparation import learning_rate, ranks_that_count
 
-def rate(scaling, exchange, topology):
-    learner, exchange = LearnerConfig(learning_rate=1.0, learning_rate_scaling=scaling), ExchangeConfig(exchange)
-    config = replace(TrainConfig(), learner=learner, exchange=exchange)
+def rate(scaling, exchange, topology, most=None):
+    learner = LearnerConfig(learning_rate=1.0, learning_rate_scaling=scaling, learning_rate_max=most)
+    config = replace(TrainConfig(), learner=learner, exchange=ExchangeConfig(exchange))
     return learning_rate(config, ranks_that_count(config, MPI.COMM_WORLD, topology))
 
 ring, complete = make_topology("ring", 1024), make_topology("complete", 1024)
 found = [rate("none", "gossip", ring), rate("sqrt", "gossip", ring) ** 2, rate("sqrt", "none", None) ** 2]
 found += [rate("effective", "gossip", graph) ** 2 for graph in (ring, complete)]
 found += [rate("effective", exchange, None) ** 2 for exchange in ("allreduce", "none")]
+found += [rate("linear", exchange, ring) ** 2 for exchange in ("gossip", "allreduce", "none")]
+found += [rate("linear", "gossip", ring, most) for most in (3.0, 1.5, 0.5)]
 if MPI.COMM_WORLD.rank == 1:
     print(" ".join(f"{rate:.2f}" for rate in found))
 """
@@ -227,7 +229,8 @@ def test_the_learning_rate_goes_by_all_ranks_or_by_those_that_a_rank_gains_from(
     """With as many simulators on a rank as the rate is for; 1,024 ranks are only said to be there."""
     done = one_mpi.run(2, "-c", RATES)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.split() == ["1.00", "2.00", "1.00", "11.00", "1024.00", "2.00", "1.00"]
+    assert done.stdout.split()[:7] == ["1.00", "2.00", "1.00", "11.00", "1024.00", "2.00", "1.00"]
+    assert done.stdout.split()[7:] == ["4.00", "2.00", "1.00", "2.00", "1.50", "1.00"]
 
 
 @pytest.mark.parametrize("wire", ["bfloat16", "float16"])
