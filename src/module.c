@@ -15,8 +15,9 @@ static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "gala_mpi._native",
     .m_doc = "Kernels over flat parameters: pack, mix, exchange, all_finite, average, sketch, rmsprop and adam; and\n"
-             "scale_frames. Checksums of messages, and copies that are checked as they are made. Atomics on a word that\n"
-             "processes share: swap and load. A watch over the interpreter's lock, exits from within C, and signals' handlers.",
+             "scale_frames and normalise_frames. Checksums of messages, and copies that are checked as they are made.\n"
+             "Atomics on a word that processes share: swap and load. A watch over the interpreter's lock, exits from\n"
+             "within C, and signals' handlers.",
     .m_slots = slots,
 };
 

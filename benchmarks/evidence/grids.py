@@ -57,16 +57,22 @@ class Cell:
 
     @property
     def options(self) -> list[str]:
-        """What `gala-mpi train`, or the peer, is told. A setting that is true is an option without a value."""
+        """What `gala-mpi train`, or the peer, is told."""
         given = {name: value for name, value in self._effective.items() if name != RANKS}
         if str(given.get("topology")).startswith("graphs/"):
             given["topology"] = HERE / given["topology"]
-        options = {f"--{name.replace('_', '-')}": value for name, value in given.items()}
-        return [text for name, value in options.items() for text in ([name] if value is True else [name, str(value)])]
+        return [text for name, value in given.items() for text in _option(name.replace("_", "-"), value)]
 
     def has(self, conditions: list[str]) -> bool:
         """Whether all of them hold; each is `setting=value`."""
         return {*conditions} <= {f"{name}={value}" for name, value in self.settings.items()}
+
+
+def _option(name: str, value: object) -> list[str]:
+    """A setting that is true or false is an option without a value."""
+    if isinstance(value, bool):
+        return [f"--{name}" if value else f"--no-{name}"]
+    return [f"--{name}", str(value)]
 
 
 def questions() -> list[str]:

@@ -38,9 +38,9 @@ def means_of(config: LearnerConfig, policy: Policy) -> int:
     """The number of means, one for each input or channel of each layer; 0 without centring. Raises ConfigError."""
     if not config.centre_gradients:
         return 0
-    if config.algorithm != "a2c" or not serves(policy) or any(getattr(one, "groups", 1) > 1 for one in _layers(policy)):
-        allowed = "A2C, no core, and a network that is one chain of plain layers; else give --no-centre-gradients"
-        raise ConfigError("centre_gradients", True, allowed)
+    if config.algorithm != "a2c" or not serves(policy):
+        allowed = "A2C, no core, and a built-in network other than impala, on one image or on numbers"
+        raise ConfigError("centre_gradients", True, f"{allowed}; else give --no-centre-gradients")
     return sum(layer.weight.shape[1] for layer in _layers(policy))
 
 

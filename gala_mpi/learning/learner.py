@@ -92,7 +92,7 @@ class Learner:
         average_gradient: Callable[[torch.Tensor, bool], bool] | None = None,
         stopwatch: Stopwatch | None = None,
     ) -> None:
-        self._flat, self._config, self._learning_rate = flat, config, learning_rate
+        self._flat, self._config = flat, config
         self._average_gradient = average_gradient
         self._lap = (stopwatch or Stopwatch()).lap
         self.optimiser = OPTIMISERS[config.optimiser](flat.data, flat.grad, config)
@@ -101,9 +101,9 @@ class Learner:
         self.updates = 0
         """The age of the optimiser's state in updates, which the warm-up goes by. Checkpoints give it back too."""
         self.share = 1.0
-        """The share of all ranks that takes part still; a rate that is scaled for all goes down by its square root."""
-        self.enough = 1.0
-        """The share from which on it need not: that of the ranks that the rate is for."""
+        """The share of all ranks that takes part still."""
+        self.rate_for: Callable[[float], float] = lambda share: learning_rate
+        """The learning rate for a share of all ranks."""
         self.leaves_off: Callable[[], bool] = lambda: False
         """Asked between two steps on one rollout: whether the others are left out, as the run is to end."""
         self.centring: Centring | None = None
@@ -151,9 +151,7 @@ class Learner:
         return ends
 
     def _rate_at(self, progress: float) -> float:
-        config, rate = self._config, self._learning_rate
-        if config.learning_rate_scaling != "none":
-            rate *= math.sqrt(min(self.share / self.enough, 1.0))
+        config, rate = self._config, self.rate_for(self.share)
         if self.updates < config.learning_rate_warmup and rate > config.learning_rate:
             rate = config.learning_rate + (rate - config.learning_rate) * self.updates / config.learning_rate_warmup
         return scheduled(rate, 0.0 if config.learning_rate_decay == "linear" else None, progress)
@@ -204,8 +202,8 @@ class Learner:
 class GpuLearner(Learner):
     """The same on a GPU, where the gradient and the step are a CUDA graph each.
 
-    All rollouts must be of one collector, else ValueError. Everything is measured each time, and the losses of an
-    update are overwritten by the next one.
+    All rollouts must be of one collector, else ValueError. Everything but the norm of a centred step is measured each
+    time, and the losses of an update are overwritten by the next one.
     """
 
     _rollout: Rollout | None = None

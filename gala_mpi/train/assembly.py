@@ -7,6 +7,7 @@ import math
 import os
 import time
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -55,6 +56,7 @@ from gala_mpi.train.preparation import (
     make_generator,
     place,
     ranks_that_count,
+    rate_of_share,
     take_process_back,
     threads_asked_for,
     within_memory,
@@ -148,7 +150,8 @@ def _around(
     counted = ranks_that_count(config, comm, exchange.topology)
     rate = learning_rate(config, counted)
     learner = learner_class(config.learner, device)(flat, config.learner, rate, exchange.average_gradient, stopwatch)
-    learner.enough, learner.centring = counted / comm.size, centring
+    learner.rate_for = partial(rate_of_share, config, comm.size, counted)
+    learner.centring = centring
     keep = config.record.keep_checkpoints
     folder = on_all_ranks(comm, lambda: make_checkpoint_folder(info.folder, comm.rank, keep))
     resumption = None

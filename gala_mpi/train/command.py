@@ -57,7 +57,7 @@ LOSES_STATISTICS = {
     "NormalizeObservation": "--normalise-observations",
     "NormalizeReward": "--normalise-rewards",
 }
-OF_ATARI = ("--frame-skip", "--noop-max", "--sticky-actions", "--max-frames")
+OF_ATARI = ("--frame-skip", "--noop-max", "--sticky-actions", "--max-frames", "--normalise-frames")
 OF_RMSPROP, OF_ADAM = ("--rmsprop-alpha", "--rmsprop-epsilon"), ("--adam-beta1", "--adam-beta2", "--adam-epsilon")
 OF_PPO = ("--epochs", "--minibatches", "--clip-range", "--clip-range-final", "--target-divergence")
 log = logging.getLogger(__name__)
@@ -189,7 +189,7 @@ def _read(args: list[str], size: int) -> tuple[TrainConfig, list[str]]:
         unknown = f"{folder} holds no configuration: all settings are those given here, or the preset's"
         changes = [unknown] if before is None else check_changes(before, config, folder)
     for options, why in _idle(config):
-        if given := [option for option in options if _all(args, option)]:
+        if given := [option for option in options if _all([*args, ""], option)]:
             log.warning("%s: without effect, as %s", ", ".join(given), why)
     return config, changes
 
@@ -200,6 +200,8 @@ def _idle(config: TrainConfig) -> Iterator[tuple[tuple[str, ...], str]]:
     if learner.algorithm != "ppo":
         yield OF_PPO, f"--algorithm is {learner.algorithm}"
     yield OF_RMSPROP if learner.optimiser == "adam" else OF_ADAM, f"--optimiser is {learner.optimiser}"
+    if learner.learning_rate_scaling == "none":
+        yield ("--learning-rate-max",), "--learning-rate-scaling is none"
     if not is_atari(env):
         yield OF_ATARI, f"{env} is no Atari game"
     if policy.core == "none":

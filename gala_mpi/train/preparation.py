@@ -78,6 +78,11 @@ def learning_rate(config: TrainConfig, ranks: float) -> float:
     return min(rate, max(learner.learning_rate_max or math.inf, learner.learning_rate))
 
 
+def rate_of_share(config: TrainConfig, size: int, counted: float, share: float) -> float:
+    """The learning rate while a `share` of `size` ranks takes part, of which at most `counted` count. Local."""
+    return learning_rate(config, min(share * size, counted))
+
+
 def make_generator(seed: int, device: torch.device | None = None) -> torch.Generator:
     """A stream of random numbers."""
     return torch.Generator(device or "cpu").manual_seed(seed)

@@ -7,6 +7,7 @@ import torch
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import UsageError
 from gala_mpi.learning.bodies import MLP
+from gala_mpi.learning.centring import means_of
 from gala_mpi.learning.frames import NormalisedFrames, pixels_of
 from gala_mpi.learning.networks import Policy, drawn_by, make_policy
 from gala_mpi.learning.normalisation import NormalisedInputs
@@ -36,12 +37,20 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
         if learned.moments.shape[1] < len(observations.numbers):
             raise UsageError(f"{learned.name}: it has no statistics of observations with {observations.shape} numbers")
         policy.inputs = NormalisedInputs(observations, learned.moments)
-    if pixels := pixels_of(config.environment, observations):
-        # Those of the return come first.
-        moments = learned.moments[:, int(config.learner.normalise_rewards) :][:, :pixels]
-        if moments.shape[1] < pixels:
-            raise UsageError(f"{learned.name}: it has no statistics of frames with {pixels} pixels")
-        policy.inputs = NormalisedFrames(
-            observations, moments, torch.device("cpu"), as_numbers=config.policy.network == MLP
-        )
+    if config.environment.normalise_frames:
+        _normalise_frames(policy, config, observations, learned)
     return policy.eval()
+
+
+def _normalise_frames(policy: Policy, config: TrainConfig, observations: Observations, learned: Learned) -> None:
+    """Have the policy see frames as it did in training. Raises UsageError if this environment does not allow that."""
+    learner, pixels = config.learner, pixels_of(config.environment, observations)
+    first = len(observations.numbers) * learner.normalise_observations + learner.normalise_rewards
+    if learned.moments.shape[1] != first + pixels + means_of(learner, policy):
+        raise UsageError(
+            f"{learned.name}: its statistics do not fit {config.environment.env}; --normalise-frames acts on ids that "
+            "begin with ALE/, and on no others"
+        )
+    if pixels:
+        moments, as_numbers = learned.moments[:, first : first + pixels], config.policy.network == MLP
+        policy.inputs = NormalisedFrames(observations, moments, torch.device("cpu"), as_numbers=as_numbers)

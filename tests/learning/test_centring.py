@@ -10,19 +10,20 @@ import pytest
 import torch
 from gymnasium import spaces
 from policies import policy_for
+from test_learner import Eager
 from torch import nn
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.centring import NEWEST, Centring, means_of
-from gala_mpi.learning.learner import Learner
+from gala_mpi.learning.learner import GpuLearner, Learner
 from gala_mpi.learning.networks import Policy
 from gala_mpi.learning.rollout import Collector
 from gala_mpi.learning.tape import WEIGHTED
 from gala_mpi.learning.tasks import make_simulators
 
-CONFIG = LearnerConfig(centre_gradients=True, optimiser="adam")
+CONFIG = LearnerConfig(centre_gradients=True, optimiser="adam", learning_rate=0.01)
 IMAGE, NUMBERS = spaces.Box(0, 255, (3, 8, 8), np.uint8), spaces.Box(0, 1, (4,), np.float32)
 
 
@@ -81,11 +82,15 @@ def test_means_begin_with_the_first_rollout_follow_later_ones_and_stay_finite() 
         np.testing.assert_allclose(moments, np.broadcast_to([[1], [mean], [0]], moments.shape))
 
 
-def test_a_learner_centres_by_what_its_layers_saw_and_tells_how_far_the_parameters_went() -> None:
+@pytest.mark.parametrize("kind", [Learner, GpuLearner])
+def test_a_learner_centres_by_what_its_layers_saw_and_tells_how_far_the_parameters_went(
+    kind: type[Learner], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The bound on the distance between ranks goes by that norm."""
+    monkeypatch.setattr("gala_mpi.learning.learner.CudaGraph", Eager)
     policy, simulators = made(NUMBERS), make_simulators(EnvironmentConfig("CartPole-v1", simulators=4), 1)
     flat, moments = FlatParameters(policy), np.zeros((3, means_of(CONFIG, policy)))
-    learner = Learner(flat, CONFIG, 0.01)
+    learner = kind(flat, CONFIG, 0.01)
     learner.centring = Centring(policy, moments)
     first = torch.from_numpy(simulators.reset(1).copy())
     means = torch.cat([given.mean(0) for given in inputs_of(policy, first).values()])

@@ -18,7 +18,7 @@ from scripted import vector
 from test_environments import LIVES, TERMINATES, TRUNCATES
 from test_rollout import rollout_of
 
-from gala_mpi.config import EnvironmentConfig, LearnerConfig
+from gala_mpi.config import EnvironmentConfig, LearnerConfig, TrainConfig
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning import learner as learner_module
 from gala_mpi.learning.algorithms import ALGORITHMS, sees_again
@@ -27,6 +27,7 @@ from gala_mpi.learning.learner import GpuLearner, Learner, actor_critic_loss
 from gala_mpi.learning.networks import Policy
 from gala_mpi.learning.rollout import Collector, Rollout
 from gala_mpi.learning.tasks import make_simulators
+from gala_mpi.train.preparation import learning_rate, rate_of_share
 
 CONFIG = LearnerConfig(gamma=0.5, value_weight=0.25, entropy_weight=0.1)
 # A new optimiser is among them by itself.
@@ -388,15 +389,18 @@ def test_the_learning_rate_rises_to_the_scaled_one(scaled: float, warmup: int, e
         ("effective", 0.5, 0.5**0.5),
         ("effective", 0.1, 1.0),
         ("none", 1.0, 1.0),
+        ("linear", 1.0, 0.25),
     ],
 )
 def test_a_scaled_learning_rate_follows_the_ranks_that_are_there(scaling: Any, enough: float, factor: float) -> None:
     """But those that are left may be more still than a rank gains from."""
     config = LearnerConfig(learning_rate=1e-3, learning_rate_warmup=0, learning_rate_scaling=scaling)
-    learner = Learner(FlatParameters(torch.nn.Linear(1, 1)), config, 2e-3)
-    assert learner._rate_at(0.0) == 2e-3
-    learner.share, learner.enough = 0.25, enough
-    assert learner._rate_at(0.0) == pytest.approx(2e-3 * factor)
+    whole = learning_rate(TrainConfig(learner=config), 40 * enough)
+    learner = Learner(FlatParameters(torch.nn.Linear(1, 1)), config, whole)
+    learner.rate_for = partial(rate_of_share, TrainConfig(learner=config), 40, 40 * enough)
+    assert learner._rate_at(0.0) == whole
+    learner.share = 0.25
+    assert learner._rate_at(0.0) == pytest.approx(whole * factor)
 
 
 def test_the_gradient_is_averaged_before_it_is_clipped() -> None:

@@ -151,9 +151,10 @@ def test_updates_on_a_gpu_are_those_on_the_cpu(choice: LearnerConfig) -> None:
         assert unknown == {"policy_divergence", "clip_fraction"}  # PPO's
 
 
-def test_a_run_is_the_same_to_the_bit_each_time(one_mpi: Mpi, tmp_path: Path) -> None:
+@pytest.mark.parametrize("preset", ["gala-atari", "atari"])
+def test_a_run_is_the_same_to_the_bit_each_time(one_mpi: Mpi, preset: str, tmp_path: Path) -> None:
     """Convolutions and all."""
-    args = ("--env", "ALE/Pong-v5", "--device", "cuda", "--total-steps", "4000")
+    args = ("--preset", preset, "--env", "ALE/Pong-v5", "--device", "cuda", "--total-steps", "4000")
     make_runs(one_mpi, 1, {"pong": args}, tmp_path)
     check_same(tmp_path, "pong", 1)
 
