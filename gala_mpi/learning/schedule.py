@@ -1,4 +1,27 @@
-"""Settings that change over a run: the learning rate, the weight of the entropy. All go by this one function."""
+"""The learning rate for a number of ranks, and settings that change over a run, such as the weight of the entropy."""
+
+import math
+
+from gala_mpi.config import TrainConfig
+
+REFERENCE_SIMULATORS = 16
+
+
+def learning_rate(config: TrainConfig, ranks: float) -> float:
+    """The learning rate of a run in which so many ranks count. Local."""
+    learner = config.learner
+    if learner.learning_rate_scaling == "none":
+        return learner.learning_rate
+    rate = learner.learning_rate * math.sqrt(config.environment.simulators * ranks / REFERENCE_SIMULATORS)
+    if learner.learning_rate_scaling == "linear" and config.exchange.exchange == "gossip":
+        # A rank divides its gradient by its own noise. That is sqrt(ranks) times the noise of an all-reduce's gradient.
+        rate *= math.sqrt(ranks)
+    return min(rate, max(learner.learning_rate_max or math.inf, learner.learning_rate))
+
+
+def rate_of_share(config: TrainConfig, size: int, counted: float, share: float) -> float:
+    """The learning rate while a `share` of `size` ranks takes part, of which at most `counted` count. Local."""
+    return learning_rate(config, min(share * size, counted))
 
 
 def scheduled(first: float, last: float | None, progress: float) -> float:

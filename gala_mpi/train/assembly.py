@@ -32,6 +32,7 @@ from gala_mpi.learning.networks import Policy, drawn_by, make_policy, unused_set
 from gala_mpi.learning.normalisation import moments_of, normalised
 from gala_mpi.learning.precision import precision_for, speed_of_bfloat16, told
 from gala_mpi.learning.rollout import Collector
+from gala_mpi.learning.schedule import learning_rate, rate_of_share
 from gala_mpi.learning.stalls import StallWatch
 from gala_mpi.learning.tasks import MakeEnv, make_simulators, refused
 from gala_mpi.mpi.collective import on_all_ranks
@@ -50,13 +51,11 @@ from gala_mpi.train.host import host
 from gala_mpi.train.journal import Journal
 from gala_mpi.train.metrics import Metrics, open_recorder
 from gala_mpi.train.preparation import (
-    learning_rate,
     look_ahead,
     make_checkpoint_folder,
     make_generator,
     place,
     ranks_that_count,
-    rate_of_share,
     take_process_back,
     threads_asked_for,
     within_memory,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import os
 import platform
 import re
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-REFERENCE_SIMULATORS = 16
 log = logging.getLogger(__name__)
 
 
@@ -64,23 +62,6 @@ def ranks_that_count(config: TrainConfig, comm: Intracomm, topology: Topology | 
         ranks: float = comm.bcast(effective_neighbours(topology) if comm.rank == 0 else None)
         return ranks
     return float(comm.size)
-
-
-def learning_rate(config: TrainConfig, ranks: float) -> float:
-    """The learning rate of a run in which so many ranks count. Local."""
-    learner = config.learner
-    if learner.learning_rate_scaling == "none":
-        return learner.learning_rate
-    rate = learner.learning_rate * math.sqrt(config.environment.simulators * ranks / REFERENCE_SIMULATORS)
-    if learner.learning_rate_scaling == "linear" and config.exchange.exchange == "gossip":
-        # A rank divides its gradient by its own noise. That is sqrt(ranks) times the noise of an all-reduce's gradient.
-        rate *= math.sqrt(ranks)
-    return min(rate, max(learner.learning_rate_max or math.inf, learner.learning_rate))
-
-
-def rate_of_share(config: TrainConfig, size: int, counted: float, share: float) -> float:
-    """The learning rate while a `share` of `size` ranks takes part, of which at most `counted` count. Local."""
-    return learning_rate(config, min(share * size, counted))
 
 
 def make_generator(seed: int, device: torch.device | None = None) -> torch.Generator:

@@ -26,8 +26,8 @@ from gala_mpi.learning.environments import Simulators, Step
 from gala_mpi.learning.learner import GpuLearner, Learner, actor_critic_loss
 from gala_mpi.learning.networks import Policy
 from gala_mpi.learning.rollout import Collector, Rollout
+from gala_mpi.learning.schedule import learning_rate, rate_of_share
 from gala_mpi.learning.tasks import make_simulators
-from gala_mpi.train.preparation import learning_rate, rate_of_share
 
 CONFIG = LearnerConfig(gamma=0.5, value_weight=0.25, entropy_weight=0.1)
 # A new optimiser is among them by itself.
