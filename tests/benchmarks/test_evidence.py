@@ -69,6 +69,7 @@ def test_labels_make_no_other_run_and_the_peer_has_its_own_settings(
     assert theirs.is_peer and theirs.options == ["--env", "A", "--seed", "1", "--total-steps", "9"]
     assert not ours.is_peer and ours.options == [*theirs.options, "--sketch-gradients"]
     assert ours.name == Cell({name: ours.settings[name] for name in ours.settings.keys() - {"level", "method"}}).name
+    assert Cell({"sketch_gradients": False}).options == ["--no-sketch-gradients"]
 
 
 def test_a_level_is_reached_by_a_hundred_games_and_not_by_the_first(tmp_path: Path) -> None:
