@@ -66,7 +66,7 @@ class Centring:
     @contextlib.contextmanager
     def centred(self) -> Iterator[None]:
         """Within it the biases are c, and the gradients are those of W and c: the place of the optimiser's step."""
-        means = self._means.to(self._layers[0].weight).split(self._widths)
+        means = torch.split(self._means.to(self._layers[0].weight), self._widths)
         for layer, mean in zip(self._layers, means, strict=True):
             weight, bias = layer.weight.grad, layer.get_parameter("bias").grad
             assert weight is not None and bias is not None
