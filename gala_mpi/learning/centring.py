@@ -7,8 +7,8 @@ Write a layer W x + b as W (x - m) + c, where m is the mean of its inputs and c 
 on W and c. The gradient of c is that of b, and the gradient of W loses that of b times m. Afterwards b = c - W m again.
 The network computes what it did, so whoever averages, plays or exports it needs to know nothing of this.
 
-The means are columns of the `moments` that go with the parameters (see `normalisation`), with a count of 1. So all-
-reduce makes them the same on all ranks before the step, and the parameters stay the same. All is local.
+The means are columns of the `moments` that go with the parameters (see `normalisation`), with a count of 1. So
+all-reduce makes them the same on all ranks before the step, and the parameters stay the same. All is local.
 """
 
 from __future__ import annotations
