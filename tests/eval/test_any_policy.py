@@ -100,7 +100,11 @@ def test_centred_ranks_stay_one_under_all_reduce_and_their_frames_are_played_as_
     inputs = policy.inputs.of(torch.from_numpy(simulators.reset(0)))
     simulators.close()
     # With the statistics of a neighbouring pixel, every edge would stand out.
-    assert (inputs[:, -1].abs() > 1).float().mean() < 0.02 and (inputs[:, -1, :, [0, -1]] == 0).all()
+    assert (inputs[:, -1].abs() > 1).float().mean() < 0.02
+    # The return's statistics come first. Those of a pixel count a frame of each simulator in each of the two rollouts.
+    assert one[MOMENTS][0, 0] == 40 and (one[MOMENTS][0, 1 : 1 + 84 * 84] == 8).all()
+    # The first pixel is background, as is its neighbour. The return's statistics would make it another.
+    assert torch.equal(inputs[:, -1, 0, 0], inputs[:, -1, 0, 1])
 
 
 def test_a_run_that_goes_on_is_played_from_its_newest_checkpoints(one_mpi: Mpi, evaluate: Any, tmp_path: Path) -> None:
