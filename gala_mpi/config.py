@@ -217,7 +217,7 @@ class LearnerConfig:
     adam_epsilon: float = 1e-5
     """Term that keeps Adam's divisor above zero."""
     centre_gradients: bool = False
-    """A2C: each layer learns as if its inputs had a mean of zero. Far fewer units die at a high learning rate."""
+    """A2C: each layer learns as if its inputs had a mean of zero. Fewer units die at a high learning rate."""
     epochs: int = 4
     """PPO: passes of an update over its rollout."""
     minibatches: int = 4
