@@ -18,6 +18,7 @@ from gala_mpi import _native
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.learning.atari import is_atari
 from gala_mpi.learning.inputs import Inputs, as_buffer
+from gala_mpi.learning.networks import Policy
 from gala_mpi.learning.normalisation import RunningStatistics
 from gala_mpi.learning.spaces import Observations
 
@@ -73,3 +74,9 @@ class NormalisedFrames(Inputs):
         else:
             by = self._mean.numpy(), self._factor.numpy(), FARTHEST
             _native.normalise_frames(observations.numpy(), as_buffer(inputs), *by)
+
+
+def normalise_frames(policy: Policy, observations: Observations, moments: npt.NDArray[np.float64]) -> None:
+    """Give a policy normalised frames as its inputs, on its device and in the shape that it takes."""
+    device, as_numbers = next(policy.parameters()).device, len(policy.inputs.shape) == 1
+    policy.inputs = NormalisedFrames(observations, moments, device, as_numbers=as_numbers)

@@ -23,10 +23,9 @@ from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.roster import roster_bytes
 from gala_mpi.learning.algorithms import learner_class, sees_again
 from gala_mpi.learning.atari import is_atari
-from gala_mpi.learning.bodies import MLP
 from gala_mpi.learning.centring import Centring, means_of
 from gala_mpi.learning.environments import Simulators
-from gala_mpi.learning.frames import NormalisedFrames, pixels_of
+from gala_mpi.learning.frames import normalise_frames, pixels_of
 from gala_mpi.learning.learner import Learner
 from gala_mpi.learning.networks import Policy, drawn_by, make_policy, unused_settings
 from gala_mpi.learning.normalisation import moments_of, normalised
@@ -138,7 +137,7 @@ def _around(
     _set_up_process(config, threads, device)
     policy = _make_network(config, comm, simulators, device)
     flat = FlatParameters(policy)
-    simulators, centring = on_all_ranks(comm, lambda: _with_statistics(config, simulators, policy, device))
+    simulators, centring = on_all_ranks(comm, lambda: _with_statistics(config, simulators, policy))
     moments = moments_of(simulators)
     courier, board, exchange = _open_windows(config, comm, info, lease, watchdog, flat, moments)
     waits = config.run.profile and device.type == "cuda"
@@ -198,18 +197,14 @@ def _make_network(config: TrainConfig, comm: Intracomm, simulators: Simulators, 
     return policy
 
 
-def _with_statistics(
-    config: TrainConfig, simulators: Simulators, policy: Policy, device: torch.device
-) -> tuple[Simulators, Centring | None]:
+def _with_statistics(config: TrainConfig, simulators: Simulators, policy: Policy) -> tuple[Simulators, Centring | None]:
     """What keeps the statistics that go with the parameters; the policy gets its part too. Raises ConfigError."""
     pixels, means = pixels_of(config.environment, simulators.observations), means_of(config.learner, policy)
     shown = normalised(simulators, config.learner, pixels + means)
     own = moments_of(shown).shape[1] - pixels - means
     _, of_pixels, of_layers = np.split(moments_of(shown), [own, own + pixels], axis=1)
     if pixels:
-        policy.inputs = NormalisedFrames(
-            simulators.observations, of_pixels, device, as_numbers=config.policy.network == MLP
-        )
+        normalise_frames(policy, simulators.observations, of_pixels)
     return shown, Centring(policy, of_layers) if means else None
 
 

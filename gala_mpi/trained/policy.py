@@ -6,9 +6,8 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import UsageError
-from gala_mpi.learning.bodies import MLP
 from gala_mpi.learning.centring import means_of
-from gala_mpi.learning.frames import NormalisedFrames, pixels_of
+from gala_mpi.learning.frames import normalise_frames, pixels_of
 from gala_mpi.learning.networks import Policy, drawn_by, make_policy
 from gala_mpi.learning.normalisation import NormalisedInputs
 from gala_mpi.learning.spaces import Actions, Observations
@@ -38,11 +37,11 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
             raise UsageError(f"{learned.name}: it has no statistics of observations with {observations.shape} numbers")
         policy.inputs = NormalisedInputs(observations, learned.moments)
     if config.environment.normalise_frames:
-        _normalise_frames(policy, config, observations, learned)
+        _see_frames_as_trained(policy, config, observations, learned)
     return policy.eval()
 
 
-def _normalise_frames(policy: Policy, config: TrainConfig, observations: Observations, learned: Learned) -> None:
+def _see_frames_as_trained(policy: Policy, config: TrainConfig, observations: Observations, learned: Learned) -> None:
     """Have the policy see frames as it did in training. Raises UsageError if this environment does not allow that."""
     learner, pixels = config.learner, pixels_of(config.environment, observations)
     first = len(observations.numbers) * learner.normalise_observations + learner.normalise_rewards
@@ -52,5 +51,4 @@ def _normalise_frames(policy: Policy, config: TrainConfig, observations: Observa
             "begin with ALE/, and on no others"
         )
     if pixels:
-        moments, as_numbers = learned.moments[:, first : first + pixels], config.policy.network == MLP
-        policy.inputs = NormalisedFrames(observations, moments, torch.device("cpu"), as_numbers=as_numbers)
+        normalise_frames(policy, observations, learned.moments[:, first : first + pixels])
