@@ -70,7 +70,7 @@ def train(ranks: int, simulators: int, gpu: str, args: argparse.Namespace, *more
         folder, output = Path(scratch) / "run", Path(scratch) / "output"
         command = ["timeout", "--foreground", "--kill-after=10", str(longest_s)]
         command += [launcher(), "-n", str(ranks), sys.executable, "-m", "gala_mpi", "--env", env, "--device", device]
-        command += ["--delivery", args.delivery]
+        command += ["--preset", "gala-atari", "--delivery", args.delivery]
         # For each row the host waits for the device.
         command += ["--simulators", str(simulators), "--record-every", "5", *length, "--out", str(folder), *more]
         samples: list[tuple[float, list[float]]] = []

@@ -89,7 +89,7 @@ GALA_MPI_SECOND_ENV=$second GALA_MPI_PATIENCE=0.5 \
     step tests 20 130 "$python" benchmarks/gpu_tests.py --out "$out/tests.json" tests/train/test_gpu.py
 delivery=device
 step way 20 30 "$mpirun" -n 2 "$python" -m gala_mpi "${learns[@]}" --time-limit-s 3 --simulators 4 --delivery device \
-    --total-steps 1_000_000_000 --out "$run/way" && "$python" - "$run/way/rank-00000.h5" << 'PYTHON' || delivery=auto
+    --preset gala-atari --total-steps 1_000_000_000 --out "$run/way" && "$python" - "$run/way/rank-00000.h5" << 'PYTHON' || delivery=auto
 import sys
 import h5py
 with h5py.File(sys.argv[1], "r", locking=False) as file:

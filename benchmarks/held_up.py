@@ -100,6 +100,7 @@ def run(ranks: int, exchange: str, held_up: Straggling, args: argparse.Namespace
         command = [launcher(), "-n", str(ranks), sys.executable, "-c", HELD_UP]
         command += [str(held_up.factor), str(held_up.pause_s), str(held_up.pause_share)]
         command += ["--env", args.env, "--exchange", exchange, "--device", "cpu", "--total-steps", "1_000_000_000"]
+        command += ["--preset", "gala-atari"]
         command += ["--time-limit-s", str(args.seconds), "--record-every", "1", "--out", str(folder), *more]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=args.seconds + 60 * (5 + ranks))
         return Run(*map(list, zip(*(read(folder / f"rank-{r:05d}.h5") for r in range(ranks)), strict=True)))

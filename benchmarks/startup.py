@@ -58,7 +58,7 @@ def measure(ranks: int, args: argparse.Namespace) -> dict[str, Any]:
         notes.mkdir()
         command = [launcher(), "-n", str(ranks), sys.executable, "-c", STARTED, str(notes)]
         command += ["--env", args.env, "--device", "cpu", "--record-every", "1", "--flush-every-s", "0.5"]
-        command += ["--total-steps", "1_000_000_000", "--out", str(folder)]
+        command += ["--preset", "gala-atari", "--total-steps", "1_000_000_000", "--out", str(folder)]
         began, deadline = time.time(), time.monotonic() + 120 + 30 * ranks
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
         try:

@@ -107,7 +107,7 @@ def ours(game: str, precision: str, args: argparse.Namespace) -> float:
         command = [launcher(), "-n", str(args.ranks), sys.executable, "-m", "gala_mpi", "train", "--env", game]
         command += ["--simulators", str(args.simulators), "--device", "cpu", "--precision", precision]
         command += [*algorithm.ours.split(), "--rollout-steps", str(algorithm.rollout), "--network", args.network]
-        command += ["--total-steps", "1_000_000_000"]
+        command += ["--preset", "gala-atari", "--total-steps", "1_000_000_000"]
         command += ["--time-limit-s", str(args.seconds), "--record-every", "1", "--out", str(folder)]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=args.seconds + START_S)
         total = 0.0

@@ -57,6 +57,9 @@ def configuration() -> Iterator[str]:
     yield "This page is made from the dataclasses in `gala_mpi/config.py` and from the other commands' options."
     yield "A preset is a TOML file with a section for each heading of `train`. Its names have `_` in place of `-`."
     yield "The command line overrides the preset. Each run saves the settings that it used in its `config.toml`."
+    yield ""
+    yield "The defaults on this page are those of a setting that no preset names, be it built in or a file of your own."
+    yield "Without `--preset`, Atari games have [the preset `atari`](#presets), which changes some of them."
     commands = (
         ("train", TrainConfig),
         ("doctor", DoctorOptions),

@@ -205,7 +205,7 @@ class LearnerConfig:
     """Greatest norm of the gradient. A longer gradient is scaled down to it."""
     optimiser: Literal["rmsprop", "rmsprop-tf", "adam"] = "rmsprop"
     """rmsprop: RMSprop as in torch; rmsprop-tf: RMSprop as in TensorFlow 1, whose first steps are much smaller; adam:
-    Adam. The default learning rate is meant for rmsprop."""
+    Adam. Another optimiser may need another learning rate."""
     rmsprop_alpha: float = 0.99
     """Decay of RMSprop's running mean square."""
     rmsprop_epsilon: float = 1e-5
@@ -338,10 +338,11 @@ class RecordConfig:
 class RunConfig:
     """Budget, seed and device."""
 
-    preset: str = "gala-atari"
-    """Settings to start from: a built-in preset (gala-atari, atari, atari-ppo, ppo, minatar, minatar-long,
+    preset: str | None = None
+    """Settings to start from: a built-in preset (atari, gala-atari, atari-ppo, ppo, minatar, minatar-long,
     cartpole, cartpole-ppo, acrobot, pendulum, lunarlander, bipedalwalker, halfcheetah, hopper, walker2d), or the path
-    of your own TOML file."""
+    of your own TOML file. Without this option an Atari game has atari. Other tasks have gala-atari, and so has an Atari
+    game with PPO, a core, impala or a network of your own."""
     resume: Path | None = None
     """Folder of a run to continue. It keeps its settings, except those that you give here. The number of ranks may
     change."""

@@ -12,6 +12,8 @@ Three names are labels, which change nothing in a run: `method` and `all_simulat
 mean return to which steps and seconds are counted. The method stable-baselines3 is no label: that program makes the
 run, with `env`, `seed` and `total_steps` alone. Questions that have the same run share it.
 
+A run that names no preset has gala-atari, whatever the default of its task is.
+
 A topology may be an edge list in the folder `graphs` beside this file: "graphs/ring-0.05.txt".
 
 Runs come in the order of the file, and within a grid the first list changes slowest: put `seed` first, and a question
@@ -59,6 +61,8 @@ class Cell:
     def options(self) -> list[str]:
         """What `gala-mpi train`, or the peer, is told."""
         given = {name: value for name, value in self._effective.items() if name != RANKS}
+        if not self.is_peer:
+            given.setdefault("preset", "gala-atari")
         if str(given.get("topology")).startswith("graphs/"):
             given["topology"] = HERE / given["topology"]
         return [text for name, value in given.items() for text in _option(name.replace("_", "-"), value)]

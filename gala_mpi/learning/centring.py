@@ -40,7 +40,7 @@ def means_of(config: LearnerConfig, policy: Policy) -> int:
         return 0
     if config.algorithm != "a2c" or not serves(policy):
         allowed = "A2C, no core, and a built-in network other than impala, on one image or on numbers"
-        raise ConfigError("centre_gradients", True, f"{allowed}; else give --no-centre-gradients")
+        raise ConfigError("centre_gradients", True, f"{allowed}; else begin a run with --no-centre-gradients")
     return sum(layer.weight.shape[1] for layer in _layers(policy))
 
 

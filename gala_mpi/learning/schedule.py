@@ -19,6 +19,14 @@ def learning_rate(config: TrainConfig, ranks: float) -> float:
     return min(rate, max(learner.learning_rate_max or math.inf, learner.learning_rate))
 
 
+def is_limited(config: TrainConfig, ranks: int) -> bool:
+    """Whether a lower base rate would give the same scaled one. False where the topology decides that. Local."""
+    learner = config.learner
+    if learner.learning_rate_scaling == "effective" or config.exchange.exchange == "none":
+        return False
+    return learner.learning_rate < learning_rate(config, ranks) == learner.learning_rate_max
+
+
 def rate_of_share(config: TrainConfig, size: int, counted: float, share: float) -> float:
     """The learning rate while a `share` of `size` ranks takes part, of which at most `counted` count. Local."""
     return learning_rate(config, min(share * size, counted))

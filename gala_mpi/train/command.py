@@ -15,13 +15,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gala_mpi import __version__, arguments, output
-from gala_mpi.config import RunConfig, TrainConfig
+from gala_mpi.config import EnvironmentConfig, TrainConfig
 from gala_mpi.config_files import CONFIG_BYTES, load_preset
 from gala_mpi.doctor.libraries import launch, singletons
 from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
 from gala_mpi.exit_codes import code_of_run
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called, make_topology
 from gala_mpi.learning.atari import is_atari
+from gala_mpi.learning.schedule import is_limited
 from gala_mpi.learning.tasks import MakeEnv, check_environment, make_one
 from gala_mpi.mpi.collective import RankFailureError, leave, on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
@@ -65,8 +66,8 @@ HELP = "Train a policy: mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/
 
 
 def help_text(args: list[str]) -> str:
-    """What `gala-mpi train --help` prints, with the defaults of the preset that `args` name."""
-    return arguments.help_text(TrainConfig, "train", HELP, load_preset(_option(args, "--preset") or RunConfig.preset))
+    """What `gala-mpi train --help` prints, with the defaults of the preset that `args` name or imply."""
+    return arguments.help_text(TrainConfig, "train", HELP, load_preset(_preset(args)))
 
 
 def run(args: list[str], comm: MPI.Intracomm, stop: StopRequest, at_end: list[Callable[[int], None]]) -> int:
@@ -188,20 +189,23 @@ def _read(args: list[str], size: int) -> tuple[TrainConfig, list[str]]:
     if folder is not None:
         unknown = f"{folder} holds no configuration: all settings are those given here, or the preset's"
         changes = [unknown] if before is None else check_changes(before, config, folder)
-    for options, why in _idle(config):
+    for options, why in _idle(config, size // config.environment.ranks_per_simulator):
         if given := [option for option in options if _all([*args, ""], option)]:
             log.warning("%s: without effect, as %s", ", ".join(given), why)
     return config, changes
 
 
-def _idle(config: TrainConfig) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Options that change nothing in this configuration, and why."""
+def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Options that change nothing in this configuration on so many ranks that learn, and why."""
     env, policy, learner = config.environment.env, config.policy, config.learner
     if learner.algorithm != "ppo":
         yield OF_PPO, f"--algorithm is {learner.algorithm}"
     yield OF_RMSPROP if learner.optimiser == "adam" else OF_ADAM, f"--optimiser is {learner.optimiser}"
     if learner.learning_rate_scaling == "none":
         yield ("--learning-rate-max",), "--learning-rate-scaling is none"
+    if is_limited(config, ranks):
+        limit = f"the scaled rate is at --learning-rate-max, {learner.learning_rate_max:g}, once its warm-up is over"
+        yield ("--learning-rate",), limit
     if not is_atari(env):
         yield OF_ATARI, f"{env} is no Atari game"
     if policy.core == "none":
@@ -225,7 +229,7 @@ def parse(args: list[str]) -> TrainConfig:
         if preset is None:
             before = saved_config(folder)
     if before is None:
-        before = load_preset(RunConfig.preset if preset is None else preset)
+        before = load_preset(_preset(args))
     # No file may choose what code runs.
     if unnamed := [f"{option} {value}" for option, value in before.code if value not in _all(args, option)]:
         name, value = ("preset", preset) if preset is not None else ("resume", resume)
@@ -235,6 +239,16 @@ def parse(args: list[str]) -> TrainConfig:
     given: dict[str, Any] = {field: () for field, option in REPEATED.items() if _all(args, option)}
     before = replace(before, environment=replace(before.environment, **given))
     return arguments.parse(TrainConfig, "train", HELP, args, before)
+
+
+def _preset(args: list[str]) -> str:
+    """The preset that the arguments name; else atari where its centred gradients serve, and gala-atari elsewhere."""
+    if (named := _option(args, "--preset")) is not None:
+        return named
+    env, network = _option(args, "--env") or EnvironmentConfig.env, _option(args, "--network") or "auto"
+    plain = network != "impala" and ":" not in network and _option(args, "--core") in (None, "none")
+    by_a2c = _option(args, "--algorithm") in (None, "a2c")
+    return "atari" if is_atari(env.removeprefix("ale_py:")) and plain and by_a2c else "gala-atari"
 
 
 def _option(args: list[str], name: str) -> str | None:
@@ -325,8 +339,9 @@ def _banner(config: TrainConfig, comm: MPI.Intracomm, info: RunInfo, topology: T
     how = f"{exchange} over {_graph(config, topology)}" if topology is not None else f"exchange {exchange}"
     ranks, per_simulator = "1 rank" if comm.size == 1 else f"{comm.size} ranks", config.environment.ranks_per_simulator
     shared = f" of {per_simulator} ranks each" if per_simulator > 1 else ""
+    preset = "" if config.run.preset is None else f", preset {config.run.preset}"
     return (
-        f"gala-mpi {__version__}: {config.environment.env}, {ranks} x {config.environment.simulators} "
+        f"gala-mpi {__version__}: {config.environment.env}{preset}, {ranks} x {config.environment.simulators} "
         f"simulators{shared}, {how}, {library_version()}\nmetrics in {info.folder}"
     )
 

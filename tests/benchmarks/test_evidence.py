@@ -43,7 +43,7 @@ def test_a_grid_is_all_combinations_and_each_run_has_a_name_of_its_own(
     # What two grids share is one run.
     assert [(cell.settings["seed"], cell.settings["ranks"]) for cell in found] == [(1, 1), (1, 4), (2, 1), (2, 4)]
     assert len({cell.name for cell in found}) == 4
-    assert found[0].options == ["--env", "A", "--seed", "1"]
+    assert found[0].options == ["--env", "A", "--seed", "1", "--preset", "gala-atari"]
     assert len(grids.cells("why", quick=True)) == 1
 
 
@@ -56,7 +56,7 @@ def test_settings_that_go_together_are_not_combined_with_each_other(
     found = grids.cells("why", quick=False)
     assert len(found) == 4 and found[0].settings == {"topology": "ring", "seed": 1, "ranks": 2}
     (cell,) = (cell for cell in found if cell.has(["ranks=4", "seed=2"]))
-    assert cell.options == ["--topology", str(tmp_path / "graphs" / "a.txt"), "--seed", "2"]
+    assert cell.options == ["--topology", str(tmp_path / "graphs" / "a.txt"), "--seed", "2", "--preset", "gala-atari"]
 
 
 def test_labels_make_no_other_run_and_the_peer_has_its_own_settings(
@@ -67,9 +67,11 @@ def test_labels_make_no_other_run_and_the_peer_has_its_own_settings(
     (tmp_path / "why.toml").write_text(f"{text}method = ['one', 'other', 'stable-baselines3']\n")
     ours, theirs = grids.cells("why", quick=False)
     assert theirs.is_peer and theirs.options == ["--env", "A", "--seed", "1", "--total-steps", "9"]
-    assert not ours.is_peer and ours.options == [*theirs.options, "--sketch-gradients"]
+    assert not ours.is_peer and ours.options == [*theirs.options, "--sketch-gradients", "--preset", "gala-atari"]
     assert ours.name == Cell({name: ours.settings[name] for name in ours.settings.keys() - {"level", "method"}}).name
-    assert Cell({"sketch_gradients": False}).options == ["--no-sketch-gradients"]
+    assert Cell({"preset": "atari", "sketch_gradients": False}).options == [
+        "--preset", "atari", "--no-sketch-gradients",
+    ]  # fmt: skip
 
 
 def test_a_level_is_reached_by_a_hundred_games_and_not_by_the_first(tmp_path: Path) -> None:

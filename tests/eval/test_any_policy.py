@@ -32,7 +32,7 @@ RUNS = {
     "switches": (*LEARNING, "--env-kwargs", "switches=true"),
     "own-network": (*MINATAR, *VIEWING),
     "impala": (*MINATAR, "--network", "impala", "--hidden", "7"),
-    "atari": (*SHORT, "--env", "ALE/SpaceInvaders-v5"),
+    "atari": (*SHORT, "--preset", "gala-atari", "--env", "ALE/SpaceInvaders-v5"),
     "frames": (*SHORT, "--preset", "atari", "--normalise-rewards"),
 }
 # What each must be told again, as it is code.

@@ -23,6 +23,28 @@ def test_presets_load_and_name_themselves(preset: str) -> None:
     assert load_preset(preset).run.preset == preset
 
 
+@pytest.mark.parametrize(
+    ("args", "preset"),
+    [
+        ("", "atari"),
+        ("--env ALE/Breakout-v5 --simulators 4", "atari"),
+        ("--env=ale_py:ALE/Pong-v5 --algorithm a2c --core none --network nature-cnn", "atari"),
+        ("--env CartPole-v1 --env ALE/Pong-v5", "atari"),
+        ("--env MinAtar/Breakout-v1", "gala-atari"),
+        ("--algorithm ppo", "gala-atari"),
+        ("--core=gru", "gala-atari"),
+        ("--network impala", "gala-atari"),
+        ("--network mine:small", "gala-atari"),
+        ("--preset gala-atari", "gala-atari"),
+        ("--preset atari --env CartPole-v1", "atari"),
+    ],
+)
+def test_the_default_preset_goes_by_the_task_and_the_learner(args: str, preset: str) -> None:
+    config = train_command.parse(args.split())
+    assert config.run.preset == preset
+    assert config == train_command.parse(["--preset", preset, *args.split()])
+
+
 def test_the_reference_preset_holds_the_settings_of_the_reference() -> None:
     config = load_preset("gala-atari")
     assert (config.environment.simulators, config.learner.rollout_steps) == (16, 5)
@@ -265,8 +287,8 @@ def test_wrappers_whose_statistics_would_be_lost_are_refused() -> None:
     [
         ("--env MinAtar/Breakout-v1 --sticky-actions 0", "MinAtar/Breakout-v1 is no Atari game"),
         ("--core-size 64", "--core is none"),
-        ("--adam-beta1 0.8", "--optimiser is rmsprop"),
-        ("--optimiser adam --rmsprop-alpha 0.9", "--optimiser is adam"),
+        ("--optimiser rmsprop --adam-beta1 0.8", "--optimiser is rmsprop"),
+        ("--rmsprop-alpha 0.9", "--optimiser is adam"),
         ("--network my:network --hidden 32", "--network is my:network"),
     ],
 )
@@ -274,6 +296,26 @@ def test_options_that_change_nothing_are_told(args: str, why: str, caplog: pytes
     train_command._read(args.split(), 1)
     option = args.split()[-2]
     assert caplog.messages == [f"{option}: without effect, as {why}"]
+
+
+@pytest.mark.parametrize(
+    ("args", "ranks", "told"),
+    [
+        ("--learning-rate 5e-4", 32, True),
+        ("", 32, False),
+        ("--learning-rate 5e-4", 16, False),
+        ("--learning-rate 0.01", 32, False),
+        ("--learning-rate 5e-4 --exchange allreduce", 32, False),
+        ("--learning-rate 0.005 --exchange none", 32, False),
+        ("--learning-rate 5e-4 --preset gala-atari", 32, False),
+    ],
+)
+def test_a_rate_that_the_limit_hides_is_told(
+    args: str, ranks: int, told: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    train_command._read(args.split(), ranks)
+    why = "the scaled rate is at --learning-rate-max, 0.01, once its warm-up is over"
+    assert caplog.messages == [f"--learning-rate: without effect, as {why}"] * told
 
 
 def test_each_part_of_a_rollout_has_two_steps() -> None:

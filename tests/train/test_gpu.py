@@ -55,7 +55,7 @@ def train(mpi: Mpi, folder: Path, *more: str) -> list[np.ndarray]:
     """A short run of two ranks; the table updates of each."""
     done = mpi.run(
         *(2, "-m", "gala_mpi", "--device", "cuda", "--simulators", "4", "--total-steps", "4000", *more),
-        *("--record-every", "1", "--out", str(folder)),
+        *("--preset", "gala-atari", "--record-every", "1", "--out", str(folder)),
     )
     assert done.returncode == 0, done.stderr
     found = []
