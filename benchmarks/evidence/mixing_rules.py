@@ -39,6 +39,7 @@ class Rule:
     below: the weight is a tenth as large while the peer is nearer than this.
     above: while the peer is further than this, the agent also mixes a message of the peer of the next update.
     outer: the momentum of an outer Nesterov step, on what update and mix have changed (after NoLoCo, 2025).
+    momentum: that of a Nesterov step on what the update alone has changed, before the agent posts.
     buffer: the weight of a message in a second copy of the parameters, and the rate at which the two copies pull at
     each other (after A2CiD2, Nabli et al. 2023).
     """
@@ -49,6 +50,7 @@ class Rule:
     below: float = 0.0
     above: float = 0.0
     outer: float = 0.0
+    momentum: float = 0.0
     buffer: tuple[float, float] | None = None
     optimiser: str = "rmsprop"
     learning_rate: float = LearnerConfig.learning_rate
@@ -63,6 +65,11 @@ RULES = {
     "random, fresh, 4 x rate": Rule(peers="random", fresh=True, learning_rate=0.0028),
     "adam, 4 x rate": Rule(optimiser="adam", learning_rate=0.0028),
     "4 x rate": Rule(learning_rate=0.0028),
+    "outer step": Rule(outer=0.75),
+    "outer step of 0.5, 2 x rate": Rule(outer=0.5, learning_rate=0.0014),
+    "momentum": Rule(momentum=0.75),
+    "adam": Rule(optimiser="adam"),
+    "random, fresh, adam, 4 x rate": Rule(peers="random", fresh=True, optimiser="adam", learning_rate=0.0028),
     "fresh": Rule(fresh=True),
     "ring, fresh": Rule(peers="ring", fresh=True),
     "ring, fresh, buffer": Rule(peers="ring", fresh=True, buffer=(1.8, 0.14)),
@@ -89,6 +96,8 @@ class Mixer:
     def mix(self, update: int) -> None:
         """After the agents' steps of this update."""
         rule, data = self._rule, self._data
+        if rule.momentum:
+            self._nesterov(rule.momentum)
         self._posts[update % len(self._posts)] = data
         ages = self._rng.integers(1 if rule.fresh else OLDEST + 1, size=AGENTS)
         pull = self._posts[(update - ages) % len(self._posts), self._peers(update)].sub_(data)
@@ -106,9 +115,13 @@ class Mixer:
             data.add_(moved)
             self._buffer.sub_(moved)
         if rule.outer:
-            data.add_(self._velocity.mul_(rule.outer).add_(data).sub_(self._before), alpha=rule.outer)
-        if rule.outer or rule.buffer:
+            self._nesterov(rule.outer)
+        if rule.outer or rule.momentum or rule.buffer:
             self._before.copy_(data)
+
+    def _nesterov(self, momentum: float) -> None:
+        """A step with momentum, on what has changed since the last mix."""
+        self._data.add_(self._velocity.mul_(momentum).add_(self._data).sub_(self._before), alpha=momentum)
 
 
 class Networks:
