@@ -7,9 +7,10 @@ updates whose share is not the same everywhere: the newest. Their norms are reco
     bound     if all of them pull apart as much as they can
     expected  if they are unrelated, so that their squares add up
 
-Ranks are taken to mix in rounds. A round is the time in which the one that mixes most seldom has mixed what it would at
-one update in step, and a message is a round old, or older if ages say so. `docs/how-gossip-works.md` has the formula.
-The bound is sure only for ranks in step whose every update is read. Otherwise it is an estimate.
+Of a run that has recorded every update, `replay` finds the shares from the messages, and the bound is sure. Here they
+are estimated, for all other runs. Ranks are taken to mix in rounds. A round is the time in which the one that mixes
+most seldom has mixed what it would at one update in step, and a message is a round old, or older if ages say so.
+`docs/how-gossip-works.md` has the formula.
 """
 
 from __future__ import annotations

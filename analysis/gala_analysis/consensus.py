@@ -10,7 +10,8 @@ distance is sqrt(2 / dimension).
 Two more lines say how large the radius may be, by the norms of the updates and the weights that ranks mix by. `bound`:
 if all updates pulled the ranks apart as much as they can. `expected`: if updates were unrelated. A radius far above
 that tells of ranks that learn different things. Both are empty without gossip, where the number of ranks is not the
-run's, before the first record, and for a while after it was resumed.
+run's, before the first record, and for a while after it was resumed. The bound is sure in a short run with
+--record-every 1 that was not resumed: there it follows each message. Otherwise it is an estimate.
 
 The radii of several runs are drawn in one panel, with --by in one colour for each group.
 
@@ -18,7 +19,7 @@ Writes consensus.png and consensus.csv to --out (by default the first run's fold
 instant and rank, of long runs for 1,000 instants: run, group, instant (number of the sketch's interval since t0),
 time_s, ranks (how many drew a sketch in it), rank, update (of that rank), distance_to_mean, relative_distance
 (distance_to_mean / mean_norm), mean_norm (of the mean of the ranks), moved (how far the rank is from where that mean
-was at the first instant), bound and expected (of the greatest distance at that instant).
+was at the first instant), bound and expected (of the greatest distance at that instant), sure (whether the bound is).
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from gala_analysis import ball
+from gala_analysis import ball, replay
 from gala_analysis.command_line import Given, looks, options, outputs, read_runs, rounded, say, write
 from gala_analysis.runs import Run
 from gala_analysis.sketches import Sketches, sketching
@@ -64,9 +65,11 @@ def distances(run: Run) -> pd.DataFrame:
         moved = np.linalg.norm(sketches - begin, axis=1)
         parts.append(about.assign(ranks=ranks[about.index], moved=moved, **measured)[COLUMNS])
     if not any(map(len, parts)):
-        return pd.DataFrame(columns=[*COLUMNS, *ball.COLUMNS])
+        return pd.DataFrame(columns=[*COLUMNS, *ball.COLUMNS, "sure"])
     data = pd.concat(parts).sort_values(["instant", "rank"], ignore_index=True)
-    return data.join(ball.radii(run, data.groupby("instant")[["time_s", "ranks"]].mean()), on="instant")
+    sure = replay.radii(run, data)
+    radii = ball.radii(run, data.groupby("instant")[["time_s", "ranks"]].mean()) if sure is None else sure
+    return data.join(radii, on="instant").assign(sure=sure is not None)
 
 
 def by_instant(data: pd.DataFrame) -> pd.DataFrame:
@@ -128,7 +131,10 @@ def beside(data: pd.DataFrame) -> str:
     if known.empty:
         return ""
     bound, expected = ((known[column] / known["greatest"]).median() for column in ball.COLUMNS)
-    return f"; the bound is {rounded(bound)} times the radius, and unrelated updates give {rounded(expected)} times it"
+    return (
+        f"; the {'sure' if data['sure'].all() else 'estimated'} bound is {rounded(bound)} times the radius, and "
+        f"unrelated updates give {rounded(expected)} times it"
+    )
 
 
 def main(arguments: Sequence[str]) -> None:

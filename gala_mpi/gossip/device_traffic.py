@@ -29,7 +29,6 @@ nodes, unless MPI reads them from the device (`device_put`).
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -248,8 +247,8 @@ class DeviceTraffic(Traffic):
         statistics = [self._statistics(message) for _, message in taken]
         self._beside.merge(statistics, weights, [True] * len(taken))
         self.counters.messages_mixed += len(taken)
-        for neighbour, message in taken:
-            neighbour.message_age_s = time.time() - message.time_s
+        for (neighbour, message), weight in zip(taken, weights, strict=True):
+            neighbour.note_mixed(message, weight)
 
     def _statistics(self, message: Message) -> npt.NDArray[Any]:
         return message.payload[len(message.payload) - self._moments.nbytes :]

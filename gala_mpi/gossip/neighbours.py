@@ -43,6 +43,8 @@ class InNeighbour:
     dropped: int = 0
     staleness: int = 0
     message_age_s: float = math.nan
+    message_update: int = 0
+    weight: float = math.nan
     distance: float = math.nan
     lost: bool = False
     finished: bool = False
@@ -58,6 +60,10 @@ class InNeighbour:
             # What was taken before is valid no longer.
             self.held = None if message.empty else message
         return message
+
+    def note_mixed(self, message: Message, weight: float) -> None:
+        """Keep what is recorded of a message that was mixed."""
+        self.message_age_s, self.message_update, self.weight = time.time() - message.time_s, message.update, weight
 
 
 Taken: TypeAlias = "tuple[InNeighbour, Message]"

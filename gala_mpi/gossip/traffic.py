@@ -107,7 +107,7 @@ class Traffic:
                 delivery.publish(self._appendix.end, **about)
             self.counters.messages_sent += len(deliveries)
             self._appendix.merge(payloads, weights, accepted)
-            self._account(taken, squared, accepted)
+            self._account(taken, weights, squared, accepted)
         return finite
 
     def post(self, parameters: npt.NDArray[np.float32], deliveries: Collection[Delivery], about: About) -> None:
@@ -150,16 +150,19 @@ class Traffic:
         others = self._appendix.without(payloads)
         squared, accepted = _native.mix(state, 1 - sum(weights), others, weights, WIRES[self._wire])
         self._appendix.merge(payloads, weights, accepted)
-        self._account(taken, squared, accepted)
+        self._account(taken, weights, squared, accepted)
 
-    def _account(self, taken: Sequence[Taken], squared: list[float], accepted: list[bool]) -> None:
+    def _account(
+        self, taken: Sequence[Taken], weights: list[float], squared: list[float], accepted: list[bool]
+    ) -> None:
         """Note what became of messages in a mix."""
         if any(accepted):
             self._flat.store_host()
-        for (neighbour, message), distance, mixed in zip(taken, squared, accepted, strict=True):
+        for (neighbour, message), weight, distance, mixed in zip(taken, weights, squared, accepted, strict=True):
             if mixed:
                 self.counters.messages_mixed += 1
-                neighbour.distance, neighbour.message_age_s = math.sqrt(distance), time.time() - message.time_s
+                neighbour.distance = math.sqrt(distance)
+                neighbour.note_mixed(message, weight)
             else:
                 self._reject(neighbour, message)
 

@@ -159,6 +159,8 @@ TABLES = (
             Column("rank", "<i4", "1", "the one that is heard"),
             Column("staleness", "<i8", "updates", "updates since one of its messages was mixed"),
             Column("message_age_s", "<f8", "s", "age of its last mixed message, by both ranks' clocks"),
+            Column("message_update", "<i8", "updates", "the sender's update of that message; 0 before the first"),
+            Column("weight", "<f4", "1", "share of that message in the mix"),
             Column("distance", "<f8", "1", "norm of parameters - message at its last mix, before it"),
             Column("lost", "?", "1", "nothing was heard of it for --neighbour-timeout-s"),
         ),
@@ -229,6 +231,8 @@ READING = {
     "neighbour_distance": "levels off, far below the parameters' norm. Bad: it grows: the ranks drift apart",
     "episode_return": "rises, with noise. Bad: it stays at the level of random play, or falls for good",
     "norm": "of parameters it changes slowly. Bad: jumps. Of a gradient: as `grad_norm` of the table `updates`",
+    "message_update": "near `update` among ranks of equal speed. Bad: it stands still",
+    "weight": "as the topology has it, or less where messages of several rounds meet. Bad: NaN for long: none is mixed",
     "distance": "as `neighbour_distance` of the table `updates`",
     "lost": "False. Bad: True for a rank that still runs",
     **dict.fromkeys(

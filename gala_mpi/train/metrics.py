@@ -114,6 +114,8 @@ class Metrics:
                 rank=n.rank,
                 staleness=n.staleness,
                 message_age_s=n.message_age_s,
+                message_update=n.message_update,
+                weight=n.weight,
                 distance=n.distance,
                 lost=n.lost,
             )

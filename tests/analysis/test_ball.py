@@ -1,4 +1,4 @@
-"""The bound of the epsilon-ball, on two ranks whose distances are known in closed form."""
+"""The bound of the epsilon-ball, on ranks whose distances are known in closed form."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from made_runs import row, write_rank
 
-from gala_analysis.consensus import by_instant, distances
+from gala_analysis.consensus import beside, by_instant, distances
 from gala_analysis.runs import read_run
 
 UPDATES, DIMENSION = 400, 64
@@ -101,3 +101,77 @@ def test_there_is_no_bound_if_a_rank_ends_before_another_has_a_record(tmp_path: 
         recorder.close()
     found = distances(read_run(tmp_path))
     assert len(found) == 2 and found[["bound", "expected"]].isna().all(axis=None)
+
+
+def out_of_step(folder: Path, fault: tuple[str, str, float] | None = None, wire: str = "float32") -> None:
+    """Three ranks of different speeds mix what they find, by weights of chance. Each step has a dimension of its own.
+
+    So no two steps are related, and none cancels another. `fault` is a table, a column and its value at one update.
+    """
+    size, dimension, rng = 3, 256, np.random.default_rng(1)
+    config = {"exchange": {"wire": wire}}
+    recorders = [write_rank(folder, rank, size, dimension=dimension, config=config) for rank in range(size)]
+    parameters, updates, mixed, instants = np.zeros((size, dimension)), [0] * size, [0] * size, [-1] * size
+    mailboxes: list[dict[int, tuple[int, np.ndarray]]] = [{} for _ in range(size)]
+    for turn, rank in enumerate(rng.choice(size, dimension, p=[0.5, 0.3, 0.2]).tolist()):
+        updates[rank] += 1
+        when = {"time_s": turn / 2, "update": updates[rank]}
+        parameters[rank, turn] = norm = rng.uniform(0.1, 10)
+        mailboxes[(rank + rng.integers(1, size)) % size][rank] = updates[rank], parameters[rank].copy()
+        rows: list[tuple[str, dict[str, object]]] = []
+        own = parameters[rank].copy()
+        for sender, (update, message) in mailboxes[rank].items():
+            weight = rng.uniform(0.1, 0.4)
+            parameters[rank] += weight * (message - own)
+            rows.append(("neighbours", {"rank": sender, "message_update": update, "weight": weight}))
+        mixed[rank] += len(mailboxes[rank])
+        mailboxes[rank].clear()
+        for table, values in [*rows, ("updates", {"update_norm": norm, "messages_mixed": mixed[rank]})]:
+            if fault is not None and table == fault[0] and rank == 0 and turn > dimension // 2:
+                values[fault[1]], fault = fault[2], None
+            row(recorders[rank], table, **when, **values)
+        if instants[rank] < turn // 20:
+            instants[rank] = turn // 20
+            recorders[rank].append("sketches", **when, norm=1.0, sketch=parameters[rank].astype(np.float32))
+    for recorder in recorders:
+        recorder.close()
+
+
+def test_a_run_with_every_update_on_record_is_followed_message_by_message(tmp_path: Path) -> None:
+    out_of_step(tmp_path)
+    run = read_run(tmp_path)
+    data = distances(run)
+    found = by_instant(data).dropna()
+    assert len(found) >= 12 and "the sure bound" in beside(data)
+    assert np.allclose(found["expected"], found["greatest"], rtol=1e-4)
+    # Steps that all lay in one line, each with the worst sign, would add up.
+    sketches = run.table("sketches")
+    for instant, bound in found["bound"].items():
+        drawn = np.stack(sketches.loc[sketches["time_s"] // 10 == instant, "sketch"].to_list())
+        assert bound == pytest.approx(np.abs(drawn - drawn.mean(axis=0)).sum(axis=1).max(), rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        ("updates", "divergences", 1),
+        ("updates", "update_norm", np.nan),
+        ("neighbours", "staleness", 1),
+        ("neighbours", "message_update", 10_000),
+    ],
+)
+def test_the_sure_bound_ends_where_the_record_has_a_gap(tmp_path: Path, fault: tuple[str, str, float]) -> None:
+    out_of_step(tmp_path, fault)
+    found = by_instant(distances(read_run(tmp_path)))
+    assert np.allclose(found["expected"][:6], found["greatest"][:6], rtol=1e-4)
+    assert found["bound"][8:].isna().all()
+
+
+def test_no_bound_is_sure_if_messages_were_rounded(tmp_path: Path) -> None:
+    out_of_step(tmp_path, wire="bfloat16")
+    assert not distances(read_run(tmp_path))["sure"].any()
+
+
+def test_a_bound_without_the_messages_is_called_an_estimate(tmp_path: Path) -> None:
+    in_step(tmp_path, np.random.default_rng(1).normal(size=(30, 2, DIMENSION)), HALVES)
+    assert "the estimated bound" in beside(distances(read_run(tmp_path)))

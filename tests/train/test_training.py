@@ -88,6 +88,8 @@ def test_gossip_runs_to_the_end_of_the_shared_budget(mpi: Mpi, size: int, once: 
         neighbours = rows(run, rank, "neighbours")
         assert set(neighbours["rank"]) == ({(rank - 1) % size} if size > 1 else set())
         assert not neighbours["lost"].any()
+        fresh = neighbours[neighbours["staleness"] == 0]
+        assert len(fresh) == mixed and (fresh["weight"] == 0.5).all() and (fresh["message_update"] > 0).all()
         events = rows(run, rank, "events")
         assert events["kind"].tolist() == [b"checkpoint", b"checkpoint", b"ended"] and set(events["rank"]) == {rank}
         assert events["update"].tolist() == [0, len(table), len(table)] and events["text"][-1] == b"exit code 0"

@@ -92,6 +92,26 @@ def all_ranks_start_from_what_rank_0_has() -> None:
     assert len({float(mean) for mean in COMM.allgather(model[1].running_mean[0])}) == SIZE
 
 
+def what_is_noted_of_messages_is_what_was_mixed() -> None:
+    rng = np.random.default_rng(RANK)
+    for topology in ("complete", "one-peer-exponential"):
+        values, posts, mixes = np.zeros(8, np.float32), {}, []
+        with gala_mpi.Gossip(values, COMM, topology, max_staleness=2) as gossip:
+            for update in range(1, 21):
+                values += rng.normal(size=values.shape)
+                posts[update] = values.copy()
+                gossip.step()
+                noted = [(one.rank, one.message_update, one.weight) for one in gossip.heard if one.staleness == 0]
+                mixes.append((posts[update], noted, values.copy()))
+        of_rank = COMM.allgather(posts)
+        assert any(noted for _, noted, _ in mixes) == (SIZE > 1)
+        for own, noted, after in mixes:
+            # A rank's last message is from after its last mix.
+            if all(update < 20 for _, update, _ in noted):
+                pulls = [weight * (of_rank[rank][update] - own) for rank, update, weight in noted]
+                assert np.allclose(after, own + sum(pulls), atol=1e-4)
+
+
 def an_optimiser_may_be_made_before_or_after() -> None:
     for before in (True, False):
         model = rank_model()
@@ -855,6 +875,7 @@ def who_gives_up_under_all_reduce_ends_the_others_though_they_are_an_update_ahea
 
 SCENARIOS: tuple[Callable[[], None], ...] = (
     all_ranks_start_from_what_rank_0_has,
+    what_is_noted_of_messages_is_what_was_mixed,
     an_optimiser_may_be_made_before_or_after,
     in_lockstep_a_mix_is_the_mixing_matrix_and_keeps_the_mean,
     a_rank_that_diverges_adopts_and_poisons_nobody,
