@@ -20,7 +20,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from gather import RESULTS, Table, about
+from gather import RESULTS, RUNS, Table, about
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.learning.environments import Simulators
@@ -74,6 +74,9 @@ RULES = {
     "ring, fresh": Rule(peers="ring", fresh=True),
     "ring, fresh, buffer": Rule(peers="ring", fresh=True, buffer=(1.8, 0.14)),
 }
+
+# The smallest set of runs that shows what the page says.
+QUICK = {"rules": ["gossip", "outer step", "adam, 4 x rate"], "seeds": [1], "out": RUNS / "quick" / "mixing-rules.csv"}
 
 
 class Mixer:
@@ -207,7 +210,11 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="+", type=int, default=[*range(1, 11)], help="by default 1 to 10")
     parser.add_argument("--steps", type=int, default=1_000_000, help="of all agents together")
     parser.add_argument("--out", type=Path, default=RESULTS / "mixing-rules.csv", help="the table of all runs")
+    parser.add_argument("--quick", action="store_true", help="three rules and one seed, into runs/evidence/quick")
+    if parser.parse_args().quick:
+        parser.set_defaults(**QUICK)
     args = parser.parse_args()
+    args.out.parent.mkdir(parents=True, exist_ok=True)
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     table, facts = Table(args.out), about()
