@@ -11,7 +11,7 @@ Two more lines say how large the radius may be, by the norms of the updates and 
 if all updates pulled the ranks apart as much as they can. `expected`: if updates were unrelated. A radius far above
 that tells of ranks that learn different things. Both are empty without gossip, where the number of ranks is not the
 run's, before the first record, and for a while after it was resumed. The bound is sure in a short run with
---record-every 1 that was not resumed: there it follows each message. Otherwise it is an estimate.
+--record-every 1 and --wire float32 that was not resumed: there it follows each message. Otherwise it is an estimate.
 
 The radii of several runs are drawn in one panel, with --by in one colour for each group.
 
@@ -19,7 +19,8 @@ Writes consensus.png and consensus.csv to --out (by default the first run's fold
 instant and rank, of long runs for 1,000 instants: run, group, instant (number of the sketch's interval since t0),
 time_s, ranks (how many drew a sketch in it), rank, update (of that rank), distance_to_mean, relative_distance
 (distance_to_mean / mean_norm), mean_norm (of the mean of the ranks), moved (how far the rank is from where that mean
-was at the first instant), bound and expected (of the greatest distance at that instant), sure (whether the bound is).
+was at the first instant), bound and expected (of the greatest distance at that instant), sure (whether there is a sure
+bound).
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from gala_analysis.style import BLUE, GREEN, GREY, ORANGE, SKY, clock, drawing, 
 COLUMNS = ["instant", "time_s", "ranks", "rank", "update", "distance_to_mean", "relative_distance", "mean_norm"]
 COLUMNS += ["moved"]
 LINES = {
-    "bound": (GREY, ":", "bound of the radius"),
+    "bound": (GREY, ":", "{} bound of the radius"),
     "expected": (GREEN, "-.", "radius, if updates are unrelated"),
     "greatest": (ORANGE, "--", "greatest (radius)"),
     "mean": (BLUE, "-", "mean of ranks"),
@@ -69,7 +70,8 @@ def distances(run: Run) -> pd.DataFrame:
     data = pd.concat(parts).sort_values(["instant", "rank"], ignore_index=True)
     sure = replay.radii(run, data)
     radii = ball.radii(run, data.groupby("instant")[["time_s", "ranks"]].mean()) if sure is None else sure
-    return data.join(radii, on="instant").assign(sure=sure is not None)
+    data = data.join(radii, on="instant")
+    return data.assign(sure=data["bound"].notna() & (sure is not None))
 
 
 def by_instant(data: pd.DataFrame) -> pd.DataFrame:
@@ -77,6 +79,11 @@ def by_instant(data: pd.DataFrame) -> pd.DataFrame:
     distances = {"mean": ("distance_to_mean", "mean"), "greatest": ("distance_to_mean", "max")}
     known = {column: (column, "first") for column in ball.COLUMNS}
     return data.groupby("instant").agg(time_s=("time_s", "mean"), **distances, **known)
+
+
+def kind_of_bound(data: pd.DataFrame) -> str:
+    """The word for the bound of a run's distances."""
+    return "sure" if data["sure"].any() else "estimated"
 
 
 def draw_run(axes: Axes, given: Given, data: pd.DataFrame, unit_s: float) -> None:
@@ -93,7 +100,7 @@ def draw_run(axes: Axes, given: Given, data: pd.DataFrame, unit_s: float) -> Non
         for column, (colour, line, label) in LINES.items():
             if of_all[column].notna().any():
                 style = {"color": colour, "linestyle": line, "linewidth": 1.6, "marker": marker}
-                axes.plot(of_all["time_s"] / unit_s, of_all[column], label=label, **style)
+                axes.plot(of_all["time_s"] / unit_s, of_all[column], label=label.format(kind_of_bound(data)), **style)
         axes.legend(ncols=2)
     error = np.sqrt(2 / sketching(given.run)[1])
     axes.set_title(f"{plain(str(given))}: {plain(given.run.env_id)}, {given.run.sizes} (error of squares {error:.1%})")
@@ -132,7 +139,7 @@ def beside(data: pd.DataFrame) -> str:
         return ""
     bound, expected = ((known[column] / known["greatest"]).median() for column in ball.COLUMNS)
     return (
-        f"; the {'sure' if data['sure'].all() else 'estimated'} bound is {rounded(bound)} times the radius, and "
+        f"; the {kind_of_bound(data)} bound is {rounded(bound)} times the radius, and "
         f"unrelated updates give {rounded(expected)} times it"
     )
 

@@ -32,7 +32,7 @@ FACTS = ["run", "commit", "machine", "exit_code", "starts", "steps"]
 NUMBERS = ["explained_variance", "dead_units", "greatest_update", "update_norm", "entropy", "mean_return"]
 DRAWN = ["explained_variance", "dead_units", "mean_return"]
 # Not every run has these.
-FURTHER = ["seconds", "radius", "bound", "expected", "radius_to_bound", "gap"]
+FURTHER = ["seconds", "radius", "bound", "expected", "radius_to_bound", "sure", "gap"]
 FURTHER += ["steps_to_level", "seconds_to_level", "correlation", "diversity"]
 BLIND_BELOW = 1e-4
 

@@ -43,6 +43,8 @@ COLUMNS = {
     "memory": ("time_s", "update", "resident_bytes", "shared_bytes", "host_free_bytes", "host_swap_bytes"),
     "devices": ("time_s", "update", "device", "utilisation", "memory_bytes", "power_w", "energy_j"),
 }
+# Files of earlier versions lack them. Where they are, they must be numbers too.
+LATER_COLUMNS = {"neighbours": ("message_update", "weight")}
 # What h5py raises depends on what is wrong with the file.
 UNREADABLE = (OSError, LookupError, ValueError, TypeError, RuntimeError, AttributeError, ArithmeticError)
 TEXTS = ("kind", "text", "device")
@@ -103,7 +105,7 @@ def dataset_of(file: h5py.File, name: str) -> h5py.Dataset:
     dtype = table.dtype
     if not dtype.names or dtype.hasobject:
         raise ValueError(f"{name} is no table")
-    for column in COLUMNS[name]:
+    for column in (*COLUMNS[name], *(later for later in LATER_COLUMNS.get(name, ()) if later in dtype.names)):
         if column not in dtype.names:
             raise ValueError(f"{name} has no column {column}")
         # A sketch is a vector, all else a number or a text.

@@ -42,8 +42,8 @@ def radii(run: Run, sketches: pd.DataFrame) -> pd.DataFrame | None:
     An instant is left out unless all ranks have drawn a sketch, and all that led to these is on record. None if no
     instant is left, or the run was resumed, or is too large, or has rounded its messages to 16 bits.
     """
-    rows = run.rows("neighbours")
-    if len(run.segments) > 1 or not 0 < rows <= MOST_ROWS or rows * len(sketches) > MOST_WORK:
+    rows = max(run.rows("neighbours"), run.rows("updates"))
+    if len(run.segments) > 1 or rows > MOST_ROWS or rows * len(sketches) > MOST_WORK:
         return None
     with contextlib.suppress(RunError):
         if run.setting("wire") != "float32":
@@ -77,6 +77,9 @@ def radii(run: Run, sketches: pd.DataFrame) -> pd.DataFrame | None:
 def history(run: Run) -> dict[Update, Mix]:
     """The mixes whose whole past is on record, each after all that it depends on."""
     heard = run.table("neighbours", ["update", "rank", "staleness", "message_update", "weight"])
+    # Nothing was mixed, or the files are from before weights were recorded.
+    if heard["weight"].isna().all():
+        return {}
     messages: dict[Update, dict[Update, float]] = defaultdict(dict)
     for row in heard[(heard["staleness"] == 0) & heard["weight"].notna()].itertuples():
         messages[row.receiver, row.update][row.rank, row.message_update] = row.weight

@@ -25,6 +25,7 @@ radius               the greatest distance of a rank to the mean of all; median 
                      at which all have drawn a sketch
 bound, expected      the same median of the two lines that `gala-mpi-analysis consensus` draws
 radius_to_bound      the greatest ratio of radius to bound, over all those instants: above 1 the bound does not hold
+sure                 1 if the bound follows each message, 0 if it is an estimate
 gap                  1 - sigma for each update, of the weights that the ranks have recorded
 """
 
@@ -107,6 +108,7 @@ def of_ball(run: Run) -> dict[str, float]:
     later = instants[len(instants) // 2 :].median()
     found = {"radius": later["greatest"], "bound": later["bound"], "expected": later["expected"]}
     found["radius_to_bound"] = (instants["greatest"] / instants["bound"].where(instants["bound"] > 0)).max()
+    found["sure"] = float(distances["sure"].any())
     if rounds := ball.mixing(run.segments[-1]):
         period = np.eye(run.size)
         for weights in rounds:

@@ -67,6 +67,8 @@ RULES = {
     "4 x rate": Rule(learning_rate=0.0028),
     "outer step": Rule(outer=0.75),
     "outer step of 0.5, 2 x rate": Rule(outer=0.5, learning_rate=0.0014),
+    "outer step, old, pairs": Rule(peers="random", outer=0.75),
+    "outer step, fresh, directed": Rule(fresh=True, outer=0.75),
     "momentum": Rule(momentum=0.75),
     "adam": Rule(optimiser="adam"),
     "random, fresh, adam, 4 x rate": Rule(peers="random", fresh=True, optimiser="adam", learning_rate=0.0028),

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import h5py
 import numpy as np
 import pytest
 from made_runs import row, write_rank
 
+from gala_analysis import replay
 from gala_analysis.consensus import beside, by_instant, distances
+from gala_analysis.rank_file import RunError
 from gala_analysis.runs import read_run
 
 UPDATES, DIMENSION = 400, 64
@@ -170,6 +173,32 @@ def test_the_sure_bound_ends_where_the_record_has_a_gap(tmp_path: Path, fault: t
 def test_no_bound_is_sure_if_messages_were_rounded(tmp_path: Path) -> None:
     out_of_step(tmp_path, wire="bfloat16")
     assert not distances(read_run(tmp_path))["sure"].any()
+
+
+def rewrite_weights(folder: Path, kind: str | None) -> None:
+    """Give the column `weight` another type, or take it out."""
+    for path in folder.glob("rank-*.h5"):
+        with h5py.File(path, "r+") as file:
+            rows = file["neighbours"][:]
+            kept = [name for name in rows.dtype.names if name != "weight"]
+            new = np.zeros(len(rows), [(name, rows.dtype[name]) for name in kept] + [("weight", kind)] * bool(kind))
+            new[kept] = rows[kept]
+            del file["neighbours"]
+            file["neighbours"] = new
+
+
+def test_files_from_before_weights_were_recorded_have_no_sure_bound(tmp_path: Path) -> None:
+    out_of_step(tmp_path)
+    rewrite_weights(tmp_path, None)
+    assert replay.history(read_run(tmp_path)) == {}
+
+
+@pytest.mark.parametrize("kind", ["S4", "2f4"])
+def test_weights_that_are_no_numbers_are_refused(tmp_path: Path, kind: str) -> None:
+    out_of_step(tmp_path)
+    rewrite_weights(tmp_path, kind)
+    with pytest.raises(RunError, match="has a column weight of type"):
+        distances(read_run(tmp_path))
 
 
 def test_a_bound_without_the_messages_is_called_an_estimate(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from gala_analysis.consensus import by_instant
+from gala_analysis.consensus import by_instant, kind_of_bound
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.series import Figure, lines, numbers, places, thinned
 from gala_analysis.staleness import FATES
@@ -146,7 +146,7 @@ def ball(found: Findings, unit_s: float, time: Figure) -> Figure | None:
     shown = {
         "greatest": ("furthest rank", "c0"),
         "expected": ("expected of unrelated updates", "c2"),
-        "bound": ("bound", "c1"),
+        "bound": (f"{kind_of_bound(found.consensus)} bound", "c1"),
     }
     series = [
         {"name": name, "colour": colour, "x": x, "y": numbers(table[column].where(table[column] > 0))}
