@@ -32,7 +32,7 @@ ENV, AGENTS, SIMULATORS, WIDTH, OLDEST, GAMES = "MinAtar/Breakout-v1", 16, 16, 6
 
 @dataclass(frozen=True)
 class Rule:
-    """How an agent mixes after each update. It gives its one peer a weight of a half, unless something here says else.
+    """How an agent mixes after each update. It gives its one peer this `weight`, unless something here says else.
 
     peers: exponential (one-peer-exponential), random (pairs), or ring (pairs of neighbours).
     by_age: the weight is divided by 1 + the message's age.
@@ -45,6 +45,7 @@ class Rule:
     """
 
     peers: str = "exponential"
+    weight: float = 0.5
     fresh: bool = False
     by_age: bool = False
     below: float = 0.0
@@ -69,6 +70,8 @@ RULES = {
     "outer step of 0.5, 2 x rate": Rule(outer=0.5, learning_rate=0.0014),
     "outer step, old, pairs": Rule(peers="random", outer=0.75),
     "outer step, fresh, directed": Rule(fresh=True, outer=0.75),
+    "4 x rate, weight 0.05": Rule(weight=0.05, learning_rate=0.0028),
+    "adam, 4 x rate, weight 0.05": Rule(weight=0.05, optimiser="adam", learning_rate=0.0028),
     "momentum": Rule(momentum=0.75),
     "adam": Rule(optimiser="adam"),
     "random, fresh, adam, 4 x rate": Rule(peers="random", fresh=True, optimiser="adam", learning_rate=0.0028),
@@ -106,7 +109,7 @@ class Mixer:
         self._posts[update % len(self._posts)] = data
         ages = self._rng.integers(1 if rule.fresh else OLDEST + 1, size=AGENTS)
         pull = self._posts[(update - ages) % len(self._posts), self._peers(update)].sub_(data)
-        weights = torch.tensor(0.5 / (1 + ages * rule.by_age), dtype=torch.float32)
+        weights = torch.tensor(rule.weight / (1 + ages * rule.by_age), dtype=torch.float32)
         if rule.below:
             weights[pull.norm(dim=1) < rule.below] /= 10
         if rule.buffer:
