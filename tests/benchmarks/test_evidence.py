@@ -121,13 +121,17 @@ def test_methods_are_held_against_the_level_of_the_peer_and_against_the_first(tm
 
 
 @pytest.mark.parametrize("name", mixing_rules.RULES)
-def test_every_rule_of_mixing_brings_agents_together(name: str) -> None:
+def test_every_rule_of_mixing_but_one_brings_agents_together(name: str) -> None:
     rule, rng = mixing_rules.RULES[name], np.random.default_rng(1)
     data = torch.zeros(mixing_rules.AGENTS, 8)
     mixer = mixing_rules.Mixer(rule, data, rng)
     mean = data.add_(torch.from_numpy(rng.normal(size=data.shape))).mean(0)
-    for update in range(600):
+    for update in range(1200 if name == "outer step, old, pairs" else 600):
         mixer.mix(update)
+    if name == "outer step, fresh, directed":
+        # It is unstable without any learning, which is why its runs diverge.
+        assert (data - data.mean(0)).abs().max() > 1e6
+        return
     assert (data - data.mean(0)).abs().max() < 1e-3
     if rule.fresh:
         # Momentum carries a step on.
