@@ -21,7 +21,7 @@ import pandas as pd
 from gala_analysis.rank_file import RunError
 from gala_analysis.runs import Run
 
-# Of all ranks: rows of `neighbours`, and those rows times sketches. Either takes some seconds.
+# Of all ranks: rows of `neighbours` or of `updates`, and those rows times sketches. Either takes some seconds.
 MOST_ROWS, MOST_WORK = 200_000, 2e9
 
 Update = tuple[int, int]
@@ -46,7 +46,7 @@ def radii(run: Run, sketches: pd.DataFrame) -> pd.DataFrame | None:
     if len(run.segments) > 1 or rows > MOST_ROWS or rows * len(sketches) > MOST_WORK:
         return None
     with contextlib.suppress(RunError):
-        if run.setting("wire") != "float32":
+        if run.setting("wire") != "float32" or run.setting("record_every") != "1":
             return None
     mixes = history(run)
     known = sketches.loc[[update in mixes for update in zip(sketches["rank"], sketches["update"], strict=True)]]
