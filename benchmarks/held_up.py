@@ -20,7 +20,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import platform
 import statistics
 import subprocess
 import sys
@@ -31,7 +30,7 @@ from typing import Any
 
 import h5py
 import numpy as np
-from host import launcher
+from host import cpu_name, launcher
 from simulation import FREE, Cluster, Outcome, Straggling, allreduce, gossip
 
 from gala_mpi.gossip.topology import make_topology
@@ -197,7 +196,7 @@ def main() -> None:
     )
     measured = {str(ranks): measure(ranks, kinds, args) for ranks in args.ranks}
     if args.out:
-        settings = {**vars(args), "out": None, "machine": platform.processor() or platform.machine(), "cores": cores}
+        settings = {**vars(args), "out": None, "machine": cpu_name(), "cores": cores}
         args.out.write_text(json.dumps({"settings": settings, "measured": measured}, indent=1) + "\n")
 
 

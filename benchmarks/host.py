@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import platform
 import shutil
@@ -16,6 +17,15 @@ def launcher() -> str:
     return found or sys.exit("no mpirun beside this Python or on the PATH")
 
 
+def cpu_name() -> str:
+    """The processor, as the kernel names it; where the kernel does not, its kind."""
+    with contextlib.suppress(OSError):
+        for line in Path("/proc/cpuinfo").read_text().splitlines():
+            if line.startswith("model name"):
+                return line.partition(":")[2].strip()
+    return platform.machine()
+
+
 def machine() -> str:
     """Processor and cores, in one line."""
-    return f"{platform.processor() or platform.machine()}, {os.cpu_count()} CPUs"
+    return f"{cpu_name()}, {os.cpu_count()} CPUs"

@@ -18,7 +18,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import platform
 import statistics
 import subprocess
 import sys
@@ -29,6 +28,7 @@ from pathlib import Path
 from typing import Any
 
 import h5py
+from host import cpu_name
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "tests"))
@@ -47,14 +47,6 @@ COMPARED = [exchange for exchange in EXCHANGES if exchange != "none"]
 MARGIN_S = 1
 # Until the ranks have started, and from the time limit to the end.
 PATIENCE_S = 60
-
-
-def cpu_name() -> str:
-    """The processor, as the kernel names it."""
-    for line in Path("/proc/cpuinfo").read_text().splitlines():
-        if line.startswith("model name"):
-            return line.partition(":")[2].strip()
-    return platform.processor() or platform.machine()
 
 
 def ranks_figures(folder: Path, ranks: int) -> dict[str, float]:

@@ -24,7 +24,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import platform
 import statistics
 import sys
 from dataclasses import asdict, dataclass, replace
@@ -33,6 +32,7 @@ from typing import Any
 
 import held_up
 import numpy as np
+from host import cpu_name
 from simulation import FREE, Checkpoints, Cluster, Network, Outcome, Straggling, allreduce, gossip
 from thin import Seen, Setting, courier_rest_s, running
 
@@ -277,7 +277,7 @@ def made_before(args: argparse.Namespace) -> dict[str, dict[str, Any]]:
 def write(args: argparse.Namespace, results: dict[str, Any]) -> None:
     """The results, in place of what the output file had."""
     if args.out is not None:
-        about = {"machine": platform.processor() or platform.machine(), "cores": len(os.sched_getaffinity(0))}
+        about = {"machine": cpu_name(), "cores": len(os.sched_getaffinity(0))}
         settings = {**vars(args), "out": None, **about}
         scratch = args.out.with_suffix(".tmp")
         scratch.write_text(json.dumps({"settings": settings, **results}, indent=1) + "\n")

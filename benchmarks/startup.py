@@ -14,7 +14,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import platform
 import re
 import subprocess
 import sys
@@ -24,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 import h5py
-from host import launcher
+from host import cpu_name, launcher
 
 # Every rank writes how long it took to import what it needs, and to make its simulators.
 STARTED = """
@@ -115,7 +114,7 @@ def main() -> None:
             flush=True,
         )
     if args.out:
-        settings = {**vars(args), "out": None, "machine": platform.processor() or platform.machine(), "cores": cores}
+        settings = {**vars(args), "out": None, "machine": cpu_name(), "cores": cores}
         args.out.write_text(json.dumps({"settings": settings, "results": results}, indent=1) + "\n")
 
 
