@@ -12,6 +12,9 @@ table, too, lies with its runs, in runs/evidence. `gala-mpi-analysis evidence` d
 Runs are ordinary `mpirun -n N gala-mpi train`, one at a time on each core, whatever its number of ranks. A question is
 a file of its name beside this one (see `grids`); what is measured, `measures` says. Some questions have runs of
 stable-baselines3 beside ours (see `peer`): for them install the extra `peers`.
+
+Several drivers may share a checkout, each with cores or a node of its own. They divide the runs among themselves by
+file locks, so the file system must have locks that hold between all of them.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from filelock import FileLock, Timeout
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 sys.path.insert(0, str(ROOT / "benchmarks"))
 
@@ -48,27 +53,31 @@ from gala_mpi.status.command import Status, status_of  # noqa: E402
 RESULTS = ROOT / "benchmarks" / "results" / "evidence"
 RUNS = ROOT / "runs" / "evidence"
 ENDED = (EXIT_OK, EXIT_LOST, EXIT_DIVERGED)
+TABLE_TIMEOUT_S = 300
 
 
 class Table:
-    """The CSV of a question: a row for each run that has ended. Threads may add to it."""
+    """The CSV of a question: a row for each run that has ended. Threads and other processes may add to it."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self._lock = path, threading.Lock()
-        self._rows: list[dict[str, Any]] = []
-        if path.exists():
-            self._rows = [*csv.DictReader(path.read_text("utf-8").splitlines())]
-        self.runs = {row["run"] for row in self._rows}
+        self._path = path
+
+    def _rows(self) -> list[dict[str, Any]]:
+        return [*csv.DictReader(self._path.read_text("utf-8").splitlines())] if self._path.exists() else []
+
+    @property
+    def runs(self) -> set[str]:
+        """The names of the runs that have a row now."""
+        return {row["run"] for row in self._rows()}
 
     def add(self, row: dict[str, Any]) -> None:
-        """Write all anew, so that whoever is killed leaves a whole table."""
-        with self._lock:
-            self._rows.append(row)
-            text = io.StringIO()
-            columns = dict.fromkeys(name for one in [*self._rows, FACTS, NUMBERS] for name in one)
+        """Write all anew, so that whoever is killed leaves a whole table. Raises Timeout if the table stays locked."""
+        with FileLock(f"{self._path}.lock", timeout=TABLE_TIMEOUT_S):
+            rows, text = [*self._rows(), row], io.StringIO()
+            columns = dict.fromkeys(name for one in [*rows, FACTS, NUMBERS] for name in one)
             writer = csv.DictWriter(text, list(columns), lineterminator="\n")
             writer.writeheader()
-            writer.writerows(self._rows)
+            writer.writerows(rows)
             write_file(self._path, text.getvalue().encode())
 
 
@@ -88,9 +97,22 @@ class Gatherer:
         self.failed = 0
 
     def gather(self, cell: Cell, table: Table) -> None:
-        """Bring a run to its end, from wherever it stands, and add its row."""
+        """Bring a run to its end, from wherever it stands, and add its row; unless another driver is at it."""
+        if self._stopped.is_set():
+            return
         folder = self._folder / cell.name
-        if not self._stopped.is_set() and _end_of(cell, folder) is None:
+        try:
+            claim = FileLock(f"{folder}.lock").acquire(blocking=False)
+        except Timeout:
+            print(f"{cell.name}: skipped, as it is under way already", flush=True)
+            return
+        with claim:
+            # Only who holds the claim adds this row, so the answer stays true.
+            if cell.name not in table.runs:
+                self._finish(cell, folder, table)
+
+    def _finish(self, cell: Cell, folder: Path, table: Table) -> None:
+        if _end_of(cell, folder) is None:
             self._train(cell, folder)
         if self._stopped.is_set():
             return
@@ -195,7 +217,8 @@ def main() -> int:
         work = []
         for question, wanted in args.cells.items():
             table = Table(results / f"{question}.csv")
-            left = [cell for cell in wanted if cell.name not in table.runs]
+            made = table.runs
+            left = [cell for cell in wanted if cell.name not in made]
             print(f"{question}: {len(left)} runs to make; rows in {results / question}.csv", flush=True)
             work += [pool.submit(gatherer.gather, cell, table) for cell in left]
         try:
