@@ -342,8 +342,8 @@ class RunConfig:
     preset: str | None = None
     """Settings to start from: a built-in preset (atari, gala-atari, atari-ppo, ppo, minatar, minatar-long,
     cartpole, cartpole-ppo, acrobot, pendulum, lunarlander, bipedalwalker, halfcheetah, hopper, walker2d), or the path
-    of your own TOML file. Without this option an Atari game has atari. Other tasks have gala-atari, and so has an Atari
-    game with PPO, a core, impala or a network of your own."""
+    of your own TOML file. Without this option a game of Atari or MinAtar has atari. Other tasks have gala-atari, and so
+    has a game with PPO, a core, impala, a wrapper or a network of your own."""
     resume: Path | None = None
     """Folder of a run to continue. It keeps its settings, except those that you give here. The number of ranks may
     change."""

@@ -23,7 +23,7 @@ from gala_mpi.exit_codes import code_of_run
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called, make_topology
 from gala_mpi.learning.atari import is_atari
 from gala_mpi.learning.schedule import is_limited
-from gala_mpi.learning.tasks import MakeEnv, check_environment, make_one
+from gala_mpi.learning.tasks import MINATAR, MakeEnv, check_environment, make_one
 from gala_mpi.mpi.collective import RankFailureError, leave, on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.stopwatch import profile_table
@@ -242,13 +242,15 @@ def parse(args: list[str]) -> TrainConfig:
 
 
 def _preset(args: list[str]) -> str:
-    """The preset that the arguments name; else atari where its centred gradients serve, and gala-atari elsewhere."""
+    """The preset that the arguments name; else atari for games where its centred gradients serve, or gala-atari."""
     if (named := _option(args, "--preset")) is not None:
         return named
     env, network = _option(args, "--env") or EnvironmentConfig.env, _option(args, "--network") or "auto"
     plain = network != "impala" and ":" not in network and _option(args, "--core") in (None, "none")
     by_a2c = _option(args, "--algorithm") in (None, "a2c")
-    return "atari" if is_atari(env.removeprefix("ale_py:")) and plain and by_a2c else "gala-atari"
+    # A wrapper may give observations of several parts, which centred gradients do not serve.
+    game = is_atari(env.removeprefix("ale_py:")) or (env.startswith(MINATAR) and not _all(args, "--wrapper"))
+    return "atari" if game and plain and by_a2c else "gala-atari"
 
 
 def _option(args: list[str], name: str) -> str | None:
