@@ -47,6 +47,7 @@ nav:
       - Pong on 32 ranks: results/32-ranks.md
       - The epsilon-ball: results/epsilon-ball.md
       - Robustness as simulators are added: results/robustness.md
+      - The default preset: results/default-preset.md
       - Steps and seconds to a level: results/time-to-level.md
       - Other rules of mixing: results/mixing.md
       - Learning in bfloat16: results/precision.md

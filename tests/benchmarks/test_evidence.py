@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -24,6 +25,7 @@ import gather
 import grids
 import measures
 import mixing_rules
+import pages
 import peer
 import zoo
 from grids import Cell
@@ -89,6 +91,55 @@ def test_a_published_run_is_repeated_only_on_request_and_into_another_table(
         assert gather.main() == 0
     assert len(pd.read_csv(tmp_path / "why.csv")) == 2
     assert [*pd.read_csv(tmp_path / "runs" / "why.csv")["run"]] == [Cell({"ranks": 1, "seed": 2}).name]
+
+
+def test_drivers_that_share_a_table_keep_the_rows_of_each_other(tmp_path: Path) -> None:
+    tables = {name: gather.Table(tmp_path / "why.csv") for name in "abcd"}
+
+    def add(name: str) -> None:
+        for seed in range(10):
+            tables[name].add({"run": f"{name}{seed}", name: seed})
+
+    with ThreadPoolExecutor(len(tables)) as pool:
+        list(pool.map(add, tables))
+    assert tables["a"].runs == {f"{name}{seed}" for name in tables for seed in range(10)}
+    assert pd.read_csv(tmp_path / "why.csv")[[*tables]].sum().tolist() == [45] * 4
+
+
+def test_a_run_is_left_to_the_driver_that_has_it_until_that_one_is_killed(tmp_path: Path) -> None:
+    cell, path = Cell({"method": grids.PEER, "total_steps": 9}), tmp_path / "why.csv"
+    (folder := tmp_path / cell.name).mkdir()
+    (folder / peer.GAMES).write_text("time_s,agent_steps,episode_return\n1,9,5\n")
+    gatherer, table = gather.Gatherer(tmp_path), gather.Table(path)
+    hold = "import filelock, sys\nwith filelock.FileLock(sys.argv[1]): print(flush=True); sys.stdin.read()"
+    command = [sys.executable, "-c", hold, f"{folder}.lock"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        assert other.stdout and other.stdout.readline()
+        gatherer.gather(cell, table)
+        assert not path.exists() and not gatherer.failed
+        other.kill()
+    # The second call is that of a driver which began before the row was there.
+    for _ in range(2):
+        gatherer.gather(cell, table)
+    assert [*pd.read_csv(path)["mean_return"]] == [5]
+
+
+@pytest.mark.slow
+def test_the_published_tables_are_what_their_commands_print() -> None:
+    stale = [page.name for page in pages.PAGES.glob("*.md") if pages.current(page) != page.read_text("utf-8")]
+    assert not stale, "run benchmarks/evidence/pages.py, and see whether the text of these pages still holds"
+
+
+def test_a_page_gets_the_tables_and_the_figure_of_the_command_below_them(tmp_path: Path) -> None:
+    rest = dict.fromkeys([*evidence.FACTS, *evidence.NUMBERS], 1) | {"env": "A", "seed": 1}
+    rows = [rest | {"method": "a b", "mean_return": 7}, rest | {"method": "c"}]
+    pd.DataFrame(rows).to_csv(tmp_path / "why.csv", index=False)
+    before = "| by hand |\n\nText.\n\n"
+    after = f'\n    gala-mpi-analysis robustness "{tmp_path}/why.csv" \\\n      --methods c "a b"\n\n![](a.png)\n'
+    (page := tmp_path / "page.md").write_text(f"{before}| method | old |\n{after}")
+    table = "| method | runs | iqm of the return | beats c |\n| --- | --- | --- | --- |\n"
+    assert pages.current(page, draw=True) == f"{before}{table}| c | 1 | 1 |  |\n| a b | 1 | 7 | 1 |\n{after}"
+    assert [path.name for path in tmp_path.glob("*.png")] == ["a.png"]
 
 
 def test_a_level_is_reached_by_a_hundred_games_and_not_by_the_first(tmp_path: Path) -> None:
