@@ -14,7 +14,8 @@ a file of its name beside this one (see `grids`); what is measured, `measures` s
 stable-baselines3 beside ours (see `peer`): for them install the extra `peers`.
 
 Several drivers may share a checkout, each with cores or a node of its own. They divide the runs among themselves by
-file locks, so the file system must have locks that hold between all of them.
+file locks, so the file system must have locks that hold between all of them. SIGKILL frees the locks of a driver,
+but does not end its runs: kill those with it.
 """
 
 from __future__ import annotations

@@ -49,10 +49,12 @@ def current(page: Path, *, draw: bool = False) -> str:
 
     def renewed(result: re.Match[str]) -> str:
         new = printed(result["command"], page.parent / result["figure"] if draw and result["figure"] else None)
-        # Of several tables a page may show only one. The name of the first column tells which.
+        # A page may show only some of them. The name of the first column tells which.
         by_column = {table.split("|")[1]: table for table in new}
-        shown = re.findall(TABLE, result["tables"], re.MULTILINE)
-        return "\n".join([*(by_column.get(old.split("|")[1], new[0]) for old in shown), result["rest"]])
+        shown = [table.split("|")[1] for table in re.findall(TABLE, result["tables"], re.MULTILINE)]
+        if absent := [column for column in shown if column not in by_column]:
+            raise RunError(f"a table begins with |{absent[0]}|; expected |{'| or |'.join(by_column)}|, by its command")
+        return "\n".join([*(by_column[column] for column in shown), result["rest"]])
 
     return RESULT.sub(renewed, page.read_text("utf-8"))
 

@@ -140,6 +140,9 @@ def test_a_page_gets_the_tables_and_the_figure_of_the_command_below_them(tmp_pat
     table = "| method | runs | iqm of the return | beats c |\n| --- | --- | --- | --- |\n"
     assert pages.current(page, draw=True) == f"{before}{table}| c | 1 | 1 |  |\n| a b | 1 | 7 | 1 |\n{after}"
     assert [path.name for path in tmp_path.glob("*.png")] == ["a.png"]
+    page.write_text(f"| by hand |\n\n{table}{after}")
+    with pytest.raises(pages.RunError, match="by hand"):
+        pages.current(page)
 
 
 def test_a_level_is_reached_by_a_hundred_games_and_not_by_the_first(tmp_path: Path) -> None:
