@@ -96,6 +96,7 @@ class Gatherer:
         self._under_way: set[subprocess.Popen[bytes]] = set()
         self._about = about()
         self.failed = 0
+        self.skipped: list[tuple[Cell, Table]] = []
 
     def gather(self, cell: Cell, table: Table) -> None:
         """Bring a run to its end, from wherever it stands, and add its row; unless another driver is at it."""
@@ -106,6 +107,7 @@ class Gatherer:
             claim = FileLock(f"{folder}.lock").acquire(blocking=False)
         except Timeout:
             print(f"{cell.name}: skipped, as it is under way already", flush=True)
+            self.skipped.append((cell, table))
             return
         with claim:
             # Only who holds the claim adds this row, so the answer stays true.
@@ -224,6 +226,9 @@ def main() -> int:
             work += [pool.submit(gatherer.gather, cell, table) for cell in left]
         try:
             for one in work:
+                one.result()
+            # A run that was under way for another question has no row in this one yet. Or its driver has stopped.
+            for one in [pool.submit(gatherer.gather, *skipped) for skipped in gatherer.skipped.copy()]:
                 one.result()
         except BaseException:
             gatherer.stop()

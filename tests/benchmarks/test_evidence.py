@@ -16,6 +16,7 @@ import pandas as pd
 import pytest
 import torch
 from conftest import ROOT
+from filelock import FileLock
 from warm import analyse
 
 from gala_analysis import evidence
@@ -76,21 +77,27 @@ def test_labels_make_no_other_run_and_the_peer_has_its_own_settings(
     ]  # fmt: skip
 
 
-def test_a_published_run_is_repeated_only_on_request_and_into_another_table(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def questions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A folder with one question of two runs, in which `gather.main` works."""
     (tmp_path / "why.toml").write_text("[[grid]]\nranks = 1\nseed = [1, 2]\n")
     monkeypatch.setattr(grids, "HERE", tmp_path)
     monkeypatch.setattr(gather, "RESULTS", tmp_path)
     monkeypatch.setattr(gather, "RUNS", tmp_path / "runs")
     monkeypatch.setattr(gather.os, "environ", {**gather.os.environ})
     monkeypatch.setattr(gather.signal, "signal", lambda *_: None)
+    return tmp_path
+
+
+def test_a_published_run_is_repeated_only_on_request_and_into_another_table(
+    questions: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(gather.Gatherer, "gather", lambda _, cell, table: table.add({"run": cell.name}))
     for options in ([], [], ["--again", "--where", "seed=2"]):
         monkeypatch.setattr(sys, "argv", ["gather.py", *options])
         assert gather.main() == 0
-    assert len(pd.read_csv(tmp_path / "why.csv")) == 2
-    assert [*pd.read_csv(tmp_path / "runs" / "why.csv")["run"]] == [Cell({"ranks": 1, "seed": 2}).name]
+    assert len(pd.read_csv(questions / "why.csv")) == 2
+    assert [*pd.read_csv(questions / "runs" / "why.csv")["run"]] == [Cell({"ranks": 1, "seed": 2}).name]
 
 
 def test_drivers_that_share_a_table_keep_the_rows_of_each_other(tmp_path: Path) -> None:
@@ -122,6 +129,21 @@ def test_a_run_is_left_to_the_driver_that_has_it_until_that_one_is_killed(tmp_pa
     for _ in range(2):
         gatherer.gather(cell, table)
     assert [*pd.read_csv(path)["mean_return"]] == [5]
+
+
+def test_a_run_that_was_skipped_gets_its_row_at_the_end(questions: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second = grids.cells("why", quick=False)
+    gather.RUNS.mkdir()
+    (other := FileLock(gather.RUNS / f"{first.name}.lock", thread_local=False)).acquire()
+
+    def finish(_self: object, cell: Cell, _folder: Path, table: gather.Table) -> None:
+        table.add({"run": cell.name})
+        other.release()
+
+    monkeypatch.setattr(gather.Gatherer, "_finish", finish)
+    monkeypatch.setattr(sys, "argv", ["gather.py", "--at-once", "1"])
+    assert gather.main() == 0
+    assert [*pd.read_csv(questions / "why.csv")["run"]] == [second.name, first.name]
 
 
 @pytest.mark.slow
@@ -172,6 +194,37 @@ def test_methods_are_held_against_the_level_of_the_peer_and_against_the_first(tm
     for more, said in (((), "expected --where"), (("--methods", "best"), "--methods best")):
         done = analyse("robustness", path, *more)
         assert done.returncode == 2 and said in done.stderr and done.stderr.count("\n") == 1
+
+
+def test_methods_are_compared_at_each_value_of_a_setting_on_one_scale(tmp_path: Path) -> None:
+    returns = {("stable-baselines3", None): 5, ("one", 256): 4, ("one", 64): 8, ("one", 16): 10}
+    returns |= {("many", 64): 0, ("many", 256): 6, ("many", 512): 5}
+    rows = [
+        {"env": env, "method": method, "size": size, "seed": seed, "mean_return": factor * value}
+        for (method, size), value in returns.items()
+        for env, factor in (("A", 1), ("B", 10))
+        for seed in (1, 2)
+    ]
+    # Only one task has this size. So the run has no line in the second table, and does not stretch its scale.
+    rows.append(rows[-1] | {"size": 32, "mean_return": 900})
+    path, rest = tmp_path / "why.csv", dict.fromkeys([*evidence.FACTS, *evidence.NUMBERS], 1)
+    pd.DataFrame(rest | row for row in rows).to_csv(path, index=False)
+    for name in ("ranks", "env", ""):
+        done = analyse("robustness", path, "--x", name)
+        assert done.returncode == 2 and f"--x {name}: " in done.stderr and done.stderr.endswith(": size\n")
+        assert not done.stdout and not (tmp_path / "why.png").exists()
+    done = analyse("robustness", path, "--x", "size")
+    assert done.returncode == 0 and (tmp_path / "why.png").exists(), done.stderr
+    first, _, second, _ = done.stdout.split("\n\n")
+    assert "| B | 32 | many | 1 | 50 | 1 | 900 | 900 | 900 |" in first
+    assert second.splitlines()[2:] == [
+        "| 16 | one | 4 | 4 | 1 (1 to 1) |  |",
+        "| 64 | one | 4 | 4 | 0.8 (0.8 to 0.8) |  |",
+        "| 64 | many | 4 | 0 | 0 (0 to 0) | 0 (0 to 0) |",
+        "| 256 | one | 4 | 0 | 0.4 (0.4 to 0.4) |  |",
+        "| 256 | many | 4 | 4 | 0.6 (0.6 to 0.6) | 1 (1 to 1) |",
+        "| 512 | many | 4 | 4 | 0.5 (0.5 to 0.5) |  |",
+    ]
 
 
 @pytest.mark.parametrize("name", mixing_rules.RULES)
