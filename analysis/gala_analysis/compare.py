@@ -66,6 +66,11 @@ def scored(table: pd.DataFrame) -> pd.DataFrame:
     return table
 
 
+def unit_of(table: pd.DataFrame) -> str:
+    """What the scores of these runs are called."""
+    return "return" if table["task"].nunique() == 1 else "scaled return"
+
+
 def middle(*tasks: np.ndarray, axis: int = -1) -> np.ndarray:
     """The interquartile mean of the scores of all tasks together."""
     return stats.trim_mean(np.concatenate(tasks, axis), 0.25, axis=axis)
@@ -169,7 +174,7 @@ def main(arguments: Sequence[str]) -> None:
     picture, *paths = outputs(args, "compare", "groups", "profiles", "pairs")
     for path, one in zip(paths, tables, strict=True):
         one.to_csv(path, index=False)
-    draw(tables, args.by, "return" if table["task"].nunique() == 1 else "scaled return", picture)
+    draw(tables, args.by, unit_of(table), picture)
     for row in tables[1].itertuples():
         say(f"{args.by} {row.group}: {row.iqm:.4g} ({row.low:.4g} to {row.high:.4g}), {row.runs} runs")
     for row in tables[3].itertuples():

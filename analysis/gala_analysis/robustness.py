@@ -75,10 +75,6 @@ def _reached(runs: pd.DataFrame, level: pd.Series) -> pd.Series:
     return runs["mean_return"] >= runs["task"].map(level)
 
 
-def _unit(runs: pd.DataFrame) -> str:
-    return "return" if runs["task"].nunique() == 1 else "scaled return"
-
-
 def by_task(runs: pd.DataFrame, level: pd.Series, x: str | None) -> str:
     """The first table."""
     rows, keys = [], ["task", x] if x else ["task"]
@@ -97,7 +93,7 @@ def over_tasks(runs: pd.DataFrame, picture: Path) -> str:
     # Each of the others against the first.
     turned = {"probability": 1 - pairs["probability"], "low": 1 - pairs["high"], "high": 1 - pairs["low"]}
     pairs = pairs.assign(group=pairs["other"], other=first, **turned)
-    unit = _unit(table)
+    unit = compare.unit_of(table)
     compare.draw((table, groups, profiles, pairs), "method", unit, picture)
     beats = {row.group: _interval(row.probability, row.low, row.high) for row in pairs.itertuples()}
     rows = [
@@ -120,7 +116,7 @@ def by_value(runs: pd.DataFrame, level: pd.Series, x: str) -> str:
             if method != first and first in scores:
                 beats = _interval(*compare.estimate(compare.better, scores[method] + scores[first]))
             rows.append([str(value), method, str(len(own)), reached, middle, beats])
-    return markdown([x, "method", "runs", "reached", f"iqm of the {_unit(runs)}", f"beats {first}"], rows)
+    return markdown([x, "method", "runs", "reached", f"iqm of the {compare.unit_of(runs)}", f"beats {first}"], rows)
 
 
 def draw(runs: pd.DataFrame, level: pd.Series, x: str, path: Path) -> None:
