@@ -41,13 +41,13 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 sys.path.insert(0, str(ROOT / "benchmarks"))
 
 import peer  # noqa: E402
-from grids import PEER, RANKS, Cell, cells, questions  # noqa: E402
+from grids import PEER, RANKS, UNTIL, Cell, cells, questions  # noqa: E402
 from host import launcher, machine  # noqa: E402
-from measures import measure, measure_peer  # noqa: E402
+from measures import has_reached, measure, measure_peer  # noqa: E402
 
 from gala_analysis.evidence import FACTS, NUMBERS  # noqa: E402
 from gala_mpi.errors import UsageError  # noqa: E402
-from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_LOST, EXIT_OK  # noqa: E402
+from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_LOST, EXIT_OK, EXIT_STOPPED  # noqa: E402
 from gala_mpi.files import write_file  # noqa: E402
 from gala_mpi.status.command import Status, status_of  # noqa: E402
 
@@ -55,6 +55,8 @@ RESULTS = ROOT / "benchmarks" / "results" / "evidence"
 RUNS = ROOT / "runs" / "evidence"
 ENDED = (EXIT_OK, EXIT_LOST, EXIT_DIVERGED)
 TABLE_TIMEOUT_S = 300
+# Between two looks at a run that is to end at a level.
+LOOK_EVERY_S = 15.0
 
 
 class Table:
@@ -123,7 +125,7 @@ class Gatherer:
             self.failed += 1
             print(f"{cell.name}: has not come to its end; see {folder}.log", file=sys.stderr, flush=True)
             return
-        measured = (measure_peer if cell.is_peer else measure)(folder, cell.settings.get("level"))
+        measured = (measure_peer if cell.is_peer else measure)(folder, cell.level)
         numbers = {name: "" if math.isnan(value) else f"{value:.4g}" for name, value in measured.items()}
         table.add({**cell.settings, "run": cell.name, **self._about, **facts, **numbers})
         print(f"{cell.name}: {', '.join(f'{name} {value}' for name, value in numbers.items() if value)}", flush=True)
@@ -145,6 +147,8 @@ class Gatherer:
             # It may have been told meanwhile.
             if self._stopped.is_set():
                 process.terminate()
+            if UNTIL in cell.settings and not cell.is_peer:
+                _stop_at_level(process, folder, cell.settings[UNTIL])
             process.wait()
             self._under_way.discard(process)
 
@@ -155,11 +159,25 @@ class Gatherer:
             process.terminate()
 
 
+def _stop_at_level(process: subprocess.Popen[bytes], folder: Path, level: float) -> None:
+    """Return when a run of ours has ended, or has come to the level and is told to stop."""
+    while process.poll() is None and not has_reached(folder, level):
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(LOOK_EVERY_S)
+    process.terminate()
+
+
 def _end_of(cell: Cell, folder: Path) -> dict[str, int] | None:
     """How a run has ended; None if it has not."""
+    level = cell.settings.get(UNTIL, math.inf)
     if cell.is_peer:
-        return {"exit_code": EXIT_OK, "steps": cell.settings["total_steps"]} if (folder / peer.GAMES).exists() else None
-    if (status := _status(folder)) is None or status.code not in ENDED:
+        if not (folder / peer.GAMES).exists():
+            return None
+        steps = measure_peer(folder, level)["steps_to_level"]
+        return {"exit_code": EXIT_OK, "steps": cell.settings["total_steps"] if math.isnan(steps) else int(steps)}
+    if (status := _status(folder)) is None:
+        return None
+    if status.code not in ENDED and not (status.code == EXIT_STOPPED and has_reached(folder, level)):
         return None
     return {"exit_code": status.code, "starts": status.segment + 1, "steps": status.steps}
 

@@ -41,10 +41,12 @@ import numpy as np
 import pandas as pd
 import peer
 import torch
+from peer import EPISODES
 from torch import nn
 
 from gala_analysis import ball, consensus, gradients
 from gala_analysis.learning_curves import curve
+from gala_analysis.rank_file import RunError
 from gala_analysis.runs import Run, read_run
 from gala_mpi.graphs.measures import gap_of
 from gala_mpi.learning.environments import Simulators
@@ -56,7 +58,6 @@ from gala_mpi.trained.options import RunOptions, configuration
 from gala_mpi.trained.parameters import MEMBERS, find
 from gala_mpi.trained.policy import make_again
 
-EPISODES = 100
 LAST = 0.1
 # In which a unit must show that it lives, in each of GAMES games.
 STEPS = 250
@@ -75,7 +76,7 @@ def measure(folder: Path, level: float | None = None) -> dict[str, float]:
         "dead_units": dead_units(folder),
         "seconds": updates["time_s"].max(),
         **(of_ball(run) if run.size > 1 and run.setting("exchange") != "allreduce" else {}),
-        **({} if level is None else to_level(curve(run, EPISODES, points=sys.maxsize)[EPISODES - 1 :], level)),
+        **({} if level is None else to_level(whole_curve(run), level)),
         **(of_gradients(run) if run.size > 1 and run.rows(gradients.GRADIENTS) else {}),
     }
 
@@ -86,6 +87,22 @@ def measure_peer(folder: Path, level: float | None = None) -> dict[str, float]:
     games["mean_return"] = games["episode_return"].rolling(EPISODES).mean()
     found = {"mean_return": games["episode_return"].tail(EPISODES).mean(), "seconds": games["time_s"].max()}
     return found | ({} if level is None else to_level(games, level))
+
+
+def whole_curve(run: Run) -> pd.DataFrame:
+    """The mean return after each episode, from the first full window on."""
+    return curve(run, EPISODES, points=sys.maxsize)[EPISODES - 1 :]
+
+
+def has_reached(folder: Path, level: float) -> bool:
+    """Whether the files of a run show that it has come to a level. The run may go on, or have no files yet."""
+    try:
+        run = read_run(folder)
+        # Ranks write at different moments. A later mean lacks the episodes of some, and may still change.
+        known_s = run.table("updates", ["time_s", "update"], most=1).groupby("rank")["time_s"].max().min()
+        return bool(to_level(whole_curve(run), level)["seconds_to_level"] < known_s)
+    except RunError:
+        return False
 
 
 def to_level(points: pd.DataFrame, level: float) -> dict[str, float]:
