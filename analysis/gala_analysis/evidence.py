@@ -9,6 +9,9 @@ below 0.0001 in size). A setting that a run took from its preset is left empty, 
 In the figure each run that names --x is a dot, and lines join the medians. It goes to --out (by default the CSV's
 folder), under the CSV's name.
 
+--by names the settings that the table shows. They must tell its lines apart: `--by method` leaves out all that a method
+brings with it.
+
 --slopes fits a power law, by least squares of the logarithms: each number is a constant times a power of each of the
 columns named. It prints the powers with their 95 % intervals. Runs without a value above 0 in these are left out.
 """
@@ -62,6 +65,27 @@ def groups(data: pd.DataFrame, names: list[str]) -> list[tuple[tuple[Any, ...], 
     return [*data.groupby(names, dropna=False)] if names else [((), data)]
 
 
+def shown(data: pd.DataFrame, differing: list[str], by: list[str]) -> list[str]:
+    """The settings that name the lines of the table. Raises RunError if `by` would put unlike runs into one line."""
+    if not by:
+        return differing
+    for name in by:
+        _check_differs("--by", name, differing)
+    if mixed := differing_beside(data, differing, by):
+        raise RunError(f"--by {' '.join(by)}: cannot be used; expected {mixed[0]} in it too, or in --where")
+    return by
+
+
+def _check_differs(option: str, name: str, differing: list[str]) -> None:
+    if name not in differing:
+        raise RunError(f"{option} {name}: cannot be used; expected one of {', '.join(differing) or 'several settings'}")
+
+
+def differing_beside(data: pd.DataFrame, differing: list[str], by: list[str]) -> list[str]:
+    """The settings in which runs differ even if they agree in those of `by`."""
+    return [name for name in differing if data.groupby(by, dropna=False)[name].nunique(dropna=False).max() > 1]
+
+
 def table(data: pd.DataFrame, differing: list[str], numbers: list[str]) -> str:
     """In Markdown."""
     lines = []
@@ -111,7 +135,7 @@ def draw(data: pd.DataFrame, differing: list[str], x: str, numbers: list[str], p
     """One panel a number, one colour for each combination of the settings that differ beside `x`."""
     data = data.dropna(subset=x)
     # One that only follows `x`, as the steps may follow the ranks, would cut each line into dots.
-    others = [name for name in differing if data.groupby(x)[name].nunique(dropna=False).max() > 1]
+    others = differing_beside(data, differing, [x])
     places = {value: place for place, value in enumerate(sorted(data[x].unique()))}
     with drawing(path, 1, len(numbers), (max(4 * len(numbers), 8), 4.4)) as (figure, (panels,)):
         for index, (chosen, runs) in enumerate(groups(data, others)):
@@ -136,6 +160,7 @@ def main(arguments: Sequence[str]) -> None:
     parser.add_argument("table", type=given_path, metavar="CSV", help="runs of a question")
     parser.add_argument("--x", metavar="SETTING", help="what to draw against; without it there is no figure")
     parser.add_argument("--where", nargs="*", default=[], metavar="SETTING=VALUE", help="take these runs alone")
+    parser.add_argument("--by", nargs="+", default=[], metavar="SETTING", help="show these settings alone")
     parser.add_argument("--numbers", nargs="+", metavar="NUMBER", help=f"of {', '.join(NUMBERS + FURTHER)}")
     parser.add_argument("--slopes", nargs="+", default=[], metavar="COLUMN", help="settings or numbers to fit against")
     parser.add_argument("--out", type=given_path, help="folder for the figure; by default that of the CSV")
@@ -146,13 +171,12 @@ def main(arguments: Sequence[str]) -> None:
         if unknown := [name for name in names if name not in known]:
             raise RunError(f"{option} {unknown[0]}: cannot be used; expected one of {', '.join(known)}")
     numbers = args.numbers or NUMBERS
-    say(f"{len(data)} runs", "", table(data, differing, numbers))
+    say(f"{len(data)} runs", "", table(data, shown(data, differing, args.by), numbers))
     if args.slopes:
         say("", *(slopes(data, number, args.slopes) for number in numbers))
     if args.x is None:
         return
-    if args.x not in differing:
-        raise RunError(f"--x {args.x}: cannot be used; expected one of {', '.join(differing) or 'several settings'}")
+    _check_differs("--x", args.x, differing)
     picture = output(args.out or args.table.parent, f"{args.table.stem}.png")
     draw(data, differing, args.x, args.numbers or DRAWN, picture)
     say("", picture)
