@@ -9,8 +9,8 @@ below 0.0001 in size). A setting that a run took from its preset is left empty, 
 In the figure each run that names --x is a dot, and lines join the medians. It goes to --out (by default the CSV's
 folder), under the CSV's name.
 
---by names the settings that the table shows. They must tell its lines apart: `--by method` leaves out all that a method
-brings with it.
+--by names the settings that the table shows. They must tell its lines apart. `--by method` leaves out the settings that
+follow from the method, such as the ranks.
 
 --slopes fits a power law, by least squares of the logarithms: each number is a constant times a power of each of the
 columns named. It prints the powers with their 95 % intervals. Runs without a value above 0 in these are left out.

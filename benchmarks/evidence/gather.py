@@ -47,7 +47,7 @@ from measures import has_reached, measure, measure_peer  # noqa: E402
 
 from gala_analysis.evidence import FACTS, NUMBERS  # noqa: E402
 from gala_mpi.errors import UsageError  # noqa: E402
-from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_LOST, EXIT_OK, EXIT_STOPPED  # noqa: E402
+from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_HELD, EXIT_LOST, EXIT_OK  # noqa: E402
 from gala_mpi.files import write_file  # noqa: E402
 from gala_mpi.status.command import Status, status_of  # noqa: E402
 
@@ -147,24 +147,28 @@ class Gatherer:
             # It may have been told meanwhile.
             if self._stopped.is_set():
                 process.terminate()
-            if UNTIL in cell.settings and not cell.is_peer:
-                _stop_at_level(process, folder, cell.settings[UNTIL])
-            process.wait()
+            # Leaving this waits for the process, also after an error.
+            with process:
+                if UNTIL in cell.settings and not cell.is_peer:
+                    self._stop_at_level(process, folder, cell.settings[UNTIL])
             self._under_way.discard(process)
+
+    def _stop_at_level(self, process: subprocess.Popen[bytes], folder: Path, level: float) -> None:
+        """Return when a run of ours has ended, or has come to the level and is told to stop."""
+        try:
+            while process.poll() is None and not has_reached(folder, level):
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    process.wait(LOOK_EVERY_S)
+        finally:
+            # A second signal would end the run before it has written its checkpoints.
+            if not self._stopped.is_set():
+                process.terminate()
 
     def stop(self) -> None:
         """End the runs that are under way, and begin no more."""
         self._stopped.set()
         for process in [*self._under_way]:
             process.terminate()
-
-
-def _stop_at_level(process: subprocess.Popen[bytes], folder: Path, level: float) -> None:
-    """Return when a run of ours has ended, or has come to the level and is told to stop."""
-    while process.poll() is None and not has_reached(folder, level):
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(LOOK_EVERY_S)
-    process.terminate()
 
 
 def _end_of(cell: Cell, folder: Path) -> dict[str, int] | None:
@@ -175,9 +179,9 @@ def _end_of(cell: Cell, folder: Path) -> dict[str, int] | None:
             return None
         steps = measure_peer(folder, level)["steps_to_level"]
         return {"exit_code": EXIT_OK, "steps": cell.settings["total_steps"] if math.isnan(steps) else int(steps)}
-    if (status := _status(folder)) is None:
+    if (status := _status(folder)) is None or status.code == EXIT_HELD:
         return None
-    if status.code not in ENDED and not (status.code == EXIT_STOPPED and has_reached(folder, level)):
+    if status.code not in ENDED and not (UNTIL in cell.settings and has_reached(folder, level)):
         return None
     return {"exit_code": status.code, "starts": status.segment + 1, "steps": status.steps}
 

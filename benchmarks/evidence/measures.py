@@ -99,8 +99,8 @@ def has_reached(folder: Path, level: float) -> bool:
     try:
         run = read_run(folder)
         # Ranks write at different moments. A later mean lacks the episodes of some, and may still change.
-        known_s = run.table("updates", ["time_s", "update"], most=1).groupby("rank")["time_s"].max().min()
-        return bool(to_level(whole_curve(run), level)["seconds_to_level"] < known_s)
+        known_s = run.table("updates", ["time_s", "update"], most=1).groupby("rank")["time_s"].max()
+        return len(known_s) == run.size and bool(to_level(whole_curve(run), level)["seconds_to_level"] < known_s.min())
     except RunError:
         return False
 
