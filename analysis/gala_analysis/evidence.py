@@ -36,7 +36,7 @@ NUMBERS = ["explained_variance", "dead_units", "greatest_update", "update_norm",
 DRAWN = ["explained_variance", "dead_units", "mean_return"]
 # Not every run has these.
 FURTHER = ["seconds", "radius", "bound", "expected", "radius_to_bound", "sure", "gap"]
-FURTHER += ["steps_to_level", "seconds_to_level", "correlation", "diversity"]
+FURTHER += ["steps_to_level", "seconds_to_level", "correlation", "correlation_error", "diversity"]
 BLIND_BELOW = 1e-4
 
 

@@ -17,7 +17,8 @@ seconds_to_level
 Of several ranks with `sketch_gradients`:
 
 correlation          the mean over the instants, as `gala-mpi-analysis gradients` measures it
-diversity            the median of the same
+correlation_error    the standard error of that mean, if the instants are independent
+diversity            the median over the instants
 
 Of several ranks that do not average their gradients:
 
@@ -115,7 +116,8 @@ def of_gradients(run: Run) -> dict[str, float]:
     """How alike the ranks' own gradients are."""
     found = gradients.measured(run)
     whole = found[found["ranks"] == run.size]
-    return {"correlation": whole["correlation"].mean(), "diversity": whole["diversity"].median()}
+    cosines = whole["correlation"]
+    return {"correlation": cosines.mean(), "correlation_error": cosines.sem(), "diversity": whole["diversity"].median()}
 
 
 def of_ball(run: Run) -> dict[str, float]:

@@ -376,6 +376,7 @@ def test_a_run_that_was_stopped_goes_on_and_gets_one_row(tmp_path: Path) -> None
     # Two ranks in a ring have their mean after one mix.
     assert float(row["radius"]) > 0 and float(row["gap"]) == 1
     assert 0 < float(row["steps_to_level"]) < 30_000 and -1 <= float(row["correlation"]) < 1
+    assert 0 < float(row["correlation_error"]) < 1
     assert gather.Table(path).runs == {cell.name}
     done = analyse("evidence", path)
     assert done.returncode == 0 and f"| 1 | {0 if abs(float(row['explained_variance'])) > 1e-4 else 1} |" in done.stdout
