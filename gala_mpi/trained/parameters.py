@@ -65,7 +65,8 @@ def find(run: Path, names: Sequence[str], config: TrainConfig) -> list[Learned]:
 
     `auto` is the mean, or the best of ranks that do not share what they learn. Raises ConfigError if there is none.
     """
-    if not ranks_with_checkpoints(run):
+    # A rank has its folder before its first checkpoint is whole.
+    if not any(path for rank in ranks_with_checkpoints(run) for path in _looks(run, rank)):
         raise ConfigError("RUN", str(run), "a run with a checkpoint; this one has none yet")
     alone = config.exchange.exchange == "none"
     found: list[Learned] = []

@@ -16,7 +16,7 @@ from several import train_all
 from gala_mpi.eval import command
 from gala_mpi.export.command import report as export
 from gala_mpi.learning.tasks import make_simulators
-from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, CheckpointFolder, ranks_with_checkpoints, read
+from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, CheckpointFolder, read
 from gala_mpi.trained.options import RunOptions, configuration
 from gala_mpi.trained.parameters import find
 from gala_mpi.trained.policy import make_again
@@ -116,7 +116,7 @@ def test_a_run_that_goes_on_is_played_from_its_newest_checkpoints(one_mpi: Mpi, 
         return evaluate(run, "--episodes", "1", "--max-episode-steps", "5")["policies"][0]["update"]
 
     try:
-        wait_while_running(process, lambda: run.exists() and ranks_with_checkpoints(run), "a checkpoint")
+        wait_while_running(process, CheckpointFolder(run, 0).newest_first, "a checkpoint")
         first = update()
         wait_while_running(process, lambda: update() > first, "a newer policy")
     finally:

@@ -135,6 +135,13 @@ def test_a_checkpoint_that_is_gone_or_damaged_is_made_up_for(run: Path, monkeypa
         policies(run, "mean")
 
 
+def test_a_run_that_is_writing_its_first_checkpoint_has_none_yet(run: Path) -> None:
+    for path in [*(run / checkpoint.FOLDER).glob("*/*")]:
+        path.rename(f"{path}.tmp")
+    with pytest.raises(ConfigError, match=r"^RUN: .* expected a run with a checkpoint; this one has none yet"):
+        policies(run, "mean")
+
+
 def test_ranks_that_a_later_start_had_not_are_no_members(run: Path) -> None:
     newest, *_ = CheckpointFolder(run, 0).newest_first()
     last = read(newest, 2**26)
