@@ -670,3 +670,11 @@ def test_only_starts_in_a_row_that_had_their_time_count_against_a_job(why: str, 
         given = {"STEPS": "100", "PREEMPTED": "now"} if why == "preempted" else {"STEPS": steps}
         given |= {**SLURM, "SLURM_RESTART_COUNT": str(restart)}
         assert "into the queue again" in finish(start(tmp_path, environment=environment, given=given), 60).stdout
+
+
+@pytest.mark.parametrize(("ending", "code"), [("exit 0", 0), ("exit 75", 75), ("kill -KILL $$", 137)])
+def test_a_rank_is_outlived_by_a_second_however_it_ends(ending: str, code: int) -> None:
+    """Else MPICH's mpirun may write to a node that has left, and die of SIGPIPE after a run that went well."""
+    outlive = ["sh", str(ROOT / "jobs" / "outlive.sh"), "sh", "-c", f"date +%s.%N; {ending}"]
+    done = subprocess.run(outlive, capture_output=True, text=True, check=False, timeout=120)
+    assert done.returncode == code and time.time() - float(done.stdout) >= 1
