@@ -90,6 +90,11 @@ def about() -> dict[str, str]:
     return {"commit": subprocess.check_output(commit, text=True).strip(), "machine": machine()}
 
 
+def say(line: str) -> None:
+    """Print in one write, so that the lines of two threads cannot run together."""
+    print(f"{line}\n", end="", flush=True)
+
+
 class Gatherer:
     """Makes runs in `folder`, each once, until it is told to stop."""
 
@@ -108,7 +113,7 @@ class Gatherer:
         try:
             claim = FileLock(f"{folder}.lock").acquire(blocking=False)
         except Timeout:
-            print(f"{cell.name}: skipped, as it is under way already", flush=True)
+            say(f"{cell.name}: skipped, as it is under way already")
             self.skipped.append((cell, table))
             return
         with claim:
@@ -128,7 +133,7 @@ class Gatherer:
         measured = (measure_peer if cell.is_peer else measure)(folder, cell.level)
         numbers = {name: "" if math.isnan(value) else f"{value:.4g}" for name, value in measured.items()}
         table.add({**cell.settings, "run": cell.name, **self._about, **facts, **numbers})
-        print(f"{cell.name}: {', '.join(f'{name} {value}' for name, value in numbers.items() if value)}", flush=True)
+        say(f"{cell.name}: {', '.join(f'{name} {value}' for name, value in numbers.items() if value)}")
 
     def _train(self, cell: Cell, folder: Path) -> None:
         """Begin a run, or go on with it, and wait for its end."""
@@ -140,7 +145,7 @@ class Gatherer:
             # The options of a run that was killed before it had noted its settings must be given again.
             options = [*cell.options, "--out" if _status(folder) is None else "--resume", str(folder)]
             command = [launcher(), "-n", ranks, sys.executable, "-m", "gala_mpi", "train", *options]
-        print(f"{cell.name}: {shown} {' '.join(cell.options)}", flush=True)
+        say(f"{cell.name}: {shown} {' '.join(cell.options)}")
         with Path(f"{folder}.log").open("ab") as log:
             process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT)
             self._under_way.add(process)
