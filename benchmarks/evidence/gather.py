@@ -49,6 +49,7 @@ from gala_analysis.evidence import FACTS, NUMBERS  # noqa: E402
 from gala_mpi.errors import UsageError  # noqa: E402
 from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_HELD, EXIT_LOST, EXIT_OK  # noqa: E402
 from gala_mpi.files import write_file  # noqa: E402
+from gala_mpi.output import complain, say  # noqa: E402
 from gala_mpi.status.command import Status, status_of  # noqa: E402
 
 RESULTS = ROOT / "benchmarks" / "results" / "evidence"
@@ -90,11 +91,6 @@ def about() -> dict[str, str]:
     return {"commit": subprocess.check_output(commit, text=True).strip(), "machine": machine()}
 
 
-def say(line: str) -> None:
-    """Print in one write, so that the lines of two threads cannot run together."""
-    print(f"{line}\n", end="", flush=True)
-
-
 class Gatherer:
     """Makes runs in `folder`, each once, until it is told to stop."""
 
@@ -128,7 +124,7 @@ class Gatherer:
             return
         if (facts := _end_of(cell, folder)) is None:
             self.failed += 1
-            print(f"{cell.name}: has not come to its end; see {folder}.log", file=sys.stderr, flush=True)
+            complain(f"{cell.name}: has not come to its end; see {folder}.log")
             return
         measured = (measure_peer if cell.is_peer else measure)(folder, cell.level)
         numbers = {name: "" if math.isnan(value) else f"{value:.4g}" for name, value in measured.items()}
@@ -249,7 +245,7 @@ def main() -> int:
             table = Table(results / f"{question}.csv")
             made = table.runs
             left = [cell for cell in wanted if cell.name not in made]
-            print(f"{question}: {len(left)} runs to make; rows in {results / question}.csv", flush=True)
+            say(f"{question}: {len(left)} runs to make; rows in {results / question}.csv")
             work += [pool.submit(gatherer.gather, cell, table) for cell in left]
         try:
             for one in work:
