@@ -174,6 +174,11 @@ from mpi4py import MPI; print(" ".join(MPI.Get_library_version().split("\n")[0].
                 # Version 4 may never end with it, once a rank has.
                 own+=(--enable-recovery)
             fi
+            # Slurm preempts by SIGTERM to the ranks and to Open MPI's daemons, which would kill the ranks at once.
+            if [[ $scheduler == slurm ]] && env --block-signal=TERM true 2> /dev/null; then
+                export PRTE_MCA_prte_launch_agent="${PRTE_MCA_prte_launch_agent:-env --block-signal=TERM prted}"
+                export OMPI_MCA_orte_launch_agent="${OMPI_MCA_orte_launch_agent:-env --block-signal=TERM orted}"
+            fi
             ;;
         *Intel*)
             # Its mpirun is a script that passes no signal on. Older versions find Slurm's PMI by this variable alone.

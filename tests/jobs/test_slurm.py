@@ -159,13 +159,14 @@ def test_a_job_that_is_preempted_goes_on_later(site: Site, mpis: dict[str, Mpi],
         env |= forked_by(mpis["openmpi"])
     elif started_by == "srun":
         env |= REAL
-    job = site.train(*ENDLESS, **env)
+    job = site.train(*ENDLESS, "--wrapper", "slow:slow_to_stop", **env)
     site.says(job, "steps/s")
     urgent = site.submit("--partition=urgent", "--nodes=2", "--exclusive", "--output=/dev/null", "--wrap=sleep 1")
     site.says(job, "into the queue again")
     assert slurm.exit_code(urgent) == 0
-    # By checkpoints that the ranks have written when they were told.
+    # By checkpoints that the ranks have written when they were told. They had the time to end in order.
     site.says(job, "goes on from")
+    assert "stopped (SIG" in site.log(job) and "has not ended in order" not in site.log(job), site.log(job)
     assert re.search(r"goes on from [1-9]", site.log(job)), site.log(job)
 
 

@@ -35,6 +35,11 @@ def all_slow(env: gymnasium.Env) -> gymnasium.Env:
     return Slow(env)
 
 
+def slow_to_stop(env: gymnasium.Env) -> gymnasium.Env:
+    """A very slow one on every rank: an update takes longer than a launcher waits before it kills."""
+    return Slow(env, 0.2)
+
+
 def held(env: gymnasium.Env) -> gymnasium.Env:
     """A very slow one in a run with all-reduce that starts while the file `hold` is there."""
     return Slow(env, 0.2) if "allreduce" in sys.argv and Path("hold").exists() else env
