@@ -175,9 +175,11 @@ from mpi4py import MPI; print(" ".join(MPI.Get_library_version().split("\n")[0].
                 own+=(--enable-recovery)
             fi
             # Slurm preempts by SIGTERM to the ranks and to Open MPI's daemons, which would kill the ranks at once.
-            if [[ $scheduler == slurm ]] && env --block-signal=TERM true 2> /dev/null; then
-                export PRTE_MCA_prte_launch_agent="${PRTE_MCA_prte_launch_agent:-env --block-signal=TERM prted}"
-                export OMPI_MCA_orte_launch_agent="${OMPI_MCA_orte_launch_agent:-env --block-signal=TERM orted}"
+            # With its whole path: srun would take any file named env, such as the one that uv's installer leaves.
+            local deaf="/usr/bin/env --block-signal=TERM"
+            if [[ $scheduler == slurm ]] && $deaf true 2> /dev/null; then
+                export PRTE_MCA_prte_launch_agent="${PRTE_MCA_prte_launch_agent:-$deaf prted}"
+                export OMPI_MCA_orte_launch_agent="${OMPI_MCA_orte_launch_agent:-$deaf orted}"
             fi
             ;;
         *Intel*)

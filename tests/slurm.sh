@@ -31,7 +31,7 @@
 #     by job and step alone. hydra's mpirun works on both.
 #   - A time limit, and the signal before it (--signal), come up to 60 s early or late: limits are whole minutes.
 #   - Each node claims a GPU, and has none.
-#   - Preemption: sbatch -p urgent pushes jobs of the partition normal out, after SIGTERM and a grace of 20 s. They go back
+#   - Preemption: sbatch -p urgent pushes jobs of the partition normal out, after SIGTERM and a grace of 40 s. They go back
 #     into the queue; those of the partition cheap are over.
 set -euo pipefail
 
@@ -162,7 +162,7 @@ CONF
         ((++port))
     done
     cat >> "$SLURM_CONF" << CONF
-PartitionName=normal Nodes=n[1-2] Default=YES MaxTime=1-0 DefaultTime=10 State=UP PriorityTier=1 GraceTime=20
+PartitionName=normal Nodes=n[1-2] Default=YES MaxTime=1-0 DefaultTime=10 State=UP PriorityTier=1 GraceTime=40
 PartitionName=cheap Nodes=n[1-2] MaxTime=1-0 DefaultTime=10 State=UP PriorityTier=1 GraceTime=5 PreemptMode=CANCEL
 PartitionName=urgent Nodes=n[1-2] MaxTime=1-0 DefaultTime=10 State=UP PriorityTier=10 PreemptMode=OFF
 CONF

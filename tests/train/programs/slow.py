@@ -37,7 +37,7 @@ def all_slow(env: gymnasium.Env) -> gymnasium.Env:
 
 def slow_to_stop(env: gymnasium.Env) -> gymnasium.Env:
     """A very slow one on every rank: an update takes longer than a launcher waits before it kills."""
-    return Slow(env, 0.2)
+    return Slow(env, 0.1)
 
 
 def held(env: gymnasium.Env) -> gymnasium.Env:
