@@ -117,6 +117,7 @@ begin() {
     choose_launcher
     say "$ranks ranks of $cores core(s) on $nodes"
     say "$library, started by: ${launcher[*]}"
+    if [[ $scheduler == slurm ]] && by_open_mpi; then shield_the_daemons; fi
 }
 
 # Which scheduler, job and start this is, and how many ranks on which nodes.
@@ -174,13 +175,6 @@ from mpi4py import MPI; print(" ".join(MPI.Get_library_version().split("\n")[0].
                 # Version 4 may never end with it, once a rank has.
                 own+=(--enable-recovery)
             fi
-            # Slurm preempts by SIGTERM to the ranks and to Open MPI's daemons, which would kill the ranks at once.
-            # With its whole path: srun would take any file named env, such as the one that uv's installer leaves.
-            local deaf="/usr/bin/env --block-signal=TERM"
-            if [[ $scheduler == slurm ]] && $deaf true 2> /dev/null; then
-                export PRTE_MCA_prte_launch_agent="${PRTE_MCA_prte_launch_agent:-$deaf prted}"
-                export OMPI_MCA_orte_launch_agent="${OMPI_MCA_orte_launch_agent:-$deaf orted}"
-            fi
             ;;
         *Intel*)
             # Its mpirun is a script that passes no signal on. Older versions find Slurm's PMI by this variable alone.
@@ -237,6 +231,19 @@ choose_launcher() {
     esac
     command -v "${launcher[0]}" > /dev/null ||
         refuse "${launcher[0]}: not found: load its module in jobs/env.sh, or set GALA_MPI_LAUNCHER to what starts ranks here"
+}
+
+# Slurm preempts by SIGTERM to the ranks and to Open MPI's daemons, which would kill the ranks at once.
+shield_the_daemons() {
+    # With its whole path: srun would take any file named env, such as the one that uv's installer leaves.
+    local deaf="/usr/bin/env --block-signal=TERM"
+    if $deaf true 2> /dev/null; then
+        export PRTE_MCA_prte_launch_agent="${PRTE_MCA_prte_launch_agent:-$deaf prted}"
+        export OMPI_MCA_orte_launch_agent="${OMPI_MCA_orte_launch_agent:-$deaf orted}"
+    else
+        say "/usr/bin/env cannot block a signal (GNU coreutils 8.31 can): if this job is preempted, it loses the work since" \
+            "its last checkpoint; GALA_MPI_LAUNCHER=srun avoids that"
+    fi
 }
 
 srun_has() { srun --mpi=list 2>&1 | grep -w "$1" > /dev/null; }

@@ -215,6 +215,19 @@ def test_a_launcher_finds_nothing_that_would_mislead_it(library: str, tmp_path: 
     assert ("\nOMPI_MCA_osc=sm,rdma,ucx\n" in said) == (library != "MPICH")
 
 
+@pytest.mark.parametrize(("old", "launcher"), [(False, "mpirun"), (True, "mpirun"), (True, "srun")])
+def test_a_job_says_so_if_it_cannot_shield_the_daemons_of_open_mpi(old: bool, launcher: str, tmp_path: Path) -> None:
+    environment = stand_ins(tmp_path, "Open MPI v5.0.11")
+    command(environment, launcher, "env")
+    settings = shutil.copytree(ROOT / "jobs", tmp_path / "jobs") / "env.sh"
+    # In bash a function may take the place of a program with its whole path.
+    settings.write_text(f"{settings.read_text()}\n/usr/bin/env() {{ return {125 if old else 0}; }}\n")
+    given = {**SLURM, "SLURM_SUBMIT_DIR": str(tmp_path)}
+    said = finish(start(tmp_path, environment=environment, launcher=launcher, given=given), 60).stdout
+    assert ("\nPRTE_MCA_prte_launch_agent=/usr/bin/env --block-signal=TERM prted\n" in said) == (not old)
+    assert ("GALA_MPI_LAUNCHER=srun avoids that" in said) == (old and launcher == "mpirun")
+
+
 def test_a_launcher_that_is_not_there_is_told(tmp_path: Path) -> None:
     ended = finish(start(tmp_path, environment=stand_ins(tmp_path), launcher="jsrun -n 2"), 60)
     assert ended.returncode == 2 and ended.stderr.startswith("jsrun: not found"), ended
