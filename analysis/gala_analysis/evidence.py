@@ -38,23 +38,30 @@ DRAWN = ["explained_variance", "dead_units", "mean_return"]
 FURTHER = ["seconds", "radius", "bound", "expected", "radius_to_bound", "sure", "gap"]
 FURTHER += ["steps_to_level", "seconds_to_level", "correlation", "correlation_error", "diversity"]
 BLIND_BELOW = 1e-4
+WHERE_HELP = "take these runs alone; name a setting several times to take several of its values"
 
 
 def read(path: Path, where: list[str]) -> tuple[pd.DataFrame, list[str]]:
-    """Runs for which all of `where` (setting=value) holds, and the settings beside the seed in which they differ."""
+    """The runs that `where` takes, and the settings beside the seed in which they differ.
+
+    Each condition is `setting=value`. A setting that is named several times may have any of those values.
+    """
     data = pd.read_csv(path)
     if absent := [name for name in ("seed", *FACTS, *NUMBERS) if name not in data]:
         raise RunError(f"{path}: has no column {absent[0]}; expected a table of benchmarks/evidence/gather.py")
     settings = [name for name in data if name not in (*FACTS, *NUMBERS, *FURTHER)]
     # Or whole numbers would be 1.0 in a column with gaps.
     data[settings] = data[settings].convert_dtypes()
+    taken: dict[str, pd.Series] = {}
     for condition in where:
         name, _, value = condition.partition("=")
         if name not in settings:
             raise RunError(f"--where {condition}: cannot be used; expected NAME=VALUE of {', '.join(settings)}")
         # 1 is 1.0 too.
         same = pd.to_numeric(data[name], errors="coerce") == pd.to_numeric(value, errors="coerce")
-        data = data[(data[name].astype(object).map(_named) == value) | same.fillna(False)]
+        taken[name] = (data[name].astype(object).map(_named) == value) | same.fillna(False) | taken.get(name, False)
+    for rows in taken.values():
+        data = data.loc[rows]
     if data.empty:
         raise RunError(f"{path}: has no such run yet")
     return data, [name for name in settings if name != "seed" and data[name].nunique(dropna=False) > 1]
@@ -159,7 +166,7 @@ def main(arguments: Sequence[str]) -> None:
     parser = parser_of("evidence", __doc__)
     parser.add_argument("table", type=given_path, metavar="CSV", help="runs of a question")
     parser.add_argument("--x", metavar="SETTING", help="what to draw against; without it there is no figure")
-    parser.add_argument("--where", nargs="*", default=[], metavar="SETTING=VALUE", help="take these runs alone")
+    parser.add_argument("--where", nargs="*", default=[], metavar="SETTING=VALUE", help=WHERE_HELP)
     parser.add_argument("--by", nargs="+", default=[], metavar="SETTING", help="show these settings alone")
     parser.add_argument("--numbers", nargs="+", metavar="NUMBER", help=f"of {', '.join(NUMBERS + FURTHER)}")
     parser.add_argument("--slopes", nargs="+", default=[], metavar="COLUMN", help="settings or numbers to fit against")

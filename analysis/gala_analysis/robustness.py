@@ -27,7 +27,7 @@ import pandas as pd
 
 from gala_analysis import compare
 from gala_analysis.command_line import given_path, output, parser_of, say
-from gala_analysis.evidence import markdown, read
+from gala_analysis.evidence import WHERE_HELP, markdown, read
 from gala_analysis.rank_file import RunError
 from gala_analysis.style import GREY, drawing, look, plain
 
@@ -150,7 +150,7 @@ def main(arguments: Sequence[str]) -> None:
     """The command line."""
     parser = parser_of("robustness", __doc__)
     parser.add_argument("table", type=given_path, metavar="CSV", help="runs of a question")
-    parser.add_argument("--where", nargs="*", default=[], metavar="SETTING=VALUE", help="take these runs alone")
+    parser.add_argument("--where", nargs="*", default=[], metavar="SETTING=VALUE", help=WHERE_HELP)
     parser.add_argument("--methods", nargs="+", default=[], metavar="METHOD", help="these alone, in this order")
     parser.add_argument("--x", metavar="SETTING", help="compare the methods at each value of this setting")
     parser.add_argument("--out", type=given_path, help="folder for the figure; by default that of the CSV")

@@ -45,7 +45,7 @@ from grids import PEER, RANKS, UNTIL, Cell, cells, questions  # noqa: E402
 from host import launcher, machine  # noqa: E402
 from measures import has_reached, measure, measure_peer  # noqa: E402
 
-from gala_analysis.evidence import FACTS, NUMBERS  # noqa: E402
+from gala_analysis.evidence import FACTS, NUMBERS, WHERE_HELP  # noqa: E402
 from gala_mpi.errors import UsageError  # noqa: E402
 from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_HELD, EXIT_LOST, EXIT_OK  # noqa: E402
 from gala_mpi.files import write_file  # noqa: E402
@@ -207,7 +207,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("questions", nargs="*", metavar="QUESTION", help=f"{', '.join(names)}; by default all")
     parser.add_argument("--quick", action="store_true", help="the smallest instance of each alone")
     parser.add_argument("--again", action="store_true", help="repeat published runs, and leave their table as it is")
-    parser.add_argument("--where", nargs="*", default=[], metavar="SETTING=VALUE", help="these runs alone")
+    parser.add_argument("--where", nargs="*", default=[], metavar="SETTING=VALUE", help=WHERE_HELP)
     parser.add_argument("--at-once", type=int, default=cores, help="runs at a time; by default one a core")
     args = parser.parse_args()
     if unknown := set(args.questions) - {*names}:

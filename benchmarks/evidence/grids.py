@@ -77,8 +77,9 @@ class Cell:
         return [text for name, value in given.items() for text in _option(name.replace("_", "-"), value)]
 
     def has(self, conditions: list[str]) -> bool:
-        """Whether all of them hold; each is `setting=value`."""
-        return {*conditions} <= {f"{name}={value}" for name, value in self.settings.items()}
+        """Whether one of them holds for each setting that they name; each is `setting=value`."""
+        met = {name for name, value in self.settings.items() if f"{name}={value}" in conditions}
+        return met == {condition.partition("=")[0] for condition in conditions}
 
 
 def _option(name: str, value: object) -> list[str]:

@@ -58,6 +58,7 @@ def test_settings_that_go_together_are_not_combined_with_each_other(
     (tmp_path / "why.toml").write_text(f"{text}size = [{{ranks = 2}}, {{ranks = 4, topology = 'graphs/a.txt'}}]\n")
     found = grids.cells("why", quick=False)
     assert len(found) == 4 and found[0].settings == {"topology": "ring", "seed": 1, "ranks": 2}
+    assert [cell.settings["seed"] for cell in found if cell.has(["seed=1", "ranks=4", "seed=2"])] == [1, 2]
     (cell,) = (cell for cell in found if cell.has(["ranks=4", "seed=2"]))
     assert cell.options == ["--topology", str(tmp_path / "graphs" / "a.txt"), "--seed", "2", "--preset", "gala-atari"]
 
@@ -312,6 +313,8 @@ def test_a_setting_that_only_some_runs_name_is_empty_for_the_others(tmp_path: Pa
     assert "| hopper |  |  | 1 | 0 | 2,389 |" in done.stdout and "| minatar | A | 64 | 1 |" in done.stdout
     assert len(evidence.read(path, ["simulators=64"])[0]) == 1
     assert list(evidence.read(path, ["simulators="])[0]["preset"]) == ["hopper"]
+    assert list(evidence.read(path, ["env=", "preset=minatar", "env=B"])[0]["env"]) == ["B"]
+    assert list(evidence.read(path, ["simulators=", "simulators=64"])[0]["preset"]) == ["hopper", "minatar"]
 
 
 def test_a_table_leaves_out_only_settings_that_follow_from_those_it_shows(tmp_path: Path) -> None:
