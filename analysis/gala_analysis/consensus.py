@@ -12,6 +12,7 @@ if all updates pulled the ranks apart as much as they can. `expected`: if update
 that tells of ranks that learn different things. Both are empty without gossip, where the number of ranks is not the
 run's, before the first record, and for a while after it was resumed. The bound is sure in a short run with
 --record-every 1 and --wire float32 that was not resumed: there it follows each message. Otherwise it is an estimate.
+The estimate is too low after a large update that was not recorded.
 
 The radii of several runs are drawn in one panel, with --by in one colour for each group.
 
