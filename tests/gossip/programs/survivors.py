@@ -40,6 +40,8 @@ def gossip_until(gossip: gala_mpi.Gossip, act: int, done: Callable[[], bool]) ->
         if met is None and done():
             met = members.Ibarrier()
         time.sleep(0.002)
+    # A rank that is late with its last step would pass on marks of the next act, in which it is to be silent.
+    members.Barrier()
     members.Free()
 
 
