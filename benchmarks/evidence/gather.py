@@ -86,9 +86,13 @@ class Table:
 
 
 def about() -> dict[str, str]:
-    """The commit and the machine, for a row."""
-    commit = ["git", "-C", str(ROOT), "rev-parse", "--short", "HEAD"]
-    return {"commit": subprocess.check_output(commit, text=True).strip(), "machine": machine()}
+    """The commit and the machine, for a row. The commit ends in -dirty if the package differs from it."""
+
+    def git(*words: str) -> str:
+        return subprocess.check_output(["git", "--no-optional-locks", "-C", str(ROOT), *words], text=True).strip()
+
+    dirty = "-dirty" if git("status", "--porcelain", "--", "gala_mpi", "src") else ""
+    return {"commit": git("rev-parse", "--short", "HEAD") + dirty, "machine": machine()}
 
 
 class Gatherer:
@@ -97,7 +101,6 @@ class Gatherer:
     def __init__(self, folder: Path) -> None:
         self._folder, self._stopped = folder, threading.Event()
         self._under_way: set[subprocess.Popen[bytes]] = set()
-        self._about = about()
         self.failed = 0
         self.skipped: list[tuple[Cell, Table]] = []
 
@@ -118,6 +121,8 @@ class Gatherer:
                 self._finish(cell, folder, table)
 
     def _finish(self, cell: Cell, folder: Path, table: Table) -> None:
+        # A driver may run for days, and each run has the code of the moment at which it starts.
+        origin = about()
         if _end_of(cell, folder) is None:
             self._train(cell, folder)
         if self._stopped.is_set():
@@ -128,7 +133,7 @@ class Gatherer:
             return
         measured = (measure_peer if cell.is_peer else measure)(folder, cell.level)
         numbers = {name: "" if math.isnan(value) else f"{value:.4g}" for name, value in measured.items()}
-        table.add({**cell.settings, "run": cell.name, **self._about, **facts, **numbers})
+        table.add({**cell.settings, "run": cell.name, **origin, **facts, **numbers})
         say(f"{cell.name}: {', '.join(f'{name} {value}' for name, value in numbers.items() if value)}")
 
     def _train(self, cell: Cell, folder: Path) -> None:

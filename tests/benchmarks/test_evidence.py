@@ -132,6 +132,28 @@ def test_a_run_is_left_to_the_driver_that_has_it_until_that_one_is_killed(tmp_pa
     assert [*pd.read_csv(path)["mean_return"]] == [5]
 
 
+def test_a_row_names_the_commit_at_which_its_run_began(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def commit() -> str:
+        git = ["git", "-C", str(tmp_path), "-c", "user.name=a", "-c", "user.email=a@b", "-c", "commit.gpgsign=false"]
+        for words in (["init", "-q"], ["commit", "-q", "--allow-empty", "-m", "next"]):
+            subprocess.run([*git, *words], check=True)
+        return subprocess.check_output([*git, "rev-parse", "--short", "HEAD"], text=True).strip()
+
+    def train(_self: object, _cell: Cell, folder: Path) -> None:
+        folder.mkdir()
+        pd.DataFrame({"time_s": [1], "agent_steps": [1], "episode_return": [5]}).to_csv(folder / peer.GAMES)
+        commits.append(commit())
+        (tmp_path / "gala_mpi").mkdir(exist_ok=True)
+        (tmp_path / "gala_mpi" / "new.py").touch()
+
+    monkeypatch.setattr(gather, "ROOT", tmp_path)
+    monkeypatch.setattr(gather.Gatherer, "_train", train)
+    commits, gatherer = [commit()], gather.Gatherer(tmp_path)
+    for seed in (1, 2):
+        gatherer.gather(Cell({"method": grids.PEER, "seed": seed, "total_steps": 1}), gather.Table(tmp_path / "a.csv"))
+    assert [*pd.read_csv(tmp_path / "a.csv", dtype=str)["commit"]] == [commits[0], f"{commits[1]}-dirty"]
+
+
 def test_a_run_that_was_skipped_gets_its_row_at_the_end(questions: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = grids.cells("why", quick=False)
     gather.RUNS.mkdir()
