@@ -18,19 +18,19 @@ T = TypeVar("T")
 CLEARER = (
     (
         r"^Error parsing (\S+): invalid literal for int\(\) with base 10: (.*)",
-        r"\1: \2 cannot be used; expected an integer such as 1_000_000",
+        r"\1: invalid value \2; expected an integer such as 1_000_000",
     ),
     (
         r"^Error parsing (\S+): could not convert string to float: (.*)",
-        r"\1: \2 cannot be used; expected a number such as 0.001",
+        r"\1: invalid value \2; expected a number such as 0.001",
     ),
     (
         r"^Error parsing (\S+): Could not find valid parse for arguments: \[(.*)\]",
-        r"\1: \2 cannot be used; expected other values",
+        r"\1: invalid value \2; expected other values",
     ),
     (
         r"^invalid choice (.*) for argument '(\S+)'\. Expected one of \((.*?),?\)\.",
-        r"\2: \1 cannot be used; expected one of \3",
+        r"\2: invalid value \1; expected one of \3",
     ),
     (r"^Missing value for argument '(\S+)'\. .*", r"\1: no value is given; expected one"),
     (r"^Unrecognized options: (.*)", r"\1: belongs to no option"),
@@ -63,7 +63,7 @@ def _refuse_nothing(args: list[str]) -> None:
         option, equals, value = arg.partition("=")
         if arg == "" or (arg.startswith("--") and equals and not value):
             name = option or (args[index - 1] if index else "")
-            raise UsageError(f"{name}: '' cannot be used; expected a value".lstrip(": "))
+            raise UsageError(f"{name}: invalid value ''; expected a value".lstrip(": "))
 
 
 def help_text(options: type[T], command: str, description: str, default: T | None = None) -> str:

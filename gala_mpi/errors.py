@@ -23,8 +23,18 @@ class ConfigError(UsageError):
     """
 
     def __init__(self, name: str, value: object, allowed: str) -> None:
-        option = name if name.isupper() else f"--{name.replace('_', '-')}"
-        super().__init__(f"{option}: {value!r} cannot be used; expected {allowed}")
+        super().__init__(f"{_option(name)}: invalid value {value!r}; expected {allowed}")
+
+    @classmethod
+    def because(cls, name: str, reason: str) -> ConfigError:
+        """The error of a setting whose value is not simply out of range. `reason` gives the cause and the remedy."""
+        error = cls(name, None, "")
+        error.args = (f"{_option(name)}: {reason}",)
+        return error
+
+
+def _option(name: str) -> str:
+    return name if name.isupper() else f"--{name.replace('_', '-')}"
 
 
 @contextlib.contextmanager

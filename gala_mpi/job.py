@@ -139,7 +139,7 @@ def _start_limit(command: str) -> Iterator[None]:
         within_s = math.nan
     if not 0 < within_s <= LONGEST_START_S:
         allowed = f"a number of seconds above 0, up to {LONGEST_START_S:,.0f}"
-        raise UsageError(f"{START_VARIABLE}: {given!r} cannot be used; expected {allowed}")
+        raise UsageError(f"{START_VARIABLE}: invalid value {given!r}; expected {allowed}")
     complaint = (
         f"gala-mpi {command}: error: MPI has not started within {within_s:g} s ({START_VARIABLE}); some rank has not "
         "come so far: it may have died, or its node is slow\n"

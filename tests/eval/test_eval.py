@@ -231,16 +231,16 @@ def test_the_first_game_is_watched(evaluate: Any, monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize(
     ("args", "message"),
     [
-        (("--episodes", "0"), "--episodes: 0 cannot be used"),
-        (("--policy", "median"), "--policy: 'median' cannot be used; expected mean, best, members, or the number"),
-        (("--policy",), "--policy: '' cannot be used; expected mean, best, members, or the number"),
-        (("--policy", "2"), "--policy: '2' cannot be used; expected .* from 0 to 1"),
-        (("--video", "game.avi"), "--video: 'game.avi' cannot be used; expected a file whose name ends with .mp4"),
+        (("--episodes", "0"), "--episodes: invalid value 0"),
+        (("--policy", "median"), "--policy: invalid value 'median'; expected mean, best, members, or the number"),
+        (("--policy",), "--policy: invalid value ''; expected mean, best, members, or the number"),
+        (("--policy", "2"), "--policy: invalid value '2'; expected .* from 0 to 1"),
+        (("--video", "game.avi"), "--video: invalid value 'game.avi'; expected a file whose name ends with .mp4"),
         (("--video", "no/such/game.gif"), "--video: .* expected a file in a folder that can be written"),
-        (("--sticky-actions", "2"), "--sticky-actions: 2.0 cannot be used; expected a"),
+        (("--sticky-actions", "2"), "--sticky-actions: invalid value 2.0; expected a"),
         (
             ("--sticky-actions", "0.25"),
-            "--sticky-actions: 0.25 cannot be used; expected an Atari game with it, and Cart",
+            "--sticky-actions: invalid value 0.25; expected an Atari game with it, and Cart",
         ),
         (("--watch",), "--watch: .* expected a display; there is none here"),
         (("--env", "Acrobot-v1"), "the run was trained on other observations or actions"),

@@ -110,11 +110,11 @@ def test_what_differs_is_not_written(run: Path, tmp_path: Path, monkeypatch: pyt
     [
         (
             ("--out", "policy.h5"),
-            "--out: 'policy.h5' cannot be used; expected a file whose name ends with .onnx or .pt2",
+            "--out: invalid value 'policy.h5'; expected a file whose name ends with .onnx or .pt2",
         ),
         (("--out", "no/such/policy.onnx"), "--out: .* expected a file in a folder that can be written"),
-        (("--policy", "members"), "--policy: 'members' cannot be used; expected one policy"),
-        (("--policy", "7"), "--policy: '7' cannot be used"),
+        (("--policy", "members"), "--policy: invalid value 'members'; expected one policy"),
+        (("--policy", "7"), "--policy: invalid value '7'"),
     ],
 )
 def test_what_cannot_be_exported_is_one_line(args: tuple[str, ...], message: str, run: Path) -> None:

@@ -400,7 +400,7 @@ def test_large_graphs_stay_practical() -> None:
 
 def test_unknown_names_and_sizes_that_cannot_be_served_are_refused() -> None:
     allowed = f"one of {', '.join(TOPOLOGIES)}, or the path of an edge list"
-    with pytest.raises(ConfigError, match=f"'rung' cannot be used; expected {allowed}"):
+    with pytest.raises(ConfigError, match=f"invalid value 'rung'; expected {allowed}"):
         make_topology("rung", 4)
     with pytest.raises(ConfigError, match=r"'hypercube'.*power of two, not 6"):
         make_topology("hypercube", 6)

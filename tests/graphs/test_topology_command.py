@@ -92,7 +92,7 @@ def test_json_holds_the_measures_and_rebuilds_the_graph(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("args", "named"),
     [
-        (["moebius", "--size", "4"], "'moebius' cannot be used; expected one of ring, "),
+        (["moebius", "--size", "4"], "invalid value 'moebius'; expected one of ring, "),
         ([], " NAME and --size: not given; usage: gala-mpi topology NAME --size INTEGER [OPTIONS]\n"),
         (["ring"], " --size: not given; usage: "),
         (["--size", "4"], " NAME: not given; usage: "),
@@ -103,7 +103,7 @@ def test_json_holds_the_measures_and_rebuilds_the_graph(tmp_path: Path) -> None:
         (["ring", "--size", "four"], "--size"),
         (["hypercube", "--size", "6"], "power of two, not 6"),
         (["ring", "--size", "4", "--ranks-per-node", "0"], "--ranks-per-node: 0 "),
-        (["ring", "--size", "4", "--gamma", "1"], "--gamma: 1.0 cannot be used; expected a number from 0 to 0.9999"),
+        (["ring", "--size", "4", "--gamma", "1"], "--gamma: invalid value 1.0; expected a number from 0 to 0.9999"),
         (["ring", "--size", "4", "--gamma", "nan"], "--gamma: nan "),
         (["ring", "--size", "4", "--draw", "graph.jpg"], "--draw: 'graph.jpg'"),
         (["ring", "--size", "4", "--draw", "missing/graph.png"], "--draw: 'missing/graph.png'"),

@@ -91,7 +91,7 @@ def test_the_reference_preset_holds_the_settings_of_the_reference() -> None:
         (["--simulatorz", "3"], "--simulatorz", "--simulators"),
         (["--simulators"], "--simulators", ""),
         (["--hidden"], "--hidden", "()"),
-        (["--total-steps", "1e6"], "--total-steps", "'1e6' cannot be used; expected an integer such as 1_000_000"),
+        (["--total-steps", "1e6"], "--total-steps", "invalid value '1e6'; expected an integer such as 1_000_000"),
     ],
 )
 def test_a_refusal_is_one_line_with_field_and_value(args: list[str], field: str, value: str) -> None:
@@ -107,7 +107,7 @@ def test_a_refusal_is_one_line_with_field_and_value(args: list[str], field: str,
 def test_a_configuration_that_could_not_be_kept_is_refused(value: str, allowed: str) -> None:
     """Nobody could go on with the run."""
     config = train_command.parse(["--preset", "cartpole", "--env-kwargs", value])
-    with pytest.raises(ConfigError, match=f"--env-kwargs: .*mesh.* cannot be used; expected {allowed}") as refusal:
+    with pytest.raises(ConfigError, match=f"--env-kwargs: invalid value .*mesh.*; expected {allowed}") as refusal:
         train_command.check(config, 1)
     assert len(str(refusal.value)) < 300
 
@@ -257,9 +257,9 @@ def test_every_setting_is_explained_in_the_help() -> None:
     [
         ("--enviroment CartPole-v1", "--enviroment: no such option (is --env meant?)"),
         ("--learning-rat=1 --lr 1", "--learning-rat: no such option (is --learning-rate meant?); --lr: no such option"),
-        ("--algorithm sac", "--algorithm: 'sac' cannot be used; expected one of 'a2c', 'ppo'"),
-        ("--learning-rate fast", "--learning-rate: 'fast' cannot be used; expected a number such as 0.001"),
-        ("--simulators many", "--simulators: 'many' cannot be used; expected an integer such as 1_000_000"),
+        ("--algorithm sac", "--algorithm: invalid value 'sac'; expected one of 'a2c', 'ppo'"),
+        ("--learning-rate fast", "--learning-rate: invalid value 'fast'; expected a number such as 0.001"),
+        ("--simulators many", "--simulators: invalid value 'many'; expected an integer such as 1_000_000"),
         ("--clip-rewards maybe", "maybe: belongs to no option"),
     ],
 )
@@ -323,6 +323,6 @@ def test_a_rate_that_the_limit_hides_is_told(
 
 def test_each_part_of_a_rollout_has_two_steps() -> None:
     args = ["--algorithm", "ppo", "--simulators", "1"]
-    with pytest.raises(ConfigError, match=r"^--minibatches: 4 cannot be used; expected at most 2, as a rollout has 5"):
+    with pytest.raises(ConfigError, match=r"^--minibatches: invalid value 4; expected at most 2, as a rollout has 5"):
         train_command._read(args, 1)
     assert train_command._read([*args, "--minibatches", "2"], 1)[0].learner.minibatches == 2

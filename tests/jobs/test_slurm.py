@@ -374,7 +374,7 @@ def test_what_cannot_be_is_told_in_a_line_with_exit_code_2(site: Site) -> None:
         "each is a run of its own": site.train(*QUICK, GALA_MPI_LAUNCHER="srun", GALA_MPI_PMI="none"),
         "nothing-here: not found": site.train(*QUICK, GALA_MPI_LAUNCHER="nothing-here"),
         "is no virtual environment": site.train(*QUICK, GALA_MPI_ENV=str(site.folder)),
-        "--out: '/proc/run' cannot be used; expected a folder that can be written": site.train(
+        "--out: invalid value '/proc/run'; expected a folder that can be written": site.train(
             *QUICK, GALA_MPI_OUT="/proc/run"
         ),
     }

@@ -84,7 +84,7 @@ def test_a_state_goes_on_in_other_groups() -> None:
 
 @pytest.mark.parametrize("groups", [0, 4, 7, 12])
 def test_groups_are_of_one_size(groups: int) -> None:
-    with pytest.raises(ConfigError, match=rf"^--simulator-groups: {groups} cannot be used; expected a"):
+    with pytest.raises(ConfigError, match=rf"^--simulator-groups: invalid value {groups}; expected a"):
         dataclasses.replace(CARTPOLE, simulator_groups=groups)
 
 

@@ -223,5 +223,5 @@ def test_a_layer_whose_dropout_is_0_is_taken() -> None:
     ],
 )
 def test_a_network_that_does_not_fit_is_refused(network: str, space: spaces.Space, complaint: str) -> None:
-    with pytest.raises(ConfigError, match=f"^--network: '{network}' cannot be used; .*{complaint}"):
+    with pytest.raises(ConfigError, match=f"^--network: invalid value '{network}'; .*{complaint}"):
         policy_for(space, spaces.Discrete(2), generator(), network=network)

@@ -166,7 +166,7 @@ def test_without_its_simulator_a_task_is_refused_with_the_way_to_get_it(
     with pytest.raises(ConfigError) as refused:
         check_environment(EnvironmentConfig(env=env))
     allowed = f"{module} to be installed: pip install 'gala-mpi[{extra}]'"
-    assert str(refused.value) == f"--env: '{env}' cannot be used; expected {allowed}"
+    assert str(refused.value) == f"--env: invalid value '{env}'; expected {allowed}"
 
 
 @pytest.mark.parametrize(
@@ -182,7 +182,7 @@ def test_without_its_simulator_a_task_is_refused_with_the_way_to_get_it(
     ],
 )
 def test_an_id_that_is_not_known_is_refused_with_those_that_may_be_meant(env: str, meant: str) -> None:
-    with pytest.raises(ConfigError, match=f"^--env: '{env}' cannot be used; expected {meant}"):
+    with pytest.raises(ConfigError, match=f"^--env: invalid value '{env}'; expected {meant}"):
         check_environment(EnvironmentConfig(env=env))
 
 

@@ -34,7 +34,7 @@ def test_the_others_end(mpi: Mpi, command: str, late: int) -> None:
 def test_a_limit_that_is_none_is_refused_in_one_line(one_mpi: Mpi, limit: str) -> None:
     done = one_mpi.run(2, "-m", "gala_mpi", "train", env={VARIABLE: limit})
     assert done.returncode == 2
-    assert done.stderr.count("error:") == 1 and f"{VARIABLE}: '{limit}' cannot be used; expected" in done.stderr
+    assert done.stderr.count("error:") == 1 and f"{VARIABLE}: invalid value '{limit}'; expected" in done.stderr
 
 
 @pytest.mark.parametrize("compiler", [True, False])

@@ -102,7 +102,7 @@ def test_what_is_no_run_is_told(damage: str, run: Path) -> None:
         (run / "lease.json").write_text(json.dumps({"run_id": run_id_of(run), "segment": 0, "code": "0"}))
     else:
         (run / damage).write_text("nothing")
-    with pytest.raises(UsageError, match=f"^RUN: '{run}' cannot be used; expected the folder of a run"):
+    with pytest.raises(UsageError, match=f"^RUN: invalid value '{run}'; expected the folder of a run"):
         report([str(run)])
 
 
@@ -111,7 +111,7 @@ def test_what_is_no_run_among_several_has_a_line_of_its_own(run: Path, tmp_path:
     picture.touch()
     said, code = report([str(picture), str(run)])
     first, second = said.splitlines()
-    assert first.startswith(f"RUN: '{picture}' cannot be used") and second.startswith(f"{run}: finished") and code == 2
+    assert first.startswith(f"RUN: invalid value '{picture}'") and second.startswith(f"{run}: finished") and code == 2
     assert "error" in json.loads(report(["--json", str(picture), str(run)])[0].splitlines()[0])
 
 

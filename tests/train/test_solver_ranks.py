@@ -47,7 +47,7 @@ def test_as_many_groups_as_can_be_lie_on_one_node(nodes: list[int], size: int) -
     ("env", "shared", "allowed"), [("CartPole-v1", 4, "a divisor of .* 6"), ("ALE/Pong-v5", 2, "1 for an Atari game")]
 )
 def test_what_cannot_be_shared_is_refused(env: str, shared: int, allowed: str) -> None:
-    with pytest.raises(ConfigError, match=f"--ranks-per-simulator: {shared} cannot be used; expected {allowed}"):
+    with pytest.raises(ConfigError, match=f"--ranks-per-simulator: invalid value {shared}; expected {allowed}"):
         check(TrainConfig(environment=EnvironmentConfig(env=env, ranks_per_simulator=shared)), 6)
 
 

@@ -71,7 +71,7 @@ def test_an_edge_list_that_rank_0_has_not_is_refused_at_once(
     mpi = apart(one_mpi, tmp_path, {}, {"edges.txt": RING})
     done = mpi.run(size, *args_of(command, tmp_path), "--topology", "/proc/self/cwd/edges.txt")
     assert done.returncode == 2, done.stderr
-    assert "--topology: '/proc/self/cwd/edges.txt' cannot be used" in one_line(done.stderr, command)
+    assert "--topology: invalid value '/proc/self/cwd/edges.txt'" in one_line(done.stderr, command)
     assert not (tmp_path / "run").exists()
 
 

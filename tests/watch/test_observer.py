@@ -195,8 +195,8 @@ def test_plain_text_for_logs_and_pipes(tmp_path: Path, capsys: pytest.CaptureFix
     ("args", "said"),
     [
         ([], r"^RUN: not given; usage: gala-mpi watch RUN \[OPTIONS\]"),
-        (["nowhere"], "^RUN: 'nowhere' cannot be used; expected the folder of a run"),
-        (["run", "--every-s", "0"], r"^--every-s: 0\.0 cannot be used; expected a number of seconds from 0\.1 on"),
+        (["nowhere"], "^RUN: invalid value 'nowhere'; expected the folder of a run"),
+        (["run", "--every-s", "0"], r"^--every-s: invalid value 0\.0; expected a number of seconds from 0\.1 on"),
     ],
 )
 def test_what_cannot_be_watched_is_told(args: list[str], said: str) -> None:
