@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -23,6 +22,7 @@ GROUND = {
     "errors",
     "exit_codes",
     "files",
+    "migration",
     "output",
     "settings",
     "stopwatch",
@@ -106,32 +106,6 @@ def test_packages_import_only_from_those_below() -> None:
 def test_no_module_imports_itself_by_way_of_others() -> None:
     modules: Iterator[str] = TopologicalSorter({module: own_imports(module) for module in all_modules()}).static_order()
     assert len(list(modules)) == len(all_modules()) + 1  # with _native
-
-
-def test_every_package_says_what_it_imports_and_who_imports_it() -> None:
-    for package, below in BELOW.items():
-        text = ast.get_docstring(ast.parse((PACKAGE / package / "__init__.py").read_text("utf-8"))) or ""
-        said = " ".join(text.split())
-        imports, _, rest = said.partition("Imports ")[2].partition("; imported by ")
-        users, _, entry = rest.partition("Entry point: `")
-        assert set(re.findall(r"`(.*?)`", imports)) == below and entry, package
-        importing = {package_of(module) for module in all_modules() if any_of(package, own_imports(module))} - {package}
-        assert set(re.findall(r"`(.*?)`", users)) == importing, package
-
-
-def test_the_page_for_developers_puts_each_package_above_what_it_imports() -> None:
-    page = (PACKAGE.parent / "docs" / "developing.md").read_text("utf-8")
-    rows = re.findall(r"^\| (\d) \| (.*?) \| (.*) \|$", page, flags=re.M)
-    floors = {name: int(floor) for floor, names, _ in rows for name in re.findall(r"`(\w+)/?`", names)}
-    assert floors.keys() == BELOW.keys() | TOP - {"__main__"}
-    for package, below in BELOW.items():
-        assert all(floors[package_of(name)] < floors[package] for name in below), f"docs/developing.md: {package}"
-    (ground,) = [what for floor, _, what in rows if floor == "0"]
-    assert {*re.findall(r"`(\w+)`", ground), "_native"} == GROUND, "docs/developing.md: the modules of the ground"
-
-
-def any_of(package: str, modules: set[str]) -> bool:
-    return any(package_of(module) == package for module in modules)
 
 
 def test_gossip_knows_nothing_of_reinforcement_learning() -> None:

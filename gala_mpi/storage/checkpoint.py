@@ -24,9 +24,9 @@ from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
 from gala_mpi.files import first_line, read_file, regular_file, sync_folder, write_file
+from gala_mpi.migration import CHECKPOINT_FORMAT, check_format, upgrade_settings, upgrade_tensors
 
 FOLDER = "checkpoints"
-FORMAT = 1
 BEST = "best.safetensors"
 # What the names of the policy's tensors begin with.
 PARAMETERS = "parameters."
@@ -82,8 +82,9 @@ class Facts:
             values = json.loads(text)
         except RecursionError as error:
             raise ValueError("facts are nested too deeply") from error
-        if not isinstance(values, dict) or values.pop("format", None) != FORMAT:
-            raise ValueError(f"the format is not {FORMAT}")
+        if not isinstance(values, dict):
+            raise ValueError("its metadata is not a JSON object")
+        version = check_format(values.pop("format", None), CHECKPOINT_FORMAT)
         expected = [field.name for field in dataclasses.fields(cls)]
         if sorted(values) != sorted(expected):
             raise ValueError(f"the facts are not {', '.join(expected)}")
@@ -113,11 +114,11 @@ class Facts:
             _check_number("neighbours", value, int)
             if not re.fullmatch(r"[0-9]{1,7}", key):
                 raise ValueError(f"neighbours: {key!r} is no rank")
-        return cls(**values)
+        return cls(**values | {"config": upgrade_settings(values["config"], version)})
 
     def to_json(self) -> str:
         """What `from_json` reads."""
-        return json.dumps({"format": FORMAT, **dataclasses.asdict(self)})
+        return json.dumps({"format": CHECKPOINT_FORMAT, **dataclasses.asdict(self)})
 
 
 def task_of(config: dict[str, Any]) -> str:
@@ -176,7 +177,7 @@ def decode(data: bytes) -> tuple[Facts, Tensors]:
         raise ValueError(f"it is no checkpoint of gala-mpi ({first_line(error)})") from error
     if found != digest:
         raise ValueError("its content is not what was written (the digest differs)")
-    return Facts.from_json(text), tensors
+    return Facts.from_json(text), upgrade_tensors(tensors)
 
 
 def _metadata(header: bytes) -> dict[str, Any]:
