@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import contextlib
-import difflib
 import io
 import re
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast, get_origin
 
 import tyro
 
-from gala_mpi import settings
-from gala_mpi.errors import UsageError
+from gala_mpi import settings, spellings
+from gala_mpi.errors import UsageError, abridged
 
 T = TypeVar("T")
 # What the parser says, and what is said instead.
 CLEARER = (
     (
         r"^Error parsing (\S+): invalid literal for int\(\) with base 10: (.*)",
-        r"\1: invalid value \2; expected an integer such as 1_000_000",
+        rf"\1: invalid value \2; expected {spellings.AN_INTEGER}",
     ),
     (
         r"^Error parsing (\S+): could not convert string to float: (.*)",
@@ -26,20 +25,21 @@ CLEARER = (
     ),
     (
         r"^Error parsing (\S+): Could not find valid parse for arguments: \[(.*)\]",
-        r"\1: invalid value \2; expected other values",
+        r"\1: invalid value \2; expected values separated by spaces",
     ),
     (
         r"^invalid choice (.*) for argument '(\S+)'\. Expected one of \((.*?),?\)\.",
         r"\2: invalid value \1; expected one of \3",
     ),
-    (r"^Missing value for argument '(\S+)'\. .*", r"\1: no value is given; expected one"),
-    (r"^Unrecognized options: (.*)", r"\1: belongs to no option"),
+    (r"^Missing value for argument '(\S+)'\. .*", r"\1: a value is required"),
+    (r"^Unrecognized options: (.*)", r"\1: unexpected argument; no option before it takes this value"),
 )
 
 
 def parse(options: type[T], command: str, description: str, args: list[str], default: T | None = None) -> T:
     """The `options` that `args` describe, on top of `default`. Raises UsageError, whose text is one line."""
     _refuse_nothing(args)
+    args = canonical(options, args)
     said = io.StringIO()
     try:
         with contextlib.redirect_stderr(said), contextlib.redirect_stdout(said):
@@ -49,12 +49,64 @@ def parse(options: type[T], command: str, description: str, args: list[str], def
         line = " ".join(lines)
         # The parser names what it misses, or cannot read, before what it does not know; and what stands behind that.
         if unknown := _unknown(args, found):
-            raise UsageError(f"{'; '.join(unknown)} (see gala-mpi {command} --help)") from error
+            raise UsageError(f"{abridged('; '.join(unknown))} (see gala-mpi {command} --help)") from error
         if missing := _missing(lines, found):
             raise UsageError(f"{' and '.join(missing)}: not given; {settings.usage(command, found)}") from error
         for pattern, ours in CLEARER:
             line = re.sub(pattern, ours, line)
-        raise UsageError(f"{line} (see gala-mpi {command} --help)") from error
+        raise UsageError(f"{abridged(line)} (see gala-mpi {command} --help)") from error
+
+
+def canonical(options: type, args: list[str]) -> list[str]:
+    """`args` with aliases, choices, whole numbers and lists spelled as the dataclass `options` spells them.
+
+    `--lr=1 --algorithm PPO --hidden 1k,64` becomes `--learning-rate=1 --algorithm ppo --hidden 1000 64`. What is not
+    understood is left for `parse` to refuse: this never raises, and a second call changes nothing.
+    """
+    hints = settings.hints(options)
+    found: list[str] = []
+    # The setting that the next argument is a value of.
+    name: str | None = None
+    for index, arg in enumerate(args):
+        if arg == "--":
+            return [*found, *args[index:]]
+        if arg.startswith("--"):
+            given, equals, value = arg.partition("=")
+            option, name = _option(given, hints)
+            if not equals:
+                found.append(option)
+                continue
+            values = _values(name, hints[name], value) if name else [value]
+            found += [f"{option}={values[0]}"] if len(values) == 1 else [option, *values]
+        else:
+            found += _values(name, hints[name], arg) if name else [arg]
+        if name and get_origin(hints[name]) is not tuple:
+            name = None
+    return found
+
+
+def _option(given: str, hints: dict[str, Any]) -> tuple[str, str | None]:
+    """An option's own spelling, and the name of its setting if it has one."""
+    for prefix in ("--", "--no-"):
+        if name := spellings.setting_name(given.replace("_", "-").removeprefix(prefix), hints):
+            return prefix + name.replace("_", "-"), name
+    return given, None
+
+
+def _values(name: str, hint: Any, text: str) -> list[str]:
+    """The values that one argument gives a setting."""
+    kinds = settings.accepted(hint)
+    if str in kinds:
+        return [spellings.named_choice(name, text)]
+    if int in kinds and get_origin(hint) is tuple:
+        numbers = spellings.integers(text)
+        return [text] if numbers is None or not text else [str(number) for number in numbers]
+    if int in kinds and (number := spellings.integer(text)) is not None:
+        return [str(number)]
+    choices = [kind for kind in kinds if isinstance(kind, str)]
+    if type(None) in kinds and (int in kinds or float in kinds):
+        choices.append("None")
+    return [spellings.choice(text, choices)]
 
 
 def _refuse_nothing(args: list[str]) -> None:
@@ -101,10 +153,9 @@ def _unknown(args: list[str], found: list[settings.Section]) -> list[str]:
 
 def _meant(given: str, names: set[str]) -> str:
     """A question after the option that may be meant by one that there is not, if any is like it."""
-    bare = {name.removeprefix("--"): name for name in sorted(names)}
-    word = given.removeprefix("--")
-    like = difflib.get_close_matches(word, bare, 1, 0.75) or [name for name in bare if word.startswith(name)]
-    return f" (is {bare[like[0]]} meant?)" if like else ""
+    bare = {name[2:].replace("-", "_"): name for name in names if name.startswith("--")}
+    like = spellings.similar_name(given.removeprefix("--"), bare)
+    return f" (did you mean {bare[like]}?)" if like else ""
 
 
 def _lines(box: str) -> list[str]:

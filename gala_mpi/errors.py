@@ -9,6 +9,8 @@ from pathlib import Path
 
 from gala_mpi.exit_codes import EXIT_CONFIG
 
+LONGEST_QUOTE = 400
+
 
 class UsageError(Exception):
     """What the user asked for cannot be done; the text is the one line that says why."""
@@ -23,7 +25,7 @@ class ConfigError(UsageError):
     """
 
     def __init__(self, name: str, value: object, allowed: str) -> None:
-        super().__init__(f"{_option(name)}: invalid value {value!r}; expected {allowed}")
+        super().__init__(f"{_option(name)}: invalid value {abridged(repr(value))}; expected {allowed}")
 
     @classmethod
     def because(cls, name: str, reason: str) -> ConfigError:
@@ -31,6 +33,12 @@ class ConfigError(UsageError):
         error = cls(name, None, "")
         error.args = (f"{_option(name)}: {reason}",)
         return error
+
+
+def abridged(text: str) -> str:
+    """The text, without its middle if it is too long for a one-line message."""
+    half = LONGEST_QUOTE // 2
+    return text if len(text) <= LONGEST_QUOTE else f"{text[:half]}...{text[-half:]}"
 
 
 def _option(name: str) -> str:
@@ -44,7 +52,7 @@ def reaching(name: str, value: object) -> Iterator[None]:
         yield
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or str(error)
-        raise ConfigError(name, str(value), f"a path that can be reached ({reason})") from error
+        raise ConfigError(name, str(value), f"an accessible path ({reason})") from error
 
 
 def at_home(name: str, path: Path) -> Path:
@@ -54,7 +62,7 @@ def at_home(name: str, path: Path) -> Path:
     try:
         return path.expanduser()
     except RuntimeError as error:
-        raise ConfigError(name, str(path), f"a user whose home is known after ~ ({error})") from error
+        raise ConfigError(name, str(path), f"an existing user name after ~ ({error})") from error
 
 
 def check_writable(name: str, path: Path, allowed: str = "a file in a folder that can be written") -> None:

@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
+from gala_mpi.spellings import ALIASES
+
 # Wide enough for most names with their values; longer ones have a line of their own.
 NAME_WIDTH = 26
 WIDEST = 120
@@ -63,6 +65,22 @@ def sections(options: type, default: object | None = None) -> list[Section]:
     if nested:
         return [_section(field.name, getattr(default, field.name)) for field in nested]
     return [_section("options", default)]
+
+
+def hints(options: type) -> dict[str, Any]:
+    """The annotation of each setting of a command or a section, by the name that a user writes."""
+    found = {}
+    for name, hint in get_type_hints(options).items():
+        nested = isinstance(hint, type) and dataclasses.is_dataclass(hint)
+        # A Python keyword has a trailing underscore as a field.
+        found |= hints(hint) if nested else {name.rstrip("_"): hint}
+    return found
+
+
+def accepted(hint: Any) -> list[Any]:
+    """The types and the literal choices that an annotation allows for one value, or for each item of a tuple."""
+    parts = [part for part in get_args(hint) if part is not Ellipsis]
+    return [kind for part in parts for kind in accepted(part)] or [hint]
 
 
 def usage(command: str, found: Sequence[Section]) -> str:
@@ -116,6 +134,8 @@ def _setting(name: str, hint: Any, value: object, meaning: str) -> Setting:
     if any("Positional" in repr(extra) for extra in extras):
         return Setting(name.upper(), "..." if get_origin(hint) is tuple else "", "", meaning)
     option = f"--{name.replace('_', '-')}"
+    if name in ALIASES:
+        meaning += f" Alias: {', '.join('--' + alias.replace('_', '-') for alias in ALIASES[name])}."
     if any("Append" in repr(extra) for extra in extras):
         return Setting(option, _values(get_args(hint)[0]), _as_text(value), meaning)
     if hint is bool:
