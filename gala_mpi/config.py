@@ -6,9 +6,7 @@ allowed raises ConfigError, whose text is the one line a user sees.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import json
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -16,6 +14,7 @@ from typing import Annotated, Any, Literal
 import tyro
 
 from gala_mpi.errors import ConfigError, at_home
+from gala_mpi.keywords import keyword
 
 # Given again and again, one value each time.
 Repeated = tyro.conf.UseAppendAction[tuple[str, ...]]
@@ -51,8 +50,8 @@ class EnvironmentConfig:
     """Gymnasium id: an Atari game (ALE/Pong-v5), a MinAtar game (MinAtar/Breakout-v1), or any other that is registered
     (CartPole-v1); module:Id-v0 imports the module first, which registers it."""
     env_kwargs: Repeated = ()
-    """An argument for the environment, as key=value. The value is read as JSON if it can be, else as text. Repeat the
-    option for each argument; in a preset write a table."""
+    """An argument for the environment, as key=value. The value is JSON, a Python literal such as (128,64), or else
+    text. Repeat the option for each argument; in a preset write a table."""
     import_: Annotated[Repeated, tyro.conf.arg(name="import")] = ()
     """A module to import first, such as one that registers environments. Repeat the option for each."""
     wrapper: Repeated = ()
@@ -61,6 +60,9 @@ class EnvironmentConfig:
     max_episode_steps: int | None = None
     """Steps after which an episode is truncated; by default the environment's own limit, and 10,000 for MinAtar, which
     has none."""
+    scale_actions: bool = True
+    """Continuous actions: map the policy's range of -1 to 1 onto the bounds of the action space. If off, actions are
+    only clipped to the bounds."""
     simulators: int = 16
     """Simulators of each rank."""
     simulator_groups: int = 1
@@ -113,7 +115,7 @@ class EnvironmentConfig:
     @property
     def keywords(self) -> dict[str, Any]:
         """What `env_kwargs` says, by name."""
-        return dict(map(_keyword, self.env_kwargs))
+        return dict(map(keyword, self.env_kwargs))
 
     @property
     def code(self) -> list[tuple[str, str]]:
@@ -121,18 +123,6 @@ class EnvironmentConfig:
         named = [("--env", self.env)] if ":" in self.env else []
         named += [("--import", module) for module in self.import_]
         return named + [("--wrapper", wrapper) for wrapper in self.wrapper]
-
-
-def _keyword(text: str) -> tuple[str, Any]:
-    """Name and value of key=value. Raises ConfigError."""
-    name, equals, value = text.partition("=")
-    if not equals or not name.isidentifier():
-        raise ConfigError("env_kwargs", text, "key=value, such as gravity=-5")
-    if value in ("True", "False", "None"):
-        raise ConfigError("env_kwargs", text, "a value in JSON: true, false or null")
-    with contextlib.suppress(ValueError, RecursionError):
-        return name, json.loads(value)
-    return name, value
 
 
 NETWORKS = ("auto", "mlp", "gala-cnn", "nature-cnn", "small-cnn", "impala")
@@ -152,7 +142,11 @@ class PolicyConfig:
     activation: Literal["tanh", "relu"] = "tanh"
     """Activation of these hidden layers. The networks for images always have ReLU."""
     initial_log_std: float = 0.0
-    """Continuous actions: logarithm of their standard deviation at the start. Training changes it."""
+    """Continuous actions: logarithm of their standard deviation at the start. With --scale-actions its unit is half
+    the range of the action."""
+    image_scale: float | None = None
+    """Divisor of image observations. None: the upper bound of their space. For a grid of small codes in a Box(0, 255),
+    give about the largest code."""
     core: Literal["none", "gru", "lstm"] = "none"
     """A recurrent layer, with which the policy remembers the episode: gru, lstm, or none."""
     core_size: int = 128
@@ -163,6 +157,7 @@ class PolicyConfig:
             raise ConfigError("network", self.network, f"one of {', '.join(NETWORKS)}, or module:function")
         if not self.hidden or not all(0 < width < 2**20 for width in self.hidden):
             raise ConfigError("hidden", self.hidden, "one or more widths from 1 to 2**20 - 1")
+        _above_zero(self, "image_scale")
         _at_least(self, 1, "core_size", below=2**20)
         if not abs(self.initial_log_std) <= 20:
             raise ConfigError("initial_log_std", self.initial_log_std, "a number from -20 to 20")
@@ -239,6 +234,9 @@ class LearnerConfig:
     their policies."""
     normalise_rewards: bool = False
     """Divide rewards by the running standard deviation of the discounted return. Recorded returns are not scaled."""
+    variance_floor: Literal["relative", "absolute"] = "relative"
+    """The term added to running variances of observations and returns. relative: it shrinks with the values, so any
+    unit works; absolute: 1e-8, which hides variation below 1e-4."""
     precision: Literal["float32", "bfloat16", "auto"] = "float32"
     """Number format in which the network computes, except for its last layers. Parameters, gradients and the optimiser
     always use float32. bfloat16 is faster on a CPU with AMX or AVX512_BF16, and much slower on most others. auto: each

@@ -58,7 +58,9 @@ def _drawn(config: EnvironmentConfig) -> Shown:
         # Real numbers go from 0 to 1.
         return (picture * 255 if picture.dtype.kind == "f" else picture).astype(np.uint8, copy=False)
 
-    return Shown(Simulators(vector_env), look, env.metadata.get("render_fps", FRAMES_A_S))
+    return Shown(
+        Simulators(vector_env, scale_actions=config.scale_actions), look, env.metadata.get("render_fps", FRAMES_A_S)
+    )
 
 
 class _Twin(VectorWrapper[Any, Any, Any, Any, Any]):

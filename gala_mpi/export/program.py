@@ -3,8 +3,8 @@
 observations (N, ...)    as the environment gives them; of a Dict and the like as flat rows, float32
 state (N, state_size)    of a recurrent policy alone; zeros where a game begins
 ->
-actions (N, ...)         the likeliest ones, as the environment takes them: shifted or clipped
-outputs (N, width)       what the distribution of actions is made of: logits, or means
+actions (N, ...)         the likeliest ones, as the environment takes them: shifted, or scaled and clipped
+outputs (N, width)       what the distribution of actions is made of: logits, or means before scaling
 values (N,)              of the states, as they were learned
 new_state                of a recurrent policy alone
 """
@@ -43,6 +43,11 @@ class Program(nn.Module):
         self.recurrent = policy.state_size > 0
         for name in ("low", "high", "start"):
             self.register_buffer(name, torch.as_tensor(np.asarray(getattr(actions.space, name, 0))), persistent=False)
+        self._scaled = actions.scaling is not None
+        # In float32 unless the space has more: not every runtime has float64.
+        dtype = torch.float64 if actions.space.dtype == np.float64 else torch.float32
+        for name, values in zip(("centre", "half_range"), actions.scaling or (), strict=False):
+            self.register_buffer(name, torch.tensor(values, dtype=dtype), persistent=False)
 
     @property
     def names(self) -> tuple[list[str], list[str]]:
@@ -63,6 +68,9 @@ class Program(nn.Module):
         space = self._space
         rows = self._policy.distribution.mode(outputs).reshape(-1, *(space.shape or ()))
         if isinstance(space, spaces.Box):
+            if self._scaled:
+                centre = self.get_buffer("centre")
+                rows = rows.to(centre.dtype) * self.get_buffer("half_range") + centre
             # An output is not to be another one too.
             rows = torch.minimum(torch.maximum(rows, self.get_buffer("low")), self.get_buffer("high")).clone()
         else:
@@ -92,6 +100,17 @@ def _likely(space: Space) -> Space:
     return space
 
 
+def _same_actions(actions: Actions, found: npt.NDArray[Any], taken: npt.NDArray[Any]) -> bool:
+    """Whether they are equal, but for the rounding of their scaling."""
+    if found.dtype != taken.dtype or found.shape != taken.shape:
+        return False
+    if actions.scaling is None:
+        return np.array_equal(found, taken)
+    centre, half_range = actions.scaling
+    rounding = 4 * np.finfo(taken.dtype).eps * (np.abs(centre) + half_range + np.abs(taken))
+    return bool((np.abs(found - taken) <= rounding).all())
+
+
 def differences(policy: Policy, actions: Actions, inputs: Arrays, found: Arrays) -> Iterator[str]:
     """In what the exported program's results `found` are not those of the policy itself."""
     observations = torch.from_numpy(inputs[OBSERVATIONS])
@@ -103,5 +122,5 @@ def differences(policy: Policy, actions: Actions, inputs: Arrays, found: Arrays)
     for name, tensor in expected.items():
         if name in found and not np.allclose(found[name], tensor.numpy(), rtol=1e-3, atol=1e-4):
             yield f"{name} by up to {np.abs(found[name] - tensor.numpy()).max():.2g}"
-    if found[ACTIONS].dtype != taken.dtype or not np.array_equal(found[ACTIONS], taken):
+    if not _same_actions(actions, found[ACTIONS], taken):
         yield f"{ACTIONS} ({found[ACTIONS].dtype} {found[ACTIONS].shape}, not {taken.dtype} {taken.shape})"

@@ -71,12 +71,13 @@ class Simulators:
         clip_rewards: bool = False,
         episodic_life: bool = False,
         fire_after_life: bool = False,
+        scale_actions: bool = False,
     ) -> None:
         """Raises SpaceError if the environment's spaces cannot be served."""
         self.groups, one = groups, groups[0]
         self.count = len(groups) * one.num_envs
         self.observations = Observations.of(one.single_observation_space)
-        self.actions = Actions.of(one.single_action_space)
+        self.actions = Actions.of(one.single_action_space, scaled=scale_actions)
         spaces = [(env.single_observation_space, env.single_action_space) for env in groups]
         if any(others != spaces[0] for others in spaces):
             raise SpaceError("a task whose simulators all have the same spaces")

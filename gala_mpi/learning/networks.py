@@ -84,6 +84,7 @@ def make_policy(
     config: PolicyConfig, observations: Observations, actions: Actions, generator: torch.Generator
 ) -> Policy:
     """The policy that the configuration describes for a task, drawn from `generator`. Raises ConfigError."""
+    observations = observations.with_image_scale(config.image_scale)
     inputs = Inputs(observations, as_numbers=config.network == MLP)
     distribution = distribution_for(actions, config.initial_log_std)
     body, features = _body(config, observations, inputs, generator)

@@ -33,19 +33,28 @@ Array = npt.NDArray[Any]
 FARTHEST = 10.0
 # A variance, added to each: what hardly varies is not blown up.
 LEAST_VARIANCE = 1e-8
+# The relative floor is this share of the squared mean, where that is less: rounding errors of a constant stay small.
+RELATIVE_VARIANCE = 1e-12
+# Of a value that has always been zero. Its inverse root fits float32 with room to spare.
+VARIANCE_OF_ZERO = 1e-50
 
 
 class RunningStatistics:
     """Count, mean and M2 of n values over all rows so far, in `moments` (3, n), which others may change as well."""
 
-    def __init__(self, moments: npt.NDArray[np.float64]) -> None:
+    def __init__(self, moments: npt.NDArray[np.float64], floor: str = "absolute") -> None:
         self._count, self.mean, self._squares = moments
+        self._relative = floor == "relative"
 
     @property
     def deviation(self) -> npt.NDArray[np.float64]:
         """The square root of the variances, (n,), above 0."""
         variance = self._squares / np.maximum(self._count, 1.0)
-        found: npt.NDArray[np.float64] = np.sqrt(variance + LEAST_VARIANCE)
+        if self._relative:
+            variance += np.minimum(RELATIVE_VARIANCE * self.mean * self.mean + VARIANCE_OF_ZERO, LEAST_VARIANCE)
+        else:
+            variance += LEAST_VARIANCE
+        found: npt.NDArray[np.float64] = np.sqrt(variance)
         return found
 
     def update(self, rows: Array) -> None:
@@ -65,11 +74,17 @@ class RunningStatistics:
         self.mean += shift
 
 
+def _clipped(values: Array) -> Array:
+    """Within FARTHEST of 0, in place. On small arrays np.clip spends most of its time in Python."""
+    np.minimum(np.maximum(values, -FARTHEST, out=values), FARTHEST, out=values)
+    return values
+
+
 class Normaliser:
     """Normalises what a rank's simulators give; where `observations` or `rewards` is False those stay as they are.
 
     shape: of one observation. gamma: the discount of returns. columns: those of a flat observation that are normalised,
-    if not all. further: columns of `moments`, behind its own, that others keep.
+    if not all. further: columns of `moments`, behind its own, that others keep. floor: as --variance-floor.
     """
 
     def __init__(
@@ -82,6 +97,7 @@ class Normaliser:
         rewards: bool,
         columns: Array | None = None,
         further: int = 0,
+        floor: str = "absolute",
     ) -> None:
         self._size = math.prod(shape)
         self._columns = slice(None) if columns is None or len(columns) == self._size else columns
@@ -89,8 +105,8 @@ class Normaliser:
         self.moments = np.zeros((3, width + rewards + further))
         """Of each value of an observation, then of the return. The exchange's, too."""
         self._gamma, self._returns = gamma, np.zeros(simulators)
-        self._seen = RunningStatistics(self.moments[:, :width]) if observations else None
-        self._earned = RunningStatistics(self.moments[:, width : width + 1]) if rewards else None
+        self._seen = RunningStatistics(self.moments[:, :width], floor) if observations else None
+        self._earned = RunningStatistics(self.moments[:, width : width + 1], floor) if rewards else None
 
     def observe(self, observations: Array) -> Array:
         """Take in what the simulators show, (N, *shape), and give it as the policy is to see it."""
@@ -106,7 +122,7 @@ class Normaliser:
         numbers = (rows[:, self._columns] - self._seen.mean).astype(np.float32)
         numbers *= (1 / self._seen.deviation).astype(np.float32)
         found = rows.astype(np.float32)
-        found[:, self._columns] = np.clip(numbers, -FARTHEST, FARTHEST, out=numbers)
+        found[:, self._columns] = _clipped(numbers)
         return found.reshape(observations.shape)
 
     def scale(self, rewards: Array, over: npt.NDArray[np.bool_], rows: slice = slice(None)) -> Array:
@@ -121,8 +137,7 @@ class Normaliser:
         returns += rewards
         self._earned.update(returns[:, None])
         returns[over] = 0.0
-        scaled: Array = np.clip(rewards / self._earned.deviation, -FARTHEST, FARTHEST).astype(np.float32)
-        return scaled
+        return _clipped(rewards / self._earned.deviation).astype(np.float32)
 
     def state(self) -> dict[str, npt.NDArray[np.float64]]:
         """What the next step depends on, by names."""
@@ -192,11 +207,11 @@ class NormalisedSimulators(Simulators):
 class NormalisedInputs(Inputs):
     """Those of a policy that plays and does not learn: it normalises what it sees by itself, as `Normaliser` did."""
 
-    def __init__(self, observations: Observations, moments: npt.NDArray[np.float64]) -> None:
+    def __init__(self, observations: Observations, moments: npt.NDArray[np.float64], floor: str = "absolute") -> None:
         super().__init__(observations)
         columns, size = observations.numbers, math.prod(observations.shape)
         # Of the return there may be statistics as well.
-        seen = RunningStatistics(moments[:, : len(columns)])
+        seen = RunningStatistics(moments[:, : len(columns)], floor)
         mean, factor, farthest = np.zeros(size), np.ones(size, np.float32), np.full(size, np.inf, np.float32)
         mean[columns], factor[columns], farthest[columns] = seen.mean, 1 / seen.deviation, FARTHEST
         self._mean, self._factor, self._farthest = map(torch.from_numpy, (mean, factor, farthest))
@@ -215,7 +230,8 @@ def normalised(simulators: Simulators, config: LearnerConfig, further: int = 0) 
     observations, rewards = config.normalise_observations, config.normalise_rewards
     shape, columns = simulators.observations.shape, simulators.observations.numbers
     if observations and not len(columns):
-        raise ConfigError("normalise_observations", True, "a task that shows numbers, and not only images")
+        remedy = "leave it out, and scale them with --image-scale (Atari: --normalise-frames)"
+        raise ConfigError.because("normalise_observations", f"the environment shows only images; {remedy}")
     if not (observations or rewards or further):
         return simulators
     made = Normaliser(
@@ -226,6 +242,7 @@ def normalised(simulators: Simulators, config: LearnerConfig, further: int = 0) 
         rewards=rewards,
         columns=columns,
         further=further,
+        floor=config.variance_floor,
     )
     return NormalisedSimulators(simulators, made)
 

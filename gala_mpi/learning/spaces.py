@@ -6,14 +6,14 @@ side by side in the space's order. `parts` says what lies where, so that a polic
 
 Actions. A policy gives rows of k numbers: one choice from 0 on for each of k components (Discrete, MultiDiscrete,
 MultiBinary), or k real ones (Box). `Actions.decode` makes of them what the environment takes: shifted to the space's
-start, or clipped to its bounds. What is learned from stays the policy's own, unclipped.
+start, or scaled and clipped to its bounds. What is learned from stays the policy's own, unscaled and unclipped.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 import gymnasium
@@ -39,6 +39,8 @@ KINDS = "biuf"
 # Bounds of an image beyond it are those of its type, and say nothing of its values.
 BRIGHTEST = 65535
 ROUNDING = 1e-5
+# An action bound beyond it, such as the largest float32, stands for no bound.
+UNBOUNDED = 1e15
 
 
 @dataclass(frozen=True)
@@ -98,6 +100,12 @@ class Observations:
             return cls(space, space.shape, space.dtype, parts)
         return cls(space, (int(starts[-1]),), np.dtype(np.float32), parts)
 
+    def with_image_scale(self, scale: float | None) -> Observations:
+        """The same, with images divided by `scale` instead of their upper bound, if it is given."""
+        if scale is None:
+            return self
+        return replace(self, parts=tuple(replace(part, scale=scale) if part.sides else part for part in self.parts))
+
     @property
     def plain(self) -> bool:
         """Whether rows are what the environment gives, as they are."""
@@ -147,15 +155,17 @@ class Observations:
 class Actions:
     """What a policy gives: `choices` has the number of choices of each component; it is empty for real numbers.
 
-    `count` is the length k of a row: int64 for choices, else float32.
+    `count` is the length k of a row: int64 for choices, else float32. `scaling` is the centre and the half range that
+    map real numbers onto the space, in its shape; None if they pass unchanged.
     """
 
     space: Space
     choices: tuple[int, ...]
     count: int
+    scaling: tuple[Array, Array] | None = field(default=None, compare=False)
 
     @classmethod
-    def of(cls, space: Space) -> Actions:
+    def of(cls, space: Space, *, scaled: bool = False) -> Actions:
         """Raises SpaceError if the space cannot be served."""
         if isinstance(space, spaces.Discrete):
             return cls(space, (int(space.n),), 1)
@@ -163,7 +173,7 @@ class Actions:
             choices = tuple(int(n) for n in np.ravel(getattr(space, "nvec", np.full(space.shape, 2))))
             return cls(space, choices, len(choices))
         if isinstance(space, spaces.Box) and space.dtype.kind == "f" and _size(space):
-            return cls(space, (), _size(space))
+            return cls(space, (), _size(space), _scaling(space) if scaled else None)
         raise SpaceError(
             f"a task whose actions are Discrete, MultiDiscrete, MultiBinary or a Box of real numbers, not {space}"
         )
@@ -174,9 +184,27 @@ class Actions:
         rows = actions.reshape(len(actions), *(space.shape or ()))
         if isinstance(space, spaces.Box):
             # A policy that has diverged gives NaN. Its simulators must outlive that: a neighbour's may take its place.
-            allowed: Array = np.clip(np.nan_to_num(rows), space.low, space.high)
+            if not np.isfinite(rows).all():
+                rows = np.nan_to_num(rows)
+            if self.scaling is not None:
+                centre, half_range = self.scaling
+                rows = rows * half_range + centre
+            allowed: Array = np.clip(rows, space.low, space.high)
             return allowed.astype(space.dtype, copy=False)
         return (rows + getattr(space, "start", 0)).astype(space.dtype, copy=False)
+
+
+def _scaling(box: spaces.Box) -> tuple[Array, Array] | None:
+    """Centre and half range, float64, that map -1 to 1 onto a Box; None for the identity.
+
+    A component with one bound keeps its unit, and is shifted just enough for -1 to 1 to lie inside the bound.
+    """
+    low, high = box.low.astype(np.float64), box.high.astype(np.float64)
+    bounded = (low > -UNBOUNDED) & (high < UNBOUNDED)
+    inside = np.clip(0.0, low + 1, high - 1)
+    low, high = np.where(bounded, low, inside - 1), np.where(bounded, high, inside + 1)
+    centre, half_range = np.asarray((low + high) / 2), np.asarray((high - low) / 2)
+    return (centre, half_range) if centre.any() or (half_range != 1).any() else None
 
 
 def fitted(value: object, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:

@@ -181,7 +181,7 @@ def make_simulators(config: EnvironmentConfig, threads: int, make: MakeEnv = mak
         try:
             for numbers in config.groups:
                 groups.append(_vectorised(config, numbers, make))
-            return Simulators(*groups)
+            return Simulators(*groups, scale_actions=config.scale_actions)
         except (SimulatorError, SpaceError):
             for made in groups:
                 with contextlib.suppress(Exception):

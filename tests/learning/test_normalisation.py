@@ -131,5 +131,5 @@ def test_numbers_beside_an_image_are_normalised_and_the_image_is_not() -> None:
     np.testing.assert_allclose(seen[:, -2:], (joints - joints.mean(0)) / joints.std(0), rtol=1e-5)
     assert np.array_equal(NormalisedInputs(raw.observations, moments_of(shown)).of(torch.from_numpy(given)), seen)
     camera = Simulators(SerialVectorEnv([lambda: FilterObservation(Robot(), ["camera"])]))
-    with pytest.raises(ConfigError, match=r"^--normalise-observations: .* not only images"):
+    with pytest.raises(ConfigError, match=r"^--normalise-observations: .* only images; .* --image-scale"):
         normalised(camera, config)
