@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import torch
 
@@ -26,9 +26,12 @@ class CudaGraph(Generic[T]):
     `work` is called twice by the constructor: first it is done, as libraries choose their algorithms and allocate at
     the first call, then it is captured. Work that must not be done twice brings `rehearsal`, which is done instead: the
     same over other memory. What runs on the CPU within `work` is not repeated.
+
+    Graphs with the same `pool` (torch.cuda.graph_pool_handle) share the memory of their temporaries. They must be
+    replayed one at a time, in the order of their capture.
     """
 
-    def __init__(self, work: Callable[[], T], rehearsal: Callable[[], object] | None = None) -> None:
+    def __init__(self, work: Callable[[], T], rehearsal: Callable[[], object] | None = None, pool: Any = None) -> None:
         stream = _rehearsal_stream()
         stream.wait_stream(torch.cuda.current_stream())
         with torch.cuda.stream(stream):
@@ -36,7 +39,7 @@ class CudaGraph(Generic[T]):
         torch.cuda.current_stream().wait_stream(stream)
         self._graph = torch.cuda.CUDAGraph()
         # Other threads of the process may use the device meanwhile (an MPI library's, say).
-        with torch.cuda.graph(self._graph, capture_error_mode="thread_local"):
+        with torch.cuda.graph(self._graph, pool=pool, capture_error_mode="thread_local"):
             self._result = work()
 
     def replay(self) -> T:

@@ -58,6 +58,8 @@ class OnGpu:
         self._events = [torch.cuda.Event() for _ in actions]  # type: ignore[no-untyped-call]
         self._places: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
         self._graphs: dict[int, CudaGraph[object]] = {}
+        # Turns run in order and leave their results outside the pool, so all can use the same temporaries.
+        self._pool = torch.cuda.graph_pool_handle() if graphs else None
 
     def up(self, observations: Array, group: int) -> torch.Tensor:
         """See `Staging`. Does not wait for the copy."""
@@ -72,7 +74,7 @@ class OnGpu:
     def work(self, turn: int, choose: Callable[[], object]) -> None:
         """See `Staging`."""
         if self._captures and turn not in self._graphs:
-            self._graphs[turn] = CudaGraph(choose)
+            self._graphs[turn] = CudaGraph(choose, pool=self._pool)
         (self._graphs[turn].replay if self._captures else choose)()
         if turn < len(self._actions):
             self._landed[turn].copy_(self._actions[turn], non_blocking=True)

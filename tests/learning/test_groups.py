@@ -205,7 +205,8 @@ def test_what_a_gpu_is_asked_for_gives_the_same(graphs: bool, groups: int, monke
     empty_like = torch.empty_like
     monkeypatch.setattr(torch, "empty_like", lambda *given, pin_memory=False, **more: empty_like(*given, **more))
     monkeypatch.setattr(torch.cuda, "Event", Event)
-    monkeypatch.setattr(staging, "CudaGraph", Eager)
+    monkeypatch.setattr(torch.cuda, "graph_pool_handle", object)
+    monkeypatch.setattr(staging, "CudaGraph", lambda work, pool: Eager(work))
     monkeypatch.setattr(rollout_module, "OnCpu", partial(staging.OnGpu, graphs=graphs))
     found = experience(*collector(in_groups(CARTPOLE, groups)), 5)
     for one, other in zip(expected, found, strict=True):
