@@ -15,6 +15,8 @@ from gala_mpi.errors import UsageError, abridged
 T = TypeVar("T")
 # What the parser says, and what is said instead.
 CLEARER = (
+    # Of a number that may be None: the complaint about the number, for the next patterns.
+    (r"^(Error parsing \S+:) no type matching .* <class '(?:int|float)'>:(.*?)(?: - <class .*)?$", r"\1\2"),
     (
         r"^Error parsing (\S+): invalid literal for int\(\) with base 10: (.*)",
         rf"\1: invalid value \2; expected {spellings.AN_INTEGER}",

@@ -23,8 +23,10 @@ def regular_file(path: Path, largest_bytes: int) -> Iterator[BinaryIO]:
     handle = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     with os.fdopen(handle, "rb") as file:
         about = os.fstat(file.fileno())
-        if not stat.S_ISREG(about.st_mode) or about.st_size > largest_bytes:
-            raise ValueError(f"it is no file of at most {largest_bytes:,} bytes")
+        if not stat.S_ISREG(about.st_mode):
+            raise ValueError("it is not a regular file")
+        if about.st_size > largest_bytes:
+            raise ValueError(f"it is larger than the limit of {largest_bytes:,} bytes")
         yield file
 
 

@@ -7,6 +7,7 @@ import os
 import re
 from collections.abc import Collection, Iterable
 from fractions import Fraction
+from importlib import resources
 
 from gala_mpi.config import NETWORKS
 
@@ -48,7 +49,7 @@ RELATED = {
 # The built-in names of settings that also take a path or a user's code.
 NAMED_CHOICES = {
     "network": NETWORKS,
-    "policy": ("auto", "mean", "best", "all"),
+    "policy": ("auto", "mean", "best", "members"),
     "topology": (
         *("auto", "ring", "bidirectional-ring", "exponential", "one-peer-exponential", "base-2", "base-3", "base-4"),
         *("hypercube", "torus", "star", "complete", "hierarchical"),
@@ -56,6 +57,12 @@ NAMED_CHOICES = {
 }
 MULTIPLES = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "b": 10**9}
 AN_INTEGER = "a whole number such as 1000000, 1e6, 500k or 10M"
+
+
+def preset_names() -> list[str]:
+    """The presets that come with the package."""
+    folder = resources.files("gala_mpi") / "presets"
+    return sorted(entry.name[:-5] for entry in folder.iterdir() if entry.name.endswith(".toml"))
 
 
 def setting_name(word: str, names: Collection[str]) -> str | None:
@@ -84,8 +91,8 @@ def choice(text: str, choices: Iterable[str]) -> str:
 
 
 def named_choice(name: str, text: str) -> str:
-    """The same for a setting of NAMED_CHOICES. The name of an existing file keeps its spelling."""
-    known = choice(text, NAMED_CHOICES.get(name, ()))
+    """The same for `preset` and the settings of NAMED_CHOICES. The name of an existing file keeps its spelling."""
+    known = choice(text, preset_names() if name == "preset" else NAMED_CHOICES.get(name, ()))
     return text if known == text or os.path.isfile(text) else known  # noqa: PTH113 (never raises)
 
 

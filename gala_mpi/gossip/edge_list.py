@@ -1,8 +1,8 @@
 """A graph of the user's own: edges `source target [weight]`, one a line of a text file, or as a function gives them.
 
 Either every edge has a weight or none has. Weights are what the target gives to the source's message; a target's own
-parameters keep the rest. Without weights a target gives 1 / (1 + in-degree) to each message and to itself. In a file
-blank lines and what follows a `#` are left out. All of this is local; of the ranks of a job one reads the file
+parameters keep the rest. Without weights a target gives 1 / (1 + in-degree) to each message and to itself.
+`edge_file` reads the formats of files. All of this is local; of the ranks of a job one reads the file
 (`shared_topology`).
 """
 
@@ -13,13 +13,12 @@ from pathlib import Path
 from typing import NoReturn, TypeAlias
 
 from gala_mpi.errors import ConfigError
-from gala_mpi.files import read_file
+from gala_mpi.gossip.edge_file import edge_rows
 
 InWeights: TypeAlias = tuple[dict[int, float], ...]
 """in_weights[target][source]: the edges of a graph and their weights."""
 Edge: TypeAlias = "tuple[int, int] | tuple[int, int, float]"
 """Source, target, and perhaps a weight."""
-LARGEST_BYTES = 2**28
 FORMAT = "an edge `source target`, or `source target weight`"
 
 
@@ -29,11 +28,7 @@ def read_edge_list(path: Path, size: int) -> InWeights:
     Raises ConfigError, which names the file and the line, for anything but a strongly connected graph without
     self loops and duplicates, whose weights are above 0 and leave something to each target's own parameters.
     """
-    try:
-        lines = read_file(path.resolve(), LARGEST_BYTES).decode().splitlines()
-    except (OSError, ValueError) as error:
-        raise ConfigError("topology", str(path), f"a text file that can be read ({error})") from error
-    found = _weighed(_parsed(path, lines), size)
+    found = _weighed(edge_rows(path), size)
     _check_strongly_connected(str(path), found)
     return found
 
@@ -52,14 +47,6 @@ def edges_by_update(edges: Callable[[int], Iterable[Edge]], size: int, period: i
     together = [{source for now in rounds for source in now[target]} for target in range(size)]
     _check_strongly_connected(f"{period} updates", together)
     return rounds
-
-
-def _parsed(path: Path, lines: Iterable[str]) -> Iterator[tuple[str, Sequence[object]]]:
-    """The edges of a file's lines, each with the place that it is to be told by."""
-    for number, line in enumerate(lines, start=1):
-        words = line.partition("#")[0].split()
-        if words:
-            yield f"{path}, line {number}: {' '.join(words)}", words
 
 
 def _weighed(edges: Iterable[tuple[str, Sequence[object]]], size: int) -> InWeights:
@@ -87,19 +74,21 @@ def _weighed(edges: Iterable[tuple[str, Sequence[object]]], size: int) -> InWeig
 
 def _parse(words: Sequence[object], size: int, place: str) -> tuple[int, int, float | None]:
     if len(words) not in (2, 3):
-        _refuse(place, FORMAT)
+        _refuse(place, f"{FORMAT}, on each line (not an adjacency matrix or list)")
     try:
-        source, target = int(str(words[0])), int(str(words[1]))
+        source, target = float(str(words[0])), float(str(words[1]))
         weight = float(str(words[2])) if len(words) == 3 else None
     except ValueError:
         _refuse(place, f"{FORMAT}, in numbers")
+    if not (source.is_integer() and target.is_integer()):
+        _refuse(place, "ranks in numbers without a fraction")
     if not (0 <= source < size and 0 <= target < size):
         _refuse(place, f"ranks from 0 to {size - 1}")
     if source == target:
-        _refuse(place, "two different ranks: a rank's own weight is what its messages leave")
+        _refuse(place, "two different ranks: remove self-loops, as a rank's own weight is 1 minus its in-weights")
     if weight is not None and not 0 < weight < 1:
-        _refuse(place, "a weight above 0 and below 1")
-    return source, target, weight
+        _refuse(place, "a weight above 0 and below 1; leave out all weights for uniform mixing")
+    return int(source), int(target), weight
 
 
 def _refuse(place: str, allowed: str) -> NoReturn:
@@ -117,7 +106,7 @@ def _check_strongly_connected(place: str, found: Sequence[Collection[int]]) -> N
         missed = set(range(len(found))) - reachable(edges_of, 0)
         if missed:
             allowed = f"a strongly connected graph over {len(found)} ranks: {broken.format(min(missed))}"
-            _refuse(place, allowed)
+            _refuse(place, f"{allowed} (edges are directed: give an undirected edge as both `0 1` and `1 0`)")
 
 
 def reachable(neighbours: list[list[int]], start: int) -> set[int]:

@@ -24,6 +24,8 @@ DIRECTIONS = 128
 SMALLEST_SHARE = 1e-7
 # Values that a mix gathers at once.
 GATHERED = 2**23
+# Above this mean degree a matrix product is faster than gathering.
+DENSE_DEGREE = 64
 
 Values = npt.NDArray[np.float64]
 
@@ -49,6 +51,12 @@ class Round:
 
     def mix(self, values: Values) -> Values:
         """W x for values of all ranks (N, m)."""
+        size = len(self.starts)
+        if len(self.columns) > DENSE_DEGREE * size:
+            matrix = np.zeros((size, size))
+            rows = np.repeat(np.arange(size), np.diff(self.starts, append=len(self.columns)))
+            matrix[rows, self.columns] = self.weights
+            return matrix @ values
         mixed = np.empty_like(values)
         step = max(1, GATHERED // len(self.columns))
         for first in range(0, values.shape[1], step):

@@ -21,15 +21,17 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from gala_mpi import arguments
+from gala_mpi import arguments, spellings
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.gossip.mixing import GAMMA, LARGEST_GAMMA
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, make_topology, warning_of
-from gala_mpi.graphs.measures import DENSE_LIMIT, GraphMeasures, measure
+from gala_mpi.graphs.measures import DENSE_LIMIT, GraphMeasures, edge_count, measure
 
 DESCRIPTION = "Show who sends to whom: gala-mpi topology hierarchical --size 16 --ranks-per-node 4 --draw graph.png"
 NAMES = textwrap.fill(f"names: {', '.join(TOPOLOGIES)}", 80, subsequent_indent=" " * 7, break_on_hyphens=False)
 MOST_RANKS = 4096
+# The complete graph over 2,048 ranks: 140 MB of JSON.
+MOST_JSON_EDGES = 2**22
 # What fits the width of a terminal; the picture shows a rank's targets in one character each.
 PICTURED_RANKS, LISTED_NEIGHBOURS = 40, 8
 PICTURE = "in the picture: \\ the rank itself, o a rank it sends to, X one on another node"
@@ -37,25 +39,26 @@ PICTURE = "in the picture: \\ the rank itself, o a rank it sends to, X one on an
 
 @dataclass(frozen=True)
 class TopologyOptions:
-    """What `gala-mpi topology` can be told."""
+    """The graph, and how to show it."""
 
     name: tyro.conf.Positional[Annotated[str, tyro.conf.arg(metavar="NAME")]]
-    """Name of a topology, as `gala-mpi topology --help` lists them, or the path of an edge list: a text file of lines
-    `source target [weight]`."""
+    """Name of a topology, as `gala-mpi topology --help` lists them, or the path of an edge list: a text or CSV file
+    with one directed edge `source target [weight]` per line."""
     size: int
     """Number of ranks, 1 to 4096."""
     ranks_per_node: int | None = None
-    """Ranks on each node, in order; by default all ranks are on one node. Places `hierarchical`, decides `auto`, and
-    tells the edges between nodes."""
+    """Ranks on each node, in order; by default all ranks are on one node. This affects `hierarchical`, `auto` and
+    the count of edges between nodes."""
     gamma: float = GAMMA
-    """Of the effective neighbours: 1 / (1 - gamma) is the number of updates that a rank's parameters remember."""
+    """Decay used for the effective number of neighbours: gradient noise persists for 1 / (1 - gamma) updates."""
     draw: Path | None = None
     """Also draw the graph to this file, .png or .svg."""
     json: bool = False
-    """Print JSON instead of text, with every edge: [source, target, weight], and the update of the period behind it if
-    that has several."""
+    """Print JSON instead of text, with every edge: [source, target, weight]. In a time-varying topology a fourth
+    number gives the update within the period."""
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "name", spellings.named_choice("topology", self.name))
         if self.draw is not None:
             object.__setattr__(self, "draw", at_home("draw", self.draw))
         if not 1 <= self.size <= MOST_RANKS:
@@ -64,7 +67,7 @@ class TopologyOptions:
             raise ConfigError("gamma", self.gamma, f"a number from 0 to {LARGEST_GAMMA}")
         if self.ranks_per_node is not None and self.ranks_per_node < 1:
             raise ConfigError("ranks_per_node", self.ranks_per_node, "a number of at least 1")
-        if self.draw is not None and self.draw.suffix not in (".png", ".svg"):
+        if self.draw is not None and self.draw.suffix.lower() not in (".png", ".svg"):
             raise ConfigError("draw", str(self.draw), "a file name that ends in .png or .svg")
 
 
@@ -74,6 +77,9 @@ def report(args: list[str]) -> str:
     per_node = options.ranks_per_node or options.size
     nodes = [f"node{rank // per_node}" for rank in range(options.size)]
     topology = make_topology(options.name, options.size, nodes)
+    if options.json and (count := edge_count(topology)) > MOST_JSON_EDGES:
+        reason = f"lists at most {MOST_JSON_EDGES:,} edges, and this graph has {count:,}; omit --json or reduce --size"
+        raise ConfigError.because("json", reason)
     if options.draw is not None:
         # Only now: matplotlib takes a second to import, and not everyone has it.
         from gala_mpi.graphs.drawing import draw
@@ -111,7 +117,7 @@ def as_text(asked: str, topology: Topology, nodes: list[str], measures: GraphMea
     console.print(_summary(measures))
     console.print(_ranks(topology, nodes, measures))
     if topology.size > PICTURED_RANKS:
-        console.print(f"... and {topology.size - PICTURED_RANKS} ranks more: --json lists all", highlight=False)
+        console.print(f"... and {topology.size - PICTURED_RANKS} more ranks: --json lists all", highlight=False)
     else:
         console.print(PICTURE, markup=False, highlight=False)
     return "\n".join(line.rstrip() for line in said.getvalue().rstrip().splitlines())

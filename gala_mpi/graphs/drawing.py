@@ -15,6 +15,7 @@ import numpy as np
 
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import HIERARCHICAL, Topology
+from gala_mpi.graphs.measures import edge_count
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -42,9 +43,9 @@ def draw(topology: Topology, nodes: Sequence[str], path: Path) -> None:
     except ImportError as error:
         missing = (error.name or "matplotlib").partition(".")[0]
         raise UsageError(f"--draw needs {missing}: pip install matplotlib networkx") from error
-    count = sum(map(len, topology.in_edges))
+    count = edge_count(topology)
     if count > MOST_EDGES:
-        raise ConfigError("draw", str(path), f"a graph of at most {MOST_EDGES} edges, not {count}")
+        raise ConfigError.because("draw", f"a drawing shows at most {MOST_EDGES} edges, not {count}; reduce --size")
     graph = nx.DiGraph()
     graph.add_nodes_from(range(topology.size))
     for target in range(topology.size):
@@ -59,7 +60,8 @@ def draw(topology: Topology, nodes: Sequence[str], path: Path) -> None:
     _draw_graph(graph, topology, nodes, axes)
     several = len(set(nodes)) > 1
     axes.set_title(
-        f"{Path(topology.name).name}, {topology.size} ranks" + (f" on {len(set(nodes))} nodes" if several else "")
+        f"{Path(topology.name).name}, {topology.size} ranks" + (f" on {len(set(nodes))} nodes" if several else ""),
+        parse_math=False,
     )
     if several:
         kinds = [

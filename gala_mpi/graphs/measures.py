@@ -7,7 +7,7 @@ distance to consensus shrinks by about the factor 1 - gap at each update.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -48,9 +48,7 @@ class GraphMeasures:
 def measure(topology: Topology, nodes: Sequence[str] | None = None, gamma: float = GAMMA) -> GraphMeasures:
     """All measures of a topology whose rank r runs on `nodes[r]`; without nodes, all ranks are on one."""
     places = np.unique(list(nodes or ["node"] * topology.size), return_inverse=True)[1]
-    sources, targets = edges(topology)
-    between = int(np.count_nonzero(places[sources] != places[targets]))
-    in_degrees = np.bincount(targets, minlength=topology.size)
+    in_degrees, out_degrees, between = _degrees(topology, places)
     sent, crossed = messages(topology, places)
     return GraphMeasures(
         topology.name,
@@ -59,8 +57,8 @@ def measure(topology: Topology, nodes: Sequence[str] | None = None, gamma: float
         topology.rotating,
         topology.period,
         tuple(in_degrees.tolist()),
-        tuple(np.bincount(sources, minlength=topology.size).tolist()),
-        len(sources),
+        tuple(out_degrees.tolist()),
+        int(in_degrees.sum()),
         between,
         sent,
         crossed,
@@ -72,15 +70,42 @@ def measure(topology: Topology, nodes: Sequence[str] | None = None, gamma: float
     )
 
 
+def _degrees(topology: Topology, places: np.ndarray) -> tuple[np.ndarray, np.ndarray, int]:
+    """In-degrees and out-degrees by rank, and the number of edges between nodes."""
+    if topology.rule.circulant:
+        # Rank 0 stands for all: a complete graph has too many edges to list.
+        offsets = topology.in_neighbours(0)
+        degrees = np.full(topology.size, len(offsets))
+        return degrees, degrees, _crossings(places, offsets)
+    sources, targets = edges(topology)
+    between = int(np.count_nonzero(places[sources] != places[targets]))
+    return np.bincount(targets, minlength=topology.size), np.bincount(sources, minlength=topology.size), between
+
+
+def _crossings(places: np.ndarray, offsets: Iterable[int]) -> int:
+    """Edges between nodes if each rank r has one from r + offset, for each offset."""
+    return sum(int(np.count_nonzero(places != np.roll(places, offset))) for offset in offsets)
+
+
 def messages(topology: Topology, places: np.ndarray) -> tuple[float, float]:
     """Messages an update, and those among them between nodes: means over a period. `places[r]` numbers r's node."""
     sent = crossed = 0
     for turn in range(topology.period):
+        if topology.rule.circulant:
+            offsets = topology.rule.sources(0, turn)
+            sent += topology.size * len(offsets)
+            crossed += _crossings(places, offsets)
+            continue
         for rank in range(topology.size):
             sources = topology.rule.sources(rank, turn)
             sent += len(sources)
             crossed += sum(places[source] != places[rank] for source in sources)
     return sent / topology.period, crossed / topology.period
+
+
+def edge_count(topology: Topology) -> int:
+    """The number of edges over all updates of a period."""
+    return int(_degrees(topology, np.zeros(topology.size))[0].sum())
 
 
 def edges(topology: Topology) -> tuple[np.ndarray, np.ndarray]:
@@ -92,6 +117,8 @@ def edges(topology: Topology) -> tuple[np.ndarray, np.ndarray]:
 
 def is_doubly_stochastic(topology: Topology) -> bool:
     """Whether each column of the mixing matrix sums to 1 too, at every update: then mixing keeps the mean."""
+    if topology.rule.circulant:
+        return True
     for turn in range(topology.period):
         now = Round.of(topology, turn)
         if not np.allclose(np.bincount(now.columns, now.weights), 1):
@@ -140,19 +167,28 @@ def diameter(topology: Topology) -> int:
     searches from every rank, takes 4.5 s. In a circulant graph all ranks are alike, so news of rank 0 shows for all.
     """
     size = topology.size
+    if topology.rule.circulant:
+        return _circulant_diameter(size, topology.out_neighbours(0))
     sources, targets = edges(topology)
     degrees = np.bincount(targets, minlength=size)
     # The n-th in-neighbour of all the ranks that have one, for n = 0, 1, ...: each step is a few large operations.
     nth = np.arange(len(sources)) - np.repeat(np.cumsum(degrees) - degrees, degrees)
     order = np.argsort(nth, kind="stable")
     columns = np.split(order, np.cumsum(np.bincount(nth))[:-1]) if len(order) else []
-    origins = 1 if topology.rule.circulant else size
-    heard = np.packbits(np.eye(size, origins, dtype=bool), axis=1)
-    everyone = np.packbits(np.ones(origins, dtype=bool))
+    heard = np.packbits(np.eye(size, dtype=bool), axis=1)
+    everyone = np.packbits(np.ones(size, dtype=bool))
     steps = 0
     while not np.array_equal(heard, np.broadcast_to(everyone, heard.shape)):
         before = heard.copy()
         for column in columns:
             heard[targets[column]] |= before[sources[column]]
+        steps += 1
+    return steps
+
+
+def _circulant_diameter(size: int, offsets: Sequence[int]) -> int:
+    reached, steps = np.arange(size) == 0, 0
+    while not reached.all():
+        reached |= np.any([np.roll(reached, offset) for offset in offsets], axis=0)
         steps += 1
     return steps

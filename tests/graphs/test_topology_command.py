@@ -73,7 +73,7 @@ def test_json_says_in_which_update_of_a_period_an_edge_is_used() -> None:
 
 def test_many_ranks_are_listed_in_part() -> None:
     said = topology_report.report(["complete", "--size", "41"])
-    assert "... (40)" in said and said.endswith("... and 1 ranks more: --json lists all")
+    assert "... (40)" in said and said.endswith("... and 1 more ranks: --json lists all")
 
 
 def test_json_holds_the_measures_and_rebuilds_the_graph(tmp_path: Path) -> None:
@@ -97,16 +97,16 @@ def test_json_holds_the_measures_and_rebuilds_the_graph(tmp_path: Path) -> None:
         (["ring"], " --size: not given; usage: "),
         (["--size", "4"], " NAME: not given; usage: "),
         (["ring", "--ranks", "4"], " --ranks: no such option (see gala-mpi topology --help)"),
-        (["ring", "--size"], " --size: no value is given; expected one (see "),
-        (["ring", "--size", "0"], "--size: 0 "),
+        (["ring", "--size"], " --size: a value is required (see "),
+        (["ring", "--size", "0"], "--size: invalid value 0;"),
         (["ring", "--size", "4097"], "from 1 to 4096"),
         (["ring", "--size", "four"], "--size"),
         (["hypercube", "--size", "6"], "power of two, not 6"),
-        (["ring", "--size", "4", "--ranks-per-node", "0"], "--ranks-per-node: 0 "),
+        (["ring", "--size", "4", "--ranks-per-node", "0"], "--ranks-per-node: invalid value 0;"),
         (["ring", "--size", "4", "--gamma", "1"], "--gamma: invalid value 1.0; expected a number from 0 to 0.9999"),
-        (["ring", "--size", "4", "--gamma", "nan"], "--gamma: nan "),
-        (["ring", "--size", "4", "--draw", "graph.jpg"], "--draw: 'graph.jpg'"),
-        (["ring", "--size", "4", "--draw", "missing/graph.png"], "--draw: 'missing/graph.png'"),
+        (["ring", "--size", "4", "--gamma", "nan"], "--gamma: invalid value nan;"),
+        (["ring", "--size", "4", "--draw", "graph.jpg"], "--draw: invalid value 'graph.jpg'"),
+        (["ring", "--size", "4", "--draw", "missing/graph.png"], "--draw: invalid value 'missing/graph.png'"),
         (["complete", "--size", "100", "--draw", "graph.png"], "at most 5000 edges, not 9900"),
         (["edges.txt", "--size", "2"], "edges.txt, line 2: 0 2"),
         (["ring", "--size", "4", "--no-such-flag"], "--no-such-flag"),

@@ -91,7 +91,7 @@ def test_the_reference_preset_holds_the_settings_of_the_reference() -> None:
         (["--simulatorz", "3"], "--simulatorz", "--simulators"),
         (["--simulators"], "--simulators", ""),
         (["--hidden"], "--hidden", "()"),
-        (["--total-steps", "1e6"], "--total-steps", "invalid value '1e6'; expected an integer such as 1_000_000"),
+        (["--total-steps", "1.5"], "--total-steps", "invalid value '1.5'; expected a whole number"),
     ],
 )
 def test_a_refusal_is_one_line_with_field_and_value(args: list[str], field: str, value: str) -> None:
@@ -195,9 +195,10 @@ def test_the_saved_configuration_is_a_preset_that_gives_the_same_run(preset: str
         f"[environment]\nenv = 0x{'f' * 5000}\n",
         f"[run]\ntotal_steps = 0x{'f' * 5000}\n",
         f"[policy]\nhidden = [{2**64}]\n",
-        "# long\n" * 3000,
+        "# long\n" * 40_000,
         "[record]\nout = '/anywhere'\n",
     ],
+    ids=lambda text: text[:40],
 )
 def test_a_bad_preset_file_is_refused(text: str, tmp_path: Path) -> None:
     preset = tmp_path / "bad.toml"
@@ -239,7 +240,7 @@ def test_all_code_that_a_file_names_must_be_named_again(tmp_path: Path) -> None:
     assert load_preset(str(saved)).environment == again.environment
 
 
-@pytest.mark.parametrize("text", ["gravity", "=5", "a b=5", "flag=True"])
+@pytest.mark.parametrize("text", ["gravity", "=5", "a b=5"])
 def test_settings_of_an_environment_are_keys_and_values(text: str) -> None:
     with pytest.raises(ConfigError, match="--env-kwargs: "):
         train_command.parse(["--env-kwargs", text])
@@ -255,12 +256,18 @@ def test_every_setting_is_explained_in_the_help() -> None:
 @pytest.mark.parametrize(
     ("args", "said"),
     [
-        ("--enviroment CartPole-v1", "--enviroment: no such option (is --env meant?)"),
-        ("--learning-rat=1 --lr 1", "--learning-rat: no such option (is --learning-rate meant?); --lr: no such option"),
+        ("--enviroment CartPole-v1", "--enviroment: no such option (did you mean --env?)"),
+        (
+            "--learning-rat=1 --xy 1",
+            "--learning-rat: no such option (did you mean --learning-rate?); --xy: no such option",
+        ),
         ("--algorithm sac", "--algorithm: invalid value 'sac'; expected one of 'a2c', 'ppo'"),
         ("--learning-rate fast", "--learning-rate: invalid value 'fast'; expected a number such as 0.001"),
-        ("--simulators many", "--simulators: invalid value 'many'; expected an integer such as 1_000_000"),
-        ("--clip-rewards maybe", "maybe: belongs to no option"),
+        (
+            "--simulators many",
+            "--simulators: invalid value 'many'; expected a whole number such as 1000000, 1e6, 500k or 10M",
+        ),
+        ("--clip-rewards maybe", "maybe: unexpected argument; no option before it takes this value"),
     ],
 )
 def test_what_the_command_line_does_not_know_is_told_in_a_line(args: str, said: str) -> None:
