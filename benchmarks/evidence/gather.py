@@ -210,21 +210,21 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     names, cores = questions(), len(os.sched_getaffinity(0))
     parser.add_argument("questions", nargs="*", metavar="QUESTION", help=f"{', '.join(names)}; by default all")
-    parser.add_argument("--quick", action="store_true", help="the smallest instance of each alone")
+    parser.add_argument("--quick", action="store_true", help="run a minimal version of each grid")
     parser.add_argument("--again", action="store_true", help="repeat published runs, and leave their table as it is")
     parser.add_argument("--where", nargs="*", default=[], metavar="SETTING=VALUE", help=WHERE_HELP)
     parser.add_argument("--at-once", type=int, default=cores, help="runs at a time; by default one a core")
     args = parser.parse_args()
     if unknown := set(args.questions) - {*names}:
-        parser.error(f"QUESTION: {', '.join(sorted(unknown))} cannot be used; expected {', '.join(names)}")
+        parser.error(f"unknown grid {', '.join(sorted(unknown))}; choose from {', '.join(names)}")
     args.cells = {
         question: [cell for cell in cells(question, quick=args.quick) if cell.has(args.where)]
         for question in args.questions or names
     }
     if not any(args.cells.values()):
-        parser.error(f"--where: {' '.join(args.where)} cannot be used; expected settings that one of the runs has")
+        parser.error(f"--where: no run matches {' '.join(args.where)}; see the grid's TOML file for its settings")
     if not 1 <= args.at_once <= cores:
-        parser.error(f"--at-once: {args.at_once} cannot be used; expected 1 to {cores}, the cores there are")
+        parser.error(f"--at-once: invalid value {args.at_once}; expected 1 to {cores}, the number of cores")
     return args
 
 

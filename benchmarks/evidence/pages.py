@@ -3,7 +3,8 @@
     python benchmarks/evidence/pages.py
 
 A table that stands directly above a command `gala-mpi-analysis evidence` or `robustness` becomes what that command
-prints now. A figure directly below the command is drawn again. The text stays as it is: read each page that changes.
+prints now. If its header names only some of the printed columns, it keeps to those. A figure directly below the command
+is drawn again. The text stays as it is: read each page that changes.
 """
 
 from __future__ import annotations
@@ -44,17 +45,30 @@ def printed(command: str, figure: Path | None) -> list[str]:
         return re.findall(TABLE, text.read(), re.MULTILINE)
 
 
+def cells(table: str) -> list[list[str]]:
+    """The rows of a Markdown table, header first."""
+    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines()]
+
+
+def refreshed(shown: str, tables: list[str]) -> str:
+    """The printed table that has the columns of `shown`, cut to those; or else the one with the same first column."""
+    wanted = cells(shown)[0]
+    for header, _, *rows in map(cells, tables):
+        if {*wanted} <= {*header}:
+            return evidence.markdown(wanted, [[row[header.index(name)] for name in wanted] for row in rows]) + "\n"
+    for table in tables:
+        if cells(table)[0][0] == wanted[0]:
+            return table
+    raise RunError(f"the command prints no table with the columns {', '.join(wanted)}; correct the table's header")
+
+
 def current(page: Path, *, draw: bool = False) -> str:
     """The text of a page, with its tables as their commands print them now. Raises RunError."""
 
     def renewed(result: re.Match[str]) -> str:
         new = printed(result["command"], page.parent / result["figure"] if draw and result["figure"] else None)
-        # A page may show only some of them. The name of the first column tells which.
-        by_column = {table.split("|")[1]: table for table in new}
-        shown = [table.split("|")[1] for table in re.findall(TABLE, result["tables"], re.MULTILINE)]
-        if absent := [column for column in shown if column not in by_column]:
-            raise RunError(f"a table begins with |{absent[0]}|; expected |{'| or |'.join(by_column)}|, by its command")
-        return "\n".join([*(by_column[column] for column in shown), result["rest"]])
+        shown = re.findall(TABLE, result["tables"], re.MULTILINE)
+        return "\n".join([*(refreshed(table, new) for table in shown), result["rest"]])
 
     return RESULT.sub(renewed, page.read_text("utf-8"))
 

@@ -8,7 +8,7 @@ set -euo pipefail
 [[ $# == 2 ]] || { sed -n '2,6s/^# \{0,1\}//p' "$0" >&2; exit 2; }
 peer=$1 other=$2 folder=$(dirname "$0")/../../.venv-$1
 [[ $peer == sample-factory || $peer == cleanrl ]] || {
-    echo "$0: '$peer' cannot be used; expected sample-factory or cleanrl" >&2
+    echo "$0: unknown library '$peer'; choose sample-factory or cleanrl" >&2
     exit 2
 }
 libraries() { "$1/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }

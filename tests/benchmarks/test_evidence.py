@@ -171,8 +171,15 @@ def test_a_run_that_was_skipped_gets_its_row_at_the_end(questions: Path, monkeyp
 
 @pytest.mark.slow
 def test_the_published_tables_are_what_their_commands_print() -> None:
+    assert any(pages.RESULT.search(page.read_text("utf-8")) for page in pages.PAGES.glob("*.md"))
     stale = [page.name for page in pages.PAGES.glob("*.md") if pages.current(page) != page.read_text("utf-8")]
     assert not stale, "run benchmarks/evidence/pages.py, and see whether the text of these pages still holds"
+
+
+@pytest.mark.parametrize("question", grids.questions())
+def test_a_grid_lists_exactly_the_published_runs(question: str) -> None:
+    listed = {cell.name for cell in grids.cells(question, quick=False)}
+    assert listed == gather.Table(gather.RESULTS / f"{question}.csv").runs
 
 
 def test_a_page_gets_the_tables_and_the_figure_of_the_command_below_them(tmp_path: Path) -> None:
@@ -185,6 +192,8 @@ def test_a_page_gets_the_tables_and_the_figure_of_the_command_below_them(tmp_pat
     table = "| method | runs | iqm of the return | beats c |\n| --- | --- | --- | --- |\n"
     assert pages.current(page, draw=True) == f"{before}{table}| c | 1 | 1 |  |\n| a b | 1 | 7 | 1 |\n{after}"
     assert [path.name for path in tmp_path.glob("*.png")] == ["a.png"]
+    page.write_text(f"| iqm of the return | method |\n| --- | --- |\n| 9 | c |\n{after}")
+    assert pages.current(page) == f"| iqm of the return | method |\n| --- | --- |\n| 1 | c |\n| 7 | a b |\n{after}"
     page.write_text(f"| by hand |\n\n{table}{after}")
     with pytest.raises(pages.RunError, match="by hand"):
         pages.current(page)
