@@ -14,6 +14,7 @@ import numpy.typing as npt
 import torch
 from torch import nn
 from torch.nn.parameter import UninitializedParameter
+from torch.utils.dlpack import from_dlpack, to_dlpack
 
 LAST_DIGIT = 2.0**-23
 COPIED = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
@@ -88,9 +89,14 @@ class FlatParameters:
         for name, parameter in named:
             values = parameter.detach()
             self._named[name] = (parameter, offset)
-            parameter.data = self._view(self.data, offset, values).copy_(values)
             if gradients:
+                parameter.data = self._view(self.data, offset, values).copy_(values)
                 parameter.grad = self._view(self.grad, offset, values)
+            else:
+                # A user's model. DLPack gives the same memory a storage of its own: safetensors refuses a tensor that
+                # covers part of its storage, and torch.save would write all of it.
+                own = from_dlpack(to_dlpack(self.data[offset : offset + values.numel()]))
+                parameter.data = self._view(own, 0, values).copy_(values)
             offset += parameter.numel()
         self._places = frozenset(parameter.data_ptr() for _, parameter in named)
         self._host = None if device.type == "cpu" else torch.empty(self.size, pin_memory=device.type == "cuda")
