@@ -47,6 +47,8 @@ _HOME = {
 
 
 def __getattr__(name: str) -> Any:
+    if name in ("gossip", "topology"):
+        return importlib.import_module(f"{__name__}.{name}")
     if name not in _HOME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(f"{__name__}.{_HOME[name]}"), name)

@@ -22,10 +22,14 @@ GROUND = {
     "errors",
     "exit_codes",
     "files",
+    "keywords",
+    "limits",
     "migration",
     "output",
     "settings",
+    "spellings",
     "stopwatch",
+    "text_files",
     "units",
 }
 GROUND |= {"user_code"}
@@ -39,6 +43,7 @@ BELOW = {
     "watch": {"storage"},
     "learning": {"gossip.parameters"},
     "graphs": {"gossip.topology", "gossip.mixing"},
+    "topology": {"gossip.topology"},
     "doctor": {"mpi", "gossip"},
     "bench": {"mpi", "gossip", "doctor"},
     "train": {"mpi", "gossip", "storage", "learning", "doctor"},

@@ -35,6 +35,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections import ChainMap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -83,17 +84,38 @@ TOPOLOGIES: dict[str, Callable[[int], Rule]] = {
 }
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, init=False)
 class Topology:
     """A directed graph over `size` ranks. Every method is local, and takes time and memory of the rank's degree.
 
     `mark` tells apart what differs by more than name and size: the placement, or a file's edges.
+
+    `make_topology` and `make_changing_topology` are the usual ways to get one. `Topology(name, size, in_edges,
+    in_weights, rotating=False)` lists each rank's in-neighbours and their weights instead of a rule. If `rotating`,
+    rank r hears only r - 2^(u mod ceil(log2 size)) at update u. Raises ValueError if the lists do not fit `size`.
     """
 
     name: str
     size: int
     rule: Rule
     mark: str = ""
+
+    def __init__(
+        self,
+        name: str,
+        size: int,
+        rule: Rule | Sequence[Sequence[int]] = (),
+        mark: str | Sequence[Sequence[float]] = "",
+        rotating: bool = False,
+        *,
+        in_edges: Sequence[Sequence[int]] = (),
+        in_weights: Sequence[Sequence[float]] = (),
+    ) -> None:
+        if in_edges or in_weights or not isinstance(rule, Rule):
+            edges = in_edges or (() if isinstance(rule, Rule) else rule)
+            rounds = _listed_rounds(size, edges, in_weights or (() if isinstance(mark, str) else mark), rotating)
+            rule, mark = table(rounds), _digest(repr(rounds))
+        vars(self).update(name=name, size=size, rule=rule, mark=mark)
 
     @property
     def period(self) -> int:
@@ -152,10 +174,32 @@ class Topology:
         """In-neighbours of every rank: the whole graph, as large as that is."""
         return tuple(self.in_neighbours(rank) for rank in range(self.size))
 
+    @cached_property
+    def in_weights(self) -> tuple[tuple[float, ...], ...]:
+        """The weights of `in_edges`, in the same order. If the graph changes: of the first round that has the edge."""
+        merged = (ChainMap(*self.rounds(rank)) for rank in range(self.size))
+        return tuple(tuple(weights[source] for source in sorted(weights)) for weights in merged)
+
     @property
     def digest(self) -> str:
         """The same on all ranks if their graphs are."""
         return _digest(f"{self.name} {self.size} {self.mark}")
+
+
+def _listed_rounds(
+    size: int, in_edges: Sequence[Sequence[int]], in_weights: Sequence[Sequence[float]], rotating: bool
+) -> list[list[Weights]]:
+    """`rounds[turn][target][source]` of a graph that is given as lists."""
+    if len(in_edges) != size or [*map(len, in_edges)] != [*map(len, in_weights)]:
+        raise ValueError(f"in_edges and in_weights need a row for each of {size} ranks, and a weight for each edge")
+    graph = [dict(zip(*row, strict=True)) for row in zip(in_edges, in_weights, strict=True)]
+    if not rotating:
+        return [graph]
+    period = max(1, (size - 1).bit_length())
+    return [
+        [{source: row[source] for source in row.keys() & {(rank - hop) % size}} for rank, row in enumerate(graph)]
+        for hop in (1 << update % period for update in range(1, period + 1))
+    ]
 
 
 def mixing_weights(rounds: Sequence[Mapping[int, float]], heard: Sequence[tuple[int, int]]) -> list[float]:
