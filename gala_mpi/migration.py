@@ -1,19 +1,25 @@
 """Versions of the stored formats, and how files of earlier versions are read. Stored files are never rewritten.
 
-Format 1 of configurations and checkpoints has two layouts. The earlier one has no section [policy], and other names
-for the tensors of the heads. A file without a version has format 1. All functions are local.
+Format 1 has two layouts. The earlier one has no section [policy], names the tensors of the heads differently, and keeps
+the metrics of all segments in one folder. A file without a version has format 1. All functions are local.
 """
 
 from __future__ import annotations
 
+import contextlib
+import json
 import re
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, TypeVar
+
+from gala_mpi.keywords import value_of
 
 T = TypeVar("T")
 
 CONFIG_FORMAT = 2
 CHECKPOINT_FORMAT = 2
+# Of run.json, and of the layout of the folder.
 RUN_FORMAT = 1
 LEASE_FORMAT = 1
 
@@ -24,13 +30,19 @@ ALWAYS_STORED = {
     "environment": {"max_frames", "simulator_timeout_s"},
     "record": {"flush_every_s", "sketch_dimension", "keep_checkpoints"},
 }
-# For each setting that a run of format 1 may lack, the value that gives that run's behaviour. A new setting needs an
-# entry, unless its default is None: TOML cannot store None, so None must always mean the old behaviour.
-FORMAT_1_VALUES: dict[str, dict[str, Any]] = {
+# For each setting that an old run lacks, the value that gives that run's behaviour. Every new setting needs an entry.
+# TOML cannot store None, so an entry may be None only if the setting's default is.
+ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
+    "environment": {"scale_actions": False},
+    "policy": {"image_scale": None},
+    "learner": {"variance_floor": "absolute"},
+}
+ADDED_IN_FORMAT_1: dict[str, dict[str, Any]] = {
     "environment": {
         "env_kwargs": [],
         "import": [],
         "wrapper": [],
+        "max_episode_steps": None,
         "simulator_groups": 1,
         "workers": 0,
         "ranks_per_simulator": 1,
@@ -54,6 +66,10 @@ FORMAT_1_VALUES: dict[str, dict[str, Any]] = {
         "epochs": 4,
         "minibatches": 4,
         "clip_range": 0.2,
+        "clip_range_final": None,
+        "target_divergence": None,
+        "learning_rate_max": None,
+        "entropy_weight_final": None,
         "parameter_noise": 0.0,
         "normalise_observations": False,
         "normalise_rewards": False,
@@ -62,6 +78,7 @@ FORMAT_1_VALUES: dict[str, dict[str, Any]] = {
 }
 HEADS = {"actor": "heads.0", "critic": "heads.1", "head": "heads.0.0"}
 OLD_TENSOR = re.compile(r"\A(parameters\.|optimiser\.mean_square\.)(actor|critic|head)(?=\.)")
+OLD_METRICS = re.compile(r"rank-(?P<rank>\d{5,9})\.(?P<segment>[1-9]\d{0,8})\.h5")
 
 
 class NewerFormatError(ValueError):
@@ -83,7 +100,7 @@ def check_format(found: object, supported: int) -> int:
 def upgrade_config(document: Mapping[str, Any], text: str) -> dict[str, Any]:
     """The parsed TOML `document` of `text` in the current layout, without its key `format`.
 
-    A run's configuration of format 1 gets `FORMAT_1_VALUES`. A hand-written preset gets them only if it says
+    A run's configuration of format 1 gets the values above. A hand-written preset gets them only if it says
     `format = 1`. Malformed sections are left for the caller to refuse. Raises ValueError as `check_format` does.
     """
     sections = dict(document)
@@ -91,7 +108,10 @@ def upgrade_config(document: Mapping[str, Any], text: str) -> dict[str, Any]:
         isinstance(sections.get(name), dict) and keys <= sections[name].keys() for name, keys in ALWAYS_STORED.items()
     )
     version = check_format(sections.pop("format", 1 if stored else CONFIG_FORMAT), CONFIG_FORMAT)
-    return upgrade_settings(sections, version)
+    return {
+        name: {key: value for key, value in values.items() if value is not None} if isinstance(values, dict) else values
+        for name, values in upgrade_settings(sections, version).items()
+    }
 
 
 def upgrade_settings(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
@@ -101,10 +121,40 @@ def upgrade_settings(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
     if isinstance(learner, dict) and isinstance(policy, dict) and "hidden" in learner and "hidden" not in policy:
         sections["policy"] = policy | {"hidden": learner.pop("hidden")}
     if version == 1:
-        for name, values in FORMAT_1_VALUES.items():
+        _keep_meaning(sections)
+        for name, values in (*ADDED_IN_FORMAT_1.items(), *ADDED_IN_FORMAT_2.items()):
             if isinstance(given := sections.get(name, {}), dict):
                 sections[name] = values | given
     return sections
+
+
+def _keep_meaning(sections: dict[str, Any]) -> None:
+    """Respell values of format 1 that mean something else today."""
+    match sections:
+        # Only the earlier layout lacks `algorithm`. There independent ranks scaled their rate by all ranks.
+        case {"exchange": {"exchange": "none"}, "learner": {"learning_rate_scaling": "sqrt", **others}}:
+            if "algorithm" not in others:
+                sections["learner"]["learning_rate_scaling"] = "sqrt-all"
+    match sections:
+        case {"environment": {"env_kwargs": list(given)}}:
+            sections["environment"]["env_kwargs"] = [_keep_text(one) if isinstance(one, str) else one for one in given]
+
+
+def _keep_text(keyword: str) -> str:
+    """In format 1 a value that is not JSON was text. Quote it if it would now be read as a Python literal."""
+    name, _, value = keyword.partition("=")
+    with contextlib.suppress(ValueError, RecursionError):
+        json.loads(value)
+        return keyword
+    with contextlib.suppress(ValueError):
+        if value_of(value) == value:
+            return keyword
+    return f"{name}={json.dumps(value)}"
+
+
+def old_metrics_file(folder: Path, rank: int, segment: int) -> Path:
+    """Where the earlier layout has a rank's metrics of a segment after the first. `OLD_METRICS` matches the name."""
+    return folder / f"rank-{rank:05d}.{segment}.h5"
 
 
 def upgrade_tensors(tensors: Mapping[str, T]) -> dict[str, T]:

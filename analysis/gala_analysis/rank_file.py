@@ -60,6 +60,15 @@ class DamagedError(RunError):
     """A file that cannot be read, without which others of its run can be."""
 
 
+def refuse_newer(path: Path, version: object, supported: int) -> None:
+    """Raise RunError if `version`, the format of the file at `path`, is an integer above `supported`."""
+    if isinstance(version, int | np.integer) and version > supported:
+        raise RunError(
+            f"{path}: it was written by a newer gala-mpi (format {version}; this version reads up to {supported}); "
+            "upgrade gala-mpi"
+        )
+
+
 def head_of(path: Path) -> dict[str, Any]:
     """What is needed of the root's attributes, once the file is known to follow a schema that this module reads."""
     return read_file(path, partial(_head, path))
@@ -67,6 +76,7 @@ def head_of(path: Path) -> dict[str, Any]:
 
 def _head(path: Path, file: h5py.File) -> dict[str, Any]:
     version = file.attrs.get("schema")
+    refuse_newer(path, version, SCHEMA_VERSION)
     if version != SCHEMA_VERSION:
         raise RunError(f"{path}: schema {version} is unknown; expected {SCHEMA_VERSION}")
     for name in (*TABLES, *(name for name in LATER_TABLES if name in file)):

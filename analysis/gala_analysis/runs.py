@@ -22,7 +22,7 @@ import pandas as pd
 
 from gala_analysis.progress import Progress, warn
 from gala_analysis.rank_file import DamagedError, RunError, lengths_of, piece_of, read_file
-from gala_analysis.segments import NAMED, Segment, segments_of
+from gala_analysis.segments import NAMED, OLD_METRICS, Segment, segments_of
 
 # What the frames that a reader holds take together, and each of them at least.
 HELD_BYTES, LEAST_BYTES = 2**25, 2**16
@@ -81,9 +81,10 @@ class Run:
         for number in range(max(known) + 1):
             folder = f"segment-{number}/" if number else ""
             if one := known.get(number):
+                flat = any(OLD_METRICS.fullmatch(path.name) for path in one.files.values())
                 for rank in range(one.size):
                     if rank not in one.files and rank not in one.damaged:
-                        yield f"{folder}rank-{rank:05d}.h5"
+                        yield (f"rank-{rank:05d}.{number}.h5" if flat else f"{folder}rank-{rank:05d}.h5")
             elif not any((self.folder / folder).glob("rank-*.h5")):
                 yield f"{folder}rank-*.h5"
 
@@ -189,7 +190,7 @@ class Run:
         """
         field = name.lstrip("-").replace("-", "_")
         config = next((one.config for one in self.segments if one.number == segment), self.config)
-        for section in config.values():
+        for section in _sections(config):
             if isinstance(section, dict) and field in section:
                 return str(section[field])
         raise RunError(f"{self.folder}: has no setting {name!r}; expected one such as exchange or learning-rate")
@@ -219,6 +220,15 @@ class Run:
             if found["units"]:
                 break
         return found
+
+
+def _sections(config: dict[str, Any]) -> Iterator[Any]:
+    """The stored sections; then, if `gala_mpi` is installed, those with the settings that an old run lacks."""
+    yield from config.values()
+    with contextlib.suppress(ImportError):
+        from gala_mpi.migration import upgrade_settings
+
+        yield from upgrade_settings(config, 1).values()
 
 
 def read_run(folder: Path) -> Run:

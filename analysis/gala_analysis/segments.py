@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from gala_analysis.progress import warn
-from gala_analysis.rank_file import DamagedError, RunError, head_of
+from gala_analysis.rank_file import DamagedError, RunError, head_of, refuse_newer
 
+# As in `gala_mpi.migration`: this package must work without that one.
+RUN_FORMAT = LEASE_FORMAT = 1
+OLD_METRICS = re.compile(r"rank-(?P<rank>\d{5,9})\.(?P<segment>[1-9]\d{0,8})\.h5")
 # In a rank's list of updates: of a rank whose checkpoints were gone.
 NOT_ITS_OWN = 2**43
 # Files that are missing or damaged are named up to so many.
 NAMED = 20
+JSON_BYTES = 2**16
 FILE_NAME = re.compile(r"rank-(\d{5,9})\.h5")
 # Of the folder of a start after the first; the first one's files lie in the run's own.
 LATER = re.compile(r"segment-([1-9]\d{0,8})")
@@ -59,8 +65,8 @@ def segments_of(folder: Path) -> list[Segment]:
     """
     if not folder.is_dir():
         raise RunError(f"{folder}: is no folder; expected the folder of a run")
-    folders = {int(match[1]): path for path in folder.iterdir() if (match := LATER.fullmatch(path.name))}
-    files = {number: found for number, path in {0: folder, **folders}.items() if (found := _ranks_of(path))}
+    _check_formats(folder)
+    files = _files_of(folder)
     if not files:
         raise RunError(f"{folder}: no file rank-00000.h5 or the like; expected the folder of a run")
     segments, run_id, damaged = list[Segment](), None, list[DamagedError]()
@@ -91,6 +97,25 @@ def segments_of(folder: Path) -> list[Segment]:
     for error in damaged[:NAMED]:
         warn(str(error))
     return segments
+
+
+def _check_formats(folder: Path) -> None:
+    """Raise RunError if the run has a newer format. Metrics can be read without these two files."""
+    for path, supported in ((folder / "run.json", RUN_FORMAT), (folder / "lease.json", LEASE_FORMAT)):
+        with contextlib.suppress(OSError, ValueError, AttributeError, RecursionError):
+            if path.is_file() and path.stat().st_size <= JSON_BYTES:
+                refuse_newer(path, json.loads(path.read_bytes()).get("format"), supported)
+
+
+def _files_of(folder: Path) -> dict[int, dict[int, Path]]:
+    """The run's metrics by segment and rank, in either layout."""
+    files = {0: _ranks_of(folder)}
+    for path in folder.iterdir():
+        if later := LATER.fullmatch(path.name):
+            files.setdefault(int(later[1]), {}).update(_ranks_of(path))
+        elif old := OLD_METRICS.fullmatch(path.name):
+            files.setdefault(int(old["segment"]), {})[int(old["rank"])] = path
+    return {number: found for number, found in files.items() if found}
 
 
 def _ranks_of(folder: Path) -> dict[int, Path]:

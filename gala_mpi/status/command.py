@@ -5,7 +5,6 @@ The exit code is the run's own, which launchers do not always pass on; of severa
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import json
 from concurrent.futures import ThreadPoolExecutor
@@ -18,14 +17,8 @@ import tyro
 from gala_mpi import arguments
 from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
 from gala_mpi.exit_codes import EXIT_HELD, EXIT_STOPPED, MEANING
-from gala_mpi.storage.checkpoint import (
-    CheckpointError,
-    CheckpointFolder,
-    newest_first,
-    ranks_with_checkpoints,
-    read_facts,
-)
 from gala_mpi.storage.lease import End, HeldError, LeaseError, how_it_ended
+from gala_mpi.storage.outcome import ENDED, checkpointed_steps, completed
 from gala_mpi.storage.run_folder import run_id_of, saved_config, segments
 
 DESCRIPTION = """Say whether runs go on, or how they have ended: gala-mpi status runs/pong
@@ -33,7 +26,7 @@ DESCRIPTION = """Say whether runs go on, or how they have ended: gala-mpi status
 Exit code: that of the run, as `gala-mpi train` gave it; 75 also for a run that was killed, 6 for one that goes on,
 2 for a folder without a run. Of several runs: the greatest."""
 RUN = "RUN"
-KILLED, ENDED = "killed", "ended, by a version that did not note how"
+KILLED = "killed"
 # Of runs that have noted no end, so many are watched at once.
 AT_ONCE = 64
 
@@ -93,7 +86,7 @@ def status_of(folder: Path) -> Status:
     config = saved_config(folder, RUN)
     total_steps = 0 if config is None else config.run.total_steps
     try:
-        end = how_it_ended(folder, last)
+        end = completed(how_it_ended(folder, last), folder, total_steps)
     except HeldError:
         end = End(code=EXIT_HELD)
     except LeaseError as error:
@@ -103,21 +96,8 @@ def status_of(folder: Path) -> Status:
         state = ENDED if end.ended else KILLED
     else:
         state = MEANING.get(code, f"ended with exit code {code}")
-    steps = _steps_of_checkpoints(folder) if end.steps is None else end.steps
+    steps = checkpointed_steps(folder) if end.steps is None else end.steps
     return Status(str(folder), state, code, last, steps, total_steps)
-
-
-def _steps_of_checkpoints(folder: Path) -> int:
-    """Steps of all ranks at the last checkpoint of any; 0 without one."""
-    last_ones: list[Path] = []
-    for rank in ranks_with_checkpoints(folder):
-        with contextlib.suppress(CheckpointError, OSError):
-            last_ones += CheckpointFolder(folder, rank).newest_first()[:1]
-    # That of a rank that was lost may be of long ago.
-    for path in newest_first(last_ones):
-        with contextlib.suppress(CheckpointError):
-            return read_facts(path).total_steps
-    return 0
 
 
 def _status_or_why_not(folder: Path) -> Status | UsageError:

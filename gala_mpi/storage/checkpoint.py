@@ -24,7 +24,7 @@ from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
 from gala_mpi.files import first_line, read_file, regular_file, sync_folder, write_file
-from gala_mpi.migration import CHECKPOINT_FORMAT, check_format, upgrade_settings, upgrade_tensors
+from gala_mpi.migration import CHECKPOINT_FORMAT, NewerFormatError, check_format, upgrade_settings, upgrade_tensors
 
 FOLDER = "checkpoints"
 BEST = "best.safetensors"
@@ -50,6 +50,10 @@ Tensors = Mapping[str, npt.NDArray[Any]]
 
 class CheckpointError(Exception):
     """A checkpoint that cannot be used; the text says which, and why."""
+
+
+class NewerCheckpointError(CheckpointError):
+    """A checkpoint of a newer format. Falling back to an older one would lose training."""
 
 
 @dataclass(frozen=True)
@@ -200,7 +204,7 @@ def read(path: Path, largest_bytes: int) -> Checkpoint:
     try:
         facts, tensors = decode(read_file(path, largest_bytes))
     except (OSError, ValueError) as error:
-        raise CheckpointError(f"{path}: cannot be used: {first_line(error)}") from error
+        raise _unusable(path, error) from error
     return Checkpoint(facts, tensors, path)
 
 
@@ -214,7 +218,12 @@ def read_facts(path: Path) -> Facts:
                 raise ValueError(NO_CHECKPOINT)
             return Facts.from_json(_metadata(file.read(length))["facts"])
     except (OSError, KeyError, TypeError, ValueError, RecursionError) as error:
-        raise CheckpointError(f"{path}: cannot be used: {first_line(error)}") from error
+        raise _unusable(path, error) from error
+
+
+def _unusable(path: Path, error: Exception) -> CheckpointError:
+    kind = NewerCheckpointError if isinstance(error, NewerFormatError) else CheckpointError
+    return kind(f"{path}: cannot be used: {first_line(error)}")
 
 
 class CheckpointFolder:

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gala_mpi.files import first_line, read_file, write_file
+from gala_mpi.migration import LEASE_FORMAT, NewerFormatError, check_format
 
 LEASE_FILE = "lease.json"
 LARGEST_BYTES = 1024
@@ -66,7 +67,7 @@ class _Found:
 
 def write_lease(folder: Path, run_id: str, segment: int, end: End = GOES_ON) -> None:
     """Say that a segment of a run holds the folder, or held it and how that ended. Raises OSError."""
-    content = {"run_id": run_id, "segment": segment, "ended": end.ended}
+    content = {"format": LEASE_FORMAT, "run_id": run_id, "segment": segment, "ended": end.ended}
     noted = {name: value for name, value in (("code", end.code), ("steps", end.steps)) if value is not None}
     write_file(folder / LEASE_FILE, json.dumps(content | noted).encode())
 
@@ -136,6 +137,10 @@ def _look(folder: Path) -> _Found | None:
     try:
         content = json.loads(read_file(path, LARGEST_BYTES))
         about = path.stat(follow_symlinks=False)
+        if isinstance(content, dict):
+            check_format(content.get("format", 1), LEASE_FORMAT)
+    except NewerFormatError as error:
+        raise LeaseError(f"{LEASE_FILE}: {error}") from error
     except FileNotFoundError:
         return None
     except (OSError, ValueError, RecursionError) as error:

@@ -11,13 +11,15 @@ ranks must have the same parameters and optimiser, and take them from one checkp
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.config_files import preset_names
 from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.migration import ADDED_IN_FORMAT_2
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.checkpoint import (
     BEST,
@@ -25,10 +27,11 @@ from gala_mpi.storage.checkpoint import (
     Checkpoint,
     CheckpointError,
     CheckpointFolder,
+    NewerCheckpointError,
     ranks_with_checkpoints,
     read,
 )
-from gala_mpi.storage.run_folder import LEFT_OUT
+from gala_mpi.storage.run_folder import LEFT_OUT, began_in_format_1, saved_config
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -38,6 +41,7 @@ FIXED = (
     "env",
     *("network", "hidden", "activation", "core", "core_size"),
     *("normalise_observations", "normalise_rewards", "normalise_frames", "centre_gradients"),
+    *("scale_actions", "variance_floor", "image_scale"),
     "optimiser",
     "seed",
     *("sketch_every_s", "sketch_dimension"),
@@ -208,6 +212,8 @@ def _examine(
             facts = examine(path).facts
             if facts.rank != rank:
                 raise CheckpointError(f"{path}: cannot be used: it is one of rank {facts.rank}")
+        except NewerCheckpointError as error:
+            raise ConfigError.because("resume", str(error)) from error
         except CheckpointError as error:
             refused.append(error)
             warn(str(error))
@@ -232,6 +238,25 @@ def _examine(
         if newest is not None:
             found[rank] = newest
     return found, len(refused)
+
+
+def keep_old_behaviour(preset: TrainConfig, run: Path) -> TrainConfig:
+    """A preset for resuming `run`. Settings that are newer than the run keep the run's values. Raises ConfigError.
+
+    A requeued job repeats its `--preset`, which must not switch an old run to later defaults. A user's own preset may
+    still choose a value other than the default.
+    """
+    saved = saved_config(run) if began_in_format_1(run) else None
+    if saved is None:
+        return preset
+    built_in, sections = preset.run.preset in preset_names(), {}
+    for section, names in ADDED_IN_FORMAT_2.items():
+        given, before, default = (getattr(config, section) for config in (preset, saved, TrainConfig()))
+        kept = [name for name in names if built_in or getattr(given, name) == getattr(default, name)]
+        sections[section] = replace(given, **{name: getattr(before, name) for name in kept})
+    if (preset.learner.learning_rate_scaling, saved.learner.learning_rate_scaling) == ("sqrt", "sqrt-all"):
+        sections["learner"] = replace(sections["learner"], learning_rate_scaling="sqrt-all")
+    return replace(preset, **sections)
 
 
 def check_changes(before: TrainConfig, now: TrainConfig, run: Path) -> list[str]:

@@ -1,7 +1,8 @@
 """The folder of a run: made, gone on in, or given back.
 
-    run.json                what the run is: its id
+    run.json                its id, and the format of the folder
     config.toml             the effective configuration; config.1.toml and so on of each later start, a segment
+    spaces.json             the order of Dict keys and the bounds of actions, if there are any (see `spaces_file`)
     lease.json              whether it goes on (see `lease`)
     rank-00000.h5           metrics of rank 0; segment-1/rank-00000.h5 and so on of each later segment
     checkpoints/rank-00000  checkpoints
@@ -15,6 +16,7 @@ import contextlib
 import json
 import os
 import re
+import tomllib
 import uuid
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
@@ -27,6 +29,16 @@ from gala_mpi.config_files import CONFIG_BYTES, read_config
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.exit_codes import EXIT_HELD
 from gala_mpi.files import first_line, read_file, write_new_file
+from gala_mpi.migration import (
+    CONFIG_FORMAT,
+    CONFIG_HEADER,
+    OLD_METRICS,
+    RUN_FORMAT,
+    NewerFormatError,
+    check_format,
+    old_metrics_file,
+    upgrade_settings,
+)
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.lease import LEASE_FILE, End, HeldError, LeaseError, check_free, write_lease
 
@@ -69,6 +81,21 @@ def config_file(folder: Path, segment: int) -> Path:
 def rank_file(folder: Path, rank: int, segment: int = 0) -> Path:
     """The metrics of a rank and segment. A folder has no more files than ranks: later segments have their own."""
     return _metrics_folder(folder, segment) / f"rank-{rank:05d}.h5"
+
+
+def stored_rank_file(folder: Path, rank: int, segment: int) -> Path:
+    """`rank_file` for readers: the file of the earlier layout, if the run has that."""
+    old = old_metrics_file(folder, rank, segment)
+    return old if segment and os.path.lexists(old) else rank_file(folder, rank, segment)
+
+
+def ranks_with_metrics(folder: Path, segment: int) -> list[int]:
+    """The ranks that have a file of metrics in a segment, ascending; none if the folder cannot be read."""
+    with contextlib.suppress(OSError):
+        names = [path.stem[5:] for path in _metrics_folder(folder, segment).glob("rank-*.h5")]
+        names += [old["rank"] for path in folder.glob(f"rank-*.{segment}.h5") if (old := OLD_METRICS.match(path.name))]
+        return sorted({int(name) for name in names if name.isdecimal()})
+    return []
 
 
 def _metrics_folder(folder: Path, segment: int) -> Path:
@@ -145,7 +172,8 @@ def _create(config: TrainConfig) -> RunInfo:
         raise _not_written(config.record.out or out, error) from error
     try:
         # First, and only if it is not there: with it the folder is this run's.
-        write_new_file(out / RUN_FILE, json.dumps({"run_id": info.run_id, "started": info.started}).encode())
+        about = {"format": RUN_FORMAT, "run_id": info.run_id, "started": info.started}
+        write_new_file(out / RUN_FILE, json.dumps(about).encode())
     except FileExistsError as error:
         given = str(config.record.out or out)
         raise ConfigError("out", given, "a folder in which no other run begins just now") from error
@@ -213,6 +241,10 @@ def run_id_of(folder: Path, setting: str = "resume") -> str:
     """The run's id. Raises ConfigError, of the setting that gave it, if this is no run's folder."""
     try:
         about = json.loads(read_file(folder / RUN_FILE, CONFIG_BYTES))
+        if isinstance(about, dict):
+            check_format(about.get("format", 1), RUN_FORMAT)
+    except NewerFormatError as error:
+        raise ConfigError.because(setting, f"{folder / RUN_FILE}: {error}") from error
     except (OSError, ValueError, RecursionError) as error:
         raise ConfigError(setting, str(folder), f"{A_RUN} ({RUN_FILE}: {first_line(error)})") from error
     run_id = about.get("run_id") if isinstance(about, dict) else None
@@ -235,11 +267,25 @@ def saved_config(folder: Path, setting: str = "resume") -> TrainConfig | None:
         numbers = [number for number in begun if os.path.lexists(config_file(folder, number))]
         path = config_file(folder, max(numbers, default=0))
         text = read_file(path, CONFIG_BYTES).decode()
-        if absent := [name for name in vars(TrainConfig()) if f"\n[{name}]\n" not in f"\n{text}"]:
-            raise ValueError(f"it is not whole: it has no section [{absent[0]}]")
-    except (OSError, ValueError) as error:
+        document = tomllib.loads(text)
+        check_format(document.get("format", 1), CONFIG_FORMAT)
+        # The earlier layout gets its [policy] here, and no other section is added.
+        present = upgrade_settings(document, CONFIG_FORMAT)
+        if absent := [name for name in vars(TrainConfig()) if name not in present]:
+            raise ValueError(f"it is incomplete: it has no section [{absent[0]}]")
+    except NewerFormatError as error:
+        raise ConfigError.because(setting, f"{path}: {error}") from error
+    except (OSError, ValueError, RecursionError) as error:
         raise ConfigError(setting, str(folder), f"{A_RUN} ({path.name}: {first_line(error)})") from error
-    return read_config(text, setting, str(folder))
+    # However it was edited, it must not be taken for a hand-written preset.
+    return read_config(f"{text}\n{CONFIG_HEADER}", setting, str(folder))
+
+
+def began_in_format_1(folder: Path) -> bool:
+    """Whether the configuration of the run's first segment can be read, and has format 1."""
+    with contextlib.suppress(OSError, ValueError, RecursionError):
+        return "format" not in tomllib.loads(read_file(config_file(folder, 0), CONFIG_BYTES).decode())
+    return False
 
 
 def _now() -> str:
@@ -248,7 +294,7 @@ def _now() -> str:
 
 def as_toml(config: TrainConfig) -> str:
     """The effective configuration as a preset of its own; what belongs to this start alone is left out."""
-    lines = ["# The effective configuration of this run; `--preset` reads it."]
+    lines = [CONFIG_HEADER, f"format = {CONFIG_FORMAT}"]
     for section, values in config.as_dict().items():
         lines.append(f"\n[{section}]")
         for name, value in values.items():

@@ -27,6 +27,7 @@ from gala_mpi.storage.checkpoint import (
     CheckpointError,
     CheckpointFolder,
     Facts,
+    NewerCheckpointError,
     Tensors,
     ranks_with_checkpoints,
     read,
@@ -130,6 +131,8 @@ def _best(run: Path) -> Learned:
             try:
                 if task_of((facts := read_facts(path)).config) == task:
                     found.append((facts.best_return, path))
+            except NewerCheckpointError:
+                _usable(run, path)
             except CheckpointError as error:
                 log.warning("%s", error)
     for _, path in sorted(found, reverse=True):
@@ -173,6 +176,9 @@ def _newest_facts(run: Path, rank: int) -> Facts | None:
     for path in _looks(run, rank):
         try:
             return read_facts(path)
+        except NewerCheckpointError:
+            # Raises, unless the digest shows that the file is merely damaged.
+            _usable(run, path)
         except CheckpointError:
             continue
     return None
@@ -203,6 +209,8 @@ def _usable(run: Path, path: Path) -> Checkpoint | None:
             raise CheckpointError(f"{path}: cannot be used: it is of another run")
         if not all(np.isfinite(value).all() for value in _learned("", checkpoint).tensors.values()):
             raise CheckpointError(f"{path}: cannot be used: its parameters are not finite")
+    except NewerCheckpointError as error:
+        raise ConfigError.because("RUN", str(error)) from error
     except CheckpointError as error:
         if path.exists():
             log.warning("%s", error)

@@ -19,8 +19,9 @@ import numpy as np
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.exit_codes import MEANING
-from gala_mpi.storage.lease import LEASE_FILE, WAIT_S, LeaseError, Pulse
-from gala_mpi.storage.run_folder import config_file, rank_file, run_id_of, saved_config
+from gala_mpi.storage.lease import LEASE_FILE, WAIT_S, End, LeaseError, Pulse
+from gala_mpi.storage.outcome import ENDED, completed
+from gala_mpi.storage.run_folder import config_file, ranks_with_metrics, run_id_of, saved_config, stored_rank_file
 from gala_mpi.watch import rank_file as reading
 from gala_mpi.watch.consensus import distances
 from gala_mpi.watch.course import Course
@@ -61,6 +62,8 @@ class Observer:
         self._happenings = Happenings()
         with reaching(RUN, folder):
             self._begin(self._last_segment(0))
+        for rank in ranks_with_metrics(folder, self._segment)[:1]:
+            reading.refuse_newer(stored_rank_file(folder, rank, self._segment))
 
     def _begin(self, segment: int) -> None:
         """Begin with the files of a segment."""
@@ -72,6 +75,7 @@ class Observer:
         # The file system's clock; and how many steps all ranks had taken at the end.
         self._now_ns = 0
         self._steps: int | None = None
+        self._inferred: End | None = None
 
     def _last_segment(self, known: int) -> int:
         last = known
@@ -117,9 +121,13 @@ class Observer:
             end, silent_s = self._pulse.look(self._segment)
         except LeaseError as error:
             return f"unknown: {error}", False
+        if end.ended and end.code is None:
+            end = self._inferred = self._inferred or completed(end, self._folder, self._config.run.total_steps)
         self._steps = end.steps
-        if end.ended or end.code is not None:
-            return MEANING.get(end.code or 0, f"ended with exit code {end.code}"), True
+        if end.code is not None:
+            return MEANING.get(end.code, f"ended with exit code {end.code}"), True
+        if end.ended:
+            return ENDED, True
         if silent_s > (KILLED_AFTER_S if self._pulse.beats else WAIT_S):
             return KILLED, True
         if silent_s > WAIT_S:
@@ -131,10 +139,7 @@ class Observer:
         size = next((known.found.size for known in self._ranks.values() if known.found is not None), 0)
         if size and len(self._ranks) == size:
             return
-        here = list[Path]()
-        with contextlib.suppress(OSError):
-            here = list(rank_file(self._folder, 0, self._segment).parent.glob("rank-*.h5"))
-        for rank in range(size) or sorted(int(path.stem[5:]) for path in here if path.stem[5:].isdecimal()):
+        for rank in range(size) or ranks_with_metrics(self._folder, self._segment):
             if rank not in self._ranks:
                 self._ranks[rank] = KnownRank()
                 self._turns.appendleft(rank)
@@ -143,7 +148,7 @@ class Observer:
 
     def _visit(self, rank: int) -> None:
         """Read a rank's file, if it has changed."""
-        known, path = self._ranks[rank], rank_file(self._folder, rank, self._segment)
+        known, path = self._ranks[rank], stored_rank_file(self._folder, rank, self._segment)
         known.visited = True
         try:
             about = path.stat()

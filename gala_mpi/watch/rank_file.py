@@ -14,7 +14,10 @@ import numpy as np
 import numpy.typing as npt
 from h5py import h5d, h5s
 
-from gala_mpi.storage.run_folder import rank_file
+from gala_mpi.errors import ConfigError
+from gala_mpi.migration import NewerFormatError, check_format
+from gala_mpi.storage.run_folder import stored_rank_file
+from gala_mpi.storage.schema import SCHEMA_VERSION
 from gala_mpi.watch.growing_file import growing_file
 
 Rows = npt.NDArray[Any]
@@ -77,6 +80,17 @@ def look(path: Path, games: int) -> Found:
         )
 
 
+def refuse_newer(path: Path) -> None:
+    """Raise ConfigError if the file has a newer format. Damage is left for `look` to report."""
+    try:
+        with growing_file(path) as (file, _):
+            _size(file)
+    except NewerFormatError as error:
+        raise ConfigError.because("RUN", f"{path}: {error}") from error
+    except UNREADABLE:
+        return
+
+
 def past(folder: Path, rank: int, segment: int) -> Iterator[tuple[Rows, Rows, int]]:
     """Rows of `updates` and of `episodes` from all through the run, and its size then.
 
@@ -86,7 +100,7 @@ def past(folder: Path, rank: int, segment: int) -> Iterator[tuple[Rows, Rows, in
     until_s = math.inf
     for number in range(segment, -1, -1):
         try:
-            with growing_file(rank_file(folder, rank, number)) as (file, _):
+            with growing_file(stored_rank_file(folder, rank, number)) as (file, _):
                 found = [_spread(file, "updates", UPDATES, 1), _spread(file, "episodes", EPISODES, AT_EACH)]
                 size, (begin_s, _) = _size(file), _begin(file)
         except UNREADABLE:
@@ -97,7 +111,8 @@ def past(folder: Path, rank: int, segment: int) -> Iterator[tuple[Rows, Rows, in
 
 
 def _size(file: h5py.File) -> int:
-    """The number of ranks. Raises ValueError if it is none."""
+    """The number of ranks. Raises ValueError if it is none, or if the file has a newer format."""
+    check_format(int(file.attrs["schema"]), SCHEMA_VERSION)
     size = int(file.attrs["size"])
     if not 0 < size < 10**6:
         raise ValueError(f"its attribute size is {size}")

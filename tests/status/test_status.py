@@ -81,6 +81,10 @@ def test_the_last_checkpoint_may_be_any_ranks(run: Path) -> None:
 def test_a_run_of_an_older_version_has_ended(run: Path) -> None:
     write_lease(run, run_id_of(run), 0, End(ended=True))
     found = status_of(run)
+    assert (found.state, found.code, found.steps) == ("finished", 0, 640)
+    config = run / "config.toml"
+    config.write_text(config.read_text().replace("total_steps = 640", "total_steps = 641"))
+    found = status_of(run)
     assert (found.state, found.code, found.steps) == (command.ENDED, 75, 640)
 
 

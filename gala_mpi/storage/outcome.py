@@ -1,0 +1,67 @@
+"""What checkpoints say about a run whose lease has no exit code: it was killed, or its version stored none. Local."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from pathlib import Path
+
+from gala_mpi.exit_codes import EXIT_OK
+from gala_mpi.storage.checkpoint import (
+    CheckpointError,
+    CheckpointFolder,
+    Facts,
+    newest_first,
+    ranks_with_checkpoints,
+    read_facts,
+)
+from gala_mpi.storage.lease import End
+from gala_mpi.storage.run_folder import stored_rank_file
+
+ENDED = "ended, by a version that did not note how"
+
+
+def checkpointed_steps(folder: Path) -> int:
+    """Steps of all ranks at the newest checkpoint of any rank; 0 without one."""
+    for path in _newest_of_each_rank(folder):
+        with contextlib.suppress(CheckpointError):
+            return read_facts(path).total_steps
+    return 0
+
+
+def completed(end: End, folder: Path, total_steps: int) -> End:
+    """`end`, with what a clean exit left unrecorded: the steps, and exit code 0 if a limit was reached."""
+    if not end.ended or end.code is not None:
+        return end
+    found: list[Facts] = []
+    for path in _newest_of_each_rank(folder):
+        with contextlib.suppress(CheckpointError):
+            found.append(read_facts(path))
+    if not found:
+        return end
+    last = [facts for facts in found if facts.segment == found[0].segment]
+    # A rank's view of the others lags behind. But it alone has the steps of ranks that were lost.
+    steps = max(sum(facts.agent_steps for facts in last), *(facts.total_steps for facts in last))
+    finished = steps >= total_steps or _reached_time_limit(folder, max(last, key=lambda facts: facts.time_s))
+    return End(ended=True, code=EXIT_OK if finished else None, steps=steps)
+
+
+def _newest_of_each_rank(folder: Path) -> list[Path]:
+    """Newest first: the checkpoint of a lost rank may be far older than the others."""
+    paths: list[Path] = []
+    for rank in ranks_with_checkpoints(folder):
+        with contextlib.suppress(CheckpointError, OSError):
+            paths += CheckpointFolder(folder, rank).newest_first()[:1]
+    return newest_first(paths)
+
+
+def _reached_time_limit(folder: Path, facts: Facts) -> bool:
+    """The limit counts from the segment's start, which only the metrics record."""
+    import h5py
+
+    with contextlib.suppress(OSError, KeyError, TypeError, ValueError, RuntimeError):
+        limit_s = float(facts.config["run"]["time_limit_s"])
+        with h5py.File(stored_rank_file(folder, facts.rank, facts.segment), "r", locking=False) as file:
+            begin_s = float(json.loads(file.attrs["resumed"])["time_s"]) if "resumed" in file.attrs else 0.0
+        return facts.time_s - begin_s >= limit_s
+    return False
