@@ -18,53 +18,36 @@ theme:
       toggle: {icon: material/weather-sunny, name: Light}
 nav:
   - Home: index.md
-  - Getting started: getting-started.md
-  - How gossip works: how-gossip-works.md
+  - Start:
+      - Getting started: getting-started.md
+      - Your own environment: own-task.md
+      - From stable-baselines3 or CleanRL: from-sb3.md
+  - Guides:
+      - Environments and solvers: environments.md
+      - Networks: networks.md
+      - Algorithms and scaling: algorithms.md
+      - Evaluation and export: using-a-policy.md
+      - Clusters: clusters.md
+      - Fault tolerance: fault-tolerance.md
+      - Monitoring and analysis: analysis.md
+      - Gossip library: library.md
+      - Troubleshooting: troubleshooting.md
+  - Results:
+      - Summary: results/index.md
+      - Learning: results/learning.md
+      - Gossip vs. all-reduce: results/gossip-vs-allreduce.md
+      - Scaling: results/scaling.md
+      - Speed: results/speed.md
+      - Reliability: results/reliability.md
   - Reference:
       - Configuration: reference/configuration.md
       - Metrics: reference/metrics.md
       - Exit codes: reference/exit-codes.md
-  - On a cluster:
-      - Clusters: clusters.md
-      - Troubleshooting: troubleshooting.md
-      - Compatibility: compatibility.md
-      - Runs that survive: survival.md
-  - Guides:
-      - A task of your own: own-task.md
-      - Policies and algorithms: policies.md
-      - Reading a run: reading-a-run.md
-      - Runs in other tools: other-tools.md
-      - Using a policy: using-a-policy.md
-  - Library:
-      - Gossip in your own loop: library.md
-      - API: reference/library.md
-  - Results:
-      - Overview: results/index.md
-      - Pong and CartPole: results/learning.md
-      - Learning beside stable-baselines3: results/quality.md
-      - Presets beside published returns: results/presets.md
-      - Why networks died: results/evidence.md
-      - Pong on 32 ranks: results/32-ranks.md
-      - The epsilon-ball: results/epsilon-ball.md
-      - Robustness as simulators are added: results/robustness.md
-      - The default preset: results/default-preset.md
-      - Steps and seconds to a level: results/time-to-level.md
-      - Other rules of mixing: results/mixing.md
-      - Learning in bfloat16: results/precision.md
-      - Throughput: results/throughput.md
-      - Speed beside other programs: results/peers.md
-      - Exchange and scaling:
-          - An exchange, beside memcpy and all-reduce: results/exchange.md
-          - Two hosts: results/two-hosts.md
-          - Ranks that are held up: results/held-up.md
-          - From 8 ranks to 4,096: results/scaling.md
-          - The board: results/board.md
-          - 256 ranks on two cores: results/256-ranks.md
-          - Start-up and memory: results/start-up.md
-      - Topologies compared: results/topologies.md
-      - Soaks: results/soaks.md
+      - Library API: reference/library.md
+      - Compatibility and limits: compatibility.md
+      - Glossary: glossary.md
   - Project:
-      - Design decisions: decisions.md
+      - Design: design.md
       - Developing: developing.md
 markdown_extensions:
   - admonition

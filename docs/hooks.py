@@ -54,12 +54,12 @@ def configuration() -> Iterator[str]:
     """All settings of all commands."""
     yield "# Configuration"
     yield ""
-    yield "This page is made from the dataclasses in `gala_mpi/config.py` and from the other commands' options."
+    yield "This page is generated from the dataclasses in `gala_mpi/config.py` and from the other commands' options."
     yield "A preset is a TOML file with a section for each heading of `train`. Its names have `_` in place of `-`."
     yield "The command line overrides the preset. Each run saves the settings that it used in its `config.toml`."
     yield ""
-    yield "The defaults on this page are those of a setting that no preset names, be it built in or a file of your own."
-    yield "Without `--preset`, Atari games have [the preset `atari`](#presets), which changes some of them."
+    yield "These defaults apply to settings that the [preset](#presets) leaves out."
+    yield "Without `--preset`, [the environment selects one](../algorithms.md)."
     commands = (
         ("train", TrainConfig),
         ("doctor", DoctorOptions),
@@ -101,7 +101,7 @@ def metrics() -> Iterator[str]:
     """All columns of all tables."""
     yield "# Metrics"
     yield ""
-    yield "This page is made from `gala_mpi/storage/schema.py`."
+    yield "This page is generated from `gala_mpi/storage/schema.py`."
     yield "Each rank writes these tables to its own file: `RUN/rank-00000.h5` and so on."
     yield "A sum counts from the start of the rank. The difference of two rows is the amount between them."
     for one in TABLES:
