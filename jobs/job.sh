@@ -14,6 +14,8 @@
 set -euo pipefail
 # shellcheck source=jobs/output.sh
 source "${here:?}/output.sh"
+# shellcheck source=jobs/pbs.sh
+source "$here/pbs.sh"
 
 # So many starts in a row that come no further are the last; so many that only wait for another job's run, too.
 most_idle=3 most_held=20
@@ -28,7 +30,8 @@ warned="" ended="" ranks_pid="" passed_on="" last_resort=""
 folder="" array=""
 timer="" notes="" about_job=""
 trap 'warned=1; pass_on' USR1
-trap 'ended=1; pass_on' TERM
+# LSF's bkill sends INT first.
+trap 'ended=1; pass_on' TERM INT
 # What is to be done at the end.
 leaving=()
 trap 'leave; end_output' EXIT
@@ -93,6 +96,7 @@ fact() {
 begin() {
     submitted=("$@")
     keep_output
+    if [[ -n "${PBS_JOBID:-}" && -z "${SLURM_JOB_ID:-}" ]]; then pbs_receive; fi
     # Modules and environments are written for shells that bear with them.
     set +eu
     # shellcheck source=jobs/env.sh
@@ -118,6 +122,10 @@ begin() {
     say "$ranks ranks of $cores core(s) on $nodes"
     say "$library, started by: ${launcher[*]}"
     if [[ $scheduler == slurm ]] && by_open_mpi; then shield_the_daemons; fi
+    if [[ $scheduler == pbs && "$nodes" == *,* ]] && ! by_open_mpi; then
+        pbs_forward_no_gpus
+        if [[ "$how" == mpirun && "$library" == MPICH* ]]; then pbs_start_mpich_ranks "$here"; fi
+    fi
 }
 
 # Which scheduler, job and start this is, and how many ranks on which nodes.
@@ -180,7 +188,8 @@ from mpi4py import MPI; print(" ".join(MPI.Get_library_version().split("\n")[0].
             # Its mpirun is a script that passes no signal on. Older versions find Slurm's PMI by this variable alone.
             own=(mpiexec.hydra -n "$ranks") fitting=pmi2 srun_serves=${I_MPI_PMI_LIBRARY:-}
             ;;
-        *CRAY*) own=(aprun -n "$ranks") fitting=cray_shasta ;;
+        # Without -d all threads of a rank share one core.
+        *CRAY*) own=(aprun -n "$ranks" -d "$cores") fitting=cray_shasta ;;
         *MPICH*)
             own=(mpirun -disable-auto-cleanup -n "$ranks") fitting=pmi2
             # Under it ranks pay no heed to SIGUSR1, by which MPICH tells of another's death.
@@ -325,10 +334,11 @@ on_ranks() {
 # and its number, which LSF does not tell. Each start has taken a step, if no more is known. In a line of its own, the last
 # segment and the folder of each run that had ended before this job, with | between them. In a third, the steps that those
 # starts came no further than.
-older="${GALA_MPI_OLDER:-}" idle_at="${GALA_MPI_IDLE_AT:-}" begins_again=""
+older="" idle_at="" begins_again=""
 read_notes() {
     [[ -z "$notes" ]] || return 0
     notes="$runs/.job-$number" steps=$restarts idle="${GALA_MPI_IDLE:-0}" held="${GALA_MPI_HELD:-0}"
+    older="${GALA_MPI_OLDER:-}" idle_at="${GALA_MPI_IDLE_AT:-}"
     if [[ "$restarts" != 0 && -s "$notes" ]]; then
         { read -r steps idle held _ && read -r older && read -r idle_at; } < "$notes" || :
     fi
@@ -456,16 +466,22 @@ compare() {
     return "$worst"
 }
 
+read_members() { python -m gala_mpi.text_files < "$GALA_MPI_MEMBERS"; }
+
 # What a member of an array adds to the arguments of all, into `line`: a seed, or its line of a file.
 line=""
 of_member() {
-    local member=$1
+    local member=$1 text
     shift
     if [[ -n "${GALA_MPI_MEMBERS:-}" ]]; then
-        [[ -r "$GALA_MPI_MEMBERS" ]] || refuse "GALA_MPI_MEMBERS: $GALA_MPI_MEMBERS cannot be read"
-        line=$(awk -v member="$member" 'NR == member' "$GALA_MPI_MEMBERS")
-        [[ "$line" =~ [^[:space:]] ]] ||
-            refuse "GALA_MPI_MEMBERS: $GALA_MPI_MEMBERS has no line $member, which the array asks for"
+        [[ -r "$GALA_MPI_MEMBERS" && ! -d "$GALA_MPI_MEMBERS" ]] ||
+            refuse "GALA_MPI_MEMBERS: $GALA_MPI_MEMBERS cannot be read; give the path of a text file"
+        # Warnings of a container's runtime must not count as lines: the error is fetched by a call of its own.
+        text=$(read_members 2> /dev/null) || refuse "GALA_MPI_MEMBERS: $GALA_MPI_MEMBERS: $(read_members 2>&1 | tail -n 1)"
+        line=$(awk -v member="$member" 'NR == member' <<< "$text")
+        [[ "$line" =~ ^[[:space:]]*[^[:space:]#] ]] ||
+            refuse "GALA_MPI_MEMBERS: $GALA_MPI_MEMBERS has no line $member with arguments; member N runs line N, so" \
+                "leave $member out of the array"
     else
         [[ ! " $* " =~ \ --seed[\ =] ]] || refuse "--seed: each member has its own, the number of the member"
         line="--seed $member"
@@ -701,7 +717,7 @@ resubmit() {
                     "$script" ${submitted[@]+"${submitted[@]}"}
             )
             ;;
-        pbs) qsub -v "$(compgen -e | grep -E '^(GALA_MPI_|PYTHONPATH$)' | paste -sd, -)" "$0" ;;
+        pbs) pbs_submit "$0" ;;
         lsf) bsub < "$0" ;;
     esac
 }

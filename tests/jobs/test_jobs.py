@@ -97,7 +97,7 @@ def stand_ins(folder: Path, library: str = "MPICH Version: 5.0.2") -> Path:
             name,
             f'[ "$1" = --mpi=list ] && echo "pmi2 pmix" || echo {name} "$@" with $OMP_NUM_THREADS threads',
         )
-    command(environment, "python", f"echo '{library}'")
+    command(environment, "python", f"""[ "$1" != -m ] || exec {sys.executable} "$@"\necho '{library}'""")
     command(environment, "gala-mpi", "exit 2")
     (environment / "bin" / "activate").write_text(f'PATH="{environment}/bin:$PATH"\n')
     return environment
@@ -175,7 +175,7 @@ def test_an_environment_that_is_none_is_told(tmp_path: Path) -> None:
         ("Intel(R) MPI Library 2021.18", "auto", {}, "mpiexec.hydra -n 2 gala-mpi train"),
         ("Intel(R) MPI Library 2021.18", "auto", {"I_MPI_PMI_LIBRARY": "libpmi2.so"}, "srun --mpi=pmi2 --kill"),
         ("Another MPI", "auto", {"GALA_MPI_LAUNCHER": "ibrun -n '2'"}, "ibrun -n 2 gala-mpi train"),
-        ("CRAY MPICH", "auto", {}, "aprun"),
+        ("CRAY MPICH", "auto", {"SLURM_CPUS_PER_TASK": "4"}, "aprun -n 2 -d 4 gala-mpi train"),
         ("Open MPI v5.0.11", "mpirun", {}, "mpirun -n 2 --enable-recovery gala-mpi train"),
         ("Intel(R) MPI Library 2021.18", "mpirun", {}, "mpiexec.hydra -n 2 gala-mpi train"),
         ("MPICH", "mpirun", {}, f"mpirun -disable-auto-cleanup -n 2 sh {ROOT}/jobs/outlive.sh gala-mpi train"),

@@ -1,0 +1,45 @@
+# shellcheck shell=bash disable=SC2030,SC2031  # the encoded values are for qsub alone
+# What PBS needs beyond other schedulers. job.sh reads this file.
+
+# Submit the script $1 with this job's variables. `qsub -v` turns quotes into backslashes, and treats backslashes and commas
+# specially. Such values travel in base64, and GALA_MPI_BASE64 lists their names.
+pbs_submit() (
+    for variable in $(pbs_variables); do
+        if [[ "${!variable}" == *[\"\',\\$'\n']* ]]; then
+            export "$variable=$(printf %s "${!variable}" | base64 -w 0)"
+            export GALA_MPI_BASE64="${GALA_MPI_BASE64:+$GALA_MPI_BASE64:}$variable"
+        fi
+    done
+    qsub -v "$(pbs_variables | paste -sd, -)" "$1"
+)
+
+pbs_variables() { compgen -e | grep -E '^(GALA_MPI_|PYTHONPATH$)'; }
+
+# Decode what pbs_submit has encoded. The quotes of a user's own `qsub -v` cannot be recovered, and the arguments would split
+# differently without them. They leave pairs of backslashes, of which the first escapes no space.
+pbs_receive() {
+    local variable encoded=${GALA_MPI_BASE64:-} given=${GALA_MPI_ARGS:-}
+    if [[ "$given" != *[\"\']* && "$given" == *\\[!\ ]*\\* ]]; then
+        refuse "GALA_MPI_ARGS: qsub -v has turned quotes into backslashes ($given); put settings that need quotes into a" \
+            "TOML file, and pass --preset FILE"
+    fi
+    for variable in ${encoded//:/ }; do export "$variable=$(base64 -d <<< "${!variable}")"; done
+    unset GALA_MPI_BASE64
+}
+
+# An MPICH built without PBS, such as the wheel, reaches other nodes by ssh: many sites forbid that, and PBS neither confines
+# nor ends such ranks. $1 is the folder of the job scripts.
+pbs_start_mpich_ranks() {
+    [[ -z "${HYDRA_LAUNCHER:-}${HYDRA_BOOTSTRAP:-}${HYDRA_LAUNCHER_EXEC:-}${HYDRA_BOOTSTRAP_EXEC:-}" ]] || return 0
+    if ! command -v pbs_tmrsh > /dev/null; then
+        say "pbs_tmrsh: not found; an MPICH built without PBS support needs ssh without a password between the nodes"
+    elif ! mpirun -info | grep 'Launchers available:.* pbs' > /dev/null; then
+        # On the first node too, so that PBS gives every node its own CUDA_VISIBLE_DEVICES.
+        export HYDRA_LAUNCHER=rsh HYDRA_LAUNCHER_EXEC="$1/pbs-rsh.sh" HYDRA_LAUNCHER_AUTOFORK=0
+    fi
+}
+
+# PBS names each node's GPUs by their UUIDs. A launcher that forwards the first node's would hide the GPUs of all others.
+pbs_forward_no_gpus() {
+    if [[ "${CUDA_VISIBLE_DEVICES:-}" == @(GPU|MIG)-* ]]; then unset CUDA_VISIBLE_DEVICES; fi
+}

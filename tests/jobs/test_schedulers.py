@@ -1,0 +1,82 @@
+"""The job scripts against stand-ins that behave as PBS and LSF do, and with members files as editors save them."""
+
+from __future__ import annotations
+
+import shlex
+import signal
+
+import pytest
+from conftest import finish
+from slurm import wait_for
+from test_jobs import LSF, SLURM, command, pbs, stand_ins, start
+
+PRINTS_ARGUMENTS = "printf '<%s>' \"$@\"; echo"
+
+
+def through_qsub(value):
+    """OpenPBS escapes a value of -v, and then parses it as if it were not escaped."""
+    return value.replace("\\", "\\\\").replace("'", "\\").replace('"', "\\")
+
+
+def test_quoted_arguments_survive_resubmissions_under_pbs(tmp_path):
+    environment = stand_ins(tmp_path)
+    command(environment, "mpirun", f"{PRINTS_ARGUMENTS}\nkill -USR1 $PPID\nexec sleep 60")
+    command(tmp_path, "qsub", f'for name in ${{2//,/ }}; do echo "$name=${{!name}}"; done > {tmp_path}/sent')
+    arguments, out = """--env-kwargs "name='a b'" 'size=[1, 2]' path=a\\ b""", f"{tmp_path}/it's, here"
+    given = {"GALA_MPI_ARGS": arguments, "GALA_MPI_OUT": out}
+    for _ in range(3):
+        ended = finish(start(tmp_path, script="train.pbs", environment=environment, given=pbs(tmp_path) | given), 60)
+        assert "".join(f"<{word}>" for word in (out, *shlex.split(arguments))) + "\n" in ended.stdout, ended
+        given = dict(through_qsub(line).split("=", 1) for line in (tmp_path / "sent").read_text().splitlines())
+
+
+def test_arguments_that_qsub_has_mangled_are_refused(tmp_path):
+    given = pbs(tmp_path) | {"GALA_MPI_ARGS": through_qsub("--env-kwargs 'name=a' --seed 2")}
+    ended = finish(start(tmp_path, script="train.pbs", environment=stand_ins(tmp_path), given=given), 60)
+    assert ended.returncode == 2 and "--preset FILE" in ended.stderr and "gala-mpi train" not in ended.stdout
+
+
+@pytest.mark.parametrize(("first", "seen"), [("GPU-1", ["GPU-1", "GPU-2"]), ("0,1", ["0,1", "0,1"])])
+def test_mpich_reaches_nodes_through_pbs_and_each_keeps_its_gpus(mpich, first, seen, tmp_path):
+    """The real launcher. Like PBS's own, this pbs_tmrsh starts no shell and passes on no variable."""
+    environment = stand_ins(tmp_path)
+    command(environment, "mpirun", f'exec {mpich.mpirun} -localhost 127.0.0.1 "$@"')
+    command(environment, "gala-mpi", f'echo "$CUDA_VISIBLE_DEVICES" >> {tmp_path}/seen')
+    command(tmp_path, "pbs_tmrsh", 'exec env -i CUDA_VISIBLE_DEVICES="GPU-${1##*.}" "${@:2}"')
+    command(tmp_path, "ssh", "exit 255")
+    given = pbs(tmp_path) | {"CUDA_VISIBLE_DEVICES": first}
+    (tmp_path / "nodes").write_text("127.0.0.1\n127.0.0.2\n")
+    ended = finish(start(tmp_path, script="doctor.pbs", environment=environment, given=given), 60)
+    assert ended.returncode == 0 and sorted((tmp_path / "seen").read_text().split()) == seen, ended
+
+
+def test_bkill_lets_the_ranks_checkpoint_and_does_not_requeue(tmp_path):
+    environment = stand_ins(tmp_path)
+    waits = "touch started\nwhile kill -0 $PPID; do sleep 0.1; done"
+    command(environment, "mpirun", f"trap 'touch saved; exit 75' TERM\n{waits}")
+    job = start(tmp_path, script="train.lsf", environment=environment, given=LSF)
+    wait_for((tmp_path / "started").exists, "the launcher")
+    job.send_signal(signal.SIGINT)
+    assert finish(job, 60).returncode == 75 and (tmp_path / "saved").exists()
+
+
+def run_member(folder, content, member):
+    environment = stand_ins(folder)
+    command(environment, "mpirun", PRINTS_ARGUMENTS)
+    (folder / "members").write_bytes(content)
+    given = {**SLURM, "SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": str(member), "GALA_MPI_MEMBERS": "members"}
+    return finish(start(folder, script="array.sbatch", environment=environment, given=given), 60)
+
+
+@pytest.mark.parametrize(("encoding", "end"), [("utf-8-sig", "\n"), ("utf-8", "\r\n"), ("utf-16", "\r\n")])
+def test_a_member_gets_its_line_however_the_file_was_saved(encoding, end, tmp_path):
+    content = end.join(["--preset cartpole", "", "--preset 'é 1.toml'"]).encode(encoding)
+    assert "/1><--preset><cartpole>\n" in run_member(tmp_path, content, 1).stdout
+    assert "/3><--preset><é 1.toml>\n" in run_member(tmp_path, content, 3).stdout
+
+
+@pytest.mark.parametrize("content", [b"", b" \r\n--seed 1\r\n", b"# seeds\n", b"PK\3\4\0\0\0"])
+def test_a_member_without_arguments_is_refused(content, tmp_path):
+    ended = run_member(tmp_path, content, 1)
+    assert ended.returncode == 2 and "<train>" not in ended.stdout
+    assert ended.stderr.startswith("GALA_MPI_MEMBERS: members") and ended.stderr.count("\n") == 1
