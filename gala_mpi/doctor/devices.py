@@ -24,12 +24,33 @@ TRIED_BYTES = 4096
 ELSEWHERE = "the target is on another node"
 BY_MPI = "a probe has shown that MPI reads GPU memory"
 MPS = "nvidia-cuda-mps-control"
+OTHER_BUILD = "install a torch built for this GPU: those before Turing (V100, P100) need the CUDA 12.6 build, cu126"
+FREE_GPU = "check with nvidia-smi that the GPU has free memory; in exclusive mode, start MPS or run one rank per GPU"
 
 
 def devices(ranks: tuple[int, ...]) -> list[Finding]:
     """What the GPUs of this node mean for its `ranks`. Local; takes seconds where there is a GPU."""
     present = gpus_present(Path("/dev"))
-    return judge(present, torch_devices() if present else 0, ranks)
+    usable = torch_devices() if present else 0
+    # This rank's GPU alone: in exclusive mode a context on another would lock out the rank that it belongs to.
+    if usable and (fault := kernel_fault(0)):
+        return [Finding("gpu.devices", FAIL, *fault, {"present": present, "usable": 0}, ranks)]
+    return judge(present, usable, ranks)
+
+
+def kernel_fault(index: int) -> tuple[str, str] | None:
+    """Run a tiny kernel on GPU `index`; None if it works, else what is wrong and the remedy. Local.
+
+    `torch.cuda.is_available()` only counts devices, whether or not this build has code for them.
+    """
+    import torch
+
+    try:
+        torch.ones(1, device=torch.device("cuda", index)).add_(1).item()
+    except (RuntimeError, torch.cuda.DeferredCudaCallError) as error:
+        fix = OTHER_BUILD if "no kernel image" in str(error) else FREE_GPU
+        return f"torch {torch.__version__} cannot run a kernel on GPU {index} ({first_line(error)})", fix
+    return None
 
 
 def gpus_present(dev: Path) -> int:
@@ -90,6 +111,8 @@ def gpu_of(local_rank: int) -> Device | None:
 
     from gala_mpi.gossip.cuda import gpu_at
 
+    if fault := kernel_fault(local_rank % usable):
+        raise RuntimeError("; ".join(fault))
     return gpu_at(torch.device("cuda", local_rank % usable))
 
 

@@ -14,6 +14,7 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.doctor import placement
+from gala_mpi.doctor.devices import kernel_fault
 from gala_mpi.doctor.findings import FAIL
 from gala_mpi.doctor.preflight import ruinous
 from gala_mpi.errors import ConfigError, UsageError
@@ -55,7 +56,7 @@ def look_ahead(comm: Intracomm, nbytes: int, folder: Path) -> None:
 
 def ranks_that_count(config: TrainConfig, comm: Intracomm, topology: Topology | None) -> float:
     """The number of ranks by which the rate goes, where ranks share over `topology` what they learn. Collective."""
-    if config.exchange.exchange == "none":
+    if config.exchange.exchange == "none" and config.learner.learning_rate_scaling != "sqrt-all":
         return 1.0
     if config.learner.learning_rate_scaling == "effective" and topology is not None:
         # One rank: it takes the whole graph.
@@ -76,16 +77,26 @@ def threads_asked_for() -> int:
 
 
 def place(comm: Intracomm, device: str) -> tuple[int, torch.device]:
-    """Threads and device of this rank, shared fairly with the ranks of its node. Collective."""
+    """Threads and device of this rank, shared fairly with the ranks of its node. Collective.
+
+    A GPU must run a kernel first. Otherwise "auto" warns and takes the CPU, and "cuda" raises ConfigError.
+    """
     node = platform.node()
     placed: list[placement.Placed] = comm.allgather(placement.placed(node, os.environ))
     local_rank = sum(1 for other in placed[: comm.rank] if other.node == node)
     threads = placement.share(placed, comm.rank)
-    if device == "cpu" or (device == "auto" and not torch.cuda.is_available()):
-        return threads, torch.device("cpu")
-    if not torch.cuda.is_available():
-        raise ConfigError("device", device, f"a GPU that torch can use, but there is none on {node}")
-    return threads, torch.device("cuda", local_rank % torch.cuda.device_count())
+    gpus = torch.cuda.device_count() if device != "cpu" and torch.cuda.is_available() else 0
+    fault = kernel_fault(local_rank % gpus) if gpus else None
+    reason = f"on {node}, {fault[0]}; fix: {fault[1]}" if fault else ""
+    reasons = [one for one in comm.allgather(reason) if one]
+    if device == "auto" and reasons and comm.rank == 0:
+        log.warning("%d rank(s) fall back to the CPU: %s", len(reasons), reasons[0])
+    if gpus and not fault:
+        return threads, torch.device("cuda", local_rank % gpus)
+    if device == "cuda":
+        reason = reason or f"torch finds no GPU on {node}; request one from the scheduler, with a CUDA build of torch"
+        raise ConfigError.because("device", f"{reason}; or use --device cpu")
+    return threads, torch.device("cpu")
 
 
 def take_process_back() -> None:
