@@ -1,13 +1,15 @@
-# make demo   trains Pong on 4 ranks for two minutes and draws the learning curve
-# make setup  sets up .venv and .venv-openmpi, and runs nothing
-# make quick  ruff, mypy and the tests T: make quick T="tests/test_docs.py"
-# make check  what a developer runs before a commit: lint, types, tests that start no job and are not slow, one job of each kind
-# make test   runs the whole test suite, on MPICH and on Open MPI
-# make levels trains tasks until they are learned, with three seeds each: minutes for each task
-# make mpis   runs a part of it on Debian's MPICH and Open MPI and on Intel MPI
-# make lint   ruff, mypy, shellcheck, the C extension and the documentation with warnings as errors
-# make dist   builds a source archive, and a wheel from that alone, into build/dist
-# make docs   builds the documentation into build/site; make docs-serve shows it while you write
+# make demo      solves CartPole on 4 ranks and writes its report, then trains Pong briefly
+# make test      tests every subsystem, with real ranks on MPICH; needs no root and no system package
+# make test-rest the other tests: Open MPI, Slurm, virtual hosts, the browser, trackers, long ones (tests/tiers.py)
+# make test-all  both
+# make setup     sets up .venv and .venv-openmpi, and runs nothing
+# make quick     ruff, mypy and the tests T: make quick T="tests/test_docs.py"
+# make check     before a commit: ruff, mypy, the quick tests without ranks, and one job of each kind
+# make levels    trains environments to their return thresholds, with three seeds: minutes for each
+# make mpis      runs a part of the tests on Debian's MPICH and Open MPI and on Intel MPI
+# make lint      ruff, mypy, shellcheck, the C extension and the documentation with warnings as errors
+# make dist      builds a source archive, and a wheel from that alone, into build/dist
+# make docs      builds the documentation into build/site; make docs-serve shows it while you write
 #
 # All set up what is missing: .venv (this package, MPICH, all tools), .venv-openmpi and others with another MPI alone
 # (tests/mpis.sh).
@@ -17,28 +19,40 @@ unexport PYTHONDONTWRITEBYTECODE
 
 PYTHON ?= python3
 RANKS ?= 4
-DEMO_SECONDS ?= 120
+DEMO_SECONDS ?= 45
 # Six at a time: many tests wait for ranks that are slow, silent or gone.
 PYTEST_ARGS ?= -n 6 --dist worksteal
 VENV := .venv
 BIN := $(VENV)/bin
 SECOND := .venv-openmpi
 MPIS := debian-mpich debian-openmpi intel
-PIP := -m pip install --quiet --disable-pip-version-check -c constraints.txt
+PIP := -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt
+# pip would compile on one core, the packages' own tests included. Some packages ship files for other versions of Python.
+COMPILE := -W ignore -m compileall -qq -j 0 -x '/tests/' $(VENV)/lib || true
+PYTEST = $(BIN)/python -m pytest $(PYTEST_ARGS) --durations=20
 SOURCES := pyproject.toml constraints.txt CMakeLists.txt $(wildcard src/*)
 
-.PHONY: demo setup style quick check test levels mpis lint dist sanitize docs docs-serve clean
+.PHONY: demo setup style quick check test test-rest test-all levels mpis lint dist sanitize docs docs-serve clean
 
 demo: $(VENV)/.demo
-	@run=runs/demo-$$(date +%Y%m%d-%H%M%S) && \
-	PATH="$(CURDIR)/$(BIN):$$PATH" mpirun -n $(RANKS) gala-mpi train --preset gala-atari --out $$run \
-	  --time-limit-s $(DEMO_SECONDS) --progress-every-s 5 && \
-	$(BIN)/gala-mpi-analysis learning-curves $$run
+	@run=runs/demo-$$(date +%Y%m%d-%H%M%S) && export PATH="$(CURDIR)/$(BIN):$$PATH" && \
+	echo "== Solving CartPole on $(RANKS) ranks" && \
+	mpirun -n $(RANKS) gala-mpi train --preset cartpole --out $$run/cartpole --progress-every-s 2 && \
+	gala-mpi-analysis report $$run/cartpole && \
+	echo "== Training Pong for $(DEMO_SECONDS) s with the default settings; learning it takes millions of steps" && \
+	mpirun -n $(RANKS) gala-mpi train --out $$run/pong --time-limit-s $(DEMO_SECONDS) --progress-every-s 5 && \
+	echo "== Open $$run/cartpole/report.html in a browser"
 
 setup: $(VENV)/.dev $(SECOND)/.ready
 
-test: setup
-	GALA_MPI_REQUIRE_BOTH=1 GALA_MPI_SECOND_ENV=$(SECOND) $(BIN)/python -m pytest $(PYTEST_ARGS) --durations=20
+test: $(VENV)/.dev
+	GALA_MPI_SECOND_ENV=none $(PYTEST) -m "not level and not extended"
+
+test-rest: setup
+	GALA_MPI_REQUIRE_BOTH=1 GALA_MPI_SECOND_ENV=$(SECOND) $(PYTEST) -m "not level and extended"
+
+test-all: setup
+	GALA_MPI_REQUIRE_BOTH=1 GALA_MPI_SECOND_ENV=$(SECOND) $(PYTEST)
 
 # One at a time: each has ranks enough for the machine. T picks: make levels T=pendulum
 levels: $(VENV)/.dev
@@ -68,7 +82,7 @@ quick: style
 	GALA_MPI_SECOND_ENV=none $(BIN)/python -m pytest -q -m "not slow" $(T)
 
 check: style
-	GALA_MPI_SECOND_ENV=none $(BIN)/python -m pytest -q -n 3 --dist worksteal -m "not slow and (check or not job)" --durations=20
+	GALA_MPI_SECOND_ENV=none $(BIN)/python -m pytest -q -n 3 --dist worksteal -m "not level and not extended and not slow and (check or not job)" --durations=20
 
 lint: style
 	$(BIN)/shellcheck -x -s bash jobs/*.sbatch jobs/*.pbs jobs/*.lsf jobs/*.sh tests/*.sh containers/bin/gala-mpi .ci/run \
@@ -101,11 +115,13 @@ $(BIN)/python:
 $(VENV)/.demo: $(BIN)/python $(SOURCES)
 	@echo "setting up $(VENV): a few minutes the first time"
 	$(BIN)/python $(PIP) -e '.[mpich,analysis]'
+	@$(BIN)/python $(COMPILE)
 	@touch $@
 
 $(VENV)/.dev: $(BIN)/python $(SOURCES)
 	@test -e $@ && echo "updating $(VENV) and the C extension" || echo "setting up $(VENV): a few minutes the first time"
 	$(BIN)/python $(PIP) -e '.[mpich,dev]'
+	@$(BIN)/python $(COMPILE)
 	@touch $@ $(VENV)/.demo
 
 $(VENV)-%/.ready: constraints.txt tests/mpis.sh | $(VENV)/.dev

@@ -2,7 +2,7 @@
 
 The pytest process never imports mpi4py.MPI. Two MPI libraries are used: the one of the environment that runs
 the tests, and a second one in an environment that GALA_MPI_SECOND_ENV names (by default .venv-openmpi beside the
-tests' folder; `make test` sets both up). GALA_MPI_FIRST_ENV names another one in place of the first (`make mpis`).
+tests' folder; `make setup` sets both up). GALA_MPI_FIRST_ENV names another one in place of the first (`make mpis`).
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ import pytest
 from cluster import Cluster, ClusterUnavailable
 from forked import Forks, program_of
 from hypothesis import settings
+from tiers import mark_extended
 
 ROOT = Path(__file__).resolve().parent.parent
 # Absolute, as tests change the folder; not resolved, as an environment is where its link to Python lies.
@@ -256,6 +257,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if STARTS_RANKS.intersection(getattr(item, "fixturenames", ())):
             item.add_marker("job")
+    mark_extended(items)
     items.sort(key=lambda item: item.get_closest_marker("slow") is None)
     if torch := sys.modules.get("torch"):
         torch.set_num_threads(1)
@@ -283,7 +285,7 @@ def _get(name: str) -> Mpi:
     if name not in MPIS:
         if os.environ.get("GALA_MPI_REQUIRE_BOTH"):
             pytest.fail(f"{name} is required but was not found")
-        pytest.skip(f"no {name} here: `make test` sets it up")
+        pytest.skip(f"no {name} here: `make setup` sets it up")
     return MPIS[name]
 
 

@@ -192,6 +192,7 @@ def may_unshare(*options: str) -> bool:
     return False
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not may_unshare("-u"), reason="needs the right to give a process a host name of its own")
 @pytest.mark.parametrize("level", ["multiple", "serialized"])
 def test_nodes_are_told_apart(mpich: Mpi, level: str, tmp_path: Path) -> None:
@@ -263,6 +264,7 @@ def in_shared_memory(
     )
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not may_unshare("-m"), reason="needs the right to mount")
 def test_a_containers_small_shared_memory_fails(mpi: Mpi, tmp_path: Path) -> None:
     """And the doctor itself, which would need more than there is, does not die of it."""
@@ -274,6 +276,7 @@ def test_a_containers_small_shared_memory_fails(mpi: Mpi, tmp_path: Path) -> Non
     assert "no room" in one(entries, "links.unmeasured")["message"]
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not may_unshare("-m"), reason="needs the right to mount")
 @pytest.mark.parametrize("args", [DOCTOR, TRAIN], ids=["doctor", "train"])
 def test_shared_memory_too_small_for_mpi_itself_is_told_before_it_starts(

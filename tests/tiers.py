@@ -1,0 +1,54 @@
+"""Which tests `make test` leaves to `make test-rest`: those marked `extended` here, or by themselves.
+
+`make test` has ten minutes on two cores, one MPI library, no root and no system package. To tune it, change the tables
+below; both targets end with their slowest files and tests.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+import pytest
+
+# Tests that need root, a system package, a tracker or both MPI libraries: by a fixture, or by a part of their id.
+NEEDY_FIXTURES = {"browser_page", "cluster", "mpis", "slurm", "small_disk", "tmux"}
+NEEDY = (
+    "jobs/test_slurm.py",
+    "gossip/test_cluster.py",
+    "test_room.py::test_commands_refuse",
+    "test_room.py::test_the_library_refuses",
+    "test_convert.py::test_h5dump",
+    "test_convert.py::test_mlflow",
+    "test_convert.py::test_tensorboard",
+    "test_convert.py::test_wandb",
+)
+# Left out for their time: those marked `slow`, and those with one of these in their id.
+LONG = ("benchmarks/test_thin.py",)
+# Of a parametrised test that starts ranks, `make test` runs so many cases.
+CASES_WITH_RANKS = 1
+# In `make test` whatever time they take, as are those marked `check`.
+KEPT = ("test_resume.py::test_cartpole_is_solved_by_a_run_that_was_stopped",)
+
+
+def mark_extended(items: Iterable[pytest.Item]) -> None:
+    """Mark the tests that `make test` leaves out. Those that start ranks must have the mark `job` already."""
+    cases: Counter[str] = Counter()
+    for item in items:
+        if _is_needy(item):
+            item.add_marker("extended")
+            continue
+        function = item.nodeid.partition("[")[0]
+        cases[function] += item.get_closest_marker("job") is not None
+        long = item.get_closest_marker("slow") or _among(item, LONG) or cases[function] > CASES_WITH_RANKS
+        if long and not (item.get_closest_marker("check") or _among(item, KEPT)):
+            item.add_marker("extended")
+
+
+def _is_needy(item: pytest.Item) -> bool:
+    second_mpi = hasattr(item, "callspec") and item.callspec.params.get("mpi") == "openmpi"
+    return second_mpi or _among(item, NEEDY) or not NEEDY_FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
+
+
+def _among(item: pytest.Item, parts: Iterable[str]) -> bool:
+    return any(part in item.nodeid for part in parts)
