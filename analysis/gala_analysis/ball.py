@@ -10,7 +10,7 @@ updates whose share is not the same everywhere: the newest. Their norms are reco
 Of a run that has recorded every update, `replay` finds the shares from the messages, and the bound is sure. Here they
 are estimated, for all other runs. Ranks are taken to mix in rounds. A round is the time in which the one that mixes
 most seldom has mixed what it would at one update in step, and a message is a round old, or older if ages say so.
-`docs/how-gossip-works.md` has the formula.
+`docs/design.md` has the formula.
 """
 
 from __future__ import annotations
@@ -34,11 +34,17 @@ RECORDS, TOGETHER = 2000, 10
 ALIKE, MOST_ROUNDS = 1e-3, 5000
 
 
+def interleaved(segment: Segment) -> bool:
+    """Whether ranks mixed several times within an update. Staleness and message numbers then count mixes."""
+    learner = segment.config.get("learner")
+    return isinstance(learner, dict) and learner.get("algorithm") == "ppo" and learner.get("interleave") is True
+
+
 def radii(run: Run, data: pd.DataFrame) -> pd.DataFrame:
     """The columns `bound` and `expected`, by the instants of `data`, which has `time_s` and `ranks` of each.
 
     NaN where they are not known: without gossip, before each rank has a record, after a rank was lost, and at first
-    after a run was resumed.
+    after a run was resumed. Also if mixes are `interleaved`: the steps between them are not recorded.
     """
     found = pd.DataFrame(np.nan, data.index, COLUMNS)
     columns = ["time_s", "update", "update_norm", "messages_mixed", "message_age_s"]
@@ -46,6 +52,8 @@ def radii(run: Run, data: pd.DataFrame) -> pd.DataFrame:
     begins_s = [segment.resumed["time_s"] if segment.resumed else 0.0 for segment in run.segments]
     for segment, begin_s, end_s in zip(run.segments, begins_s, [*begins_s[1:], np.inf], strict=True):
         inside = (data["time_s"] >= begin_s) & (data["time_s"] < end_s) & (data["ranks"] == segment.size)
+        if interleaved(segment):
+            continue
         rows = records[records["segment"] == segment.number]
         if inside.any() and (rounds := mixing(segment)) and rows["rank"].nunique() == segment.size:
             time_s = data.loc[inside, "time_s"].to_numpy(float)
@@ -87,7 +95,8 @@ def _of_segment(
     of_round = [-np.diff(np.interp(ago_s, edges_s, sums)) for sums in (most, usual)]
     found = np.column_stack([of_round[0] @ shares[:, 0], np.sqrt(of_round[1] @ shares[:, 1])])
     # The first updates may be many times as large as the first one that is recorded.
-    known = time_s >= by_rank["time_s"].min().max() if alike else ago_s[:, -1] > begin_s
+    recorded = rows[rows["update"] > 1] if sampled else rows
+    known = time_s >= recorded.groupby("rank")["time_s"].min().max() if alike else ago_s[:, -1] > begin_s
     return np.where(known[:, None], found, np.nan)
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import pandas as pd
 from matplotlib.figure import Figure
 
+from gala_analysis.csv_cells import as_text
 from gala_analysis.rank_file import RunError
 from gala_analysis.runs import Run, read_run
 from gala_analysis.style import look
@@ -53,9 +54,13 @@ def given_path(text: str) -> Path:
 
 def count(text: str) -> int:
     """A number from the command line of which there is at least one."""
-    if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} cannot be used; expected a whole number, at least 1")
-    return int(text)
+    try:
+        number = float(text.lower().replace("k", "e3").replace("m", "e6"))
+    except ValueError:
+        number = 0.0
+    if not 1 <= number < 2**31 or not number.is_integer() or text.endswith(".000"):
+        raise argparse.ArgumentTypeError(f"invalid value {text!r}; expected a whole number, at least 1, below 2**31")
+    return int(number)
 
 
 @dataclass(frozen=True, eq=False)
@@ -96,7 +101,9 @@ def write(path: Path, tables: Iterable[pd.DataFrame]) -> None:
     """Write tables of the same columns as one CSV."""
     # An empty one would take the types of the others away.
     tables = list(tables)
-    pd.concat([table for table in tables if len(table)] or tables[:1]).to_csv(path, index=False)
+    as_text(pd.concat([table for table in tables if len(table)] or tables[:1], ignore_index=True)).to_csv(
+        path, index=False
+    )
 
 
 def outputs(args: argparse.Namespace, name: str, *more: str) -> list[Path]:

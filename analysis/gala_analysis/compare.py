@@ -31,7 +31,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from scipy import stats
 
-from gala_analysis.command_line import Given, count, options, outputs, read_runs, say
+from gala_analysis.command_line import Given, count, options, outputs, read_runs, say, write
 from gala_analysis.learning_curves import curve
 from gala_analysis.rank_file import RunError
 from gala_analysis.style import GREY, drawing, look, plain
@@ -167,13 +167,15 @@ def main(arguments: Sequence[str]) -> None:
     """The command line."""
     parser = options("compare", __doc__, groups=True)
     parser.add_argument("--window", type=count, default=100, help="episodes to average over (default 100)")
-    parser.add_argument("--x", choices=("steps", "time"), default="steps", help="what all runs are to have spent alike")
+    parser.add_argument(
+        "--x", type=str.lower, choices=("steps", "time"), default="steps", help="what all runs are to have spent alike"
+    )
     args = parser.parse_args(arguments)
     table = scores(read_runs(args), args.x, args.window)
     tables = (table, *measures(table))
     picture, *paths = outputs(args, "compare", "groups", "profiles", "pairs")
     for path, one in zip(paths, tables, strict=True):
-        one.to_csv(path, index=False)
+        write(path, [one])
     draw(tables, args.by, unit_of(table), picture)
     for row in tables[1].itertuples():
         say(f"{args.by} {row.group}: {row.iqm:.4g} ({row.low:.4g} to {row.high:.4g}), {row.runs} runs")

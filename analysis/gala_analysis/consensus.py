@@ -162,4 +162,6 @@ def main(arguments: Sequence[str]) -> None:
             f"{distance.median():.3g}, greatest (epsilon) {distance.max():.3g}, "
             f"{data['relative_distance'].max():.2%} of the mean's norm{beside(data)}"
         )
+        if any(map(ball.interleaved, given.run.segments)):
+            say("  no bound is computed with --interleave: the optimiser steps between mixes are not recorded")
     say(table, picture)

@@ -42,7 +42,7 @@ def main(arguments: Sequence[str]) -> None:
     """The command line."""
     parser = parser_of("convert", __doc__)
     parser.add_argument("run", type=given_path, metavar="RUN", help="folder of a run")
-    parser.add_argument("--to", required=True, choices=WAYS, help="see above")
+    parser.add_argument("--to", required=True, type=str.lower, choices=WAYS, help="see above")
     parser.add_argument("--out", type=given_path, help="folder for the files; by default one of that name in the run's")
     args = parser.parse_args(arguments)
     run, folder = read_run(args.run), args.out or args.run / args.to

@@ -16,8 +16,9 @@ import pandas as pd
 from gala_analysis.learning_curves import total
 from gala_analysis.rank_file import RunError
 from gala_analysis.runs import Run
+from gala_analysis.step_counts import step_counts
 from gala_analysis.tables import Table, tables_of
-from gala_analysis.throughput import speeds
+from gala_analysis.throughput import speeds, until_the_next_start
 
 POINTS = 500
 ALL = "all-ranks"
@@ -35,11 +36,10 @@ def curves(run: Run) -> Iterator[tuple[str, pd.DataFrame]]:
     RunError for a run that has not recorded an update yet.
     """
     tables = {table.name: table for table in tables_of(run) if table.name in TABLES}
-    updates = tables.get("updates", Table(run, "updates", []))
-    ends_s = [updates.read(part, slice(part.rows - 1, part.rows))["time_s"][0] for part in updates.parts if part.rows]
-    if not ends_s:
+    counts = until_the_next_start(run, step_counts(run, 1))
+    if counts.empty:
         raise RunError(f"{run.folder}: has no record of an update yet; expected one at least")
-    edges_s = np.linspace(0, max(ends_s), POINTS + 1)
+    edges_s = np.linspace(0, counts["time_s"].max(), POINTS + 1)
     steps = total(run, "agent_steps", edges_s)
     axes = pd.DataFrame({"time_s": edges_s[1:], "agent_steps": steps[1:].round().astype(np.int64)})
     found = pd.concat(
@@ -58,16 +58,19 @@ def _intervals(table: Table, width_s: float) -> pd.DataFrame:
         sums = [name for name in rows if meanings.get(name, "").startswith("sum:")]
         grown = rows[[name for name in rows if name != "sketch"]].diff()
         drawn = rows.drop(columns=OTHERS, errors="ignore").astype(float)
-        drawn[sums] = grown[sums].div(grown["update"], axis=0)
-        drawn = drawn.add_prefix(f"{table.name}/")
+        # Rows are unevenly spaced: a growth counts as often as it has updates.
+        counts = drawn.notna().astype(float)
+        drawn[sums], counts[sums] = grown[sums], grown[sums].notna().mul(grown["update"], axis=0)
+        drawn, counts = drawn.add_prefix(f"{table.name}/"), counts.add_prefix(f"{table.name}/")
         if table.name == "updates":
-            drawn[SPEED] = grown["time_s"] / grown["agent_steps"]
+            drawn[SPEED], counts[SPEED] = grown["time_s"], grown["agent_steps"]
         interval = (rows["time_s"] // width_s).clip(0, POINTS - 1).astype(int).rename("interval")
-        parts.append(drawn.groupby([rows["rank"], interval]).agg(["sum", "count"]))
+        both = pd.concat({"sum": drawn, "count": counts}, axis=1).swaplevel(axis=1)
+        parts.append(both.groupby([rows["rank"], interval]).sum())
     return pd.concat(parts).groupby(level=["rank", "interval"]).sum()
 
 
 def _means(found: pd.DataFrame) -> pd.DataFrame:
     """The curves of sums and counts, by interval."""
     means = found.xs("sum", axis=1, level=1) / found.xs("count", axis=1, level=1)
-    return means.assign(**{SPEED: 1 / means[SPEED]})
+    return means.assign(**{SPEED: 1 / means.get(SPEED, np.nan)})

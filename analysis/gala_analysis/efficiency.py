@@ -27,6 +27,7 @@ from gala_analysis.command_line import Given, options, outputs, read_runs, round
 from gala_analysis.events import by_file
 from gala_analysis.learning_curves import total, unseen
 from gala_analysis.runs import Run
+from gala_analysis.step_counts import step_counts
 from gala_analysis.style import GREY, drawing, look, plain
 
 OF_DEVICES = (
@@ -42,18 +43,22 @@ TICKS = 8
 MEASURED = {"utilisation": "mean", "power_w": "mean", "energy_j": "max"}
 
 
+def frames_per_step(run: Run) -> float:
+    """Emulator frames in an agent step; only Atari environments use --frame-skip."""
+    return run.number("frame_skip") if "ALE/" in run.env_id else 1
+
+
 def cost(run: Run) -> dict[str, float]:
     """What the run has done, and spent; names as in the module's docstring."""
-    last = run.table("updates", ["time_s", "update"], void=True, most=1)
+    last = step_counts(run, 1)
     ends, spans = last.groupby("segment")["time_s"].max(), {}
     for segment in run.segments:
         begin_s = float(segment.resumed["time_s"]) if segment.resumed else 0.0
         spans[segment.number] = max(float(ends.get(segment.number, begin_s)) - begin_s, 0.0)
     nodes = {segment.number: len(set(segment.nodes.values())) for segment in run.segments}
-    # A simulator of Atari's games plays so many frames a step; no other heeds the setting.
-    skip = run.number("frame_skip") if "ALE/" in run.env_id else 1
-    steps = float(total(run, "agent_steps", np.array([ends.max()]))[0]) - unseen(run) if len(last) else 0.0
-    frames = skip * steps
+    final = [last[last["segment"] == run.segments[-1].number]]
+    steps = float(total(run, "agent_steps", np.array([ends.max()]), more=final)[0]) - unseen(run) if len(last) else 0.0
+    frames = frames_per_step(run) * steps
     seconds, node_hours = sum(spans.values()), sum(nodes[number] * span for number, span in spans.items()) / 3600
     rank_hours = sum(segment.size * spans[segment.number] for segment in run.segments) / 3600
     return {

@@ -72,36 +72,48 @@ def events(run: Run) -> tuple[pd.DataFrame, pd.DataFrame]:
 def of_updates(run: Run, apart_s: float) -> tuple[list[Event], pd.DataFrame]:
     """What the table `updates` tells: gaps in it, and all else of OF_UPDATES; and who wrote when."""
     found, alive = list[Event](), []
+    begins_s = {one.number: one.resumed["time_s"] if one.resumed else 0.0 for one in run.segments}
     for (rank, segment), pieces in by_file(run.pieces("updates", WATCHED, void=True)):
         every = run.number("record_every", segment)
         length = max(min(MOST_ROWS, int(BLIND_UPDATES / every)), FEWEST_ROWS)
         kinds: dict[str, list[np.ndarray]] = {kind: [] for kind in OF_UPDATES}
-        rows, usual_s, from_s = pd.DataFrame(), [], None
+        rows, regular, usual_s, from_s, seen = pd.DataFrame(), pd.DataFrame(), [], None, 0
         for piece in pieces:
-            # Of the rows before, as many as the judgement of the next ones needs.
-            old, rows = min(len(rows), length - 1), pd.concat([rows[1 - length :], piece])
+            old, rows = min(len(rows), 1), pd.concat([rows[-1:], piece])
             time_s, update = rows["time_s"].to_numpy(), rows["update"].to_numpy()
-            from_s, record, new_s = time_s[0] if from_s is None else from_s, update // every, time_s[old:]
-            gaps = np.diff(update, prepend=update[0])[old:] / every
+            from_s, new_s = time_s[0] if from_s is None else from_s, time_s[old:]
+            record, seen = seen + np.arange(len(piece)), seen + len(piece)
+            # Rows are at most `every` updates apart; those recorded by time, and the last one, are closer.
+            missing = (np.diff(update, prepend=update[0])[old:] - 1) // every
             since_s = np.roll(time_s, 1)[old:]
-            kinds["unwritten"].append(stretches(gaps > 1, record[old:], since_s, new_s, gaps - 1))
+            kinds["unwritten"].append(stretches(missing > 0, record, since_s, new_s, missing))
             for kind, counter in (("diverged", "divergences"), ("rejected", "messages_rejected")):
                 # A run that was resumed counts on: only the first segment begins at 0.
                 before = 0 if segment == 0 and not old else rows[counter].iat[0]
                 rise = np.diff(rows[counter], prepend=before)[old:]
-                kinds[kind].append(stretches(rise > 0, record[old:], new_s, new_s, rise))
-            blind, still = rows["explained_variance"].abs() < BLIND_BELOW, rows["dead_units"] > DEAD_ABOVE
-            for kind, holds in (("dead critic", blind), ("dead units", still)):
-                # The median of the last rows is beyond a limit if more than half of them are.
-                sums, whole = np.concatenate([[0], np.cumsum(holds)]), max(len(rows) - length + 1, 0)
-                dead = sums[length:] - sums[:whole] > length / 2
-                kinds[kind].append(stretches(dead, record[length - 1 :], time_s[:whole], time_s[length - 1 :], dead))
-            usual_s.append(np.median(np.diff(time_s)) if len(time_s) > 1 else np.nan)
+                kinds[kind].append(stretches(rise > 0, record, new_s, new_s, rise))
+            # One row in `every` updates, so that `length` rows span the same training however many there are.
+            due = np.diff(update // every, prepend=0)[old:] > 0
+            regular = pd.concat([regular[1 - length :], piece[due]])
+            for kind, stretch in collapses(regular, length, every):
+                kinds[kind].append(stretch)
+            usual_s.append(np.median(np.diff(time_s)) if len(time_s) > 1 else from_s - begins_s[segment])
         alive.append((rank, segment, from_s, time_s[-1], pd.Series(usual_s).median()))
         for kind, parts in kinds.items():
             for _, _, begin_s, end_s, amount in joined(np.concatenate(parts), apart_s):
                 found.append((begin_s, end_s, rank, kind, OF_UPDATES[kind].format(amount)))
     return found, pd.DataFrame(alive, columns=["rank", "segment", "from", "to", "usual_s"])
+
+
+def collapses(rows: pd.DataFrame, length: int, every: float) -> Iterator[tuple[str, np.ndarray]]:
+    """The stretches of a dead critic and of dead units, judged over `length` rows that are `every` updates apart."""
+    time_s, record = rows["time_s"].to_numpy(), rows["update"].to_numpy() // every
+    blind, still = rows["explained_variance"].abs() < BLIND_BELOW, rows["dead_units"] > DEAD_ABOVE
+    for kind, holds in (("dead critic", blind), ("dead units", still)):
+        # The median of the last rows is beyond a limit if more than half of them are.
+        sums, whole = np.concatenate([[0], np.cumsum(holds)]), max(len(rows) - length + 1, 0)
+        dead = sums[length:] - sums[:whole] > length / 2
+        yield kind, stretches(dead, record[length - 1 :], time_s[:whole], time_s[length - 1 :], dead)
 
 
 def by_file(
@@ -160,12 +172,15 @@ def silent(run: Run, alive: pd.DataFrame, notes: pd.DataFrame) -> Iterator[Event
 def lost(run: Run, apart_s: float) -> Iterator[Event]:
     """Ranks that others heard nothing of."""
     heard = run.pieces("neighbours", ["time_s", "update", "rank", "lost"], void=True)
-    for (receiver, segment), pieces in by_file(heard, "receiver"):
-        every, of_sender = run.number("record_every", segment), dict[int, list[np.ndarray]]()
+    for (receiver, _), pieces in by_file(heard, "receiver"):
+        of_sender, seen, last = dict[int, list[np.ndarray]](), 0, -1
         for piece in pieces:
-            for sender, rows in piece.groupby("rank") if piece["lost"].any() else ():
+            # The rows of one update are one record.
+            record = seen + np.cumsum(np.diff(piece["update"], prepend=last) != 0)
+            seen, last = record[-1], piece["update"].iat[-1]
+            for sender, rows in piece.assign(record=record).groupby("rank") if piece["lost"].any() else ():
                 time_s, holds = rows["time_s"].to_numpy(), rows["lost"].to_numpy(bool)
-                found = stretches(holds, rows["update"].to_numpy() // every, time_s, time_s, holds)
+                found = stretches(holds, rows["record"].to_numpy(), time_s, time_s, holds)
                 of_sender.setdefault(int(sender), []).append(found)
         for sender, parts in of_sender.items():
             for _, _, begin_s, end_s, _ in joined(np.concatenate(parts), apart_s):

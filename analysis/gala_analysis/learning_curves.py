@@ -37,15 +37,18 @@ GRID = 400
 COLUMNS = {"steps": "agent_steps", "time": "time_s", "updates": "updates"}
 
 
-def total(run: Run, column: str, time_s: np.ndarray, mean: bool = False) -> np.ndarray:
+def total(
+    run: Run, column: str, time_s: np.ndarray, mean: bool = False, more: Sequence[pd.DataFrame] = ()
+) -> np.ndarray:
     """`agent_steps` or `update` of all ranks together at the given instants, or their mean.
 
     Between a rank's rows it is interpolated. Before the first start whose files are here it is what that began with.
+    `more` are further rows to use, such as those of `step_counts`.
     """
     if not len(time_s):
         return np.zeros(0)
     tables = [run.table(name, ["time_s", "update", "agent_steps"], most=POINTS) for name in ("updates", "episodes")]
-    known, summed = pd.concat(tables), np.zeros(len(time_s))
+    known, summed = pd.concat([*tables, *more]), np.zeros(len(time_s))
     # A segment that went on from others has its own ranks, which count from what those had.
     firsts = [run.segments[0], *(segment for segment in run.segments[1:] if segment.resumed is not None)]
     for first, following in itertools.zip_longest(firsts, firsts[1:]):
@@ -180,7 +183,9 @@ def main(arguments: Sequence[str]) -> None:
     """The command line."""
     parser = options("learning-curves", __doc__)
     parser.add_argument("--window", type=count, default=100, help="episodes to average over (default 100)")
-    parser.add_argument("--x", choices=[*COLUMNS], default="steps", help="what to draw against (default steps)")
+    parser.add_argument(
+        "--x", type=str.lower, choices=[*COLUMNS], default="steps", help="what to draw against (default steps)"
+    )
     args = parser.parse_args(arguments)
     curves = {given: curve(given.run, args.window, given.name) for given in read_runs(args)}
     groups = dict.fromkeys(given.group for given, data in curves.items() if given.by and len(data))

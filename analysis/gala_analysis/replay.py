@@ -18,6 +18,7 @@ from graphlib import CycleError, TopologicalSorter
 import numpy as np
 import pandas as pd
 
+from gala_analysis.ball import interleaved
 from gala_analysis.rank_file import RunError
 from gala_analysis.runs import Run
 
@@ -40,10 +41,10 @@ def radii(run: Run, sketches: pd.DataFrame) -> pd.DataFrame | None:
     """`bound` and `expected` by instant, for `sketches` with `instant`, `rank` and `update`.
 
     An instant is left out unless all ranks have drawn a sketch, and all that led to these is on record. None if no
-    instant is left, or the run was resumed, or is too large, or has rounded its messages to 16 bits.
+    instant is left, or the run was resumed, is too large, has 16-bit messages, or mixes within updates.
     """
     rows = max(run.rows("neighbours"), run.rows("updates"))
-    if len(run.segments) > 1 or rows > MOST_ROWS or rows * len(sketches) > MOST_WORK:
+    if len(run.segments) > 1 or interleaved(run.segments[0]) or rows > MOST_ROWS or rows * len(sketches) > MOST_WORK:
         return None
     with contextlib.suppress(RunError):
         if run.setting("wire") != "float32" or run.setting("record_every") != "1":

@@ -26,6 +26,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
+from gala_analysis.ball import interleaved
 from gala_analysis.command_line import Given, options, outputs, read_runs, rounded, say, write
 from gala_analysis.rank_file import RunError
 from gala_analysis.runs import Run
@@ -68,7 +69,12 @@ def neighbours(run: Run, name: str) -> tuple[pd.DataFrame, pd.DataFrame]:
         table[f"{measure}_max{unit}"] = whole[column].max()
     table = table.reset_index().rename(columns={"rank": "sender"})
     table.insert(0, "run", name)
-    return table, sample
+    return table.assign(staleness_unit=unit_of(run)), sample
+
+
+def unit_of(run: Run) -> str:
+    """What the run's staleness counts: updates, mixes, or both if a resume changed that."""
+    return " and ".join(dict.fromkeys("mixes" if interleaved(one) else "updates" for one in run.segments))
 
 
 def summed(piece: pd.DataFrame, present: np.ndarray) -> pd.DataFrame:
@@ -158,10 +164,10 @@ def draw(found: dict[Given, tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]], pa
                 age.text(0.5, 0.5, "no rank has heard of another", transform=age.transAxes, ha="center")
                 continue
             heat(figure, age, table.assign(ms=1e3 * table["age_median_s"]), "ms", "median age (ms)")
-            heat(figure, stale, table, "staleness_median", "median staleness (updates)")
+            heat(figure, stale, table, "staleness_median", f"median staleness ({unit_of(given.run)})")
             heard, edge = heard.assign(ms=1e3 * heard["message_age_s"]), oldest(table)
             distribution(ages, heard, "ms", "age of the last mixed message (ms)", edge)
-            distribution(updates, heard, "staleness", "staleness (updates)", edge)
+            distribution(updates, heard, "staleness", f"staleness ({unit_of(given.run)})", edge)
             for panel in below:
                 panel.remove()
             draw_fates(figure.add_subplot(axes[0, 0].get_gridspec()[3 * index + 2, :]), messages)

@@ -16,6 +16,7 @@ import numpy as np
 import pandas as pd
 
 from gala_analysis.command_line import output
+from gala_analysis.csv_cells import as_text
 from gala_analysis.progress import warn
 from gala_analysis.runs import Run
 from gala_analysis.tables import Table, tables_of
@@ -29,9 +30,9 @@ def to_csv(run: Run, folder: Path) -> list[Path]:
     for table in tables_of(run):
         columns = [column for column in table.columns if column != "sketch"]
         with _written(folder, f"{table.name}.csv") as (path, scratch), scratch.open("w", newline="") as file:
-            pd.DataFrame(columns=columns).to_csv(file, index=False)
+            as_text(pd.DataFrame(columns=columns)).to_csv(file, index=False)
             for rows in table.pieces():
-                rows[columns].to_csv(file, index=False, header=False)
+                as_text(rows[columns]).to_csv(file, index=False, header=False)
         paths.append(path)
     return paths
 

@@ -26,6 +26,7 @@ from matplotlib.axes import Axes
 
 from gala_analysis.command_line import Given, count, options, outputs, read_runs, rounded, say, write
 from gala_analysis.runs import Run
+from gala_analysis.step_counts import step_counts
 from gala_analysis.style import BLUE, COLOURS, GREY, ORANGE, clock, drawing, fill, plain
 
 # Columns of the table `profile`, as the drawing has them together.
@@ -50,25 +51,48 @@ def intervals(run: Run, number: int, name: str) -> pd.DataFrame:
     Between two records a rank is taken to go on evenly.
     """
     most = max(RECORDS, 10 * number)
-    steps = until_the_next_start(run, run.table("updates", ["time_s", "update", "agent_steps"], void=True, most=most))
+    steps = until_the_next_start(run, step_counts(run, most))
     steps = steps.assign(seconds=steps["time_s"], updates=steps["update"])
     profile = run.table("profile", ["time_s", "update", *itertools.chain(*PARTS.values())], void=True, most=most)
-    profile = until_the_next_start(run, profile)
     for part, columns in PARTS.items():
         profile[part] = profile[list(columns)].sum(axis=1)
     spent = dict(iter(profile.groupby(["rank", "segment"])))
     edges = np.linspace(steps["time_s"].min(), steps["time_s"].max(), number + 1) if len(steps) else np.zeros(1)
     keys, parts = ["begin_s", "end_s", "rank"], []
     for key, rows in steps.groupby(["rank", "segment"]):
-        if key not in spent:
-            continue
-        sources = {**dict.fromkeys(("seconds", "agent_steps", "updates"), rows), **dict.fromkeys(PARTS, spent[key])}
-        done = {name: growth(one, name, edges) for name, one in sources.items()}
+        sums = rows.assign(**phases(run, rows, spent.get(key)))
+        done = {name: growth(sums, name, edges) for name in SUMS}
         parts.append(pd.DataFrame({"begin_s": edges[:-1], "end_s": edges[1:], "rank": key[0], **done}))
     data = pd.concat(parts) if parts else pd.DataFrame(columns=[*keys, *SUMS], dtype=float)
     data = data[data["seconds"] > 0].groupby(keys, as_index=False)[SUMS].sum()
     data.insert(0, "run", name)
     return data
+
+
+def phases(run: Run, rows: pd.DataFrame, profile: pd.DataFrame | None) -> dict[str, np.ndarray]:
+    """The running sum of each part at the updates of one file's `rows`; 0 if the file has no `profile`.
+
+    Before its first row and after its last, an update is taken to cost what the recorded ones did on average.
+    """
+    update = rows["update"].to_numpy(float)
+    if profile is None:
+        return dict.fromkeys(PARTS, np.zeros(len(update)))
+    known, sums = profile["update"].to_numpy(float), profile[[*PARTS]].to_numpy(float)
+    segment = next(one for one in run.segments if one.number == rows["segment"].iat[0])
+    # Sums continue from a rank's own checkpoint, and otherwise start at 0.
+    continued = segment.went_on(int(rows["rank"].iat[0]))
+    if len(known) == 1 or (not continued and update[0] < known[0]):
+        known, sums = np.insert(known, 0, 0 if continued else update[0]), np.insert(sums, 0, 0, axis=0)
+    beyond = (update - update.clip(known[0], known[-1])) / max(known[-1] - known[0], 1)
+    return {
+        part: np.interp(update, known, one) + beyond * (one[-1] - one[0])
+        for part, one in zip(PARTS, sums.T, strict=True)
+    }
+
+
+def profiled(data: pd.DataFrame) -> pd.DataFrame:
+    """The rows of `intervals` for which the parts of an update are known."""
+    return data[(data["updates"] > 0) & (data[[*PARTS]].sum(axis=1) > 0)]
 
 
 def growth(rows: pd.DataFrame, column: str, edges_s: np.ndarray) -> np.ndarray:
@@ -80,8 +104,8 @@ def growth(rows: pd.DataFrame, column: str, edges_s: np.ndarray) -> np.ndarray:
 
 
 def speeds(run: Run, edges_s: np.ndarray) -> np.ndarray:
-    """Steps per second of all ranks together between these instants; NaN where there are no two records."""
-    rows = until_the_next_start(run, run.table("updates", ["time_s", "update", "agent_steps"], void=True, most=RECORDS))
+    """Steps per second of all ranks together between these instants; NaN where no progress is known."""
+    rows = until_the_next_start(run, step_counts(run, RECORDS))
     longest, steps = np.zeros(len(edges_s) - 1), np.zeros(len(edges_s) - 1)
     for _, of_rank in rows.groupby("rank"):
         seconds = np.zeros(len(steps))
@@ -101,14 +125,20 @@ def until_the_next_start(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
     for segment in reversed(run.segments):
         until_s[segment.number] = next_s
         next_s = min(next_s, float(segment.resumed["time_s"])) if segment.resumed else next_s
-    return rows[rows["time_s"] <= rows["segment"].map(until_s)]
+    kept = []
+    for (_, number), own in rows.groupby(["rank", "segment"]):
+        time_s = own["time_s"].clip(upper=until_s[number])
+        counts = {name: np.interp(time_s, own["time_s"], own[name]) for name in ("update", "agent_steps")}
+        kept.append(own.assign(time_s=time_s, **counts).drop_duplicates("time_s"))
+    return pd.concat(kept or [rows])
 
 
 def in_all(data: pd.DataFrame) -> pd.DataFrame:
     """One row an interval: `begin_s`, `steps_per_s` of all ranks, and the milliseconds of each part of an update."""
     found = data.groupby("begin_s").agg({"seconds": "max", **dict.fromkeys(SUMS[1:], "sum")})
     steps_per_s = found["agent_steps"] / found["seconds"]
-    return found[[*PARTS]].mul(1e3 / found["updates"], axis=0).assign(steps_per_s=steps_per_s).reset_index()
+    updates = profiled(data).groupby("begin_s")["updates"].sum().reindex(found.index)
+    return found[[*PARTS]].mul(1e3 / updates, axis=0).assign(steps_per_s=steps_per_s).reset_index()
 
 
 def stragglers(data: pd.DataFrame) -> dict[int, str]:
@@ -116,7 +146,7 @@ def stragglers(data: pd.DataFrame) -> dict[int, str]:
 
     Each interval has a usual time: the median of the other ranks. A later start may have others, and be faster.
     """
-    data = data[data["updates"] > 0].set_index("begin_s")
+    data = profiled(data).set_index("begin_s")
     times = data[OWN].assign(all=data[OWN].sum(axis=1)).div(data["updates"], axis=0)
     of_all, places = times.groupby(level=0).median(), data.groupby("rank").indices
     found = {}

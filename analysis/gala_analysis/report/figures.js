@@ -135,7 +135,7 @@
       options(spec) {
         const sides = { x1: (e) => e[0] - 0.5, x2: (e) => e[0] + 0.5, y1: (e) => e[1] - 0.5, y2: (e) => e[1] + 0.5 };
         const title = ([from, to, age, staleness]) =>
-          `from rank ${from} to ${to}\n${spec.colours.label}: ${text(age)}\nmedian staleness (updates): ${text(staleness)}`;
+          `from rank ${from} to ${to}\n${spec.colours.label}: ${text(age)}\n${spec.staleness}: ${text(staleness)}`;
         const ticks = whole(spec.rows);
         return {
           x: ticks,

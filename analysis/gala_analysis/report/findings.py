@@ -6,6 +6,7 @@ Tables of rows become some hundred intervals of time, whatever the run's length.
 from __future__ import annotations
 
 import json
+import numbers
 import os
 import time
 from collections.abc import Sequence
@@ -48,7 +49,7 @@ class Findings:
     """Its value of the setting that runs are grouped by, or nothing."""
     run: Run
     about: dict[str, Any]
-    """The attributes of its first file; the topology of its last start."""
+    """The attributes of its first file; the topology and the reward threshold of its last start."""
     end: dict[str, Any]
     """Of the lease: `ended`, and `code` and `steps` where they were noted; `goes_on` if it is touched still."""
     curve: pd.DataFrame
@@ -99,8 +100,14 @@ class Findings:
 
     @property
     def last_s(self) -> float:
-        """When the last row was written."""
-        return float(self.alive["to"].max()) if len(self.alive) else 0.0
+        """The last instant at which a rank is known to have trained."""
+        return float(max([0.0, *self.alive["to"], *self.speed["end_s"][-1:]]))
+
+    @property
+    def threshold(self) -> float | None:
+        """The mean return at which the environment counts as solved, if the run has recorded one."""
+        value = self.about.get("reward_threshold")
+        return float(value) if isinstance(value, numbers.Real) and np.isfinite(value) else None
 
 
 def find(run: Run, name: str, group: str = "") -> Findings:
@@ -119,7 +126,7 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         name=name,
         group=group,
         run=run,
-        about={**first, "topology": last.get("topology", "")},
+        about={**first, "topology": last.get("topology", ""), "reward_threshold": last.get("reward_threshold")},
         end=how_it_ended(run),
         curve=curve,
         seams=learning_curves.seams(run),

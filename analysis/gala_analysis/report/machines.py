@@ -15,7 +15,7 @@ from gala_analysis.runs import Run
 
 # What says nothing of a machine, or is told elsewhere.
 ELSEWHERE = {"schema", "run_id", "rank", "size", "env_id", "config", "t0", "segment", "started", "resumed"}
-ELSEWHERE |= {"delivery", "mixing"}
+ELSEWHERE |= {"delivery", "mixing", "reward_threshold"}
 # Of attributes that differ from rank to rank, so many values are shown.
 VALUES, LONGEST = 64, 500
 

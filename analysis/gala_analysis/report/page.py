@@ -15,14 +15,16 @@ import numpy as np
 from markupsafe import Markup
 
 from gala_analysis.command_line import rounded
+from gala_analysis.efficiency import frames_per_step
 from gala_analysis.health import TOLD, told
+from gala_analysis.learning_curves import unseen
 from gala_analysis.rank_file import RunError
 from gala_analysis.report import verdicts
 from gala_analysis.report.figures import figures, label, looks
 from gala_analysis.report.findings import INTERVALS, SIGNALS, WINDOW, Findings
 from gala_analysis.report.machines import machines
 from gala_analysis.style import clock
-from gala_analysis.throughput import STRAGGLES
+from gala_analysis.throughput import STRAGGLES, speed
 
 HERE = files(__package__)
 LIBRARIES = ("d3.min.js", "plot.umd.min.js")
@@ -93,18 +95,19 @@ def _measures(found: Findings) -> Iterator[tuple[str, str]]:
     yield "begun", begun(attribute(found, "started"))
     yield "time", verdicts.lasting(found.last_s)
     if len(found.speed):
-        seconds = found.speed.groupby("begin_s")["seconds"].max().sum()
-        yield "agent steps per second", f"{found.speed['agent_steps'].sum() / seconds:,.0f}"
+        yield "agent steps", f"{found.cost['frames'] / frames_per_step(run) + unseen(run):,.0f}"
+        yield "agent steps per second", f"{speed(found.speed):,.0f}"
     for name, measure in (("node hours", "node_hours"), ("joules for a million frames", "joules_per_million_frames")):
         if found.cost[measure] > 0:
             yield name, rounded(found.cost[measure])
     if len(found.curve):
         last = found.curve.iloc[-1]
-        yield "agent steps", f"{last['agent_steps']:,}"
         yield "episodes", f"{last['episodes']:,}"
         yield f"mean return, last {int(last['episodes_in_window'])} episodes", rounded(last["mean_return"])
         full = found.curve[found.curve["episodes_in_window"] == last["episodes_in_window"]]
         yield "the same at best", rounded(full["mean_return"].max())
+    if found.threshold is not None:
+        yield "reward threshold", f"{found.threshold:,g}"
     if len(found.consensus):
         yield "radius at the end", f"{verdicts.late(found.consensus)['relative_distance'].max():.2%} of the norm"
     age_ms = 1e3 * float(found.edges["age_median_s"].median()) if len(found.edges) else np.nan

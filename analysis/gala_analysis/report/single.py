@@ -11,7 +11,7 @@ import pandas as pd
 from gala_analysis.consensus import by_instant, kind_of_bound
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.series import Figure, lines, numbers, places, thinned
-from gala_analysis.staleness import FATES
+from gala_analysis.staleness import FATES, unit_of
 from gala_analysis.throughput import PARTS, stragglers
 
 # Lines of ranks that are drawn at once: all of a small run, else the slowest and the furthest.
@@ -192,6 +192,7 @@ def edges(found: Findings) -> Figure | None:
     return {
         "kind": "edges",
         "square": True,
+        "staleness": f"median staleness ({unit_of(found.run)})",
         **{"x": "sender", "from": -0.5, "to": rows - 0.5, "rows": rows},
         "edges": [
             [int(sender), int(receiver), *numbers(measures)]

@@ -14,7 +14,7 @@ import pandas as pd
 from gala_analysis.command_line import rounded
 from gala_analysis.rank_file import RunError
 from gala_analysis.report.findings import WINDOW, Findings
-from gala_analysis.throughput import OWN, PARTS, speed, stragglers, where
+from gala_analysis.throughput import OWN, PARTS, profiled, speed, stragglers, where
 
 # Fewer episodes than this say nothing of learning.
 FEWEST_EPISODES = 20
@@ -27,6 +27,8 @@ KEPT = 0.7
 DROPPED = 0.8
 # Intervals whose median is taken; shorter drops are none.
 SMOOTHED = 5
+# Of a rank, for a speed to be held and then lost.
+FEWEST_RECORDS = 3
 # A speed is the usual one once it was held for so many intervals, or for so long in a run of hours.
 HELD, HELD_S = 10, 600
 # Of the way that ranks went, so much may be their own. Ranks that learn alone have half of it and more.
@@ -47,6 +49,24 @@ class Verdict:
 
 
 def learned(found: Findings) -> Verdict:
+    """Whether the return improved, and whether its mean reached the environment's reward threshold."""
+    verdict, curve, threshold = _improved(found), found.curve, found.threshold
+    if threshold is None or curve.empty:
+        return verdict
+    window, end = int(curve["episodes_in_window"].iloc[-1]), curve["mean_return"].iloc[-1]
+    # A lucky first episode is no mean.
+    full = curve[curve["episodes_in_window"] == window]
+    above = full[full["mean_return"] >= threshold]
+    if above.empty:
+        how = f"not reached: the best mean of {window} episodes is {full['mean_return'].max():,g}"
+    else:
+        how = f"reached after {above['agent_steps'].iloc[0]:,.0f} steps (mean of {window} episodes)"
+        how += "" if end >= threshold else ", but the final mean is below it"
+    tone = "look" if verdict.tone == "good" and end < threshold else verdict.tone
+    return Verdict(tone, verdict.head, f"{verdict.more} The reward threshold of {threshold:,g} was {how}.")
+
+
+def _improved(found: Findings) -> Verdict:
     """Whether the last episodes are better than the first."""
     curve = found.curve
     if found.begins_late and len(curve):
@@ -98,6 +118,8 @@ def slow(found: Findings) -> Verdict:
         return Verdict("unknown", "Too early to tell", "No two records of an update yet.")
     if found.speed["rank"].nunique() < 2:
         return Verdict("good", "There is one rank alone")
+    if profiled(found.speed)["rank"].nunique() < 2:
+        return Verdict("unknown", "Too few records to compare ranks", "A smaller --record-every gives more.")
     ranks = stragglers(found.speed)
     if not ranks:
         return Verdict("good", "No rank is slow", "An update takes about the same time on all.")
@@ -111,9 +133,13 @@ def slow(found: Findings) -> Verdict:
 
 def dropped(found: Findings) -> Verdict:
     """When the speed of all ranks together fell, and what changed then."""
-    whole = found.whole
-    if len(whole) < 10:
+    if found.speed.empty:
         return Verdict("unknown", "Too early to tell", "No two records of an update yet.")
+    whole, overall = _before_the_ends(found), f"All ranks together made {speed(found.speed):,.0f} steps/s."
+    # Intervals between two records of a rank: nothing is known of changes within them.
+    apart = found.alive["usual_s"].median() / (found.speed["end_s"] - found.speed["begin_s"]).iat[0]
+    if len(whole) < 10 or not len(whole) >= FEWEST_RECORDS * apart:
+        return Verdict("unknown", "Too few records to show changes in throughput", overall)
     # A median of some intervals, which a checkpoint alone cannot lower.
     smooth = whole["steps_per_s"].rolling(SMOOTHED, center=True, min_periods=3).median()
     # What it had held before for a while, at best.
@@ -121,9 +147,9 @@ def dropped(found: Findings) -> Verdict:
     held = smooth.rolling(for_long).median().cummax().shift()
     low = smooth < DROPPED * held
     spell = (low != low.shift()).cumsum()
-    spells = [rows.index for _, rows in smooth[low].groupby(spell[low]) if len(rows) >= SMOOTHED]
+    spells = [rows.index for _, rows in smooth[low].groupby(spell[low]) if len(rows) >= max(SMOOTHED, 2 * apart)]
     if not spells:
-        return Verdict("good", "Throughput was steady", f"All ranks together made {rounded(smooth.median())} steps/s.")
+        return Verdict("good", "Throughput was steady", overall)
     worst = max(spells, key=lambda rows: float((held - smooth)[rows].sum()))
     begin, end = worst[0], worst[-1]
     begin_s, lasting = float(whole["begin_s"][begin]), end >= len(smooth) - 2
@@ -140,6 +166,17 @@ def dropped(found: Findings) -> Verdict:
         f"Throughput dropped {when}",
         f"From {rounded(held[begin])} steps/s to {rounded(level)}. {_why(found, whole, begin, end)}{others}",
     )
+
+
+def _before_the_ends(found: Findings) -> pd.DataFrame:
+    """`Findings.whole` without the end of each segment, in which healthy ranks finish one after another."""
+    whole, events = found.whole, found.events
+    begins_s = [one.resumed["time_s"] if one.resumed else 0.0 for one in found.run.segments]
+    for segment, begin_s, end_s in zip(found.run.segments, begins_s, [*begins_s[1:], np.inf], strict=True):
+        faults = events[events["kind"].isin(["silent", "diverged"]) & events["begin_s"].between(begin_s, end_s)]
+        healthy = found.alive[(found.alive["segment"] == segment.number) & ~found.alive["rank"].isin(faults["rank"])]
+        whole = whole[~whole["begin_s"].between(healthy["to"].min(), end_s, inclusive="left")]
+    return whole.reset_index(drop=True)
 
 
 def _why(found: Findings, whole: pd.DataFrame, begin: int, end: int) -> str:
