@@ -48,7 +48,9 @@ class EnvironmentConfig:
 
     env: str = "ALE/Pong-v5"
     """Gymnasium id: an Atari game (ALE/Pong-v5), a MinAtar game (MinAtar/Breakout-v1), or any other that is registered
-    (CartPole-v1); module:Id-v0 imports the module first, which registers it."""
+    (CartPole-v1); module:Id-v0 imports the module first, which registers it; module:Class and module:function need
+    no registration. The module may be in the current directory. Without a --wrapper, older Atari ids such as
+    PongNoFrameskip-v4 stand for ALE/Pong-v5."""
     env_kwargs: Repeated = ()
     """An argument for the environment, as key=value. The value is JSON, a Python literal such as (128,64), or else
     text. Repeat the option for each argument; in a preset write a table."""
@@ -64,7 +66,7 @@ class EnvironmentConfig:
     """Continuous actions: map the policy's range of -1 to 1 onto the bounds of the action space. If off, actions are
     only clipped to the bounds."""
     simulators: int = 16
-    """Simulators of each rank."""
+    """Environment instances of each rank: at most 65,536, for Atari 1,024."""
     simulator_groups: int = 1
     """Groups of equal size in which a rank's simulators step. With 2, a GPU chooses actions for one group while the
     other steps. On a CPU more than 1 gains nothing."""
@@ -77,7 +79,7 @@ class EnvironmentConfig:
     frame_skip: int = 4
     """Atari: emulator frames for each agent step."""
     noop_max: int = 30
-    """Atari: greatest number of random no-op steps at the start of a game."""
+    """Atari: greatest number of random no-op emulator frames (not agent steps) at the start of an episode."""
     episodic_life: bool = True
     """Atari: learning treats a lost life as the end of an episode. The game continues."""
     clip_rewards: bool = True
@@ -85,7 +87,8 @@ class EnvironmentConfig:
     normalise_frames: bool = False
     """Atari: scale each pixel by its running mean and standard deviation, so that what moves stands out."""
     sticky_actions: float = 0.0
-    """Atari: probability that the emulator repeats the previous action."""
+    """Atari: probability that the emulator repeats the previous action. Off by default, although ALE/*-v5 registers
+    0.25."""
     max_frames: int = 108_000
     """Atari: emulator frames after which a game is truncated."""
     simulator_timeout_s: float = 600.0
@@ -105,6 +108,15 @@ class EnvironmentConfig:
         _at_least(self, 1, "frame_skip", "max_frames", below=2**31)
         _at_least(self, 0, "noop_max", below=2**31)
         _fraction(self, "sticky_actions")
+
+    def require_wrappers(self, trained: tuple[str, ...]) -> None:
+        """Raise ConfigError unless the wrappers that a run was `trained` with are among these, in their order."""
+        given = iter(self.wrapper)
+        for wrapper in trained:
+            if wrapper not in given:
+                wrong = "missing" if self.wrapper.count(wrapper) < trained.count(wrapper) else "out of order"
+                options = " ".join(f"--wrapper {name}" for name in trained)
+                raise ConfigError.because("wrapper", f"{wrapper} is {wrong}; the run was trained with {options}")
 
     @property
     def groups(self) -> list[range]:
@@ -174,11 +186,12 @@ class LearnerConfig:
     """Steps of every simulator between two updates (T)."""
     learning_rate: float = 7e-4
     """Base learning rate, for 16 simulators. --learning-rate-scaling adjusts it to the number of all simulators."""
-    learning_rate_scaling: Literal["sqrt", "linear", "effective", "none"] = "sqrt"
+    learning_rate_scaling: Literal["sqrt", "sqrt-all", "linear", "effective", "none"] = "sqrt"
     """sqrt: multiply the learning rate by sqrt(n / 16), where n counts the simulators of all ranks that share what they
     learn; linear: as sqrt, but under gossip the rate grows in proportion to the ranks; effective: as sqrt, but n counts
     only the topology's effective neighbours, which `gala-mpi topology` prints; none: use the rate as it is. Under
-    gossip a scaled rate falls when ranks are lost or have finished."""
+    gossip a scaled rate falls when ranks are lost or have finished. sqrt-all: as sqrt, but n counts all ranks even with
+    --exchange none."""
     learning_rate_max: float | None = None
     """Scaling does not raise the learning rate above this. None: no limit."""
     learning_rate_warmup: int = 1000

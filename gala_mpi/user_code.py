@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import os
+import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator
@@ -61,18 +62,22 @@ def user_code(name: Callable[[], str]) -> Iterator[None]:
 def import_named(setting: str, value: str, module: str) -> Any:
     """The module that a setting's value names; what goes wrong within it is told as it is.
 
-    Raises ConfigError if there is none of that name.
+    The current directory is searched last, so that no file in it hides an installed package. Raises ConfigError if
+    there is no module of that name.
     """
     where = " before the colon" if ":" in value else ""
     if module.endswith(".py") or not all(part.isidentifier() for part in module.split(".")):
-        raise ConfigError(setting, value, f"the name of a module{where}, such as my_tasks")
+        raise ConfigError(setting, value, f"the name of a module{where}, such as my_tasks for ./my_tasks.py")
+    with contextlib.suppress(OSError):
+        if (here := os.getcwd()) not in sys.path:  # noqa: PTH109
+            sys.path.append(here)
     try:
         with user_code(lambda: f"the import of {module}"):
             return importlib.import_module(module)
     except ModuleNotFoundError as error:
         if not f"{module}.".startswith(f"{error.name}."):
             raise
-        allowed = f"a module that can be imported{where} ({error}: is its folder on PYTHONPATH?)"
+        allowed = f"a module that can be imported{where} ({error}: install it, or run in its folder, or set PYTHONPATH)"
         raise ConfigError(setting, value, allowed) from error
 
 
@@ -99,7 +104,7 @@ def kind_and_text(error: BaseException) -> str:
     try:
         text = " ".join(str(error).split())[:200]
     except Exception:
-        text = "its text cannot be had"
+        text = "str() of it failed"
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 

@@ -20,13 +20,13 @@ from gala_mpi.exit_codes import EXIT_OK, EXIT_UNWRITTEN
 from gala_mpi.files import first_line, write_file
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
-from gala_mpi.trained.options import configuration
+from gala_mpi.trained.options import configuration, stored_layout
 from gala_mpi.trained.parameters import find
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-HELP = "Play whole games with a run's policy, and say how well: gala-mpi eval runs/pong"
+HELP = "Measure the return of a run's policy over whole episodes: gala-mpi eval runs/pong"
 log = logging.getLogger(__name__)
 
 
@@ -44,13 +44,14 @@ def run(args: list[str], comm: Intracomm) -> int:
 
     watchdog = Watchdog(f"[{comm.rank}/{comm.size}]")
     contest = on_all_ranks(comm, lambda: Contest(job, comm.rank, comm.size, watchdog))
-    shown = contest.show()
     games = comm.gather(contest.play())
     contest.close()
     if games is None:
         return EXIT_OK
     results = report.results(job, [one for part in games for one in part])
-    options = job.options
+    options, shown = job.options, contest.shown
+    for warning in report.warnings(job, results):
+        log.warning("%s", warning)
     output.say(report.as_json(job, results) if options.json else report.as_text(job, results, shown))
     written = shown is not None or options.video is None
     if options.csv is not None:
@@ -72,7 +73,7 @@ def _prepare(args: list[str]) -> Job:
             options = replace(options, **{name: path.absolute()})
     config = configuration(options)
     config = replace(config, environment=_environment(options, config.environment))
-    return Job(options, config, find(options.run, options.policy, config))
+    return Job(options, config, find(options.run, options.policy, config), stored_layout(options))
 
 
 def _environment(options: EvalOptions, before: EnvironmentConfig) -> EnvironmentConfig:
@@ -84,5 +85,7 @@ def _environment(options: EvalOptions, before: EnvironmentConfig) -> Environment
     from gala_mpi.learning.atari import is_atari
 
     if changed and not is_atari(before.env):
-        raise ConfigError(*next(iter(changed.items())), f"an Atari game with it, and {before.env} is none")
+        raise ConfigError.because(
+            next(iter(changed)), f"applies only to Atari games, not to {before.env}; leave it out"
+        )
     return found

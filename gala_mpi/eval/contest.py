@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import logging
+import math
 import os
 import time
 from collections.abc import Iterator
@@ -11,16 +13,30 @@ from dataclasses import replace
 import torch
 
 from gala_mpi import output
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.errors import ConfigError
 from gala_mpi.eval.games import Game, Rules, play
-from gala_mpi.eval.options import Job
+from gala_mpi.eval.options import EvalOptions, Job
+from gala_mpi.eval.pictures import shown
+from gala_mpi.eval.screens import find_display
 from gala_mpi.eval.showing import Showing
 from gala_mpi.learning.networks import Policy
 from gala_mpi.learning.player import GAMES
 from gala_mpi.learning.tasks import make_simulators, refused
 from gala_mpi.mpi.waiting import Watchdog
-from gala_mpi.trained.policy import make_again
+from gala_mpi.trained.policy import as_trained, make_again
+from gala_mpi.user_code import kind_and_text
 
 PROGRESS_EVERY_S = 10.0
+log = logging.getLogger(__name__)
+
+
+def laid_out(trained: EnvironmentConfig, options: EvalOptions) -> EnvironmentConfig:
+    """The simulators and workers of a rank. Unless the options ask for it, no process holds more than in training."""
+    count = min(options.simulators or trained.simulators, options.episodes, GAMES)
+    processes = min(trained.workers * trained.simulator_groups, trained.simulators)
+    workers = max(processes, math.ceil(count * processes / trained.simulators))
+    return replace(trained, simulators=count, simulator_groups=1, workers=min(workers, count))
 
 
 class Contest:
@@ -38,36 +54,56 @@ class Contest:
         self._speaks, self._next_s = rank == 0, time.monotonic() + PROGRESS_EVERY_S
         self._played = 0
         threads = len(os.sched_getaffinity(0)) if size == 1 else 1
-        count = min(options.episodes, GAMES)
-        workers = min(environment.workers, count)
-        played = replace(environment, simulators=count, simulator_groups=1, workers=workers)
-        simulators = make_simulators(played, threads)
-        self._simulators = simulators
+        # Constructors draw what they drew on rank 0 in training, whichever rank plays.
+        played, stream = laid_out(environment, options), (job.config.run.seed, 0)
+        seen = None
+        if self._speaks and (options.video or options.watch):
+            find_display(needed=options.watch)
+            seen = shown(played, threads, stream)
+        self._simulators = seen.simulators if seen else make_simulators(played, threads, stream=stream)
+        self.shown: Game | None = None
+        """The first game of the first policy, once it has been shown whole."""
         try:
-            with refused(environment.env):
-                simulators.reset(0)
-            spaces = simulators.observations, simulators.actions
-            self._policies: list[Policy] = [make_again(job.config, *spaces, one) for one in job.policies]
-            self._showing = Showing(options, environment) if self._speaks and (options.video or options.watch) else None
+            self._policies = self._make_policies(job)
+            self._showing = Showing(options, environment.env, seen) if seen else None
         except BaseException:
-            simulators.close()
+            self._simulators.close()
             raise
 
-    def show(self) -> Game | None:
-        """Play the first game of the first policy where it can be seen; None if that was not asked for, or failed."""
-        if self._showing is None:
-            return None
-        game = self._showing.play(self._policies[0], self._rules, self._step)
-        return None if self._showing.broken else game
+    def _make_policies(self, job: Job) -> list[Policy]:
+        simulators = self._simulators
+        warnings = as_trained(simulators, job.config, job.layout)
+        for warning in warnings if self._speaks else ():
+            log.warning("%s", warning)
+        with refused(job.config.environment.env):
+            first = simulators.reset(0)
+        policies = [make_again(job.config, simulators.observations, simulators.actions, one) for one in job.policies]
+        try:
+            policies[0](torch.from_numpy(first))
+        except (ValueError, RuntimeError, IndexError) as error:
+            reason = f"it fails on a batch of {len(first)} ({kind_and_text(error)}); change --episodes or --simulators"
+            raise ConfigError.because("network", reason) from error
+        return policies
 
     def play(self) -> list[tuple[int, Game]]:
         """This rank's games, each with the number of its policy."""
         found = []
         for number, block, games in self._work:
-            played = play(self._policies[number], self._simulators, self._rules, block, games, self._step)
-            found += [(number, game) for game in played]
+            found += [(number, game) for game in self._block(self._policies[number], block, games)]
             self._played = len(found)
         return found
+
+    def _block(self, policy: Policy, block: int, games: int) -> list[Game]:
+        showing, self._showing = self._showing, None
+        if showing is None:
+            return play(policy, self._simulators, self._rules, block, games, self._step)
+        played: list[Game] = []
+        try:
+            played = play(policy, self._simulators, self._rules, block, games, self._step, showing.show)
+        finally:
+            showing.close(whole=bool(played))
+        self.shown = None if showing.broken else played[0]
+        return played
 
     @contextlib.contextmanager
     def _step(self, steps: int) -> Iterator[None]:
@@ -75,7 +111,7 @@ class Contest:
         if self._speaks and time.monotonic() > self._next_s:
             self._next_s = time.monotonic() + PROGRESS_EVERY_S
             all_games = sum(games for _, _, games in self._work)
-            output.complain(f"{self._played:,} of {all_games:,} games of rank 0; {steps:,} steps into the next")
+            output.complain(f"{self._played:,} of {all_games:,} episodes of rank 0; {steps:,} steps into the next")
         complaint = f"a simulator: no answer within {self._timeout_s:g} s (the run's --simulator-timeout-s)"
         with self._watchdog.limit(self._timeout_s, complaint):
             yield

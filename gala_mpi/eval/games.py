@@ -1,14 +1,16 @@
 """Whole games of a policy, so that the result depends neither on how long they take nor on who plays them. Local.
 
-Games are played in blocks of GAMES side by side, each in a simulator of its own. A block has a seed, and ends with its
-last game: short games count no more than long ones. Ranks share blocks, so any number of ranks plays the same games.
+Games come in blocks of GAMES. A block has a seed, from which each of its games has its own. They are played side by
+side, in several rounds if there are fewer simulators. A round ends with its last game: short games count no more than
+long ones. Ranks share blocks, so any number of ranks and simulators plays the same games.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -21,13 +23,15 @@ from gala_mpi.learning.player import GAMES, Player
 class Game:
     """A game: its number among those of a policy, the sum of its unclipped rewards, and its length in agent steps.
 
-    `cut`: it was ended after the most steps that were allowed, and counts as it stood.
+    `cut`: it was ended after the most steps that were allowed, and counts as it stood. `trace` is a digest of
+    its actions and rewards under --greedy: games that repeat each other have the same.
     """
 
     number: int
     episode_return: float
     length: int
     cut: bool
+    trace: bytes = field(default=b"", compare=False)
 
 
 @dataclass(frozen=True)
@@ -53,23 +57,49 @@ def play(
     block: int,
     games: int,
     around_step: Callable[[int], AbstractContextManager[object]] = nullcontext,
+    show: Callable[[], None] | None = None,
 ) -> list[Game]:
-    """The first `games` games of a block. Each step is taken within `around_step(steps until then)`."""
+    """The first `games` games of a block.
+
+    Each step is taken within `around_step(steps until then)`. `show` is called before each step of the first game.
+    """
+    found: list[Game] = []
+    for first in range(0, games, simulators.count):
+        places = range(first, min(first + simulators.count, games))
+        found += _round(policy, simulators, rules, block, places, around_step, None if first else show)
+    return found
+
+
+def _round(
+    policy: Policy,
+    simulators: Simulators,
+    rules: Rules,
+    block: int,
+    places: range,
+    around_step: Callable[[int], AbstractContextManager[object]],
+    show: Callable[[], None] | None,
+) -> list[Game]:
+    """The games at these places of a block, side by side."""
     simulator_seed, noise_seed = seeds(rules.seed, block)
-    player = Player(policy, simulators.count, noise_seed, greedy=rules.greedy)
-    observations = simulators.reset(simulator_seed)
-    first, steps = block * GAMES, 0
+    player = Player(policy, simulators.count, noise_seed, greedy=rules.greedy, first=places.start)
+    with around_step(0):
+        observations, steps = simulators.reset(simulator_seed + places.start), 0
+    traces = [hashlib.blake2b(digest_size=8) for _ in places]
     found: dict[int, Game] = {}
 
     def note(episode: Episode, *, cut: bool) -> None:
         # Simulators whose game is over play on, and nobody looks.
-        if episode.env_index < games and episode.env_index not in found:
-            number = first + episode.env_index
-            found[episode.env_index] = Game(number, episode.episode_return, episode.length, cut)
+        if (index := episode.env_index) < len(places) and index not in found:
+            number = block * GAMES + places[index]
+            found[index] = Game(number, episode.episode_return, episode.length, cut, traces[index].digest())
 
-    while len(found) < games:
+    while len(found) < len(places):
+        if show is not None and 0 not in found:
+            show()
         with around_step(steps):
-            step = simulators.step(player.act(observations))
+            step = simulators.step(actions := player.act(observations))
+        for index, trace in enumerate(traces if rules.greedy else ()):
+            trace.update(actions[index].tobytes() + step.rewards[index].tobytes())
         observations, steps = step.observations, steps + 1
         player.forget(step.over)
         for episode in step.episodes:
@@ -77,4 +107,4 @@ def play(
         if steps == rules.max_steps:
             for episode in simulators.under_way:
                 note(episode, cut=True)
-    return [found[index] for index in range(games)]
+    return [found[index] for index in range(len(places))]

@@ -5,13 +5,14 @@ from __future__ import annotations
 import csv
 import io
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
 from gala_mpi.eval.estimates import Estimate, estimate
 from gala_mpi.eval.games import Game
 from gala_mpi.eval.options import Job
+from gala_mpi.learning.atari import is_atari
 from gala_mpi.learning.tasks import rules_of
 
 COLUMNS = ("policy", "game", "return", "length", "cut")
@@ -35,6 +36,19 @@ def results(job: Job, played: Sequence[tuple[int, Game]]) -> list[Result]:
         estimates = estimate([game.episode_return for game in games], job.options.seed)
         found.append(Result(learned.name, learned.update, games, estimates))
     return found
+
+
+def warnings(job: Job, found: Sequence[Result]) -> Iterator[str]:
+    """What makes the results say less than they seem to."""
+    for one in found:
+        if one.update == 0:
+            yield f"{one.policy}: the checkpoint is of update 0, so this policy is untrained"
+        if job.options.greedy and (distinct := len({game.trace for game in one.games})) < len(one.games):
+            sticky = ", or add --sticky-actions 0.25" if is_atari(job.config.environment.env) else ""
+            yield (
+                f"{one.policy}: episodes repeat: only {distinct:,} of {len(one.games):,} differ in actions or rewards, "
+                f"so the intervals cover few situations; leave out --greedy{sticky}"
+            )
 
 
 def protocol(job: Job) -> dict[str, Any]:
@@ -84,24 +98,22 @@ def as_text(job: Job, found: Sequence[Result], shown: Game | None) -> str:
     told = {name: value for name, value in protocol(job).items() if name != "max_episode_steps"}
     rules = ", ".join(f"{name.replace('_', ' ')} {_words(value)}" for name, value in told.items())
     lines = [f"{job.config.environment.env}: {_games(job.options.episodes, 'whole ')}, unclipped returns; {rules}", ""]
-    rows = [["policy", *(name.replace("_", " ") for name in found[0].estimates), "longest game"]]
+    rows = [["policy", *(name.replace("_", " ") for name in found[0].estimates), "longest episode", "update"]]
     for one in found:
         longest = max(game.length for game in one.games)
-        rows.append([one.policy, *map(_with_interval, one.estimates.values()), f"{longest:,}"])
+        rows.append([one.policy, *map(_with_interval, one.estimates.values()), f"{longest:,}", f"{one.update:,}"])
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines += ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
     lines += (
-        ["", "In brackets: the interval of 95 % confidence, by bootstrap over games."]
-        if len(found[0].games) > 1
-        else [""]
+        ["", "In brackets: 95 % confidence interval, by bootstrap over episodes."] if len(found[0].games) > 1 else [""]
     )
     if cut := sum(game.cut for one in found for game in one.games):
         lines.append(
-            f"The limit of {job.options.max_episode_steps:,} steps ended {_games(cut)}. Each counts as it stood."
+            f"The limit of {job.options.max_episode_steps:,} steps truncated {_games(cut)}; the return so far counts."
         )
     if shown is not None:
         where = f" in {job.options.video}" if job.options.video is not None else ""
-        lines.append(f"Shown{where}: a game of {shown.length:,} steps with a return of {shown.episode_return:,g}.")
+        lines.append(f"Shown{where}: an episode of {shown.length:,} steps with a return of {shown.episode_return:,g}.")
     return "\n".join(lines)
 
 
@@ -110,7 +122,7 @@ def _words(value: object) -> str:
 
 
 def _games(count: int, kind: str = "") -> str:
-    return f"{count:,} {kind}game{'s' if count != 1 else ''}"
+    return f"{count:,} {kind}episode{'s' if count != 1 else ''}"
 
 
 def _with_interval(one: Estimate) -> str:

@@ -48,9 +48,9 @@ def find_display(*, needed: bool) -> None:
     if any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "SDL_VIDEODRIVER")):
         return
     if needed:
-        raise ConfigError("watch", True, "a display; there is none here (DISPLAY is not set): --video makes a film")
-    # Tasks that are drawn by SDL or MuJoCo would look for one, and complain.
-    os.environ["SDL_VIDEODRIVER"] = "dummy"
+        raise ConfigError.because("watch", "there is no display (DISPLAY is not set); record a --video instead")
+    # Tasks that are drawn by SDL or MuJoCo would look for one, and complain. Under SDL's dummy some draw nothing.
+    os.environ["SDL_VIDEODRIVER"] = "offscreen"
     os.environ.setdefault("MUJOCO_GL", "egl")
 
 
@@ -69,7 +69,7 @@ class Film(Screen):
         try:
             import imageio_ffmpeg
         except ImportError as error:
-            raise ConfigError("video", str(path), f"an encoder to be installed: {INSTALL}") from error
+            raise ConfigError.because("video", f"requires an encoder: {INSTALL}") from error
         self._encode, self._path, self._per_second = imageio_ffmpeg.write_frames, path, per_second
         self._scratch = path.with_name(f"{path.stem}.{uuid.uuid4().hex[:12]}.tmp{path.suffix}")
         self._file: Generator[None, Any, None] | None = None
@@ -81,7 +81,7 @@ class Film(Screen):
         picture = enlarged(picture)
         if self._file is None:
             size = picture.shape[1], picture.shape[0]
-            kind = KINDS[self._path.suffix]
+            kind = KINDS[self._path.suffix.lower()]
             self._file = self._encode(str(self._scratch), size, fps=self._per_second, macro_block_size=2, **kind)
             self._file.send(None)
         try:
@@ -118,12 +118,12 @@ class Window(Screen):
         try:
             import pygame
         except ImportError as error:
-            raise ConfigError("watch", True, f"pygame to be installed: {INSTALL}") from error
+            raise ConfigError.because("watch", f"requires pygame: {INSTALL}") from error
         try:
             pygame.display.init()
         except pygame.error as error:
-            raise ConfigError(
-                "watch", True, f"a display that opens a window ({error}): --video makes a film"
+            raise ConfigError.because(
+                "watch", f"no window can be opened ({error}); record a --video instead"
             ) from error
         self._pygame, self._title, self._per_second = pygame, title, per_second
         self._clock, self._open = pygame.time.Clock(), True

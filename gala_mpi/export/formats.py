@@ -77,7 +77,7 @@ class Onnx(Format):
             import onnxruntime
             import onnxscript  # noqa: F401 - torch's exporter needs it
         except ImportError as error:
-            raise ConfigError("out", "policy.onnx", f"the exporter to be installed: {INSTALL}") from error
+            raise ConfigError.because("out", f"ONNX requires the exporter: {INSTALL}") from error
         self._session = onnxruntime.InferenceSession
 
     def make(self, program: Program, inputs: Arrays) -> bytes:

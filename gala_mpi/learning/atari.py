@@ -13,10 +13,10 @@ from gala_mpi.learning.environments import FIRE, Simulators
 
 # What Gymnasium's environments alone have, and what stands in its place.
 NOT_FOR_ATARI = {
-    "env_kwargs": "nothing for Atari games, whose settings have options of their own",
-    "wrapper": "nothing for Atari games, whose frames are prepared in C++",
-    "max_episode_steps": "nothing for Atari games: --max-frames limits them",
-    "workers": "0 for Atari games, which step in threads",
+    "env_kwargs": "use the Atari options, such as --frame-skip and --sticky-actions",
+    "wrapper": "they are preprocessed in C++; to wrap raw frames, use an id such as PongNoFrameskip-v4",
+    "max_episode_steps": "use --max-frames",
+    "workers": "they step in threads, so leave it out",
 }
 
 
@@ -28,9 +28,20 @@ def is_atari(env: str) -> bool:
 def check_atari(config: EnvironmentConfig) -> None:
     """Raise ConfigError if the game is not known, or a setting is not for it."""
     _game(config.env)
-    for name, allowed in NOT_FOR_ATARI.items():
-        if value := getattr(config, name):
-            raise ConfigError(name, value, allowed)
+    for name, remedy in NOT_FOR_ATARI.items():
+        if getattr(config, name):
+            raise ConfigError.because(name, f"not available for ALE/ ids: {remedy}")
+
+
+def describe_atari(config: EnvironmentConfig) -> str:
+    """The preprocessing and the rules of a game, in one line."""
+    sticky = f"{config.sticky_actions:g}"
+    if not config.sticky_actions:
+        sticky = f"off ({config.env} registers 0.25: --sticky-actions 0.25)"
+    return (
+        f"Atari: 4 stacked grey frames of 84 x 84, frame skip {config.frame_skip}, up to {config.noop_max} no-op "
+        f"frames, sticky actions {sticky}"
+    )
 
 
 def make_emulators(config: EnvironmentConfig, threads: int, **frames: Any) -> Any:
@@ -60,7 +71,10 @@ def make_emulators(config: EnvironmentConfig, threads: int, **frames: Any) -> An
 
 def make_atari(config: EnvironmentConfig, threads: int) -> Simulators:
     """The emulators of one rank. Raises ConfigError if the game is not known."""
-    groups = [make_emulators(config, threads) for _ in config.groups]
+    try:
+        groups = [make_emulators(config, threads) for _ in config.groups]
+    except MemoryError as error:
+        raise ConfigError.because("simulators", "the emulators do not fit into memory; use fewer") from error
     fires = any(action.name == "FIRE" for action in groups[0].ale.get_action_set()[FIRE : FIRE + 1])
     return Simulators(
         *groups,

@@ -7,7 +7,7 @@ and statistics of whole games. The learner sees rows that are valid or not, term
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,7 +16,10 @@ import numpy.typing as npt
 from gymnasium.vector import AutoresetMode, VectorEnv
 
 from gala_mpi.learning import simulator_state
-from gala_mpi.learning.spaces import Actions, Observations, SpaceError
+from gala_mpi.learning.seeding import seed_globals
+from gala_mpi.learning.spaces import Actions, Observations, SpaceError, arranged, part_names
+from gala_mpi.learning.vector_env import RowVectorEnv
+from gala_mpi.learning.wrapper_chain import FIX_THE_ORDER, Chain
 from gala_mpi.user_code import SimulatorError, summary
 
 Bools = npt.NDArray[np.bool_]
@@ -80,7 +83,13 @@ class Simulators:
         self.actions = Actions.of(one.single_action_space, scaled=scale_actions)
         spaces = [(env.single_observation_space, env.single_action_space) for env in groups]
         if any(others != spaces[0] for others in spaces):
-            raise SpaceError("a task whose simulators all have the same spaces")
+            raise SpaceError("its simulators differ; they must all have the same spaces")
+        self.chain = one.chain if isinstance(one, RowVectorEnv) else Chain()
+        if any(isinstance(env, RowVectorEnv) and env.chain.flattened != self.chain.flattened for env in groups):
+            raise SpaceError(f"its simulator groups flatten a Dict in different orders; {FIX_THE_ORDER}")
+        self.arrange(part_names(self.observations.space))
+        self.first: npt.NDArray[Any] | None = None
+        """The observations of the last reset."""
         mode = one.metadata["autoreset_mode"]
         if mode not in (AutoresetMode.NEXT_STEP, AutoresetMode.SAME_STEP):
             raise ValueError(f"autoreset mode {mode} is not handled; expected NEXT_STEP or SAME_STEP")
@@ -98,11 +107,20 @@ class Simulators:
         self._resetting = np.zeros(self.count, np.bool_)
         self._fire_next = np.zeros(self.count, np.bool_)
 
+    def arrange(self, names: Sequence[str]) -> None:
+        """Put the parts of observations into the order of `names`, a permutation of their own. Call it before reset."""
+        if len(names) > 1:
+            self.observations = Observations.of(arranged(self.observations.space, names))
+            for env in self.groups:
+                assert isinstance(env, RowVectorEnv)
+                env.arrange(self.observations.space)
+
     def reset(self, seed: int) -> npt.NDArray[Any]:
-        """Start a game in every simulator; returns the observations (N, ...)."""
+        """Seed the global generators and start an episode in every simulator; returns the observations (N, ...)."""
+        seed_globals(seed)
         # Each simulator has a seed of its own, whichever group it is in.
         begun = [env.reset(seed=seed + self.rows(group).start) for group, env in enumerate(self.groups)]
-        observations = np.concatenate([shown for shown, _ in begun])
+        observations = self.first = np.concatenate([shown for shown, _ in begun])
         self._check("observations", observations, self._numbers)
         if self.looks:
             self.outside = self._outside(observations, self._numbers)
@@ -190,12 +208,12 @@ class Simulators:
             return
         row, column = map(int, np.argwhere(~fits.reshape(len(values), -1))[0])
         value = values.reshape(len(values), -1)[row, column]
-        gave = f"simulator {numbers[row]} of this rank gave {name} that are not finite"
+        gave = f"simulator {numbers[row]} of this rank gave {name}"
         where = "" if name == "rewards" else f"{self.observations.element(column)} is "
         if not np.isfinite(value):
-            raise SimulatorError(f"{gave} ({where}{value}): mend the environment")
+            raise SimulatorError(f"{gave} that are not finite ({where}{value}): fix the environment")
         place = f"{where}{value:g}, above {largest:.2g}"
-        raise SimulatorError(f"{gave} in float32, or have no square in it ({place}): scale them in a wrapper")
+        raise SimulatorError(f"{gave} whose value or square overflows float32 ({place}): scale them in a wrapper")
 
     def state(self) -> dict[str, npt.NDArray[Any]] | None:
         """All that the next step depends on, by names, or None if the simulators cannot be saved."""

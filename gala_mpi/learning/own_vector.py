@@ -14,7 +14,8 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import iterate
 
 from gala_mpi.learning.spaces import Array, Observations, SpaceError, fitted
-from gala_mpi.learning.vector_env import FLAGS, NUMBERS, RESET, STEP, MisfitError, parts, playing
+from gala_mpi.learning.vector_env import FLAGS, NUMBERS, RESET, STEP, MisfitError, RowVectorEnv, parts, playing
+from gala_mpi.learning.wrapper_chain import Chain
 from gala_mpi.user_code import SimulatorError, summary
 
 MODES = (AutoresetMode.NEXT_STEP, AutoresetMode.SAME_STEP)
@@ -24,7 +25,7 @@ def _name() -> str:
     return "the environment's own vector of simulators"
 
 
-class OwnVectorEnv(VectorEnv[Any, Any, Any]):
+class OwnVectorEnv(RowVectorEnv):
     """`env` with observations as rows of `spaces`. It resets by itself, in the same step or the next.
 
     Raises SimulatorError if it resets otherwise, or gives what it should not; SpaceError if there are no rows for it.
@@ -33,7 +34,7 @@ class OwnVectorEnv(VectorEnv[Any, Any, Any]):
     def __init__(self, env: VectorEnv[Any, Any, Any]) -> None:
         self._env, self.num_envs, self.spec = env, env.num_envs, env.spec
         self.single_observation_space, self.single_action_space = env.single_observation_space, env.single_action_space
-        self._rows = Observations.of(self.single_observation_space)
+        self.observations, self.chain = Observations.of(self.single_observation_space), Chain.of(env)
         mode = env.metadata.get("autoreset_mode")
         if mode not in MODES:
             raise SimulatorError(f"{_name()} resets by {mode}; expected {MODES[0]} or {MODES[1]}")
@@ -80,7 +81,7 @@ class OwnVectorEnv(VectorEnv[Any, Any, Any]):
 
     def _encode(self, observations: Any, method: str) -> Array:
         """Rows (N, ...), of their own."""
-        rows = self._rows
+        rows = self.observations
         try:
             if rows.plain:
                 return fitted(observations, (self.num_envs, *rows.shape), rows.dtype).copy()
@@ -106,7 +107,7 @@ class OwnVectorEnv(VectorEnv[Any, Any, Any]):
         finals = np.full(self.num_envs, None)
         for index in np.flatnonzero(cut):
             try:
-                finals[index] = self._rows.encode(shown[index]).copy()
+                finals[index] = self.observations.encode(shown[index]).copy()
             except ValueError as error:
                 raise MisfitError(f"gave for simulator {index} a final observation {error}") from error
         return finals

@@ -12,7 +12,7 @@ start, or scaled and clipped to its bounds. What is learned from stays the polic
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
@@ -30,7 +30,7 @@ Space = gymnasium.Space[Any]
 
 
 class SpaceError(ValueError):
-    """A space that cannot be served; the text says what a task must have instead."""
+    """A space that cannot be served; the text says why, and what to do."""
 
 
 # Narrower ones are tables rather than pictures: a convolution has no room in them.
@@ -121,10 +121,15 @@ class Observations:
         """The parts of a flat row, with the numbers of each: observation['place'] (2), observation['phase'] (3)."""
         return ", ".join(f"{name} ({_size(box)})" for name, box in _leaves(self.space))
 
+    @property
+    def bounds(self) -> Array:
+        """The lower and upper bound of each number of a flat row, (2, n), float64."""
+        boxes = [box for _, box in _leaves(self.space)]
+        return np.concatenate([np.array([box.low.ravel(), box.high.ravel()], np.float64) for box in boxes], 1)
+
     def outside(self, rows: Array) -> tuple[int, str] | None:
         """Row of the first value in `rows` (N, ...) that the space does not allow, and what it is; None without one."""
-        boxes = [box for _, box in _leaves(self.space)]
-        low, high = (np.concatenate([getattr(box, side).ravel() for box in boxes]) for side in ("low", "high"))
+        low, high = self.bounds
         flat = rows.reshape(len(rows), -1)
         # Bounds may have been rounded.
         found = np.argwhere((flat < low - ROUNDING) | (flat > high + ROUNDING))
@@ -175,7 +180,8 @@ class Actions:
         if isinstance(space, spaces.Box) and space.dtype.kind == "f" and _size(space):
             return cls(space, (), _size(space), _scaling(space) if scaled else None)
         raise SpaceError(
-            f"a task whose actions are Discrete, MultiDiscrete, MultiBinary or a Box of real numbers, not {space}"
+            f"the action space {space!s:.200} is not supported; convert it with a --wrapper to Discrete, "
+            "MultiDiscrete, MultiBinary or a Box of floats"
         )
 
     def decode(self, actions: Array) -> Array:
@@ -233,6 +239,30 @@ def _inner(space: Space) -> dict[Any, Space] | None:
     return dict(enumerate(space.spaces)) if isinstance(space, spaces.Tuple) else None
 
 
+def part_names(space: Space, name: str = "observation") -> list[str]:
+    """The names of a space's parts in the order of a row: observation['arm'][0], observation['goal']."""
+    if (inner := _inner(space)) is None:
+        return [name]
+    return [found for key, part in inner.items() for found in part_names(part, f"{name}[{key!r}]")]
+
+
+def arranged(space: Space, names: Sequence[str]) -> Space:
+    """The space with the keys of every Dict in the order of `names`, a permutation of its `part_names`."""
+    places = {name: place for place, name in enumerate(names)}
+
+    def arrange(space: Space, name: str) -> Space:
+        if (inner := _inner(space)) is None:
+            return space
+        parts = {key: arrange(part, f"{name}[{key!r}]") for key, part in inner.items()}
+        if isinstance(space, spaces.Tuple):
+            return spaces.Tuple(parts.values())
+        order = sorted(parts, key=lambda key: [places[leaf] for leaf in part_names(parts[key], f"{name}[{key!r}]")])
+        # Gymnasium sorts the keys of a dict, but not those of a list.
+        return spaces.Dict([(key, parts[key]) for key in order])
+
+    return arrange(space, "observation")
+
+
 def _rows(space: Space, value: Any) -> Iterator[Array]:
     """The parts of an observation's row, flat, in the order of `_leaves`. Raises ValueError if one does not fit."""
     if (parts := _inner(space)) is not None:
@@ -268,16 +298,16 @@ def _leaves(space: Space, name: str = "observation") -> Iterator[tuple[str, spac
     elif isinstance(space, spaces.Box) and space.dtype.kind in KINDS and _size(space):
         if space.dtype.itemsize > 8 or not space.dtype.isnative:
             raise SpaceError(
-                f"a task with observations of a type that torch has, not {space.dtype.str} ({space.dtype.name}): give "
-                "them as float32"
+                f"{name} has the type {space.dtype.str} ({space.dtype.name}), which torch lacks; convert it to float32"
             )
         yield name, space
     elif isinstance(space, spaces.Discrete | spaces.MultiDiscrete | spaces.MultiBinary):
         yield name, spaces.Box(0, 1, (spaces.flatdim(space),), np.float32)
     else:
+        kind = space if isinstance(space, spaces.Box) else type(space).__name__
         raise SpaceError(
-            "a task whose observations are a Box of numbers, Discrete, MultiDiscrete, MultiBinary, or a Dict or Tuple "
-            f"of these, not {space}"
+            f"{name} is a {kind}, which is not supported; drop or encode it with a --wrapper (supported: Box, "
+            "Discrete, MultiDiscrete, MultiBinary, and Dict or Tuple of these)"
         )
 
 

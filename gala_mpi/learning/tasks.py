@@ -8,24 +8,23 @@ of Gymnasium's classic control always go one after the other: so their state can
 from __future__ import annotations
 
 import contextlib
-import difflib
-import importlib.util
 import logging
-import re
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
 import gymnasium
-from gymnasium.envs.registration import EnvSpec
 from gymnasium.vector import VectorEnv
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
 from gala_mpi.learning.atari import check_atari, is_atari, make_atari
+from gala_mpi.learning.atari_ids import current_id
 from gala_mpi.learning.environments import Simulators
 from gala_mpi.learning.own_vector import OwnVectorEnv
+from gala_mpi.learning.registry import check_name, make_named, spec_of
+from gala_mpi.learning.seeding import seed_at_start
 from gala_mpi.learning.simulator_state import SAVABLE
 from gala_mpi.learning.spaces import SpaceError
 from gala_mpi.learning.vector_env import SerialVectorEnv
@@ -39,9 +38,6 @@ MINATAR = "MinAtar/"
 MINATAR_STEPS = 10_000
 # MinAtar's own default of the probability that a game repeats the action before.
 MINATAR_STICKY = 0.1
-# Families whose simulators come with an extra: where Gymnasium has them, the module that they need, and the extra.
-EXTRAS = {"gymnasium.envs.box2d": ("Box2D", "box2d"), "gymnasium.envs.mujoco": ("mujoco", "mujoco")}
-VERSION = re.compile(r"-v\d+$")
 log = logging.getLogger(__name__)
 
 
@@ -56,25 +52,9 @@ def check_environment(config: EnvironmentConfig) -> None:
         return
     if config.env.startswith(MINATAR):
         _register_minatar(config.env)
-    module, colon, name = config.env.rpartition(":")
-    if colon:
-        import_named("env", config.env, module)
-    try:
-        entry = str(gymnasium.spec(name).entry_point)
-    except (gymnasium.error.Error, ModuleNotFoundError) as error:
-        known = f"an id that {module} registers" if colon else "a Gymnasium id such as ALE/Pong-v5 or CartPole-v1"
-        allowed = _like(name) or f"{known} ({first_line(error)})"
-        raise ConfigError("env", config.env, allowed) from error
-    for family, (needed, extra) in EXTRAS.items():
-        if entry.startswith(family) and importlib.util.find_spec(needed) is None:
-            raise ConfigError("env", config.env, f"{needed} to be installed: pip install 'gala-mpi[{extra}]'")
-
-
-def _like(name: str) -> str:
-    """The ids that may be meant by a name that is none: all versions of it, or names like it; empty without any."""
-    plain = VERSION.sub("", name).lower()
-    found = [known for known in gymnasium.registry if VERSION.sub("", known).lower() == plain]
-    return " or ".join(found or difflib.get_close_matches(name, gymnasium.registry, 3, 0.8))
+    # It registers ALE's ids, where one of them is meant.
+    current_id(config.env)
+    check_name(config.env)
 
 
 def _wrapper(value: str) -> Callable[[Env], Env]:
@@ -93,8 +73,8 @@ def _register_minatar(env: str) -> None:
     try:
         from minatar.gym import register_envs
     except ImportError as error:
-        allowed = f"MinAtar to be installed: pip install 'gala-mpi[minatar]' ({first_line(error)})"
-        raise ConfigError("env", env, allowed) from error
+        reason = f"{env} requires MinAtar: pip install 'gala-mpi[minatar]' ({first_line(error)})"
+        raise ConfigError.because("env", reason) from error
     if f"{MINATAR}Breakout-v1" not in gymnasium.registry:
         register_envs()
 
@@ -109,10 +89,8 @@ def refused(env: str) -> Iterator[None]:
         yield
     except EndedProgramError:
         raise
-    except SimulatorError as error:
-        raise ConfigError("env", env, f"an environment that works, but {error}") from error
-    except SpaceError as error:
-        raise ConfigError("env", env, str(error)) from error
+    except (SimulatorError, SpaceError) as error:
+        raise ConfigError.because("env", f"{env}: {error}") from error
 
 
 class _ForgetsTheLastGame(gymnasium.Wrapper[Any, Any, Any, Any]):
@@ -136,15 +114,11 @@ def rules_of(config: EnvironmentConfig) -> dict[str, Any]:
     if is_atari(config.env):
         found = {name: getattr(config, name) for name in ("frame_skip", "max_frames", "noop_max", "sticky_actions")}
         return found | {"fire_after_lost_life": config.episodic_life}
-    limit = step_limit(config) or config.keywords.get("max_episode_steps") or _spec(config).max_episode_steps
+    limit = step_limit(config) or config.keywords.get("max_episode_steps") or spec_of(config.env).max_episode_steps
     found = {"truncated_after": limit} if limit else {}
     if config.env.startswith(MINATAR):
         found["sticky_actions"] = config.keywords.get("sticky_action_prob", MINATAR_STICKY)
     return found
-
-
-def _spec(config: EnvironmentConfig) -> EnvSpec:
-    return gymnasium.spec(config.env.rpartition(":")[2])
 
 
 def make_one(config: EnvironmentConfig, **given: Any) -> Env:
@@ -153,8 +127,7 @@ def make_one(config: EnvironmentConfig, **given: Any) -> Env:
     limit = step_limit(config)
     if limit is not None:
         options["max_episode_steps"] = limit
-    # What Gymnasium's checker warns of does no harm here, or is looked at, and told with the simulator's number.
-    env: Env = gymnasium.make(config.env, **{"disable_env_checker": True} | options)
+    env = make_named(config.env, options)
     if config.env.startswith(MINATAR):
         env = _ForgetsTheLastGame(env)
     for name in config.wrapper:
@@ -164,11 +137,20 @@ def make_one(config: EnvironmentConfig, **given: Any) -> Env:
     return env
 
 
-def make_simulators(config: EnvironmentConfig, threads: int, make: MakeEnv = make_one) -> Simulators:
+def make_simulators(
+    config: EnvironmentConfig,
+    threads: int,
+    make: MakeEnv = make_one,
+    *,
+    stream: tuple[int, ...] = (),
+    rendered: bool = False,
+) -> Simulators:
     """The simulators of one rank; by `make`, if several ranks share each.
 
+    `stream` seeds the global generators for imports and constructors. If `rendered`, the first simulator can render.
     Raises ConfigError if the id is not known, if they cannot be made, or have spaces that cannot be served.
     """
+    seed_at_start(*stream)
     check_environment(config)
     if is_atari(config.env):
         return make_atari(config, threads)
@@ -180,7 +162,7 @@ def make_simulators(config: EnvironmentConfig, threads: int, make: MakeEnv = mak
     with refused(config.env):
         try:
             for numbers in config.groups:
-                groups.append(_vectorised(config, numbers, make))
+                groups.append(_vectorised(config, numbers, make, stream, rendered))
             return Simulators(*groups, scale_actions=config.scale_actions)
         except (SimulatorError, SpaceError):
             for made in groups:
@@ -189,14 +171,17 @@ def make_simulators(config: EnvironmentConfig, threads: int, make: MakeEnv = mak
             raise
 
 
-def _vectorised(config: EnvironmentConfig, numbers: range, make_shared: MakeEnv) -> VectorEnv[Any, Any, Any]:
+def _vectorised(
+    config: EnvironmentConfig, numbers: range, make_shared: MakeEnv, stream: tuple[int, ...], rendered: bool
+) -> VectorEnv[Any, Any, Any]:
     """The simulators of these numbers."""
-    if config.ranks_per_simulator > 1:
+    if config.ranks_per_simulator > 1 and not rendered:
         return SerialVectorEnv([partial(make_shared, config)] * len(numbers), numbers.start)
     if config.workers:
-        return WorkerVectorEnv(numbers, config.workers, partial(make_worker, config), config.simulator_timeout_s)
-    spec = _spec(config)
-    if spec.vector_entry_point and not config.wrapper and not str(spec.entry_point).startswith(SAVABLE):
+        make = partial(make_worker, config, stream=stream, rendered=rendered)
+        return WorkerVectorEnv(numbers, config.workers, make, config.simulator_timeout_s)
+    spec = spec_of(config.env)
+    if spec.vector_entry_point and not (config.wrapper or rendered) and not str(spec.entry_point).startswith(SAVABLE):
         limit = {} if config.max_episode_steps is None else {"max_episode_steps": config.max_episode_steps}
         try:
             return OwnVectorEnv.make(config.env, len(numbers), config.keywords | limit)
@@ -207,14 +192,23 @@ def _vectorised(config: EnvironmentConfig, numbers: range, make_shared: MakeEnv)
                 raise
             log.warning("the simulators step one after the other: %s", error)
     # In this process: MPI forbids forking after its start, and processes of light tasks cost more than they give.
-    return _one_after_the_other(config, numbers)
+    return _one_after_the_other(config, numbers, rendered)
 
 
-def _one_after_the_other(config: EnvironmentConfig, numbers: range) -> SerialVectorEnv:
-    return SerialVectorEnv([partial(make_one, config)] * len(numbers), numbers.start)
+def _one_after_the_other(config: EnvironmentConfig, numbers: range, rendered: bool) -> SerialVectorEnv:
+    makers = [partial(make_one, config)] * len(numbers)
+    if rendered and numbers.start == 0:
+        makers[0] = partial(make_one, config, render_mode="rgb_array")
+    return SerialVectorEnv(makers, numbers.start)
 
 
-def make_worker(config: EnvironmentConfig, numbers: range) -> SerialVectorEnv:
+def make_worker(
+    config: EnvironmentConfig, numbers: range, *, stream: tuple[int, ...] = (), rendered: bool = False
+) -> SerialVectorEnv:
     """The simulators of a rank that one of its workers steps, in the worker's process."""
+    own = (*stream, numbers.start) if stream else ()
+    seed_at_start(*own)
     check_environment(config)
-    return _one_after_the_other(config, numbers)
+    # The user's modules may have loaded torch.
+    seed_at_start(*own)
+    return _one_after_the_other(config, numbers, rendered)

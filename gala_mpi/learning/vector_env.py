@@ -16,7 +16,8 @@ import numpy as np
 import numpy.typing as npt
 from gymnasium.vector import AutoresetMode, VectorEnv
 
-from gala_mpi.learning.spaces import Observations
+from gala_mpi.learning.spaces import Observations, Space
+from gala_mpi.learning.wrapper_chain import Chain
 from gala_mpi.user_code import SimulatorError, summary, user_code
 
 FLAGS, NUMBERS = "biu", "biuf"
@@ -40,7 +41,22 @@ def playing(name: Callable[[], str]) -> Iterator[None]:
         raise SimulatorError(f"{name()} {error}") from error.__cause__
 
 
-class SerialVectorEnv(VectorEnv[Any, Any, Any]):
+class RowVectorEnv(VectorEnv[Any, Any, Any]):
+    """A vector environment that gives observations as rows. `chain` describes the wrappers of its first simulator."""
+
+    observations: Observations
+    chain: Chain
+
+    def arrange(self, space: Space) -> None:
+        """Make rows by `space` from now on: its own observation space, with keys in any order."""
+        self.single_observation_space, self.observations = space, Observations.of(space)
+
+    def picture(self) -> tuple[Array, float | None]:
+        """What the first simulator renders, and its frames per second. Raises SimulatorError."""
+        raise SimulatorError("it cannot be rendered")
+
+
+class SerialVectorEnv(RowVectorEnv):
     """The environments that `makers` make, which must have the same spaces. The rank calls the first one `first`.
 
     `step` gives observations (N, ...), rewards (N,) float64, flags (N,), and infos with nothing but `final_obs`: for
@@ -61,7 +77,7 @@ class SerialVectorEnv(VectorEnv[Any, Any, Any]):
             with contextlib.suppress(Exception):
                 self.close_extras()
             raise
-        self.spec = self.envs[0].spec
+        self.spec, self.chain = self.envs[0].spec, Chain.of(self.envs[0])
         self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
 
     def _make(self, makers: Sequence[Callable[[], gymnasium.Env[Any, Any]]]) -> list[tuple[Any, Any]]:
@@ -125,6 +141,16 @@ class SerialVectorEnv(VectorEnv[Any, Any, Any]):
                     finals[index] = observations[index].copy()
                     self._keep(observations, index, "reset", parts(env.reset(), "reset", RESET)[0])
         return observations, rewards, terminated, truncated, {} if finals is None else {"final_obs": finals}
+
+    def picture(self) -> tuple[Array, float | None]:
+        """What the first simulator renders, and its frames per second. Raises SimulatorError."""
+        try:
+            with user_code(lambda: "rendering a simulator"):
+                return np.asarray(self.envs[0].render()), self.envs[0].metadata.get("render_fps")
+        except SimulatorError:
+            raise
+        except Exception as error:
+            raise SimulatorError(f"it cannot be rendered ({summary(error)})") from error
 
     def close_extras(self, **_: Any) -> None:
         """Close all environments, also if some cannot be closed; then raises what the first of them raised."""

@@ -21,8 +21,10 @@ from typing import Any
 
 import numpy as np
 
-from gala_mpi.learning.spaces import Array, Observations
+from gala_mpi.learning.seeding import seed_globals
+from gala_mpi.learning.spaces import Array, Observations, Space
 from gala_mpi.learning.vector_env import SerialVectorEnv
+from gala_mpi.learning.wrapper_chain import Chain
 from gala_mpi.user_code import EndedProgramError, SimulatorError, summary
 
 # Launchers and terminals send these to all processes: the rank alone ends a run in order, and its workers with it.
@@ -80,10 +82,20 @@ class Requests:
         self._memory_fd = memory_fd
         self._env: SerialVectorEnv | None = None
 
-    def make(self, make: Maker, numbers: range) -> tuple[Any, Any]:
-        """Make the simulators of these numbers; their spaces, to see and to act."""
+    def make(self, make: Maker, numbers: range) -> tuple[Space, Space, Chain]:
+        """Make the simulators of these numbers; their spaces, to see and to act, and their wrappers."""
         self._env, self._numbers = make(numbers), numbers
-        return self._env.single_observation_space, self._env.single_action_space
+        return self._env.single_observation_space, self._env.single_action_space, self._env.chain
+
+    def arrange(self, space: Space) -> None:
+        """Make rows in the key order of `space`."""
+        assert self._env is not None
+        self._env.arrange(space)
+
+    def picture(self) -> tuple[Array, float | None]:
+        """What the first simulator renders, and its frames per second."""
+        assert self._env is not None
+        return self._env.picture()
 
     def reset(self, seeds: list[int | None] | None, options: dict[str, Any] | None) -> None:
         """Begin an episode in each."""
@@ -92,6 +104,8 @@ class Requests:
         row = row_of(self._env.observations)
         rows = np.ndarray(self._numbers.stop, row, mmap.mmap(self._memory_fd, self._numbers.stop * row.itemsize))
         self._rows = rows[self._numbers.start :]
+        if seeds and seeds[0] is not None:
+            seed_globals(seeds[0])
         self._rows["shown"] = self._env.reset(seed=seeds, options=options)[0]
 
     def step(self, actions: Array) -> None:

@@ -24,11 +24,13 @@ from multiprocessing.connection import Pipe
 from typing import Any
 
 import numpy as np
-from gymnasium.vector import AutoresetMode, VectorEnv
+from gymnasium.vector import AutoresetMode
 
 from gala_mpi import _native
-from gala_mpi.learning.spaces import Array, Observations
+from gala_mpi.learning.spaces import Array, Space
+from gala_mpi.learning.vector_env import RowVectorEnv
 from gala_mpi.learning.worker import HEARD, Maker, row_of
+from gala_mpi.learning.wrapper_chain import FIX_THE_ORDER, Chain
 from gala_mpi.user_code import SimulatorError
 
 # By these a program would take itself for a rank, should the user's code begin MPI in it.
@@ -116,7 +118,7 @@ class Worker:
             self._process.wait()
 
 
-class WorkerVectorEnv(VectorEnv[Any, Any, Any]):
+class WorkerVectorEnv(RowVectorEnv):
     """Simulators of these `numbers` in at most `workers` processes, each of which calls `make` for its part of them.
 
     It gives what a SerialVectorEnv of them all would give, to the bit. Raises SimulatorError as that does, and if a
@@ -133,22 +135,42 @@ class WorkerVectorEnv(VectorEnv[Any, Any, Any]):
             for first, following in itertools.pairwise(edges):
                 self._workers.append(Worker(make, range(first, following), memory_fd))
             self._take_spaces(self._answers())
-            row = row_of(Observations.of(self.single_observation_space))
+            row = row_of(self.observations)
             # Workers find a row by its simulator's number.
             os.ftruncate(memory_fd, numbers.stop * row.itemsize)
             rows = np.ndarray(numbers.stop, row, mmap.mmap(memory_fd, numbers.stop * row.itemsize))
             self._rows = rows[numbers.start :]
+        except OSError as error:
+            self.close_extras()
+            raise SimulatorError(f"its workers cannot start ({error}); use fewer --workers or --simulators") from error
         except BaseException:
             self.close_extras()
             raise
         finally:
             os.close(memory_fd)
 
-    def _take_spaces(self, spaces: list[tuple[Any, Any]]) -> None:
-        for worker, others in zip(self._workers, spaces, strict=True):
-            if others != spaces[0]:
-                raise SimulatorError(f"{worker.name}: other spaces than simulator 0: {others}")
-        self.single_observation_space, self.single_action_space = spaces[0]
+    def _take_spaces(self, made: list[tuple[Space, Space, Chain]]) -> None:
+        shown, self.single_action_space, self.chain = made[0]
+        for worker, others in zip(self._workers, made, strict=True):
+            if others[:2] != made[0][:2]:
+                raise SimulatorError(f"{worker.name}: other spaces than simulator 0: {others[:2]}")
+            if others[2].flattened != self.chain.flattened:
+                raise SimulatorError(f"its workers flatten a Dict in different orders; {FIX_THE_ORDER}")
+        # Dict spaces are equal in any order, and each process may have its own.
+        self.arrange(shown)
+
+    def arrange(self, space: Space) -> None:
+        """Have all workers make rows in the key order of `space`."""
+        super().arrange(space)
+        for worker in self._workers:
+            worker.ask("arrange", space)
+        self._answers()
+
+    def picture(self) -> tuple[Array, float | None]:
+        """What the first simulator renders, and its frames per second. Raises SimulatorError."""
+        self._workers[0].ask("picture")
+        found: tuple[Array, float | None] = self._workers[0].answer(_native.running_s() + self._timeout_s)
+        return found
 
     def reset(
         self, *, seed: int | list[int | None] | None = None, options: dict[str, Any] | None = None

@@ -22,7 +22,7 @@ from gala_mpi.gossip.news import heirs_among
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.roster import roster_bytes
 from gala_mpi.learning.algorithms import learner_class, sees_again
-from gala_mpi.learning.atari import is_atari
+from gala_mpi.learning.atari import describe_atari, is_atari
 from gala_mpi.learning.centring import Centring, means_of
 from gala_mpi.learning.environments import Simulators
 from gala_mpi.learning.frames import normalise_frames, pixels_of
@@ -59,6 +59,8 @@ from gala_mpi.train.preparation import (
     threads_asked_for,
     within_memory,
 )
+from gala_mpi.train.suitability import checked_network, keep_layout, match_simulators, scale_warnings
+from gala_mpi.units import spans
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -98,7 +100,7 @@ class Rank:
     origin: Origin
     zero_s: float
     chosen: list[str]
-    """Lines on what was chosen by measuring."""
+    """Lines on what was chosen: devices, Atari's rules, the precision."""
 
 
 def assemble(
@@ -110,12 +112,19 @@ def assemble(
     code fails.
     """
     threads, device = on_all_ranks(comm, lambda: place(comm, config.run.device))
-    simulators = on_all_ranks(comm, lambda: make_simulators(config.environment, threads, make))
+    # By the rank's number in the whole job, as the command has seeded it.
+    stream = config.run.seed, comm.rank * config.environment.ranks_per_simulator
+    simulators = on_all_ranks(comm, lambda: make_simulators(config.environment, threads, make, stream=stream))
     try:
+        match_simulators(config, comm, info, simulators)
         rank = _around(simulators, config, comm, info, lease, watchdog, threads, device)
         # What is wrong with a space is mostly so on all ranks. The first that has seen it tells it.
         if any(comm.allgather(simulators.outside is not None)[: comm.rank]):
             simulators.looks = 0
+        if comm.rank == 0 and simulators.first is not None:
+            for warning in scale_warnings(config, simulators.observations, simulators.first):
+                log.warning("%s", warning)
+        keep_layout(config, comm, info, simulators)
         return rank
     except BaseException:
         # Their threads and windows would outlive a start that is refused.
@@ -180,7 +189,18 @@ def _around(
     if info.segment:
         journal.tell("resumed", "; ".join(origin.lines) or "begins anew, as there was no checkpoint")
     gauges = _make_gauges(config, comm, courier, device, journal)
+    chosen = [*_setting_lines(config, comm, device), *chosen]
     return Rank(simulators, courier, parts, checkpointer, recorder, metrics, journal, gauges, origin, zero_s, chosen)
+
+
+def _setting_lines(config: TrainConfig, comm: Intracomm, device: torch.device) -> list[str]:
+    """Lines on the devices of all ranks, and on the rules of an Atari game. Collective."""
+    names = comm.allgather(f"cuda ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else device.type)
+    kinds = list(dict.fromkeys(names))
+    if len(kinds) > 1:
+        kinds = [f"{kind} on {spans([rank for rank, name in enumerate(names) if name == kind])}" for kind in kinds]
+    atari = [describe_atari(config.environment)] if is_atari(config.environment.env) else []
+    return [f"device: {'; '.join(kinds)}", *atari]
 
 
 def _make_network(config: TrainConfig, comm: Intracomm, simulators: Simulators, device: torch.device) -> Policy:
@@ -189,7 +209,8 @@ def _make_network(config: TrainConfig, comm: Intracomm, simulators: Simulators, 
     shared = drawn_by(config.run.seed)
 
     def make() -> Policy:
-        return make_policy(config.policy, simulators.observations, simulators.actions, shared).to(device)
+        made = make_policy(config.policy, simulators.observations, simulators.actions, shared)
+        return checked_network(config, made, comm.rank).to(device)
 
     policy = on_all_ranks(comm, lambda: within_memory(make))
     if comm.rank == 0 and (unused := unused_settings(config.policy, policy)):

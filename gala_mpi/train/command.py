@@ -22,13 +22,16 @@ from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
 from gala_mpi.exit_codes import code_of_run
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called, make_topology
 from gala_mpi.learning.atari import is_atari
+from gala_mpi.learning.atari_ids import preprocessing_args
 from gala_mpi.learning.schedule import is_limited
+from gala_mpi.learning.seeding import seed_at_start
 from gala_mpi.learning.tasks import MINATAR, MakeEnv, check_environment, make_one
+from gala_mpi.limits import check_limits
 from gala_mpi.mpi.collective import RankFailureError, leave, on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.stopwatch import profile_table
 from gala_mpi.storage.lease import LEASE_FILE, End, Lease
-from gala_mpi.storage.resume import check_changes
+from gala_mpi.storage.resume import check_changes, keep_old_behaviour
 from gala_mpi.storage.run_folder import (
     LEFT_OUT,
     RunInfo,
@@ -67,6 +70,7 @@ HELP = "Train a policy: mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/
 
 def help_text(args: list[str]) -> str:
     """What `gala-mpi train --help` prints, with the defaults of the preset that `args` name or imply."""
+    args = arguments.canonical(TrainConfig, args)
     return arguments.help_text(TrainConfig, "train", HELP, load_preset(_preset(args)))
 
 
@@ -80,6 +84,7 @@ def run(args: list[str], comm: MPI.Intracomm, stop: StopRequest, at_end: list[Ca
         config, changes = comm.bcast(found)
         _refuse_singletons(comm)
         nodes = _count_nodes(comm)
+    seed_at_start(config.run.seed, comm.rank)
     learn = partial(_learn, config, changes, stop, watchdog, nodes)
     if config.environment.ranks_per_simulator == 1:
         return learn(comm, make_one)
@@ -182,9 +187,18 @@ def _undo(info: RunInfo, lease: Lease, comm: MPI.Intracomm) -> None:
 
 def _read(args: list[str], size: int) -> tuple[TrainConfig, list[str]]:
     """The configuration, checked, and what has changed in it since the run that it resumes."""
-    config = check(parse(args), size)
+    args = arguments.canonical(TrainConfig, args)
+    config = parse(args)
     folder = config.run.resume
     before = None if folder is None else saved_config(folder)
+    # The checks import the user's modules.
+    seed_at_start(config.run.seed, 0)
+    if more := preprocessing_args(config.environment, before.environment.env if before else None):
+        config = parse(args := [*args, *more])
+    check_limits(config, before)
+    config = check(config, size)
+    if before is not None:
+        config.environment.require_wrappers(before.environment.wrapper)
     changes = []
     if folder is not None:
         unknown = f"{folder} holds no configuration: all settings are those given here, or the preset's"
@@ -216,6 +230,7 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
 
 def parse(args: list[str]) -> TrainConfig:
     """The configuration that the arguments describe, on top of the preset that they name, or the run they resume."""
+    args = arguments.canonical(TrainConfig, args)
     preset, resume = _option(args, "--preset"), _option(args, "--resume")
     before = None
     if resume is not None:
@@ -230,6 +245,8 @@ def parse(args: list[str]) -> TrainConfig:
             before = saved_config(folder)
     if before is None:
         before = load_preset(_preset(args))
+        if resume is not None:
+            before = keep_old_behaviour(before, folder)
     # No file may choose what code runs.
     if unnamed := [f"{option} {value}" for option, value in before.code if value not in _all(args, option)]:
         name, value = ("preset", preset) if preset is not None else ("resume", resume)

@@ -35,6 +35,7 @@ from gala_mpi import output
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.doctor.libraries import thread_level
 from gala_mpi.errors import UsageError
+from gala_mpi.learning.seeding import seed_globals
 from gala_mpi.learning.tasks import MakeEnv, check_environment, make_one
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.groups import part
@@ -243,6 +244,8 @@ def _made(copies: Copies, call: Call, comm: MPI.Intracomm) -> bool:
         if call.method == MAKE:
             # It imports what the configuration names, as it has done on the leader.
             check_environment(*call.args)
+        elif call.simulator == 0 and (seed := call.options.get("seed")) is not None:
+            seed_globals(seed, comm.rank)
         with user_code(lambda: str(call)):
             copies.make(call)
     except Exception as error:
@@ -264,7 +267,7 @@ def in_groups(
     """
     if not may_call_from_threads():
         fix = thread_level("less", 2, library_version(), os.environ).fix
-        raise UsageError(f"--ranks-per-simulator: this MPI does not grant MPI_THREAD_MULTIPLE; what helps: {fix}")
+        raise UsageError(f"--ranks-per-simulator: this MPI does not grant MPI_THREAD_MULTIPLE; fix: {fix}")
     with watchdog.limit(SILENT_FOR_S, f"the start of the run: some rank has not come within {SILENT_FOR_S:g} s"):
         group, leaders = part(comm, config.ranks_per_simulator)
     if group.rank > 0:

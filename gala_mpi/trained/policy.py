@@ -7,11 +7,28 @@ import torch
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import UsageError
 from gala_mpi.learning.centring import means_of
+from gala_mpi.learning.environments import Simulators
 from gala_mpi.learning.frames import normalise_frames, pixels_of
+from gala_mpi.learning.layout import Layout, adopt
+from gala_mpi.learning.network_checks import flaw_of
 from gala_mpi.learning.networks import Policy, drawn_by, make_policy
 from gala_mpi.learning.normalisation import NormalisedInputs
 from gala_mpi.learning.spaces import Actions, Observations
+from gala_mpi.learning.user_module import is_user_module
 from gala_mpi.trained.parameters import Learned
+
+
+def as_trained(simulators: Simulators, config: TrainConfig, layout: Layout | None) -> list[str]:
+    """Give the simulators the run's `layout`; returns warnings on what differs from training. Raises ConfigError."""
+    warnings = [] if layout is None else adopt(simulators, config.environment, layout, "the run")
+    if lost := simulators.chain.lost_statistics:
+        warnings.append(lost)
+    if is_user_module(config.policy.network):
+        torch.set_default_dtype(torch.float32)
+        policy = make_policy(config.policy, simulators.observations, simulators.actions, drawn_by(config.run.seed))
+        if flaw := flaw_of(policy.body, policy.inputs.shape):
+            warnings.append(f"--network: {config.policy.network}: {flaw}")
+    return warnings
 
 
 def make_again(config: TrainConfig, observations: Observations, actions: Actions, learned: Learned) -> Policy:

@@ -76,7 +76,7 @@ def test_more_games_begin_with_the_same_ones_and_the_first_is_filmed(evaluate: A
     printed, more = evaluate("--episodes", "11", "--greedy", "--video", str(film))
     assert more[:8] == few and len(more) == 11
     length = int(more[0]["length"])
-    assert f"Shown in {film}: a game of {length:,} steps with a return of {length}." in printed
+    assert f"Shown in {film}: an episode of {length:,} steps with a return of {length}." in printed
     from PIL import Image
 
     with Image.open(film) as pictures:
@@ -89,7 +89,7 @@ def test_any_number_of_ranks_plays_the_same_games(one_mpi: Mpi, evaluate: Any, r
     _, alone = evaluate("--episodes", "18")
     args = ("-m", "gala_mpi", "eval", str(run), "--episodes", "18", "--csv", "shared.csv", "--video", "game.mp4")
     done = one_mpi.run(2, *args, cwd=tmp_path)
-    assert done.returncode == 0 and done.stdout.count("CartPole-v1: 18 whole games") == 1, done.stderr
+    assert done.returncode == 0 and done.stdout.count("CartPole-v1: 18 whole episodes") == 1, done.stderr
     assert rows_of(tmp_path / "shared.csv") == alone
     import imageio_ffmpeg
 
@@ -225,7 +225,7 @@ def test_a_window_shows_the_game_until_it_is_closed(monkeypatch: pytest.MonkeyPa
 def test_the_first_game_is_watched(evaluate: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SDL_VIDEODRIVER", "dummy")
     printed, _ = evaluate("--watch", "--episodes", "1", "--max-episode-steps", "5")
-    assert "Shown: a game of 5 steps with a return of 5." in printed
+    assert "Shown: an episode of 5 steps with a return of 5." in printed
 
 
 @pytest.mark.parametrize(
@@ -240,9 +240,9 @@ def test_the_first_game_is_watched(evaluate: Any, monkeypatch: pytest.MonkeyPatc
         (("--sticky-actions", "2"), "--sticky-actions: invalid value 2.0; expected a"),
         (
             ("--sticky-actions", "0.25"),
-            "--sticky-actions: invalid value 0.25; expected an Atari game with it, and Cart",
+            "--sticky-actions: applies only to Atari games, not to Cart",
         ),
-        (("--watch",), "--watch: .* expected a display; there is none here"),
+        (("--watch",), "--watch: there is no display"),
         (("--env", "Acrobot-v1"), "the run was trained on other observations or actions"),
     ],
 )
@@ -266,7 +266,7 @@ def test_a_film_needs_an_encoder_and_a_picture(evaluate: Any, monkeypatch: pytes
             evaluate(*film)
     gymnasium.register("Unseen-v0", lambda **options: gymnasium.make("CartPole-v1").unwrapped)
     try:
-        with pytest.raises(UsageError, match=r"^--video: .* expected a task that has a picture, but Unseen-v0"):
+        with pytest.raises(UsageError, match=r"^--video: Unseen-v0: .* must support render_mode"):
             evaluate("--env", "Unseen-v0", *film)
     finally:
         del gymnasium.registry["Unseen-v0"]

@@ -1,0 +1,55 @@
+"""Older ids of Atari games, such as BreakoutNoFrameskip-v4, which give raw frames when Gymnasium makes them. Local.
+
+A new run plays ALE/Breakout-v5 instead, with the usual preprocessing, and stores that id. A run that has stored an
+older id therefore always means the raw environment.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+
+import gymnasium
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.user_code import import_named
+
+OLDER = re.compile(r"(?:ale_py:)?(?P<id>(?P<game>[A-Za-z0-9]+?)(?:NoFrameskip|Deterministic)?-v[045])")
+log = logging.getLogger(__name__)
+
+
+def current_id(env: str) -> str | None:
+    """ALE/Game-v5 if `env` is another id of that game, else None. It registers ALE's ids if `env` may be one."""
+    if (match := OLDER.fullmatch(env)) is None:
+        return None
+    spec = gymnasium.registry.get(match["id"])
+    if spec is not None and not str(spec.entry_point).startswith("ale_py"):
+        return None
+    import ale_py
+
+    gymnasium.register_envs(ale_py)
+    found = f"ALE/{match['game']}-v5"
+    return found if found in gymnasium.registry else None
+
+
+def preprocessing_args(config: EnvironmentConfig, stored: str | None) -> list[str]:
+    """Arguments that turn an older id into the preprocessed game; `stored` is the id of the run that is resumed.
+
+    There are none if the user prepares the environment. Raises ConfigError if an import fails.
+    """
+    if config.wrapper or config.env == stored or not OLDER.fullmatch(config.env):
+        return []
+    # One of them may register a Pong-v0 of its own.
+    for module in config.import_:
+        import_named("import", module, module)
+    if (env := current_id(config.env)) is None or stored not in (None, env):
+        return []
+    if config.env_kwargs:
+        log.warning("with --env-kwargs, %s gets no Atari preprocessing; use %s, or add a --wrapper", config.env, env)
+        return []
+    log.warning("%s runs as %s, with the Atari preprocessing; a --wrapper of your own turns that off", config.env, env)
+    args = ["--env", env, "--workers", "0"]
+    if config.max_episode_steps is not None:
+        frames = config.max_episode_steps * (1 if "NoFrameskip" in config.env else config.frame_skip)
+        args += ["--max-episode-steps", "None", "--max-frames", str(frames)]
+    return args

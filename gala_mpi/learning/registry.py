@@ -1,0 +1,110 @@
+"""What `--env` names: a Gymnasium id, `module:Id-v0`, or a class or function as `module:name`. Local."""
+
+from __future__ import annotations
+
+import difflib
+import functools
+import importlib.util
+import inspect
+import re
+import sys
+from pathlib import PurePath
+from typing import Any
+
+import gymnasium
+from gymnasium.envs.registration import EnvSpec
+
+from gala_mpi.errors import ConfigError
+from gala_mpi.files import first_line
+from gala_mpi.user_code import import_named
+
+# Families whose simulators come with an extra: where Gymnasium has them, the module that they need, and the extra.
+EXTRAS = {"gymnasium.envs.box2d": ("Box2D", "box2d"), "gymnasium.envs.mujoco": ("mujoco", "mujoco")}
+VERSION = re.compile(r"-v\d+$")
+OWN = "name your own as module:Id-v0 (the module calls gymnasium.register), module:Class or module:function"
+PETTINGZOO = "PettingZoo's multi-agent environments are not supported; wrap one agent's view in a gymnasium.Env"
+
+
+def check_name(env: str) -> None:
+    """Import the module that `env` names. Raises ConfigError, with the remedy, if it names no environment."""
+    module, colon, name = env.rpartition(":")
+    if not colon and name.endswith(".py"):
+        stem = PurePath(name).stem
+        remedy = f"from its folder, give {stem}:Id-v0 (a registered id), {stem}:Class or {stem}:function"
+        raise ConfigError.because("env", f"{env!r} is a file; {remedy}")
+    if re.match(r"pettingzoo[.:/]", env):
+        raise ConfigError.because("env", PETTINGZOO)
+    if colon:
+        import_named("env", env, module)
+    if (factory := _factory(env)) is not None:
+        if inspect.isclass(factory) and _of_pettingzoo(factory):
+            raise ConfigError.because("env", PETTINGZOO)
+        return
+    try:
+        entry = str(gymnasium.spec(name).entry_point)
+    except (gymnasium.error.Error, ModuleNotFoundError) as error:
+        raise _unknown(env, error) from error
+    for family, (needed, extra) in EXTRAS.items():
+        if entry.startswith(family) and importlib.util.find_spec(needed) is None:
+            raise ConfigError.because("env", f"{env} requires {needed}: pip install 'gala-mpi[{extra}]'")
+
+
+def _unknown(env: str, error: Exception) -> ConfigError:
+    module, colon, name = env.rpartition(":")
+    if like := _like(name):
+        return ConfigError("env", env, like)
+    if "pettingzoo" in sys.modules:
+        return ConfigError.because("env", f"{name!r} is not a Gymnasium id, and {PETTINGZOO}")
+    if not colon:
+        return ConfigError(
+            "env", env, f"a Gymnasium id such as ALE/Pong-v5 or CartPole-v1 ({first_line(error)}); {OWN}"
+        )
+    # An installed module of the same name hides one in the current directory.
+    where = getattr(sys.modules.get(module), "__file__", None) or module
+    return ConfigError("env", env, f"an id that {module} registers, or a class or function in {where}")
+
+
+def _like(name: str) -> str:
+    """The ids that may be meant by a name that is none: all versions of it, or names like it; empty without any."""
+    plain = VERSION.sub("", name).lower()
+    found = [known for known in gymnasium.registry if VERSION.sub("", known).lower() == plain]
+    return " or ".join(found or difflib.get_close_matches(name, gymnasium.registry, 3, 0.8))
+
+
+def _factory(env: str) -> Any:
+    """The class or function that `env` names, if it is no registered id; else None."""
+    module, _, name = env.rpartition(":")
+    if name in gymnasium.registry or module not in sys.modules or not all(map(str.isidentifier, name.split("."))):
+        return None
+    try:
+        found = functools.reduce(getattr, name.split("."), sys.modules[module])
+    except (AttributeError, ImportError):
+        return None
+    return found if callable(found) else None
+
+
+def _of_pettingzoo(kind: type) -> bool:
+    return any(base.__module__.startswith("pettingzoo.") for base in kind.__mro__)
+
+
+def spec_of(env: str) -> EnvSpec:
+    """Gymnasium's record of `env`, after `check_name`. That of a class or function holds only the entry point."""
+    factory = _factory(env)
+    return gymnasium.spec(env.rpartition(":")[2]) if factory is None else EnvSpec("Unregistered", factory)
+
+
+def make_named(env: str, options: dict[str, Any]) -> gymnasium.Env[Any, Any]:
+    """One instance of `env` with these keyword arguments, after `check_name`. Raises what its constructor raises."""
+    if (factory := _factory(env)) is None:
+        # What Gymnasium's checker warns of does no harm here, or is checked with the simulator's number.
+        return gymnasium.make(env, **{"disable_env_checker": True} | options)
+    limit = options.get("max_episode_steps")
+    made = factory(**{name: value for name, value in options.items() if name != "max_episode_steps"})
+    if inspect.isfunction(made):
+        # A make_env that was written for a vector environment returns the function that makes one.
+        made = made()
+    if _of_pettingzoo(type(made)):
+        raise TypeError(PETTINGZOO)
+    if not isinstance(made, gymnasium.Env):
+        raise TypeError(f"{env} gave {type(made).__name__}; it must give a single gymnasium.Env")
+    return made if limit is None else gymnasium.wrappers.TimeLimit(made, limit)

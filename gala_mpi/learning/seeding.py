@@ -1,0 +1,44 @@
+"""The global generators of `random`, NumPy and torch, which environments often use instead of their own. Local."""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Callable
+
+import numpy as np
+
+# Keeps these seeds apart from the run's other streams, which come from the same numbers.
+SPAWN_KEY = (0x5EED,)
+_started: dict[str, tuple[int, ...]] = {}
+
+
+def _seeders(stream: tuple[int, ...]) -> dict[str, Callable[[], object]]:
+    # All three are Mersenne Twisters: with one seed they could draw the same numbers.
+    first, second, third = map(int, np.random.SeedSequence(stream, spawn_key=SPAWN_KEY).generate_state(3))
+    found: dict[str, Callable[[], object]] = {
+        "random": lambda: random.seed(first),
+        "numpy": lambda: np.random.seed(second),  # noqa: NPY002
+    }
+    # A worker loads torch only if its environment does.
+    if (torch := sys.modules.get("torch")) is not None:
+        found["torch"] = lambda: torch.manual_seed(third)
+    return found
+
+
+def seed_globals(*stream: int) -> None:
+    """Seed the global generators of this process from the integers of `stream`."""
+    for seed in _seeders(stream).values():
+        seed()
+    _started.clear()
+
+
+def seed_at_start(*stream: int) -> None:
+    """Seed them for imports and constructors; nothing happens without a `stream`.
+
+    A repeated call seeds only libraries that were loaded since, so a seed that a user's module sets stays in force.
+    """
+    for name, seed in _seeders(stream).items() if stream else ():
+        if _started.get(name) != stream:
+            _started[name] = stream
+            seed()

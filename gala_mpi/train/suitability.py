@@ -1,0 +1,98 @@
+"""Checks at the start of a run for environments and networks that would train to a silently wrong result.
+
+A new run is refused. A resumed one gets a warning instead: what is stored must stay usable.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from gala_mpi.config import TrainConfig
+from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.files import first_line
+from gala_mpi.learning.atari import is_atari
+from gala_mpi.learning.environments import Simulators
+from gala_mpi.learning.layout import adopt, layout_of
+from gala_mpi.learning.network_checks import flaw_of
+from gala_mpi.learning.networks import Policy
+from gala_mpi.learning.spaces import Array, Observations
+from gala_mpi.learning.user_module import is_user_module
+from gala_mpi.mpi.collective import on_all_ranks
+from gala_mpi.storage.run_folder import RunInfo
+from gala_mpi.storage.spaces_file import SPACES_FILE, read_spaces, write_spaces
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+# Inputs below these hardly move a freshly initialised network: of an image after scaling, and of other values.
+DIM_IMAGE, TINY_VALUE = 1 / 8, 1e-4
+log = logging.getLogger(__name__)
+
+
+def match_simulators(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: Simulators) -> None:
+    """Give all ranks the run's layout, or that of rank 0, and check their wrappers. Collective. Raises UsageError."""
+    stored = on_all_ranks(comm, lambda: read_spaces(info.folder) if comm.rank == 0 and info.segment else None)
+    layout, whose = comm.bcast((stored, "the run") if stored else (layout_of(simulators, config.environment), "rank 0"))
+
+    def match() -> list[str]:
+        chain = simulators.chain
+        if chain.normalising and not info.segment:
+            raise ConfigError.because("wrapper" if config.environment.wrapper else "env", chain.lost_statistics)
+        return [*adopt(simulators, config.environment, layout, whose), chain.lost_statistics]
+
+    warnings = comm.gather(on_all_ranks(comm, match)) or []
+    for warning in dict.fromkeys(text for of_rank in warnings for text in of_rank if text):
+        log.warning("%s", warning)
+
+
+def keep_layout(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: Simulators) -> None:
+    """Store the simulators' layout in the run's folder. Collective. Raises UsageError."""
+
+    def write() -> None:
+        try:
+            write_spaces(info.folder, layout_of(simulators, config.environment))
+        except OSError as error:
+            raise UsageError(f"{info.folder / SPACES_FILE} cannot be written: {first_line(error)}") from error
+
+    on_all_ranks(comm, lambda: write() if comm.rank == 0 else None)
+
+
+def checked_network(config: TrainConfig, policy: Policy, rank: int) -> Policy:
+    """The policy, which is on the CPU. Local. Raises ConfigError if a new run's own network is flawed."""
+    name = config.policy.network
+    if is_user_module(name) and (flaw := flaw_of(policy.body, policy.inputs.shape)):
+        if config.run.resume is None:
+            raise ConfigError.because("network", f"{name}: {flaw}")
+        if rank == 0:
+            log.warning("--network: %s: %s", name, flaw)
+    return policy
+
+
+def scale_warnings(config: TrainConfig, observations: Observations, first: Array) -> Iterator[str]:
+    """Warnings on inputs that are too small to learn from, judged by the `first` observations (N, ...). Local."""
+    if is_atari(config.environment.env):
+        return
+    rows = first.reshape(len(first), -1)
+    largest = np.abs(np.array([rows.min(0), rows.max(0)], np.float64)).max(0)
+    images = [part for part in observations.parts if part.sides is not None]
+    if config.policy.image_scale is not None and not images:
+        yield "--image-scale: without effect, as the environment shows no image"
+    for part in images if config.policy.image_scale is None else ():
+        if 0 < (brightest := largest[part.start : part.start + part.size].max()) < DIM_IMAGE * part.scale:
+            yield (
+                f"an image is divided by {part.scale:g}, but its first values reach only {brightest:g}; if they stay "
+                f"so small, as tile codes do, the policy will hardly learn: pass --image-scale {brightest:g}"
+            )
+    if not config.learner.normalise_observations and not is_user_module(config.policy.network):
+        numbers = observations.numbers
+        # One small value among others may be a body at rest, unless its bounds are small too.
+        sizes = np.minimum(np.abs(observations.bounds).max(0)[numbers], largest[numbers].max(initial=0) or np.inf)
+        for column in numbers[(sizes > 0) & (sizes < TINY_VALUE)][:1]:
+            yield (
+                f"{observations.element(column)} is below {TINY_VALUE:g}, too small for the network to notice: pass "
+                "--normalise-observations"
+            )
