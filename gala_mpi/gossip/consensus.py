@@ -73,7 +73,7 @@ def mean_buffers(
     rank's own stays. Raises DisagreementError, on all ranks, if some rank has other buffers than rank 0.
     """
     if not hasattr(module, "named_buffers"):
-        raise ValueError("buffers are those of a model, and what is averaged here is none")
+        raise ValueError("buffers=True requires an nn.Module")
     named = [(name, buffer) for name, buffer in module.named_buffers() if buffer.is_floating_point()]
     layout = repr([(name, buffer.shape, buffer.dtype) for name, buffer in named])
     # A digest in four numbers, whose squares have sums that do not overflow.
@@ -81,7 +81,7 @@ def mean_buffers(
     total, squares = ranks.sum(np.array([marks, marks * marks]), timeout_s, "mean")
     # Of numbers that are all alike, and of no others.
     if (ranks.size * squares != total * total).any():
-        raise DisagreementError("the model's buffers must be the same on all ranks, but for their values")
+        raise DisagreementError("the model's buffers must have the same names, shapes and types on all ranks")
     if not named:
         return []
     own = np.concatenate([buffer.detach().cpu().double().numpy().reshape(-1) for _, buffer in named])

@@ -134,7 +134,7 @@ class Courier:
             self._delivery = "inline"
             if comm.rank == 0 and (delivery == "background" or len(set(self.leaders)) > 1):
                 log.warning(
-                    "this MPI library grants no MPI_THREAD_MULTIPLE, which background delivery needs: messages to "
+                    "this MPI library lacks MPI_THREAD_MULTIPLE, which background delivery needs: messages to "
                     "other nodes go inline and may wait for their target"
                 )
         self.needed = self._delivery == "background" or (self._delivery == "auto" and len(set(self.leaders)) > 1)
@@ -197,7 +197,7 @@ class Courier:
     def check(self) -> None:
         """Raise what has ended the thread, if anything."""
         if self._error is not None:
-            raise RuntimeError("the communication thread has failed") from self._error
+            raise RuntimeError("the progress thread has failed") from self._error
 
     def drain(self, timeout_s: float, without: Sequence[int] = ()) -> bool:
         """Wait until all that was posted has arrived, but to the ranks in `without`; False if `timeout_s` is over.
@@ -216,7 +216,7 @@ class Courier:
             self._ending.set()
             self._thread.join(SETTLE_S)
             if self._thread.is_alive():
-                raise TimeoutError(f"the communication thread has not ended: no answer of MPI for {SETTLE_S:g} s")
+                raise TimeoutError(f"the progress thread did not stop: MPI has not responded for {SETTLE_S:g} s")
         for peer in self._peers.values():
             peer.settle(SETTLE_S)
         if self._pings is not None:

@@ -107,7 +107,7 @@ class DeviceSlots:
         mailboxes: Mailboxes,
         nbytes: int,
         device: Device | None,
-        lacks: str = "has no float32 parameters on a GPU of NVIDIA's",
+        lacks: str = "has no float32 parameters on an NVIDIA GPU",
     ) -> None:
         self._comm, self._device, self._lacks = comm, device, lacks
         self._stride = whole_pages(max(nbytes, TRIED_BYTES))

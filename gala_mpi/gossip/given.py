@@ -55,18 +55,18 @@ def given_to_gossip(
     """
     for name, allowed in ALLOWED.items():
         if options[name] not in allowed:
-            raise ValueError(f"{name}: {options[name]!r} cannot be used; expected one of {', '.join(allowed)}")
+            raise ValueError(f"{name}: invalid value {options[name]!r}; expected one of {', '.join(allowed)}")
     staleness, timeout_s = options["max_staleness"], options["neighbour_timeout_s"]
     if staleness is not None and not (isinstance(staleness, int) and staleness >= 0):
-        raise ValueError(f"max_staleness: {staleness!r} cannot be used; expected None or an integer of at least 0")
+        raise ValueError(f"max_staleness: invalid value {staleness!r}; expected None or an integer of at least 0")
     if not (isinstance(timeout_s, int | float) and 0 < timeout_s < math.inf):
-        raise ValueError(f"neighbour_timeout_s: {timeout_s!r} cannot be used; expected a number above 0")
+        raise ValueError(f"neighbour_timeout_s: invalid value {timeout_s!r}; expected a number above 0")
     if not isinstance(topology, str | Topology):
         what = "make_changing_topology makes one of a function" if callable(topology) else "or a Topology"
-        raise ValueError(f"topology: {topology!r} cannot be used; expected a name, the path of an edge list, {what}")
+        raise ValueError(f"topology: invalid value {topology!r}; expected a name, the path of an edge list, {what}")
     graph = known_here(topology, comm) if isinstance(topology, str) else topology
     if graph is not None and graph.size != comm.size:
-        raise ValueError(f"topology: {graph.name!r} is one of {graph.size} ranks; expected one of {comm.size}")
+        raise ValueError(f"topology: {graph.name!r} has {graph.size} ranks, but the communicator has {comm.size}")
     told = isinstance(topology, str) and topology not in TOPOLOGIES
     flat = flat_of(model)
     check_moments(moments)

@@ -79,7 +79,8 @@ class Gossip(ClosedTogether):
 
     - `model`: a PyTorch model, or a NumPy array of float32 values of any shape, which needs no torch and stays where
       it is. The trained parameters of a model become views into one flat buffer (`FlatParameters`). The Parameter
-      objects stay, so an optimiser may be made before or after. Move or convert the model before. If some parameters
+      objects stay, so an optimiser may be made before or after. The model can be saved at any time.
+      Move or convert the model before. If some parameters
       are float64, bfloat16 or float16, all stay where they are, and a float32 copy is exchanged (`FlatCopy`).
     - `topology`: a name, the path of an edge list, or a `Topology` over `comm.size` ranks.
     - `wire`: the type of the parameters in messages: float32, bfloat16 or float16.
@@ -403,6 +404,6 @@ class Gossip(ClosedTogether):
             raise DivergedError(f"{what} (on_divergence is stop)")
         self._wait_until(lambda: self._traffic.adopt(state) or (not self._heard.look()[0] and self._heard.all_silent))
         if not self._traffic.all_finite(state):
-            raise DivergedError(f"{what}, and no neighbour has sent any to go on with")
+            raise DivergedError(f"{what}, and no neighbour has sent any to adopt")
         times = self.counters.divergences
-        log.warning("%s: went on with those of a neighbour (%d times so far)", what, times, extra=event("diverged"))
+        log.warning("%s: adopted those of a neighbour (%d times so far)", what, times, extra=event("diverged"))

@@ -71,11 +71,9 @@ class NodeGossip(ClosedTogether):
     ) -> None:
         def prepare() -> tuple[Flat, dict[str, object]]:
             if unknown := sorted(options.keys() - OPTIONS):
-                raise ValueError(f"{unknown[0]}: no option; expected one of {', '.join(OPTIONS)}")
+                raise ValueError(f"{unknown[0]}: unknown option; expected one of {', '.join(OPTIONS)}")
             if not isinstance(options.get("delivery", ""), str):
-                raise ValueError(
-                    "delivery: a courier cannot be shared here; expected auto, inline, background or device"
-                )
+                raise ValueError("delivery: must be a name; expected auto, inline, background or device")
             flat = flat_of(model)
             return flat, {**layout_facts(flat), "node_timeout_s": node_timeout_s, "broadcast": broadcast}
 

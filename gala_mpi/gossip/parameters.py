@@ -34,7 +34,7 @@ def _layout(module: nn.Module) -> list[object]:
 def _trained(module: nn.Module, types: Collection[torch.dtype]) -> list[tuple[str, nn.Parameter]]:
     """Its trained parameters and their names, which must be there, on one device, and of one of the types."""
     if any(isinstance(parameter, UninitializedParameter) for parameter in module.parameters()):
-        raise ValueError("the module has parameters without a shape: call it once before")
+        raise ValueError("the module has uninitialised lazy parameters: run a forward pass first")
     named = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
     if not named:
         frozen = sum(1 for _ in module.parameters())
@@ -59,8 +59,8 @@ def _refuse(astray: Sequence[str]) -> None:
     """Raise RuntimeError if there are parameters that are not exchanged any more."""
     if astray:
         raise RuntimeError(
-            f"parameter {astray[0]} ({len(astray)} in all) is not where it is exchanged: the module was moved, "
-            "converted, or given new or newly trained parameters since; do that before"
+            f"parameter {astray[0]} ({len(astray)} in all) is no longer exchanged: the module was moved, "
+            "converted, or given new or newly trained parameters; do that before creating the Gossip"
         )
 
 

@@ -188,7 +188,7 @@ class Roster:
             has, them = ("has", "it") if len(missed) == 1 else ("have", "them")
             silent_s = self._patience.timeout_s
             log.warning(
-                "%s %s not been heard of for %g s: the run goes on without %s",
+                "%s %s sent no heartbeat for %g s: the run continues without %s",
                 spans(missed),
                 has,
                 silent_s,

@@ -133,7 +133,7 @@ class Survivors:
             self.outbox.begin_at(self._number)
             # Towards the end of a run ranks finish one after another: that is nothing to tell.
             level = logging.WARNING if self.ranks_are_lost else logging.DEBUG
-            log.log(level, "ranks that are gone have cut the topology: this rank sends to rank %d too", after)
+            log.log(level, "lost or finished ranks have cut the topology: this rank sends to rank %d too", after)
 
     def free(self) -> None:
         """Free the window. Collective."""

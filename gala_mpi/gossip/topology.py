@@ -250,7 +250,7 @@ def warning_of(topology: Topology) -> str | None:
         return None
     return (
         f"a {topology.name.replace('-', ' ')} of {topology.size} ranks mixes slowly: however long it is, a rank gains "
-        f"from about {gains} of them (the topology {AUTO} goes by the number of ranks)"
+        f"from about {gains} of them (the topology {AUTO} adapts to the number of ranks)"
     )
 
 

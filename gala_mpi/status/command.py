@@ -21,10 +21,10 @@ from gala_mpi.storage.lease import End, HeldError, LeaseError, how_it_ended
 from gala_mpi.storage.outcome import ENDED, checkpointed_steps, completed
 from gala_mpi.storage.run_folder import run_id_of, saved_config, segments
 
-DESCRIPTION = """Say whether runs go on, or how they have ended: gala-mpi status runs/pong
+DESCRIPTION = """Show whether runs are running, or how they ended: gala-mpi status runs/pong
 
-Exit code: that of the run, as `gala-mpi train` gave it; 75 also for a run that was killed, 6 for one that goes on,
-2 for a folder without a run. Of several runs: the greatest."""
+Exit code: that of the run, as `gala-mpi train` gave it; 75 also for a run that was killed, 6 for one that is running,
+2 for a folder without a run. With several runs: the highest."""
 RUN = "RUN"
 KILLED = "killed"
 # Of runs that have noted no end, so many are watched at once.
@@ -40,8 +40,8 @@ class StatusOptions:
     json: bool = False
     """Print a line of JSON for each run instead of text."""
     only: tuple[Literal["code", "segment", "steps", "total_steps", "state"], ...] = ()
-    """Print these alone, in this order, for scripts: `code` is the exit code, `segment` the number of the last start,
-    from 0 on, and `state` has several words."""
+    """Print only these, in this order, for scripts: `code` is the exit code, `segment` the number of the last start,
+    counted from 0, and `state` has several words."""
 
     def __post_init__(self) -> None:
         if not self.run:
@@ -90,7 +90,7 @@ def status_of(folder: Path) -> Status:
     except HeldError:
         end = End(code=EXIT_HELD)
     except LeaseError as error:
-        raise ConfigError(RUN, str(folder), f"the folder of a run ({error})") from error
+        raise ConfigError.because(RUN, f"{folder}: {error}") from error
     code = EXIT_STOPPED if end.code is None else end.code
     if end.code is None:
         state = ENDED if end.ended else KILLED
@@ -121,7 +121,7 @@ def _line(one: Status | UsageError, options: StatusOptions) -> str:
         # A module is imported only if the command line names it.
         config = saved_config(Path(one.run), RUN)
         named = "" if config is None else "".join(f" {option} {value}" for option, value in config.code)
-        onward = f"; goes on with --resume {one.run}{named}"
+        onward = f"; continue with --resume {one.run}{named}"
     return (
         f"{one.run}: {one.state}, {one.steps:,} of {one.total_steps:,} steps, {starts} (exit code {one.code}){onward}"
     )

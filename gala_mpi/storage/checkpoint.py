@@ -35,7 +35,7 @@ MOMENTS = "moments"
 RANK = re.compile(r"rank-(\d{5,9})")
 NAME = re.compile(r"segment-(\d{1,9})-update-(\d{1,18})\.safetensors")
 LARGEST_HEADER_BYTES = 16 * 2**20
-NO_CHECKPOINT = "it is truncated, or no safetensors file"
+NO_CHECKPOINT = "it is truncated, or not a safetensors file"
 # Sums of all ranks stay below the greatest integer of the metrics.
 LARGEST_COUNT, MOST_RANKS = 2**43, 2**20
 # Distances between parameters in float32 stay far below it.
@@ -102,14 +102,14 @@ class Facts:
             raise ValueError("rank, size or time_s is out of range")
         recent = values["recent"]
         if not isinstance(recent, list) or len(recent) > RECENT_EPISODES:
-            raise ValueError(f"recent is no list of {RECENT_EPISODES} at most")
+            raise ValueError(f"recent is not a list of at most {RECENT_EPISODES} episodes")
         for pair in recent:
             if (
                 not isinstance(pair, list)
                 or len(pair) != 2
                 or not all(math.isfinite(_check_number("recent", value, float)) for value in pair)
             ):
-                raise ValueError("recent is no list of pairs of numbers")
+                raise ValueError("recent is not a list of pairs of numbers")
         for name in ("counters", "seconds"):
             for value in values[name].values():
                 if LARGEST_SUM < abs(_check_number(name, value, float)) < math.inf:
@@ -117,7 +117,7 @@ class Facts:
         for key, value in values["neighbours"].items():
             _check_number("neighbours", value, int)
             if not re.fullmatch(r"[0-9]{1,7}", key):
-                raise ValueError(f"neighbours: {key!r} is no rank")
+                raise ValueError(f"neighbours: {key!r} is not a rank")
         return cls(**values | {"config": upgrade_settings(values["config"], version)})
 
     def to_json(self) -> str:
@@ -137,7 +137,7 @@ def task_of(config: dict[str, Any]) -> str:
 def _check(values: dict[str, Any], kind: type, *names: str) -> None:
     for name in names:
         if not isinstance(values[name], kind):
-            raise ValueError(f"{name} is no {kind.__name__}")
+            raise ValueError(f"{name} is not a {kind.__name__}")
 
 
 def _check_number(name: str, value: Any, kind: type) -> Any:
@@ -178,9 +178,9 @@ def decode(data: bytes) -> tuple[Facts, Tensors]:
         text, digest = metadata["facts"], metadata["digest"]
         found = _digest(text, tensors)
     except (SafetensorError, KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
-        raise ValueError(f"it is no checkpoint of gala-mpi ({first_line(error)})") from error
+        raise ValueError(f"it is not a gala-mpi checkpoint ({first_line(error)})") from error
     if found != digest:
-        raise ValueError("its content is not what was written (the digest differs)")
+        raise ValueError("it is corrupt (the digest differs)")
     return Facts.from_json(text), upgrade_tensors(tensors)
 
 

@@ -28,7 +28,7 @@ LARGEST = 2**63
 BEAT_S = 1.0
 # Some beats: file systems round times, and may be slow.
 WAIT_S = 5.0
-REMEDY = "if no job goes on with the run, remove it"
+REMEDY = "if no job is using the run, remove it"
 log = logging.getLogger(__name__)
 
 
@@ -80,7 +80,7 @@ def check_free(folder: Path, last: int) -> End:
     before = _look(folder)
     if end := _noted(before, last):
         return end
-    log.warning("%s: has not ended in order; waiting %g s to see whether it still goes on", folder, WAIT_S)
+    log.warning("%s: did not exit cleanly; waiting %g s to see whether it is still running", folder, WAIT_S)
     return _watch(folder, before, last)
 
 
@@ -127,7 +127,7 @@ def _watch(folder: Path, before: _Found | None, last: int) -> End:
     if end := _noted(now, last):
         return end
     if now != before:
-        raise HeldError(f"{LEASE_FILE} is still being touched: end the job that holds it by a signal, or wait for it")
+        raise HeldError(f"it is still running ({LEASE_FILE} is being renewed); stop that job, or wait for it")
     return before.end if before is not None and before.segment >= last else End()
 
 
@@ -152,7 +152,7 @@ def _look(folder: Path) -> _Found | None:
     # Older versions noted no more than whether it ended in order.
     whole = all(noted is None or (type(noted) is int and 0 <= noted < LARGEST) for noted in (code, steps))
     if not isinstance(run_id, str) or type(segment) is not int or not whole:
-        raise LeaseError(f"{LEASE_FILE} is not one of gala-mpi: {REMEDY}")
+        raise LeaseError(f"{LEASE_FILE} was not written by gala-mpi: {REMEDY}")
     return _Found((about.st_ino, about.st_mtime_ns), run_id, segment, End(content.get("ended") is True, code, steps))
 
 

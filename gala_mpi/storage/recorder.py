@@ -118,7 +118,7 @@ class Recorder:
                     rows.clear()
             here = self._path.stat()
             if (here.st_ino, here.st_dev) != (self._place.st_ino, self._place.st_dev):
-                raise FileNotFoundError("another file has its name")
+                raise FileNotFoundError("the file was replaced")
         # h5py raises either, for want of space too.
         except (OSError, RuntimeError) as error:
             self._keep_waiting(error)
@@ -155,8 +155,8 @@ class Recorder:
         if not self._failing:
             self._failing = True
             log.warning(
-                "%s: metrics cannot be written (%s); the run goes on, and tries again every %g s: make room, or put "
-                "the folder back",
+                "%s: metrics cannot be written (%s); training continues, retrying every %g s: free disk space, or "
+                "restore the folder",
                 self._path,
                 first_line(error),
                 self._flush_every_s,

@@ -47,26 +47,17 @@ FIXED = (
     *("sketch_every_s", "sketch_dimension"),
 )
 MEANING = {
-    "total_steps": "the learning rate's decay goes by the new budget",
-    "budget": "how the budget is shared changes for what is left of it",
-    "simulators": "rollouts are of another size, and the learning rate may scale with it",
-    "simulator_groups": "the same simulators step in other groups from here on",
-    "workers": "the same simulators step in other processes from here on",
-    "rollout_steps": "rollouts are of another size",
-    "exchange": "ranks share differently from here on (under allreduce all go on with one rank's policy)",
-    "initial_log_std": "no effect: how widely actions are drawn goes on from what was learned",
-    "device": "draws of actions begin anew where streams are of another kind",
-    "precision": "the network computes in it from here on",
-    "progress_every_s": "progress is shown by it from here on",
+    "total_steps": "the learning rate schedule follows the new budget",
+    "budget": "applies to the remaining steps",
+    "simulators": "the batch size changes, and the learning rate may scale with it",
+    "simulator_groups": "the same simulators are regrouped",
+    "workers": "the same simulators step in different processes",
+    "rollout_steps": "the batch size changes",
+    "exchange": "applies from now on (under allreduce all ranks resume from one rank's policy)",
+    "initial_log_std": "no effect: the learned standard deviation is restored",
+    "device": "action sampling is reseeded if the device type changes",
 }
-BY_SECTION = {
-    "run": "holds from here on",
-    "environment": "the task is another from here on: compare no returns across it",
-    "policy": "the network is another from here on",
-    "learner": "ranks learn with it from here on",
-    "exchange": "ranks share with it from here on",
-    "record": "metrics and checkpoints are kept by it from here on",
-}
+OTHER_TASK = "returns before and after the change may not be comparable"
 
 
 @dataclass(frozen=True)
@@ -134,8 +125,8 @@ def find_checkpoints(
     if not found and not refused:
         return None
     if not found:
-        raise ConfigError(
-            "resume", str(run), f"a run with a checkpoint that can be used, but none of its {refused} can"
+        raise ConfigError.because(
+            "resume", f"{run}: none of its {refused} checkpoints can be used; restore them, or start a new run"
         )
     oldest_s = max(one.time_s for one in found.values()) - outdated_s
     outdated = {rank for rank, one in found.items() if one.time_s < oldest_s}
@@ -146,7 +137,7 @@ def find_checkpoints(
     if source not in found:
         late = f" of the last {outdated_s / 60:g} minutes" if source in outdated else ""
         left, source = source, present[comm.rank % len(present)]
-        warn(f"rank {left} left no checkpoint{late}: rank {comm.rank} goes on from that of rank {source}")
+        warn(f"rank {left} left no checkpoint{late}: rank {comm.rank} resumes from that of rank {source}")
     leader = max(present, key=lambda rank: (found[rank].segment, found[rank].update)) if synchronous else source
 
     def load() -> tuple[Checkpoint, Checkpoint]:
@@ -211,7 +202,7 @@ def _examine(
         try:
             facts = examine(path).facts
             if facts.rank != rank:
-                raise CheckpointError(f"{path}: cannot be used: it is one of rank {facts.rank}")
+                raise CheckpointError(f"{path}: cannot be used: it belongs to rank {facts.rank}")
         except NewerCheckpointError as error:
             raise ConfigError.because("resume", str(error)) from error
         except CheckpointError as error:
@@ -234,7 +225,7 @@ def _examine(
             left = [one for one in (newest, *(usable(path, rank) for path in best)) if one]
             newest = max(left, key=lambda one: (one.segment, one.update), default=None)
             if newest is not None:
-                warn(f"rank {rank} goes on from {newest.path.name}, of update {newest.update}, instead")
+                warn(f"rank {rank} resumes from {newest.path.name}, of update {newest.update}, instead")
         if newest is not None:
             found[rank] = newest
     return found, len(refused)
@@ -268,7 +259,8 @@ def check_changes(before: TrainConfig, now: TrainConfig, run: Path) -> list[str]
             if name in LEFT_OUT or new[name] == value:
                 continue
             if name in FIXED:
-                raise ConfigError(name, new[name], f"{value!r}, as in the run in {run}")
-            meaning = MEANING.get(name, BY_SECTION[section])
+                reason = f"cannot change from {value!r} to {new[name]!r} when resuming {run}"
+                raise ConfigError.because(name, f"{reason}; keep the value, or start a new run")
+            meaning = MEANING.get(name, OTHER_TASK if section == "environment" else "applies from now on")
             lines.append(f"changed: --{name.replace('_', '-')} from {value} to {new[name]}: {meaning}")
     return lines

@@ -176,7 +176,7 @@ def _create(config: TrainConfig) -> RunInfo:
         write_new_file(out / RUN_FILE, json.dumps(about).encode())
     except FileExistsError as error:
         given = str(config.record.out or out)
-        raise ConfigError("out", given, "a folder in which no other run begins just now") from error
+        raise ConfigError.because("out", f"another run is starting in {given}; choose a different folder") from error
     except OSError as error:
         _remove(made)
         raise _not_written(config.record.out or out, error) from error
@@ -211,20 +211,20 @@ def _reopen(config: TrainConfig) -> RunInfo:
             config_file(folder, segment).unlink()
             raise
     except HeldError as error:
-        raise _held(folder, f"a run that has ended; {error}") from error
+        raise _held(folder, str(error)) from error
     except LeaseError as error:
-        raise ConfigError("resume", str(folder), f"a run that has ended; {error}") from error
+        raise ConfigError.because("resume", f"{folder}: {error}") from error
     except FileExistsError as error:
-        raise _held(folder, "a run that nobody else goes on with just now") from error
+        raise _held(folder, "another job is resuming it; stop that job, or wait for it") from error
     except OSError as error:
         raise ConfigError("resume", str(folder), f"a folder that can be written ({error.strerror})") from error
     _tidy_up(folder, last)
     return RunInfo(folder.resolve(), [], run_id, _now(), segment, before)
 
 
-def _held(folder: Path, allowed: str) -> ConfigError:
+def _held(folder: Path, reason: str) -> ConfigError:
     """The refusal of a run that another start goes on with: a job may try again later."""
-    error = ConfigError("resume", str(folder), allowed)
+    error = ConfigError.because("resume", f"{folder}: {reason}")
     error.exit_code = EXIT_HELD
     return error
 
@@ -276,7 +276,8 @@ def saved_config(folder: Path, setting: str = "resume") -> TrainConfig | None:
     except NewerFormatError as error:
         raise ConfigError.because(setting, f"{path}: {error}") from error
     except (OSError, ValueError, RecursionError) as error:
-        raise ConfigError(setting, str(folder), f"{A_RUN} ({path.name}: {first_line(error)})") from error
+        reason = f"cannot read {path} ({first_line(error)}); restore it, or check that this is {A_RUN}"
+        raise ConfigError.because(setting, reason) from error
     # However it was edited, it must not be taken for a hand-written preset.
     return read_config(f"{text}\n{CONFIG_HEADER}", setting, str(folder))
 

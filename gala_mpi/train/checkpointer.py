@@ -139,8 +139,8 @@ class Checkpointer:
         except OSError as error:
             if not self.failing:
                 log.warning(
-                    "%s: no checkpoint can be written (%s); tried again every %g s, and at the end: make room, or put "
-                    "the folder back",
+                    "%s: no checkpoint can be written (%s); retrying every %g s and at exit: free disk space, or "
+                    "restore the folder",
                     self._folder.path,
                     first_line(error),
                     self._every_s,
@@ -156,7 +156,7 @@ class Checkpointer:
         """Raise FileNotFoundError if another run has the place of this one's folder."""
         with contextlib.suppress(ConfigError):
             if run_id_of(self._folder.run) != self._identity.run_id:
-                raise FileNotFoundError(errno.ENOENT, "another run has its place", str(self._folder.run))
+                raise FileNotFoundError(errno.ENOENT, "another run has replaced the folder", str(self._folder.run))
 
     def _tensors(self) -> dict[str, npt.NDArray[Any]]:
         parts = self._parts
@@ -231,7 +231,7 @@ def expect(
     """Raise CheckpointError if a checkpoint is not of this run, or its parameters and statistics are not these."""
     if checkpoint.facts.run_id != run_id:
         raise CheckpointError(
-            f"{checkpoint.path}: cannot be used: it is of another run, {checkpoint.facts.run_id[:40]}"
+            f"{checkpoint.path}: cannot be used: it belongs to another run, {checkpoint.facts.run_id[:40]}"
         )
     for prefix in flat_tensors(flat, learner):
         for name, view in flat.by_name(flat.data).items():
@@ -245,9 +245,9 @@ def expect(
                 raise CheckpointError(f"{checkpoint.path}: cannot be used: {prefix + name} is not finite")
     steps, kept = checkpoint.tensors.get(STEPS), checkpoint.tensors.get(MOMENTS, NONE)
     if steps is not None and (steps.shape or steps.dtype != "int64" or not 0 <= steps <= LARGEST_COUNT):
-        raise CheckpointError(f"{checkpoint.path}: cannot be used: {STEPS} is no count")
+        raise CheckpointError(f"{checkpoint.path}: cannot be used: {STEPS} is not a count")
     if moments.size and (kept.shape != moments.shape or kept.dtype != moments.dtype or not np.isfinite(kept).all()):
-        raise CheckpointError(f"{checkpoint.path}: cannot be used: {MOMENTS} are not those of this task")
+        raise CheckpointError(f"{checkpoint.path}: cannot be used: {MOMENTS} do not fit this environment")
 
 
 def largest_bytes(flat: FlatParameters) -> int:

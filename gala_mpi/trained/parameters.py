@@ -68,7 +68,7 @@ def find(run: Path, names: Sequence[str], config: TrainConfig) -> list[Learned]:
     """
     # A rank has its folder before its first checkpoint is whole.
     if not any(path for rank in ranks_with_checkpoints(run) for path in _looks(run, rank)):
-        raise ConfigError("RUN", str(run), "a run with a checkpoint; this one has none yet")
+        raise ConfigError.because("RUN", f"{run} has no checkpoint yet; wait for the first one")
     alone = config.exchange.exchange == "none"
     found: list[Learned] = []
     for name in names:
@@ -91,7 +91,7 @@ def _of_rank(run: Path, name: str) -> Learned:
         raise ConfigError("policy", name, f"{ALLOWED} from 0 to {ranks[-1]}")
     checkpoint = _newest(run, int(name))
     if checkpoint is None:
-        raise ConfigError("policy", name, "a rank with a checkpoint that can be used")
+        raise ConfigError.because("policy", f"rank {name} has no checkpoint that can be used; choose another rank")
     return _learned(f"rank {name}", checkpoint)
 
 
@@ -138,8 +138,8 @@ def _best(run: Path) -> Learned:
     for _, path in sorted(found, reverse=True):
         if (checkpoint := _usable(run, path)) is not None:
             return _learned(f"best (rank {checkpoint.facts.rank})", checkpoint)
-    allowed = f"{MEAN} or a rank: by no checkpoint has a rank played enough games to know its best policy"
-    raise ConfigError("policy", BEST_ONE, allowed)
+    reason = f"no rank has finished enough episodes to have a best checkpoint; use {MEAN} or the number of a rank"
+    raise ConfigError.because("policy", reason)
 
 
 def _learned(name: str, checkpoint: Checkpoint) -> Learned:
@@ -153,7 +153,7 @@ def _members(run: Path) -> list[Facts]:
     """Of the newest checkpoint of each rank that the last start had. Raises ConfigError if there is none."""
     facts = [one for rank in ranks_with_checkpoints(run) if (one := _newest_facts(run, rank)) is not None]
     if not facts:
-        raise ConfigError("RUN", str(run), "a run with a checkpoint that can be used")
+        raise ConfigError.because("RUN", f"{run} has no checkpoint that can be used; restore its checkpoints folder")
     # A run that went on with fewer ranks has left the others' behind.
     size = max(facts, key=lambda one: one.segment).size
     return [one for one in facts if one.rank < size]
@@ -169,7 +169,7 @@ def _newest_of(run: Path, ranks: Sequence[int]) -> Iterator[Checkpoint]:
         found += 1
         yield checkpoint
     if not found:
-        raise ConfigError("RUN", str(run), "a run with a checkpoint that can be used")
+        raise ConfigError.because("RUN", f"{run} has no checkpoint that can be used; restore its checkpoints folder")
 
 
 def _newest_facts(run: Path, rank: int) -> Facts | None:
@@ -206,7 +206,7 @@ def _usable(run: Path, path: Path) -> Checkpoint | None:
     try:
         checkpoint = read(path, LARGEST_BYTES)
         if checkpoint.facts.run_id != run_id_of(run, "RUN"):
-            raise CheckpointError(f"{path}: cannot be used: it is of another run")
+            raise CheckpointError(f"{path}: cannot be used: it belongs to another run")
         if not all(np.isfinite(value).all() for value in _learned("", checkpoint).tensors.values()):
             raise CheckpointError(f"{path}: cannot be used: its parameters are not finite")
     except NewerCheckpointError as error:

@@ -19,12 +19,12 @@ from gala_mpi.watch import lines
 from gala_mpi.watch.observer import RUN, Observer
 from gala_mpi.watch.view import Event, View
 
-DESCRIPTION = """Watch a run while it goes on, from any machine that sees its folder: gala-mpi watch runs/pong
+DESCRIPTION = """Monitor a run, from any machine that sees its folder: gala-mpi watch runs/pong
 
-On a terminal: curves, a table of all ranks, and what has happened; ? explains it, q quits. Elsewhere, in a job's log or
-a pipe, a line at each look and one for each event, until the run has ended. The run takes no notice of any of it."""
+On a terminal: curves, a table of all ranks, and events; ? shows help, q quits. In a log or a pipe: one line per
+refresh and per event, until the run ends. Watching does not affect the run."""
 ON_A_TERMINAL_S, ELSEWHERE_S = 2.0, 30.0
-# Of the time between two looks, for reading: hundreds of ranks take their turns.
+# Of the time between refreshes, for reading: hundreds of ranks take their turns.
 SHARE = 0.1
 # Until it is known whether a run goes on.
 AGAIN_S = 0.2
@@ -32,19 +32,19 @@ AGAIN_S = 0.2
 
 @dataclass(frozen=True)
 class WatchOptions:
-    """What `gala-mpi watch` can be told."""
+    """Which run to watch, and how often."""
 
     run: tyro.conf.Positional[Annotated[Path, tyro.conf.arg(metavar="RUN")]]
     """Folder of a run."""
     every_s: float | None = None
-    """Seconds between two looks; by default 2 on a terminal, and 30 elsewhere."""
+    """Seconds between refreshes; by default 2 on a terminal, and 30 elsewhere."""
     once: bool = False
-    """Print how the run and each of its ranks stand now, as plain text, and end."""
+    """Print the current state of the run and its ranks as plain text, and exit."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "run", at_home(RUN, self.run))
         if self.every_s is not None and not 0.1 <= self.every_s < math.inf:
-            raise ConfigError("every_s", self.every_s, "a number of seconds from 0.1 on")
+            raise ConfigError("every_s", self.every_s, "at least 0.1 seconds")
 
 
 def help_text(_args: list[str]) -> str:

@@ -46,7 +46,7 @@ class _AsIfClosed(io.RawIOBase):
         self._length = os.fstat(handle).st_size
         head = bytearray(os.pread(handle, LENGTH, 0))
         if len(head) < LENGTH or head[:8] != SIGNATURE or head[8] != VERSION:
-            raise ValueError("it is no HDF5 file of a run")
+            raise ValueError("it is not an HDF5 file of a run")
         self.closed_by_writer = head[OPEN_FOR] == 0
         head[OPEN_FOR], head[END] = 0, self._length.to_bytes(8, "little")
         head[CHECKSUM] = checksum(head[: CHECKSUM.start]).to_bytes(4, "little")

@@ -24,7 +24,9 @@ def cells(rank: Rank) -> tuple[str, ...]:
 
 def summary(view: View) -> str:
     """How the run stands, in one line."""
-    games = f"mean return {view.mean_return:.2f} over {view.games} games" if view.games else "no game has ended yet"
+    games = (
+        f"mean return {view.mean_return:.2f} over {view.games} episodes" if view.games else "no episode has ended yet"
+    )
     parts = [
         clock(view.time_s),
         view.state,

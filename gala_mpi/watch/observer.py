@@ -58,7 +58,7 @@ class Observer:
         try:
             self._pulse = Pulse(folder)
         except LeaseError as error:
-            raise ConfigError(RUN, str(folder), f"the folder of a run ({error})") from error
+            raise ConfigError.because(RUN, f"{folder}: {error}") from error
         self._happenings = Happenings()
         with reaching(RUN, folder):
             self._begin(self._last_segment(0))

@@ -55,21 +55,21 @@ END_WITHIN_S = 1.0
 HELP = f"""[b]Keys[/b]
 
   [b]s[/b]        sort by the next column; or click on a column's name
-  [b]r[/b]        the other way round
+  [b]r[/b]        reverse the order
   [b]↑ ↓[/b]      move through the ranks, also PgUp, PgDn, Home and End
   [b]?[/b]        this help
-  [b]q[/b]        quit; the run goes on
+  [b]q[/b]        quit; training continues
 
 [b]Ranks[/b]
 
   [{GREEN}]running[/]     writes its metrics
   [{YELLOW}]silent[/]      has written nothing for longer than usual
-  [{RED}]lost[/]        other ranks hear nothing of it
+  [{RED}]lost[/]        other ranks get no messages from it
   [{BLUE}]ended[/]       has closed its file
   [{CYAN}]starting[/]    has no file yet
   [{RED}]unreadable[/]  its file is damaged
 
-  return      mean of its last 20 games
+  return      mean of its last 20 episodes
   staleness   updates since it mixed a message
   distance    of its parameters from the mean of all ranks
 
@@ -235,13 +235,13 @@ class Ranks(DataTable[Text]):
                     self.update_cell_at((index, column), cell)  # type: ignore[arg-type]
 
     def sort_by(self, column: int, falling: bool) -> None:
-        """Sort by another column, or the other way round."""
+        """Sort by another column, or reverse the order."""
         self.by, self.falling = column, falling
         self._head()
         self.show(self._ranks)
 
     def on_data_table_header_selected(self, event: DataTable.HeaderSelected) -> None:
-        """Sort by the column whose name was clicked; if it is that one already, the other way round."""
+        """Sort by the column whose name was clicked; if it is that one already, reverse the order."""
         self.sort_by(event.column_index, event.column_index == self.by and not self.falling)
 
 
@@ -337,7 +337,9 @@ class WatchApp(App[None]):
         view, self._answered_s = message.view, time.monotonic()
         self._head.view, self._head.silent_s = view, 0.0
         self._head.refresh()
-        games = f"{number(view.mean_return, 2)} over {view.games} games" if view.games else "no game has ended yet"
+        games = (
+            f"{number(view.mean_return, 2)} over {view.games} episodes" if view.games else "no episode has ended yet"
+        )
         self._returns.show(view.returns, games)
         self._speeds.show(view.speeds, f"{number(view.steps_per_s)} now" if view.steps_per_s > 0 else "")
         self._ranks.show(view.ranks)
@@ -348,7 +350,7 @@ class WatchApp(App[None]):
         self._ranks.sort_by((self._ranks.by + 1) % len(COLUMNS), falling=False)
 
     def action_reverse(self) -> None:
-        """Sort the other way round."""
+        """Sort reverse the order."""
         self._ranks.sort_by(self._ranks.by, not self._ranks.falling)
 
     def action_help(self) -> None:

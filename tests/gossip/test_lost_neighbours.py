@@ -87,7 +87,7 @@ def assert_survived(
 
 def missed(said: str, before: str = "") -> set[int]:
     """The ranks that somebody had not heard of: those of lines "rank 3 has not ..." and "ranks 1,4-6 have not ..."."""
-    found = re.findall(re.escape(before) + r"ranks? ([\d,-]+) ha(?:s|ve) not been heard of for", said)
+    found = re.findall(re.escape(before) + r"ranks? ([\d,-]+) ha(?:s|ve) sent no heartbeat for", said)
     runs = [list(map(int, run.split("-"))) for text in found for run in text.split(",")]
     return {rank for run in runs for rank in range(run[0], run[-1] + 1)}
 
@@ -220,7 +220,7 @@ def test_a_stopped_rank_that_comes_back_is_mixed_with_again(mpi: Mpi, victim: in
 def test_a_dead_rank_is_found_although_updates_take_most_of_the_timeout(mpi: Mpi, tmp_path: Path) -> None:
     with started(mpi.surviving(), tmp_path / "run", 3, timeout_s=2.0, pause_s=1.5) as process:
         os.kill(rank_process(process.pid, 1), signal.SIGKILL)
-        missing = {f"[{survivor}/3] WARNING: rank 1 has not been heard of for 2 s" for survivor in (0, 2)}
+        missing = {f"[{survivor}/3] WARNING: rank 1 has sent no heartbeat for 2 s" for survivor in (0, 2)}
         # The run has hours to go, so it is not its end at which the rank is missed.
         assert process.stderr is not None
         for line in process.stderr:
@@ -323,7 +323,7 @@ def test_a_rank_whose_parameters_turn_nan_adopts_a_neighbours(mpi: Mpi, size: in
     args = (PACED, "0", "--preset", "cartpole", "--record-every", "1", "--total-steps", "40_000", "--out", str(run))
     done = mpi.run(size, *args, env={"NAN_AT": "1:30"})
     assert done.returncode == 0, done.stderr
-    assert f"[1/{size}] WARNING: the parameters are not finite after update 30: went on with those of a" in done.stderr
+    assert f"[1/{size}] WARNING: the parameters are not finite after update 30: adopted those of a" in done.stderr
     assert rows(run, 1, "updates")["divergences"][-1] == 1
     for rank in range(size):
         table = rows(run, rank, "updates")

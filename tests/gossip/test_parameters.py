@@ -156,5 +156,5 @@ def test_what_cannot_be_copied_is_refused_and_what_is_converted_is_found() -> No
     model.weight.requires_grad_(False)
     flat.check(model)
     model.float()
-    with pytest.raises(RuntimeError, match="is not where it is exchanged"):
+    with pytest.raises(RuntimeError, match="is no longer exchanged"):
         flat.check(model)

@@ -82,7 +82,7 @@ def test_survivors_hear_of_each_other_of_who_returns_and_go_on_without_who_has_e
     done = mpi.run(size, PROGRAM, *arguments, timeout_s=120)
     assert done.returncode == 0, done.stderr
     assert done.stdout.split("\n")[:3] == ACTS
-    assert "ranks that are gone have cut the topology" in done.stderr or topology == "star"
+    assert "lost or finished ranks have cut the topology" in done.stderr or topology == "star"
 
 
 @pytest.mark.parametrize(("size", "per_host", "silent"), [(6, 2, "2 3"), (8, 4, "4 5 6")], ids=["a host", "its heirs"])

@@ -59,7 +59,7 @@ def test_a_run_that_was_killed_can_be_resumed(run: Path) -> None:
     write_lease(run, run_id_of(run), 0)
     found = status_of(run)
     assert (found.state, found.code, found.steps) == ("killed", 75, 640)
-    assert report([str(run)])[0].endswith(f"(exit code 75); goes on with --resume {run}")
+    assert report([str(run)])[0].endswith(f"(exit code 75); continue with --resume {run}")
     # It was begun again, and killed before it had written a lease.
     write_lease(run, run_id_of(run), 0, End(ended=True, code=0))
     (run / "config.1.toml").write_bytes((run / "config.toml").read_bytes())
@@ -106,7 +106,7 @@ def test_what_is_no_run_is_told(damage: str, run: Path) -> None:
         (run / "lease.json").write_text(json.dumps({"run_id": run_id_of(run), "segment": 0, "code": "0"}))
     else:
         (run / damage).write_text("nothing")
-    with pytest.raises(UsageError, match=f"^RUN: invalid value '{run}'; expected the folder of a run"):
+    with pytest.raises(UsageError, match=f"^RUN: .*{run}.*{'lease.json' if damage == 'code' else damage}"):
         report([str(run)])
 
 

@@ -370,7 +370,7 @@ def test_a_checkpoint_that_failed_is_tried_again_and_the_best_needs_some_episode
     run = tmp_path / "run"
     mine = checkpointer(CheckpointFolder(run, 0, 50), 0, 1)
     mine.save(1, 0, 10.0)
-    assert mine.failing and "make room, or put the folder back" in caplog.text and not mine.due(299.0)
+    assert mine.failing and "free disk space, or restore the folder" in caplog.text and not mine.due(299.0)
     run.mkdir()
     mine.note_episodes([Episode(0, 7.0, 1)] * (ENOUGH_EPISODES - 1), 20.0)
     assert mine.due(300.0)
@@ -450,7 +450,7 @@ def test_a_run_goes_on_with_no_other_value_of_what_is_fixed(name: str) -> None:
     before = TrainConfig()
     section = next(section for section, values in before.as_dict().items() if name in values)
     now = dataclasses.replace(before, **{section: with_another(getattr(before, section), name)})
-    with pytest.raises(ConfigError, match=f"--{name.replace('_', '-')}: .*, as in the run in runs/it"):
+    with pytest.raises(ConfigError, match=f"--{name.replace('_', '-')}: cannot change .* when resuming runs/it"):
         check_changes(before, now, Path("runs/it"))
     assert check_changes(before, before, Path("runs/it")) == []
 
@@ -462,7 +462,7 @@ def test_a_run_in_whose_place_another_is_leaves_that_alone(tmp_path: Path, caplo
     CheckpointFolder(tmp_path, 0).save(TENSORS, update(1), best=True)
     before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
     mine.save(2, 0, 10.0)
-    assert mine.failing and "no checkpoint can be written ([Errno 2] another run has its place" in caplog.text
+    assert mine.failing and "no checkpoint can be written ([Errno 2] another run has replaced" in caplog.text
     assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
     (tmp_path / "run.json").write_text('{"run_id": "%s"}' % ("0" * 32))
     mine.save(3, 0, 400.0)

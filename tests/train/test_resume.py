@@ -336,7 +336,7 @@ def test_a_broken_checkpoint_is_named_and_the_one_before_taken(
     said = resume(one_mpi, run, 2, "--total-steps", "100")
     for rank, (broken, before, update) in enumerate(expected):
         assert re.search(rf"WARNING: .*rank-{rank:05d}.*{broken}: cannot be used: \S", said)
-        assert f"rank {rank} goes on from {before}, of update {update}, instead" in said
+        assert f"rank {rank} resumes from {before}, of update {update}, instead" in said
         assert newest(run, rank).facts.update == update
 
 
@@ -372,7 +372,7 @@ def test_a_best_one_that_is_newer_than_what_is_left_is_taken(one_mpi: Mpi, run: 
     expected = read(last, 10**8).facts.update
     last.write_bytes(b"damaged")
     said = resume(one_mpi, run, 2, "--total-steps", "100")
-    assert f"rank 1 goes on from best.safetensors, of update {expected}, instead" in said
+    assert f"rank 1 resumes from best.safetensors, of update {expected}, instead" in said
     assert newest(run, 1).facts.update == expected > read(before, 10**8).facts.update
 
 
@@ -380,7 +380,7 @@ def test_a_run_that_still_goes_on_is_refused(one_mpi: Mpi, tmp_path: Path) -> No
     run = tmp_path / "run"
     process = start_long_run(one_mpi, run, 2)
     done = one_mpi.run(2, *TRAIN, "--resume", str(run))
-    assert done.returncode == 6 and "expected a run that has ended; lease.json is still" in done.stderr, done.stderr
+    assert done.returncode == 6 and "it is still running" in done.stderr, done.stderr
     assert not (run / "config.1.toml").exists()
     assert status_of(run).state == "goes on" and status_of(run).code == 6
     os.kill(process.pid, signal.SIGUSR1)
@@ -412,7 +412,7 @@ def test_of_two_starts_at_once_one_is_refused(run: Path, monkeypatch: pytest.Mon
     assert sorted(path.name for path in run.glob("*.tmp")) == ["config.toml.mine.tmp", "mine.tmp"]
     holder = lease.Lease(run, run_id, 1)
     holder.hold()
-    with pytest.raises(ConfigError, match=r"expected a run that has ended; lease.json is still being touched"):
+    with pytest.raises(ConfigError, match=r"it is still running"):
         _reopen(config)
     assert status_of(run).code == 6 and waits.pop() == 0.5
     holder.end(lease.End(ended=True, code=75))
@@ -424,7 +424,7 @@ def test_of_two_starts_at_once_one_is_refused(run: Path, monkeypatch: pytest.Mon
     assert _reopen(config).segment == 3 and waits == [0.5, 0.5]
     (run / "config.4.toml").write_text("")
     monkeypatch.setattr(lease.time, "sleep", lambda _: lease.write_lease(run, run_id, 4))
-    with pytest.raises(ConfigError, match="still being touched"):
+    with pytest.raises(ConfigError, match="it is still running"):
         _reopen(config)
     # By a rank that speaks for the run since the last moment.
     lease.Lease(run, run_id, 4).end(lease.End(ended=True, code=0))
@@ -435,7 +435,7 @@ def test_of_two_starts_at_once_one_is_refused(run: Path, monkeypatch: pytest.Mon
     assert not (run / "config.5.toml").exists()
     # Both have found the same number free.
     monkeypatch.setattr(run_folder, "check_free", lambda *_: (run / "config.5.toml").write_text(""))
-    with pytest.raises(ConfigError, match="expected a run that nobody else goes on with just now"):
+    with pytest.raises(ConfigError, match="another job is resuming it"):
         _reopen(config)
     assert (run / "config.5.toml").read_text() == ""
 
@@ -499,7 +499,7 @@ def test_a_run_of_which_no_checkpoint_can_be_used_is_refused_and_stays_as_it_is(
     before = {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
     done = mpi.run(2, *TRAIN, "--resume", str(run))
     assert done.returncode == 2
-    assert re.search(r"expected a run with a checkpoint that can be used, but none of its \d can", done.stderr)
+    assert re.search(r"none of its \d checkpoints can be used", done.stderr)
     assert {path: path.read_bytes() for path in run.rglob("*") if path.is_file()} == before
 
 
@@ -508,7 +508,7 @@ def test_a_rank_that_left_none_takes_another_ranks(one_mpi: Mpi, run: Path) -> N
     taken = sum(newest(run, rank).facts.agent_steps for rank in range(2))
     shutil.rmtree(CheckpointFolder(run, 1).path)
     said = resume(one_mpi, run, 2, "--total-steps", "12_800")
-    assert "rank 1 left no checkpoint: rank 1 goes on from that of rank 0" in said
+    assert "rank 1 left no checkpoint: rank 1 resumes from that of rank 0" in said
     # Its steps are counted all the same, and its rows stay, whatever it goes on from later.
     kept = len(read_run(run).table("updates"))
     assert kept >= rows + (12_800 - taken) // 64
@@ -525,7 +525,7 @@ def test_a_rank_that_was_lost_long_before_the_others_takes_another_ranks(one_mpi
         facts = dataclasses.replace(checkpoint.facts, time_s=checkpoint.facts.time_s + 900)
         path.write_bytes(encode(checkpoint.tensors, facts))
     said = resume(one_mpi, run, 2, "--total-steps", "12_800")
-    assert "rank 1 left no checkpoint of the last 10 minutes: rank 1 goes on from that of rank 0" in said
+    assert "rank 1 left no checkpoint of the last 10 minutes: rank 1 resumes from that of rank 0" in said
     assert len(read_run(run).table("updates")) > rows
 
 
@@ -625,7 +625,7 @@ def test_what_has_changed_is_told_and_what_must_not_is_refused(one_mpi: Mpi, tmp
     run = tmp_path / "run"
     one_mpi.run(1, *CARTPOLE, "--total-steps", "640", "--out", str(run))
     said = resume(one_mpi, run, 1, "--total-steps", "1280", "--gamma", "0.9", "--exchange", "none")
-    assert "changed: --gamma from 0.98 to 0.9: ranks learn with it from here on" in said
+    assert "changed: --gamma from 0.98 to 0.9: applies from now on" in said
     assert "changed: --exchange from gossip to none: " in said
     # From now on they are the run's.
     assert "changed: --gamma" not in resume(one_mpi, run, 1)
@@ -712,7 +712,7 @@ def test_a_resize_that_is_killed_between_two_ranks_first_checkpoints_loses_no_st
             if path.name.startswith("segment-1-"):
                 path.unlink()
     said = resume(one_mpi, run, 4, "--total-steps", "101")
-    assert "rank 3 left no checkpoint: rank 3 goes on from that of rank" in said
+    assert "rank 3 left no checkpoint: rank 3 resumes from that of rank" in said
     assert total - 4 < sum(newest(run, rank).facts.agent_steps for rank in range(4)) <= total
     resume(one_mpi, run, 4, "--total-steps", "102", "--exchange", "allreduce")
     steps = {newest(run, rank).facts.agent_steps for rank in range(4)}

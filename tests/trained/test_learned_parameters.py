@@ -128,17 +128,17 @@ def test_a_checkpoint_that_is_gone_or_damaged_is_made_up_for(run: Path, monkeypa
     for path in CheckpointFolder(run, 1).path.iterdir():
         path.write_bytes(b"\xff" * 64)
     assert [one.name for one in policies(run, "mean", "members")] == ["rank 0", "rank 0"]
-    with pytest.raises(ConfigError, match=r"^--policy: invalid value '1'; expected a rank with a checkpoint"):
+    with pytest.raises(ConfigError, match=r"^--policy: rank 1 has no checkpoint"):
         policies(run, "1")
     shutil.rmtree(run / checkpoint.FOLDER)
-    with pytest.raises(ConfigError, match=r"^RUN: .* expected a run with a checkpoint; this one has none yet"):
+    with pytest.raises(ConfigError, match=r"^RUN: .* has no checkpoint yet"):
         policies(run, "mean")
 
 
 def test_a_run_that_is_writing_its_first_checkpoint_has_none_yet(run: Path) -> None:
     for path in [*(run / checkpoint.FOLDER).glob("*/*")]:
         path.rename(f"{path}.tmp")
-    with pytest.raises(ConfigError, match=r"^RUN: .* expected a run with a checkpoint; this one has none yet"):
+    with pytest.raises(ConfigError, match=r"^RUN: .* has no checkpoint yet"):
         policies(run, "mean")
 
 

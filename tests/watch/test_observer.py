@@ -196,7 +196,7 @@ def test_plain_text_for_logs_and_pipes(tmp_path: Path, capsys: pytest.CaptureFix
     [
         ([], r"^RUN: not given; usage: gala-mpi watch RUN \[OPTIONS\]"),
         (["nowhere"], "^RUN: invalid value 'nowhere'; expected the folder of a run"),
-        (["run", "--every-s", "0"], r"^--every-s: invalid value 0\.0; expected a number of seconds from 0\.1 on"),
+        (["run", "--every-s", "0"], r"^--every-s: invalid value 0\.0; expected at least 0\.1 seconds"),
     ],
 )
 def test_what_cannot_be_watched_is_told(args: list[str], said: str) -> None:

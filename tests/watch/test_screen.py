@@ -123,7 +123,7 @@ def test_a_run_is_watched_from_another_terminal_until_it_is_killed(one_mpi: Mpi,
             time.sleep(0.1)
         terminal = Terminal(tmp_path, sys.executable, "-m", "gala_mpi", "watch", str(folder))
         terminal.wait_for("● running")
-        terminal.wait_for(" games ")
+        terminal.wait_for(" episodes ")
         shown = terminal.wait_for(" now ")
         assert "CartPole-v1, 2 ranks, gossip" in shown and "stalest edge " in shown
         assert sum("  running  " in line for line in shown.splitlines()) >= 2, shown

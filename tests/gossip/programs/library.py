@@ -319,7 +319,7 @@ def what_cannot_be_used_is_refused_on_all_ranks() -> None:
         ("complex64", nn.ParameterList([nn.Parameter(torch.zeros(2, dtype=torch.complex64))])),
         ("no parameters", nn.ReLU()),
         ("no parameters to train", frozen),
-        ("without a shape", lazy),
+        ("uninitialised lazy", lazy),
         ("shared", twice),
         ("meta", nn.Linear(2, 2, device="meta")),
     ):
@@ -390,7 +390,7 @@ def a_model_that_is_changed_afterwards_is_found_at_the_next_step() -> None:
         with gala_mpi.Gossip(model, COMM) as gossip:
             gossip.step()
             change(model)
-            with raises(RuntimeError, "is not where it is exchanged"):
+            with raises(RuntimeError, "is no longer exchanged"):
                 gossip.step()
     model = rank_model()
     with gala_mpi.Gossip(model, COMM) as gossip:
@@ -594,7 +594,7 @@ def the_mean_is_taken_of_what_is_exchanged_alone() -> None:
     gossip = gala_mpi.Gossip(model, COMM)
     model.half()
     for call in (gossip.average, gossip.consensus_distance):
-        with raises(RuntimeError, "is not where it is exchanged"):
+        with raises(RuntimeError, "is no longer exchanged"):
             call()
     gossip.close()
     for call in (gossip.average, gossip.consensus_distance):
@@ -641,7 +641,7 @@ def parameters_of_other_types_are_averaged_in_their_own() -> None:
             torch.testing.assert_close(parameter.detach().double(), expected, rtol=0, atol=error)
             assert SIZE > 1 or torch.equal(parameter, before)
         model.double()
-        with raises(RuntimeError, "is not where it is exchanged"):
+        with raises(RuntimeError, "is no longer exchanged"):
             gossip.step()
     with gala_mpi.Gossip(model, COMM, "complete") as gossip:
         if RANK != LAST:
@@ -667,10 +667,10 @@ def the_mean_of_buffers_is_taken_on_request() -> None:
         if SIZE > 1:
             model.register_buffer("own", torch.zeros(1 + RANK))
             before = vector(model)
-            with raises(gala_mpi.DisagreementError, "buffers must be the same on all ranks"):
+            with raises(gala_mpi.DisagreementError, "buffers must have the same names"):
                 gossip.average(buffers=True)
             assert (vector(model) == before).all()
-    with gala_mpi.Gossip(np.zeros(3, np.float32), COMM) as gossip, raises(ValueError, "buffers are those of a model"):
+    with gala_mpi.Gossip(np.zeros(3, np.float32), COMM) as gossip, raises(ValueError, "requires an nn.Module"):
         gossip.average(buffers=True)
 
 
