@@ -13,6 +13,8 @@ from pathlib import Path
 
 import numpy as np
 
+from gala_analysis.global_heap import check_heap
+
 # The superblock, of version 3: where it says who has the file open, where the file ends, and its own checksum.
 SIGNATURE, VERSION, LENGTH = b"\x89HDF\r\n\x1a\n", 3, 48
 OPEN_FOR, END, CHECKSUM = 11, slice(28, 36), slice(44, 48)
@@ -46,6 +48,7 @@ class AsIfClosed(io.FileIO):
         if at < LENGTH:
             known = self._head[at : at + count]
             buffer[: len(known)] = known
+        check_heap(self.fileno(), at, memoryview(buffer)[:count])
         return count
 
 

@@ -148,10 +148,8 @@ def read_file(path: Path, read: Callable[[h5py.File], Any]) -> Any:
         growing = False
         try:
             growing = left_open(path)
-            with contextlib.ExitStack() as opened:
-                # HDF5 itself reads a file that is whole in less time.
-                source = opened.enter_context(AsIfClosed(path)) if growing else path
-                return read(opened.enter_context(h5py.File(source, "r", locking=False)))
+            with AsIfClosed(path) as source, h5py.File(source, "r", locking=False) as file:
+                return read(file)
         except UNREADABLE as error:
             if not (growing and left):
                 reason = (str(error).strip() or type(error).__name__).splitlines()[0]

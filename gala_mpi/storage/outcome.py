@@ -57,11 +57,12 @@ def _newest_of_each_rank(folder: Path) -> list[Path]:
 
 def _reached_time_limit(folder: Path, facts: Facts) -> bool:
     """The limit counts from the segment's start, which only the metrics record."""
-    import h5py
+    # Rarely needed, and h5py is slow to import.
+    from gala_mpi.storage.growing_file import growing_file
 
     with contextlib.suppress(OSError, KeyError, TypeError, ValueError, RuntimeError):
         limit_s = float(facts.config["run"]["time_limit_s"])
-        with h5py.File(stored_rank_file(folder, facts.rank, facts.segment), "r", locking=False) as file:
+        with growing_file(stored_rank_file(folder, facts.rank, facts.segment)) as (file, _):
             begin_s = float(json.loads(file.attrs["resumed"])["time_s"]) if "resumed" in file.attrs else 0.0
         return facts.time_s - begin_s >= limit_s
     return False

@@ -16,9 +16,9 @@ from h5py import h5d, h5s
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.migration import NewerFormatError, check_format
+from gala_mpi.storage.growing_file import growing_file
 from gala_mpi.storage.run_folder import stored_rank_file
 from gala_mpi.storage.schema import SCHEMA_VERSION
-from gala_mpi.watch.growing_file import growing_file
 
 Rows = npt.NDArray[Any]
 # What a file that is damaged, or half written, makes h5py raise.

@@ -134,7 +134,7 @@ def forged(change: Any) -> bytes:
 @pytest.mark.parametrize(
     "change",
     [
-        lambda v: v.update(format=2),
+        lambda v: v.update(format=99),
         lambda v: v.pop("update"),
         lambda v: v.update(more=1),
         lambda v: v.update(update=-1),
@@ -177,12 +177,12 @@ def test_files_of_other_kinds_are_refused(tmp_path: Path) -> None:
     for name in ("other", "pickle", "link", "folder", "pipe", "missing"):
         with pytest.raises(CheckpointError, match=rf"{name}.safetensors: cannot be used: \S"):
             read(tmp_path / f"{name}.safetensors", 10**6)
-    with pytest.raises(CheckpointError, match="at most"):
+    with pytest.raises(CheckpointError, match="larger than the limit"):
         read(tmp_path / "whole.safetensors", len(WHOLE) - 1)
     # Of a size that no memory has, without any of it on the disk.
     with (tmp_path / "huge.safetensors").open("wb") as file:
         file.truncate(2**36)
-    with pytest.raises(CheckpointError, match="at most"):
+    with pytest.raises(CheckpointError, match="larger than the limit"):
         read(tmp_path / "huge.safetensors", 10**6)
 
 

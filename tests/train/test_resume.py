@@ -453,7 +453,7 @@ def test_who_was_taken_for_dead_ends(one_mpi: Mpi, tmp_path: Path) -> None:
     done = finish(process, 60)
     assert done.returncode == 75 and "stopped (another start has the run's folder)" in done.stdout, done.stderr
     held = json.loads((run / "lease.json").read_text())
-    expected = {"run_id": run_folder.run_id_of(run), "segment": 1, "ended": True, "code": 0}
+    expected = {"format": 1, "run_id": run_folder.run_id_of(run), "segment": 1, "ended": True, "code": 0}
     assert held.pop("steps") > 0 and held == expected
 
 

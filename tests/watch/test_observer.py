@@ -15,9 +15,9 @@ from simulated_run import SimulatedRun
 
 from gala_mpi.errors import UsageError
 from gala_mpi.storage import lease
+from gala_mpi.storage.growing_file import growing_file
 from gala_mpi.watch import command, consensus, observer
 from gala_mpi.watch.course import MOST_POINTS, Course
-from gala_mpi.watch.growing_file import growing_file
 from gala_mpi.watch.observer import Observer
 from gala_mpi.watch.view import View
 

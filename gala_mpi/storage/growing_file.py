@@ -16,6 +16,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 
+from gala_analysis.global_heap import check_heap
 from gala_mpi.files import regular_file
 
 LARGEST_BYTES = 2**62
@@ -58,6 +59,7 @@ class _AsIfClosed(io.RawIOBase):
         if at < LENGTH:
             head = self._head[at : at + count]
             buffer[: len(head)] = head
+        check_heap(self._handle, at, memoryview(buffer)[:count])
         self._at += count
         return count
 
