@@ -6,8 +6,9 @@ Checkpoints, their facts and configurations are valid ones with random damage: b
 and names exchanged for extreme ones, and headers that lie about sizes and shapes, with a digest that fits. States of
 networks, streams and simulators that are not what a run wrote are taken over under such a digest, and a rollout is
 played with them. So are the other small files of a run's folder, and names in it. HDF5 files
-(one input in 200, as they take longer) are damaged likewise and read by the analysis in processes of their own, since
-HDF5 itself may crash or not return: such ends are counted apart. Memory is bounded, so that what asks for more fails.
+(one input in 200, or --metrics) are damaged anywhere, or where no checksum protects them: in the sizes of their text
+attributes, and in their rows. The analysis reads them in a child process, so that a crash or a hang is counted as a
+failure. Memory is bounded, so that what asks for more fails.
 """
 
 from __future__ import annotations
@@ -15,10 +16,12 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import functools
+import io
 import json
 import math
 import multiprocessing
 import random
+import re
 import resource
 import sys
 import tempfile
@@ -33,6 +36,7 @@ from typing import Any, cast
 ROOT = Path(__file__).resolve().parent.parent
 sys.path[:0] = [str(ROOT / part) for part in ("tests", "tests/learning", "tests/storage")]
 
+import h5py  # noqa: E402
 import numpy as np  # noqa: E402
 import torch  # noqa: E402
 from host import machine  # noqa: E402
@@ -74,8 +78,8 @@ EXTREME = (
     "[[",
     "\\u0000",
 )
-# Of HDF5: inputs a process reads, and seconds that it may take for all of them.
-BATCH, BATCH_S = 50, 60
+# Of HDF5: inputs a process reads, and seconds that it may take for one of them, its own start included.
+BATCH, FILE_S = 50, 120
 
 
 def damaged(data: bytes, chance: random.Random) -> bytes:
@@ -279,7 +283,41 @@ def try_config(chance: random.Random) -> str:
     return "read"
 
 
-def _read_files(seed: int, whole: bytes, folder: str, said: Any) -> None:
+def damaged_metrics(whole: bytes, chance: random.Random) -> bytes:
+    """An HDF5 file with faults anywhere, in the size of an object of a global heap, or in the rows of a table."""
+    made, kind = bytearray(whole), chance.random()
+    if kind < 0.4:
+        return damaged(whole, chance)
+    if kind < 0.85:
+        place = chance.choice(heap_sizes(whole))
+        size = chance.choice((0, chance.randrange(4096), 2**64 - chance.randrange(1, 64)))
+        made[place : place + 8] = size.to_bytes(8, "little")
+        return bytes(made)
+    with h5py.File(io.BytesIO(whole)) as file:
+        table = file[chance.choice(sorted(file))]
+        for _ in range(chance.choice((1, 3, 10))):
+            column, offset = table.dtype.fields[chance.choice(table.dtype.names[: chance.choice((3, None))])]
+            row = chance.choice((0, len(table) - 1, chance.randrange(len(table))))
+            place = table.id.get_chunk_info(0).byte_offset + row * table.dtype.itemsize + offset
+            fill = chance.choice((chance.randbytes(column.itemsize), b"\xff" * column.itemsize, bytes(column.itemsize)))
+            made[place : place + column.itemsize] = fill
+    return bytes(made)
+
+
+def heap_sizes(whole: bytes) -> list[int]:
+    """Where the global heaps of a valid HDF5 file store the size of each object, and of their free space."""
+    places = []
+    for heap in re.finditer(b"GCOL", whole):
+        place = heap.start() + 16
+        end = heap.start() + int.from_bytes(whole[place - 8 : place], "little")
+        while place + 16 <= end:
+            places.append(place + 8)
+            size = int.from_bytes(whole[place + 8 : place + 16], "little")
+            place += 16 + size + -size % 8
+    return places
+
+
+def _read_files(seed: int, count: int, whole: bytes, folder: str, said: Any) -> None:
     """Read damaged HDF5 files; tells what became of each."""
     from gala_analysis import rank_file
     from gala_analysis.consensus import distances
@@ -295,10 +333,10 @@ def _read_files(seed: int, whole: bytes, folder: str, said: Any) -> None:
 
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
     chance = random.Random(seed)
-    for number in range(BATCH):
+    for number in range(count):
         run = Path(folder) / f"{seed}-{number}"
         run.mkdir()
-        (run / "rank-00000.h5").write_bytes(damaged(whole, chance))
+        (run / "rank-00000.h5").write_bytes(damaged_metrics(whole, chance))
         try:
             found = read_run(run)
             for table in (*rank_file.TABLES, *rank_file.LATER_TABLES):
@@ -321,17 +359,16 @@ def _read_files(seed: int, whole: bytes, folder: str, said: Any) -> None:
     said.close()
 
 
-def try_files(seed: int, whole: bytes, folder: str) -> list[str]:
+def try_files(seed: int, whole: bytes, folder: str, count: int = BATCH) -> list[str]:
     """What became of a batch of HDF5 files."""
     context = multiprocessing.get_context("spawn")
     receiver, sender = context.Pipe(duplex=False)
-    process = context.Process(target=_read_files, args=(seed, whole, folder, sender))
+    process = context.Process(target=_read_files, args=(seed, count, whole, folder, sender))
     process.start()
     sender.close()
     found: list[str] = []
-    end = time.monotonic() + BATCH_S
     try:
-        while receiver.poll(max(end - time.monotonic(), 0)):
+        while receiver.poll(FILE_S):
             found.append(receiver.recv())
         found.append("HDF5 did not return")
         process.kill()
@@ -365,6 +402,7 @@ def main() -> int:
     """The command line; exit code 1 if an input did what it must not."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--inputs", type=int, default=1_000_000)
+    parser.add_argument("--metrics", type=int, help="how many of the inputs are HDF5 files")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--out", type=Path, help="write the counts to this JSON file")
     args = parser.parse_args()
@@ -381,7 +419,7 @@ def main() -> int:
     counts: dict[str, Counter[str]] = {name: Counter() for name in (*loaders, "metrics")}
     wrong: list[str] = []
     begin = time.monotonic()
-    files = max(args.inputs // 200, BATCH)
+    files = args.metrics or max(args.inputs // 200, BATCH)
     for number in range(args.inputs - files):
         name = list(loaders)[number % len(loaders)]
         seed = f"{args.seed}-{number}"
@@ -393,19 +431,19 @@ def main() -> int:
             print(f"{number + 1:,} inputs, {time.monotonic() - begin:.0f} s, {len(wrong)} wrong", flush=True)
     with tempfile.TemporaryDirectory() as scratch:
         whole = whole_file(Path(scratch))
-        while counts["metrics"].total() < files:
-            for result in try_files(1000 * args.seed + counts["metrics"].total(), whole, scratch):
+        while (done := counts["metrics"].total()) < files:
+            for result in try_files(1000 * args.seed + done, whole, scratch, files - done):
                 kind, _, text = result.partition(": ")
                 counts["metrics"][kind] += 1
-                if kind == "error":
-                    wrong.append(f"metrics: {text}")
+                if kind not in ("read", "refused"):
+                    wrong.append(f"metrics: {text or kind}")
     totals = {name: dict(count) for name, count in counts.items()}
     print(json.dumps(totals, indent=1))
     for text in wrong[:20]:
         print(text)
     if args.out:
         about = {
-            "command": f"python benchmarks/fuzz.py --inputs {args.inputs} --seed {args.seed}",
+            "command": f"python benchmarks/fuzz.py --inputs {args.inputs} --metrics {files} --seed {args.seed}",
             "machine": f"{machine()}, shared with other work",
             "seconds": round(time.monotonic() - begin),
         }

@@ -10,23 +10,23 @@ from typing import NoReturn
 NAME = "gala-mpi-analysis"
 # Each is the module of its name.
 COMMANDS = {
-    "report": "how did it go? answers, figures, settings and machines on one page",
-    "learning-curves": "does it learn? the return over steps or time",
-    "consensus": "are the ranks still one policy? the distance of each to the mean of all",
-    "gradients": "do ranks learn the same thing? the correlation of their updates",
+    "report": "an HTML page with verdicts, figures, settings and hardware",
+    "learning-curves": "episode return over steps or time",
+    "consensus": "distance of each rank's parameters to the mean of all ranks",
+    "gradients": "correlation and gradient diversity of the ranks' updates",
     "health": "what went wrong, and when?",
-    "throughput": "which rank is slow? where does the time go?",
-    "efficiency": "do more ranks pay? frames per second, node hours, the use of devices",
-    "staleness": "how old are the policies that ranks mix?",
-    "compare": "which setting learns better, and how sure is that?",
+    "throughput": "steps per second, time breakdown and stragglers",
+    "efficiency": "scaling efficiency, node hours and GPU utilisation",
+    "staleness": "staleness and age of gossip messages",
+    "compare": "groups of runs, with confidence intervals",
     "convert": "files for TensorBoard, CSV, Parquet, Weights & Biases, MLflow and HDF5 tools",
     "evidence": "for developers: a table and a figure of benchmarks/evidence, from its CSV",
-    "robustness": "for developers: which method reaches a level most often, from such a CSV",
+    "robustness": "for developers: which method reaches a return threshold most often, from such a CSV",
 }
 LIST = "\n".join(f"  {name:17}{about}" for name, about in COMMANDS.items())
 HELP = f"""usage: {NAME} COMMAND RUN... [OPTIONS]
 
-Reads the folders of runs, while they go on or later, and writes drawings and their numbers.
+Reads run folders, during or after training, and writes figures and CSV tables.
 
 commands, each with a --help of its own:
 {LIST}
@@ -43,7 +43,7 @@ def main() -> NoReturn:
         print(HELP, end="")
         sys.exit(0)
     if name not in COMMANDS:
-        fail(f"{name!r} is no command; expected one of {', '.join(COMMANDS)}")
+        fail(f"unknown command {name!r}; expected one of {', '.join(COMMANDS)}")
     # Imported libraries stay to the end, so the garbage collector need not go through them.
     gc.disable()
     try:

@@ -27,7 +27,7 @@ def parser_of(command: str, about: str | None) -> argparse.ArgumentParser:
 
 
 OUT = (
-    "folder for the results, or the drawing's file: its ending (.png, .svg, .pdf) says the format, and tables lie "
+    "folder for the results, or the figure's file: its extension (.png, .svg, .pdf) sets the format, and tables go "
     "beside it; by default the folder of the first run"
 )
 
@@ -36,7 +36,7 @@ def options(command: str, about: str | None, groups: bool = False, out: str = OU
     """The same for a command on runs, with --by and --out; `groups` if it can do nothing without groups."""
     parser = parser_of(command, about)
     parser.add_argument("runs", nargs="+", type=given_path, metavar="RUN", help="folder of a run")
-    by = "put runs into groups, by their value of this setting: exchange, learning-rate"
+    by = "group runs by this setting, such as exchange or learning-rate"
     parser.add_argument("--by", metavar="SETTING", required=groups, help=by)
     parser.add_argument("--out", type=given_path, help=out)
     return parser
@@ -45,11 +45,11 @@ def options(command: str, about: str | None, groups: bool = False, out: str = OU
 def given_path(text: str) -> Path:
     """A path from the command line, with the user's home for `~`, which a shell leaves as it is in --out=~/figures."""
     if not text:
-        raise argparse.ArgumentTypeError("'' cannot be used; expected the path of a folder")
+        raise argparse.ArgumentTypeError("invalid value ''; expected the path of a folder")
     try:
         return Path(text).expanduser()
     except RuntimeError as error:
-        raise argparse.ArgumentTypeError(f"{text!r} cannot be used; expected a user that is known ({error})") from error
+        raise argparse.ArgumentTypeError(f"unknown user after ~ in {text!r} ({error})") from error
 
 
 def count(text: str) -> int:
@@ -121,10 +121,10 @@ def output(folder: Path, name: str) -> Path:
     """The path of a result. Raises RunError if something else has its name: a link may lead out of the folder."""
     folder.mkdir(parents=True, exist_ok=True)
     if not os.access(folder, os.W_OK):
-        raise RunError(f"{folder}: cannot be written; expected a folder that can: --out names another")
+        raise RunError(f"{folder}: cannot be written; choose another folder with --out")
     path = folder / name
     if path.is_symlink() or (path.exists() and not path.is_file()):
-        raise RunError(f"{path}: is no file of its own; expected one, or none")
+        raise RunError(f"{path}: is a link or not a regular file; remove it, or choose another --out")
     return path
 
 
@@ -136,7 +136,7 @@ def names(runs: Sequence[Run]) -> list[str]:
     folders = [run.folder.resolve() for run in runs]
     for index, folder in enumerate(folders):
         if folder in folders[:index]:
-            raise RunError(f"{runs[index].folder}: is given twice; expected each run once")
+            raise RunError(f"{runs[index].folder}: is given twice; list each run once")
     depth = 1
     while len({folder.parts[-depth:] for folder in folders}) < len(folders):
         depth += 1

@@ -1,22 +1,21 @@
-"""Compare groups of runs: which setting learns better, and how sure is that?
+"""Compare groups of runs: which setting learns better, with confidence intervals.
 
     gala-mpi-analysis compare runs/* --by exchange
     gala-mpi-analysis compare runs/* --by learning-rate --x time --out rates.pdf
 
-A run's score is the mean return of its last --window episodes. All runs of a task are compared at the number of steps
-that each has reached, or with --x time at the time. Give each group several runs, which differ in their --seed alone.
-Where runs are of several tasks, scores are scaled: 0 for the worst run of a task, 1 for its best.
+A run's score is the mean return of its last --window episodes. Runs on one environment are compared at the step count
+that all of them reached, or with --x time at the same training time. Give each group several runs that differ only in
+--seed. With several environments, scores are scaled from 0 (an environment's worst run) to 1 (its best).
 
-Writes a drawing and four tables to --out (by default the first run's folder):
+Writes a figure and four tables to --out (default: the first run's folder):
 
-compare.csv           a run: run, group (the value of the setting --by), task, episode_return, score
-compare-groups.csv    a group: group, runs, iqm (the mean of the middle half of its scores), low, high
-compare-profiles.csv  a group and score: group, score, share (of the group's runs above it), low, high
-compare-pairs.csv     two groups: group, other, probability (that a run of the group is better than one of the other on
-                      the same task), low, high
+compare.csv           per run: run, group (its value of --by), task (the environment), episode_return, score
+compare-groups.csv    per group: group, runs, iqm (interquartile mean of the scores), low, high
+compare-profiles.csv  performance profiles: group, score, share (of the group's runs above that score), low, high
+compare-pairs.csv     per pair of groups: group, other, probability (of improvement over the other), low, high
 
-low and high bound a 95 % interval, by a bootstrap that draws runs anew within each task. They are empty where a task
-has a single run of a group. The measures are those of Agarwal et al., Deep Reinforcement Learning at the Edge of the
+low and high bound a 95 % confidence interval from a bootstrap stratified by environment. They are empty if a group has
+a single run on some environment. The metrics follow Agarwal et al., Deep Reinforcement Learning at the Edge of the
 Statistical Precipice, 2021.
 """
 
@@ -51,7 +50,7 @@ def scores(runs: Sequence[Given], x: str, window: int) -> pd.DataFrame:
     for given, data, end in zip(runs, curves, ends, strict=True):
         reached = data[data[along] <= end]
         if reached.empty:
-            raise RunError(f"{given.run.folder}: no episode had ended when the shortest run did; expected at least one")
+            raise RunError(f"{given.run.folder}: no episode had ended when the shortest run did; omit short runs")
         rows.append((given.name, given.group, given.run.env_id, reached["mean_return"].iloc[-1]))
     return scored(pd.DataFrame(rows, columns=["run", "group", "task", "episode_return"]))
 
@@ -147,7 +146,7 @@ def draw(tables: Sequence[pd.DataFrame], by: str, unit: str, path: Path) -> None
         draw_estimates(top, groups["group"], groups, "iqm", colours)
         place = {group: index for index, group in enumerate(groups["group"])}
         top.plot(table["score"], table["group"].map(place) + 0.25, "|", color=GREY, markersize=8)
-        top.set_xlabel(f"mean of the middle half of runs ({unit}); | is a run")
+        top.set_xlabel(f"interquartile mean ({unit}); | is a run")
         top.set_title(f"by {plain(by)}; bands are 95 % intervals")
         for index, (group, rows) in enumerate(profiles.groupby("group", sort=False)):
             profile.step(rows["score"], rows["share"], where="post", label=plain(group), **looks[index])
@@ -168,7 +167,7 @@ def main(arguments: Sequence[str]) -> None:
     parser = options("compare", __doc__, groups=True)
     parser.add_argument("--window", type=count, default=100, help="episodes to average over (default 100)")
     parser.add_argument(
-        "--x", type=str.lower, choices=("steps", "time"), default="steps", help="what all runs are to have spent alike"
+        "--x", type=str.lower, choices=("steps", "time"), default="steps", help="compare at equal steps or equal time"
     )
     args = parser.parse_args(arguments)
     table = scores(read_runs(args), args.x, args.window)

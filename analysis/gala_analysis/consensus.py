@@ -1,27 +1,25 @@
-"""Consensus of one or several runs: the distance of every rank's parameters to the mean of all ranks, over time.
+"""Consensus distance over time: how far each rank's parameters are from the mean of all ranks.
 
     gala-mpi-analysis consensus runs/pong
     gala-mpi-analysis consensus runs/ring runs/exponential --out consensus.pdf
 
-The paper's claim is that agents stay within an epsilon-ball of one another: the greatest distance is its radius.
-Distances come from count sketches that all ranks drew at the same instants; the relative standard error of a squared
+The GALA paper claims that agents stay within an epsilon-ball; its radius is the largest of these distances. They are
+computed from count sketches that all ranks record at the same instants. The relative standard error of a squared
 distance is sqrt(2 / dimension).
 
-Two more lines say how large the radius may be, by the norms of the updates and the weights that ranks mix by. `bound`:
-if all updates pulled the ranks apart as much as they can. `expected`: if updates were unrelated. A radius far above
-that tells of ranks that learn different things. Both are empty without gossip, where the number of ranks is not the
-run's, before the first record, and for a while after it was resumed. The bound is sure in a short run with
---record-every 1 and --wire float32 that was not resumed: there it follows each message. Otherwise it is an estimate.
-The estimate is too low after a large update that was not recorded.
+Two more lines are derived from the update norms and mixing weights: `bound` is the worst-case radius, and `expected`
+the radius for uncorrelated updates. A radius far above `expected` means that ranks learn different things. Both are
+empty without gossip, if PPO mixes several times per update, while ranks are missing, before the first record, and
+shortly after a resume. The bound is rigorous for a short, unresumed run with --record-every 1 and --wire float32, where
+every message is replayed. Otherwise it is an estimate, which is too low after a large unrecorded update.
 
-The radii of several runs are drawn in one panel, with --by in one colour for each group.
+The radii of several runs share one panel; --by gives each group one colour.
 
-Writes consensus.png and consensus.csv to --out (by default the first run's folder). The CSV has a row for each run,
-instant and rank, of long runs for 1,000 instants: run, group, instant (number of the sketch's interval since t0),
-time_s, ranks (how many drew a sketch in it), rank, update (of that rank), distance_to_mean, relative_distance
-(distance_to_mean / mean_norm), mean_norm (of the mean of the ranks), moved (how far the rank is from where that mean
-was at the first instant), bound and expected (of the greatest distance at that instant), sure (whether there is a sure
-bound).
+Writes consensus.png and consensus.csv to --out (default: the first run's folder). The CSV has one row per run, instant
+and rank (about 1,000 instants of a long run): run, group, instant (index of the sketch interval), time_s, ranks (how
+many recorded a sketch in it), rank, update, distance_to_mean, relative_distance (distance_to_mean / mean_norm),
+mean_norm (norm of the mean parameters), moved (distance from the mean at the first instant), bound, expected, sure
+(whether the bound is rigorous).
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ COLUMNS = ["instant", "time_s", "ranks", "rank", "update", "distance_to_mean", "
 COLUMNS += ["moved"]
 LINES = {
     "bound": (GREY, ":", "{} bound of the radius"),
-    "expected": (GREEN, "-.", "radius, if updates are unrelated"),
+    "expected": (GREEN, "-.", "radius for uncorrelated updates"),
     "greatest": (ORANGE, "--", "greatest (radius)"),
     "mean": (BLUE, "-", "mean of ranks"),
 }
@@ -84,7 +82,7 @@ def by_instant(data: pd.DataFrame) -> pd.DataFrame:
 
 def kind_of_bound(data: pd.DataFrame) -> str:
     """The word for the bound of a run's distances."""
-    return "sure" if data["sure"].any() else "estimated"
+    return "rigorous" if data["sure"].any() else "estimated"
 
 
 def draw_run(axes: Axes, given: Given, data: pd.DataFrame, unit_s: float) -> None:
@@ -94,7 +92,7 @@ def draw_run(axes: Axes, given: Given, data: pd.DataFrame, unit_s: float) -> Non
     for _, rows in data.groupby("rank"):
         axes.plot(rows["time_s"] / unit_s, rows["distance_to_mean"], color=SKY, linewidth=0.6, alpha=0.6, marker=marker)
     if data.empty:
-        axes.text(0.5, 0.5, "no two ranks have drawn a sketch yet", transform=axes.transAxes, ha="center")
+        axes.text(0.5, 0.5, "fewer than two ranks have a sketch yet", transform=axes.transAxes, ha="center")
     else:
         axes.plot([], [], color=SKY, linewidth=0.6, label="each rank")
         of_all = by_instant(data)
@@ -141,7 +139,7 @@ def beside(data: pd.DataFrame) -> str:
     bound, expected = ((known[column] / known["greatest"]).median() for column in ball.COLUMNS)
     return (
         f"; the {kind_of_bound(data)} bound is {rounded(bound)} times the radius, and "
-        f"unrelated updates give {rounded(expected)} times it"
+        f"uncorrelated updates give {rounded(expected)} times it"
     )
 
 
@@ -154,7 +152,7 @@ def main(arguments: Sequence[str]) -> None:
     draw(found, picture)
     for given, data in found.items():
         if data.empty:
-            say(f"{given}: no two ranks have drawn a sketch yet")
+            say(f"{given}: fewer than two ranks have a sketch yet")
             continue
         distance = data["distance_to_mean"]
         say(

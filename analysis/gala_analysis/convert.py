@@ -1,4 +1,4 @@
-"""A run in files that other programs read.
+"""Convert a run's metrics for other tools.
 
     gala-mpi-analysis convert runs/pong --to tensorboard
 
@@ -11,10 +11,10 @@ wandb        curves of all ranks together, as an offline run of Weights & Biases
 mlflow       curves of all ranks together, in a database of MLflow
 
 A curve has the name of a table and a column, and up to 500 points over the agent steps of all ranks. A point is the
-mean of the rows in an interval; of a column that is a sum, the mean growth in an update.
+mean of the rows in an interval; for a cumulative column, the mean increase per update.
 
-No network is needed. Files of an earlier call are replaced; wandb and mlflow get one more run. Of a run that goes on,
-the rows until now are taken.
+No network is needed. Files of an earlier call are replaced; wandb and mlflow get one more run. A run that is still
+training is converted up to its latest row.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def main(arguments: Sequence[str]) -> None:
     parser = parser_of("convert", __doc__)
     parser.add_argument("run", type=given_path, metavar="RUN", help="folder of a run")
     parser.add_argument("--to", required=True, type=str.lower, choices=WAYS, help="see above")
-    parser.add_argument("--out", type=given_path, help="folder for the files; by default one of that name in the run's")
+    parser.add_argument("--out", type=given_path, help="folder for the files; default: RUN/FORMAT")
     args = parser.parse_args(arguments)
     run, folder = read_run(args.run), args.out or args.run / args.to
     try:

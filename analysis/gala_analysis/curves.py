@@ -38,7 +38,7 @@ def curves(run: Run) -> Iterator[tuple[str, pd.DataFrame]]:
     tables = {table.name: table for table in tables_of(run) if table.name in TABLES}
     counts = until_the_next_start(run, step_counts(run, 1))
     if counts.empty:
-        raise RunError(f"{run.folder}: has no record of an update yet; expected one at least")
+        raise RunError(f"{run.folder}: has no record of an update yet; try again once it has trained")
     edges_s = np.linspace(0, counts["time_s"].max(), POINTS + 1)
     steps = total(run, "agent_steps", edges_s)
     axes = pd.DataFrame({"time_s": edges_s[1:], "agent_steps": steps[1:].round().astype(np.int64)})

@@ -1,17 +1,16 @@
-"""What one or several runs cost, and whether more ranks pay: frames per second, node hours, and the use of devices.
+"""Cost and scaling efficiency of one or more runs: frames per second, node hours and device utilisation.
 
     gala-mpi-analysis efficiency runs/on-4 runs/on-16 runs/on-64
     gala-mpi-analysis efficiency runs/* --by exchange --out scaling.pdf
 
-Writes a drawing and efficiency.csv to --out (by default the first run's folder). The CSV has a row for each run: run,
-group, ranks and nodes (of the last start), seconds (of all starts whose files are here, without the pauses between
-them), frames (of all ranks together in that time; an Atari step has --frame-skip of them, any other one), frames_per_s,
-rank_hours, node_hours, frames_per_node_hour, efficiency (frames per second and rank, as a share of those of the
-smallest run of the group).
+Writes a figure and efficiency.csv to --out (default: the first run's folder). The CSV has one row per run: run, group,
+ranks and nodes (since the last resume), seconds (training time of all segments whose files are present), frames (of all
+ranks in that time: --frame-skip per Atari step, otherwise one per step), frames_per_s, rank_hours, node_hours,
+frames_per_node_hour, efficiency (frames per second per rank, relative to the group's smallest run).
 
-Where devices were recorded there are more: devices (GPUs) and ranks_per_device (both of the last start),
-frames_per_s_per_device, utilisation (mean share of the time in which one worked) and joules_per_million_frames (of all
-that was measured, processors too; only if each start did that on each node). Else they are empty.
+These columns are empty unless devices were monitored: devices (GPUs) and ranks_per_device (both since the last resume),
+frames_per_s_per_device, utilisation (mean fraction of time that a GPU was busy), joules_per_million_frames (GPUs and
+CPUs; only if energy was measured on every node in every segment).
 """
 
 from __future__ import annotations
@@ -113,12 +112,15 @@ def costs(runs: Sequence[Given]) -> pd.DataFrame:
 
 def draw(table: pd.DataFrame, by: str, path: Path) -> None:
     """Frames per second and what they cost by the number of ranks; the use of devices by that of ranks on each."""
-    panels = [("ranks", "frames_per_s", "frames/s, all ranks"), ("ranks", "frames_per_node_hour", "frames a node hour")]
+    panels = [
+        ("ranks", "frames_per_s", "frames/s, all ranks"),
+        ("ranks", "frames_per_node_hour", "frames per node hour"),
+    ]
     shared = "ranks_per_device" if table["devices"].notna().any() else "ranks"
     for column, label in (
         ("frames_per_s_per_device", "frames/s on a GPU"),
         ("utilisation", "utilisation of a GPU"),
-        ("joules_per_million_frames", "joules a million frames"),
+        ("joules_per_million_frames", "joules per million frames"),
     ):
         if table[column].notna().any():
             panels.append((shared, column, label))
@@ -131,9 +133,7 @@ def draw(table: pd.DataFrame, by: str, path: Path) -> None:
                 means, style = of_group.groupby(x)[y].mean(), look(index)
                 if y == "frames_per_s":
                     ideal = means.iloc[0] * means.index / means.index[0]
-                    panel.plot(
-                        means.index, ideal, color=GREY, linewidth=1, label="" if index else "if no rank were slower"
-                    )
+                    panel.plot(means.index, ideal, color=GREY, linewidth=1, label="" if index else "linear scaling")
                 panel.plot(of_group[x], of_group[y], "o", color=style["color"], markersize=4)
                 panel.plot(means.index, means, label=plain(f"{by} {group}") if by else "mean of runs", **style)
             panel.set_xlabel("ranks on a device" if x == "ranks_per_device" else "ranks")
@@ -163,9 +163,9 @@ def main(arguments: Sequence[str]) -> None:
         )
         if row.devices > 0:
             say(
-                f"  {row.ranks_per_device:g} ranks on each of {row.devices:.0f} GPUs, which worked "
+                f"  {row.ranks_per_device:g} ranks on each of {row.devices:.0f} GPUs, busy "
                 f"{row.utilisation:.0%} of the time"
             )
         if row.joules_per_million_frames > 0:
-            say(f"  {row.joules_per_million_frames:,.0f} J for a million frames")
+            say(f"  {row.joules_per_million_frames:,.0f} J per million frames")
     say(picture, numbers)

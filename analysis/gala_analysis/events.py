@@ -20,7 +20,7 @@ OF_UPDATES = {
     "diverged": "parameters were not finite: {:,.0f} times",
     "rejected": "messages to it were not finite: {:,.0f} times",
     "dead critic": "the explained variance was 0",
-    "dead units": "nine tenths of its hidden units were always 0",
+    "dead units": "90 % of its hidden units were inactive",
 }
 # A critic is dead by the measure by which a run warns of it: the median of so many updates. So are units.
 BLIND_BELOW, DEAD_ABOVE, BLIND_UPDATES, MOST_ROWS, FEWEST_ROWS = 1e-4, 0.9, 500, 50, 10
@@ -132,13 +132,13 @@ def starts(run: Run) -> Iterator[Event]:
         # Of a start without any file it is not known how many ranks it had.
         for gone in range(number, segment.number):
             for rank in range(segment.size):
-                yield begin_s, begin_s, rank, "missing", f"no file that can be read, of start {gone + 1}"
+                yield begin_s, begin_s, rank, "missing", f"no readable file for start {gone + 1}"
         number = segment.number + 1
         for rank in range(segment.size):
             if rank not in segment.files:
-                yield begin_s, begin_s, rank, "missing", f"no file that can be read, of start {segment.number + 1}"
+                yield begin_s, begin_s, rank, "missing", f"no readable file for start {segment.number + 1}"
             elif segment.resumed is not None:
-                yield begin_s, begin_s, rank, "resumed", f"start {segment.number + 1} went on from here"
+                yield begin_s, begin_s, rank, "resumed", f"start {segment.number + 1} resumed here"
 
 
 def silent(run: Run, alive: pd.DataFrame, notes: pd.DataFrame) -> Iterator[Event]:
@@ -165,7 +165,7 @@ def silent(run: Run, alive: pd.DataFrame, notes: pd.DataFrame) -> Iterator[Event
             since_s = max(end_s - begin_s, newest_s - path.stat().st_mtime)
             killed = rank in left and len(left) < len(segment.files) and end_s > begin_s and since_s > usual_s
             if killed or (alike and end_s - begin_s > usual_s and (rank, segment.number) not in ended):
-                how = "was killed, or hangs" if killed else "wrote no more rows, though others did"
+                how = "was killed, or hangs" if killed else "stopped recording while other ranks continued"
                 yield begin_s, end_s, rank, "silent", how
 
 
@@ -184,7 +184,7 @@ def lost(run: Run, apart_s: float) -> Iterator[Event]:
                 of_sender.setdefault(int(sender), []).append(found)
         for sender, parts in of_sender.items():
             for _, _, begin_s, end_s, _ in joined(np.concatenate(parts), apart_s):
-                yield begin_s, end_s, sender, "lost", f"rank {receiver} heard nothing of it"
+                yield begin_s, end_s, sender, "lost", f"rank {receiver} received nothing from it"
 
 
 def of_hosts(run: Run, apart_s: float) -> Iterator[Event]:
@@ -199,7 +199,7 @@ def of_hosts(run: Run, apart_s: float) -> Iterator[Event]:
         time_s, swapped = rows["time_s"].to_numpy(), rows["host_swap_bytes"] - rows["host_swap_bytes"].iat[0]
         for kind, holds, what in (
             ("low memory", rows["host_free_bytes"] < ROOM_BYTES, "less than 1 GiB was free"),
-            ("swapping", swapped > ROOM_BYTES, "1 GiB and more went to a disk"),
+            ("swapping", swapped > ROOM_BYTES, "more than 1 GiB was swapped out"),
         ):
             found = stretches(holds.to_numpy(), np.arange(len(rows)), time_s, time_s, holds)
             for _, _, begin_s, end_s, _ in joined(found, apart_s):

@@ -38,7 +38,7 @@ DRAWN = ["explained_variance", "dead_units", "mean_return"]
 FURTHER = ["seconds", "radius", "bound", "expected", "radius_to_bound", "sure", "gap"]
 FURTHER += ["steps_to_level", "seconds_to_level", "correlation", "correlation_error", "diversity"]
 BLIND_BELOW = 1e-4
-WHERE_HELP = "take these runs alone; name a setting several times to take several of its values"
+WHERE_HELP = "keep only these runs; repeat a setting to keep several of its values"
 
 
 def read(path: Path, where: list[str]) -> tuple[pd.DataFrame, list[str]]:
@@ -56,7 +56,7 @@ def read(path: Path, where: list[str]) -> tuple[pd.DataFrame, list[str]]:
     for condition in where:
         name, _, value = condition.partition("=")
         if name not in settings:
-            raise RunError(f"--where {condition}: cannot be used; expected NAME=VALUE of {', '.join(settings)}")
+            raise RunError(f"--where {condition}: invalid value; expected NAME=VALUE of {', '.join(settings)}")
         # 1 is 1.0 too.
         same = pd.to_numeric(data[name], errors="coerce") == pd.to_numeric(value, errors="coerce")
         taken[name] = (data[name].astype(object).map(_named) == value) | same.fillna(False) | taken.get(name, False)
@@ -79,13 +79,13 @@ def shown(data: pd.DataFrame, differing: list[str], by: list[str]) -> list[str]:
     for name in by:
         _check_differs("--by", name, differing)
     if mixed := differing_beside(data, differing, by):
-        raise RunError(f"--by {' '.join(by)}: cannot be used; expected {mixed[0]} in it too, or in --where")
+        raise RunError(f"--by {' '.join(by)}: other settings differ; expected {mixed[0]} in it too, or in --where")
     return by
 
 
 def _check_differs(option: str, name: str, differing: list[str]) -> None:
     if name not in differing:
-        raise RunError(f"{option} {name}: cannot be used; expected one of {', '.join(differing) or 'several settings'}")
+        raise RunError(f"{option} {name}: invalid value; expected one of {', '.join(differing) or 'several settings'}")
 
 
 def differing_beside(data: pd.DataFrame, differing: list[str], by: list[str]) -> list[str]:
@@ -131,7 +131,7 @@ def slopes(data: pd.DataFrame, number: str, columns: list[str]) -> str:
     logs = np.log(values[(values > 0).all(axis=1)])
     inputs, free = np.column_stack([logs[:, 1:], np.ones(len(logs))]), len(logs) - len(columns) - 1
     if free < 1 or np.linalg.matrix_rank(inputs) <= len(columns):
-        raise RunError(f"--slopes {' '.join(columns)}: cannot be used; expected more runs that differ in each of them")
+        raise RunError(f"--slopes {' '.join(columns)}: too few runs differ in each of them for a fit")
     powers, (squares,), *_ = np.linalg.lstsq(inputs, logs[:, 0])
     halves = stats.t.ppf(0.975, free) * np.sqrt(squares / free * np.diag(np.linalg.inv(inputs.T @ inputs)))
     each = (f"{name} to the power {powers[at]:.2f} (+- {halves[at]:.2f})" for at, name in enumerate(columns))
@@ -164,10 +164,10 @@ def draw(data: pd.DataFrame, differing: list[str], x: str, numbers: list[str], p
 def main(arguments: Sequence[str]) -> None:
     """The command line."""
     parser = parser_of("evidence", __doc__)
-    parser.add_argument("table", type=given_path, metavar="CSV", help="runs of a question")
+    parser.add_argument("table", type=given_path, metavar="CSV", help="results of an experiment grid")
     parser.add_argument("--x", metavar="SETTING", help="what to draw against; without it there is no figure")
     parser.add_argument("--where", nargs="*", default=[], metavar="SETTING=VALUE", help=WHERE_HELP)
-    parser.add_argument("--by", nargs="+", default=[], metavar="SETTING", help="show these settings alone")
+    parser.add_argument("--by", nargs="+", default=[], metavar="SETTING", help="show only these settings")
     parser.add_argument("--numbers", nargs="+", metavar="NUMBER", help=f"of {', '.join(NUMBERS + FURTHER)}")
     parser.add_argument("--slopes", nargs="+", default=[], metavar="COLUMN", help="settings or numbers to fit against")
     parser.add_argument("--out", type=given_path, help="folder for the figure; by default that of the CSV")
@@ -176,7 +176,7 @@ def main(arguments: Sequence[str]) -> None:
     known = [name for name in data.select_dtypes("number") if name not in ("seed", *FACTS)]
     for option, names in (("--numbers", args.numbers or []), ("--slopes", args.slopes)):
         if unknown := [name for name in names if name not in known]:
-            raise RunError(f"{option} {unknown[0]}: cannot be used; expected one of {', '.join(known)}")
+            raise RunError(f"{option} {unknown[0]}: invalid value; expected one of {', '.join(known)}")
     numbers = args.numbers or NUMBERS
     say(f"{len(data)} runs", "", table(data, shown(data, differing, args.by), numbers))
     if args.slopes:

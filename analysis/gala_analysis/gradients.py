@@ -1,32 +1,29 @@
-"""Do ranks learn the same thing? The correlation between the updates of different ranks, over time.
+"""Correlation and gradient diversity between the updates of different ranks, over time.
 
     gala-mpi-analysis gradients runs/pong
     gala-mpi-analysis gradients runs/small-batch runs/large-batch
 
-1: all ranks move their parameters alike, so that more ranks bring nothing new. 0: their updates are unrelated, and the
-mean over R ranks has R times less noise. Between them: the share that is common to all.
+At correlation 1 all ranks make the same update, so more ranks add nothing. At 0 their updates are uncorrelated, and
+averaging R ranks divides the variance by R.
 
-Gradient diversity tells the same: the sum of the squared norms of the ranks' updates, over the squared norm of their
-sum. It is 1 / R where all are alike, 1 where they are unrelated, and more where they oppose each other. R times it is
-the number of ranks beyond which more of them add little (Yin et al., Gradient Diversity, AISTATS 2018).
+Gradient diversity is the sum of the squared norms of the ranks' updates, divided by the squared norm of their sum. It
+is 1 / R for identical updates, 1 for uncorrelated ones, and larger for opposing ones. R times it is the number of ranks
+beyond which more add little (Yin et al., Gradient Diversity, AISTATS 2018).
 
-A run with --sketch-gradients has sketches of each rank's own gradient, under any exchange. Both measures are then those
-of the gradients of one instant. The correlation is the mean cosine over all pairs of ranks, `updates` is 1, and `mixed`
-is 0.
+With --sketch-gradients a run records each rank's own gradient, under any exchange, and both are measured directly. The
+correlation is then the mean cosine similarity over all pairs of ranks, `updates` is 1, and `mixed` is 0.
 
-Of other runs only sketches of the parameters are known, and both measures are estimates. Between two instants a rank is
-moved by its own updates, and by the messages that it mixes. The second part is estimated, from how far ranks have come
-back to their mean since the instant before, and taken away. That is right where mixing draws all ranks to the mean
-alike, and rough in a large ring. `mixed` is the share of old differences that mixing has removed between two instants.
-Above 0.9 too little is left of what each rank did by itself, and no correlation is given: record sketches more often
-(--sketch-every-s, down to the time of some updates). With --exchange none there is no such doubt. With --exchange
-allreduce the correlation is 1, and says nothing.
+Otherwise both are estimated from parameter sketches. Between two sketches a rank moves by its own updates and by
+mixing. The second part is estimated from how far ranks contracted towards their mean, and subtracted. This is accurate
+if mixing contracts all ranks equally, and rough on a large ring. `mixed` is the fraction of the differences that mixing
+removed between two sketches. Above 0.9 no correlation is given: lower --sketch-every-s to the time of a few updates.
+--exchange none needs no correction. With --exchange allreduce the estimate is always 1.
 
-Writes gradients.png and gradients.csv to --out (by default the first run's folder). The CSV has a row for each run and
-pair of successive instants, of long runs for 500 pairs: run, group, begin_s, end_s, ranks, updates (of a rank, between
-them), mixed, correlation, diversity.
+Writes gradients.png and gradients.csv to --out (default: the first run's folder). The CSV has one row per run and pair
+of consecutive sketches (500 pairs of a long run): run, group, begin_s, end_s, ranks, updates (per rank, between the
+two), mixed, correlation, diversity.
 
-Several runs are drawn in the same panels, with --by in one colour for each group.
+Several runs share the panels; --by gives each group one colour.
 """
 
 from __future__ import annotations
@@ -152,7 +149,7 @@ def draw(found: dict[Given, pd.DataFrame], path: Path) -> None:
         middle.axhline(1, color="black", linewidth=0.8)
         middle.set_ylim(bottom=0)
         middle.set_ylabel("gradient diversity")
-        bottom.axhline(MOST_MIXED, color=GREY, linestyle=":", label="too much to tell")
+        bottom.axhline(MOST_MIXED, color=GREY, linestyle=":", label="limit of the estimate")
         bottom.set_ylabel("share of differences\nremoved by mixing")
         bottom.set_ylim(0, 1.05)
         bottom.set_xlabel(label)
@@ -168,11 +165,11 @@ def main(arguments: Sequence[str]) -> None:
     draw(found, picture)
     for given, data in found.items():
         if data.empty:
-            say(f"{given}: no two ranks have drawn two sketches yet")
+            say(f"{given}: fewer than two ranks have two sketches yet")
         elif data["correlation"].isna().mean() > 0.5:
             say(
-                f"{given}: too much is mixed to tell: {data['mixed'].median():.0%} of the differences are gone by the "
-                f"next sketch, {data['updates'].median():,.0f} updates later; expected --sketch-gradients, or a "
+                f"{given}: mixing hides the correlation: {data['mixed'].median():.0%} of the differences vanish by the "
+                f"next sketch, {data['updates'].median():,.0f} updates later; train with --sketch-gradients, or a "
                 "smaller --sketch-every-s"
             )
         else:

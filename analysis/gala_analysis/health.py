@@ -1,26 +1,25 @@
-"""What went wrong in one or several runs, and when: in words, and on a time line of the ranks.
+"""Faults and other events of one or more runs, as a list and on a timeline of the ranks.
 
     gala-mpi-analysis health runs/pong
 
-Writes health.png and health.csv to --out (by default the first run's folder). The CSV has a row for each event: run,
-group, begin_s, end_s (the same for what happened at one instant), rank, kind, what (in words). Kinds:
+Writes health.png and health.csv to --out (default: the first run's folder). With --by, runs are ordered by group. The
+CSV has one row per event: run, group, begin_s, end_s (equal for an instantaneous event), rank, kind, what (a
+description). The kinds are:
 
-missing      a rank has no file that can be read
-silent       a rank wrote no more rows, though others did: it was killed, or cut off from its folder
-unwritten    rows are missing between others: the disk was full, or the folder gone for a time
-lost         another rank heard nothing of this one for --neighbour-timeout-s
-diverged     the rank's parameters were not finite
-rejected     a message to the rank was not mixed, since a value was not finite
-dead critic  the explained variance was 0 for hundreds of updates: values do not depend on what is seen
-dead units   nine tenths of the hidden units were 0 for hundreds of updates: the network can hardly learn
-low memory   less than 1 GiB of the host's memory was free; the event is that of the host's first rank
-swapping     1 GiB and more of the host's memory went to a disk since the start; the same
-failed       an error ended the rank
-signal       a signal, or another start of the run, asked for the end
-warning      the rank said something to standard error
-resumed      the rank went on from a checkpoint
-
-With --by the runs of a group follow each other; each still has a time line of its own.
+missing      the rank has no readable metrics file
+silent       the rank stopped recording while others continued: it was killed, or lost access to the run folder
+unwritten    there is a gap in the rows: the disk was full, or the folder was unavailable
+lost         another rank received nothing from this one for --neighbour-timeout-s
+diverged     the rank's parameters contained NaN or infinity
+rejected     a message to the rank contained NaN or infinity, and was not mixed
+dead critic  the critic collapsed: explained variance was 0 for hundreds of updates
+dead units   90 % of the ReLU units were inactive for hundreds of updates
+low memory   the host had less than 1 GiB free; reported for its first rank
+swapping     the host swapped out more than 1 GiB since the start; reported for its first rank
+failed       the rank exited with an error
+signal       a signal, or another job resuming this run, requested a stop
+warning      the rank logged a warning
+resumed      the rank resumed from a checkpoint
 """
 
 from __future__ import annotations
@@ -70,7 +69,7 @@ def draw_run(axes: Axes, name: str, found: pd.DataFrame, alive: pd.DataFrame) ->
             width = 8 if kind == "silent" else 4
             axes.hlines(rows["rank"], rows["begin_s"] / unit_s, rows["end_s"] / unit_s, color=colour, linewidth=width)
             axes.plot(rows["begin_s"] / unit_s, rows["rank"], mark, color=colour, label=kind)
-    axes.set_title(plain(name) + ("" if len(found) else ": nothing found that went wrong"))
+    axes.set_title(plain(name) + ("" if len(found) else ": no problems found"))
     axes.set_xlabel(label)
     axes.set_ylabel("rank")
     axes.locator_params(axis="y", integer=True)
@@ -89,7 +88,7 @@ def draw(found: dict[Given, tuple[pd.DataFrame, pd.DataFrame]], path: Path) -> N
 def tell(name: str, found: pd.DataFrame) -> None:
     """The events of a run in words."""
     if found.empty:
-        say(f"{name}: nothing found that went wrong")
+        say(f"{name}: no problems found")
         return
     say(f"{name}: {', '.join(f'{number} {kind}' for kind, number in found['kind'].value_counts().items())}")
     lines = list(told(found))

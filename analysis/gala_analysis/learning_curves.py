@@ -1,19 +1,18 @@
-"""Learning curves of one or several runs: the mean return of the last episodes over all ranks.
+"""Learning curves of one or more runs: the moving average of the episode return over all ranks.
 
     gala-mpi-analysis learning-curves runs/pong
     gala-mpi-analysis learning-curves runs/gossip runs/allreduce --x time --out figures
     gala-mpi-analysis learning-curves runs/* --by exchange
 
-Writes a drawing and a table to --out (by default the first run's folder). Dotted lines mark where a run was resumed.
+Writes a figure and a table to --out (default: the first run's folder). Dotted lines mark where a run was resumed.
 
-learning-curve.csv has a row for each episode, of long runs one for each of 2,000 parts: run (its folder's name, with
-those above where two are alike), group, time_s (since the run's t0), agent_steps (all ranks together), updates (mean of
-the ranks), episodes (finished so far), episode_return (of this one), mean_return (over the last --window of all ranks),
+learning-curve.csv has one row per episode (2,000 rows for a long run): run (the folder's name, with parent folders if
+needed to tell runs apart), group, time_s (training time), agent_steps (sum over ranks), updates (mean over ranks),
+episodes (finished so far), episode_return, mean_return (over the last --window episodes of all ranks),
 episodes_in_window (fewer at the start).
 
-With --by a line is the mean of a group's runs, and the band around it goes from the least to the greatest. Both end
-where the first run of the group does. learning-curve-groups.csv has them: group, runs, the column of --x, mean_return,
-low, high.
+With --by, a line is the mean of a group's runs, and its band spans their minimum and maximum. Both end with the group's
+shortest run. They are in learning-curve-groups.csv: group, runs, the column of --x, mean_return, low, high.
 """
 
 from __future__ import annotations
@@ -183,9 +182,7 @@ def main(arguments: Sequence[str]) -> None:
     """The command line."""
     parser = options("learning-curves", __doc__)
     parser.add_argument("--window", type=count, default=100, help="episodes to average over (default 100)")
-    parser.add_argument(
-        "--x", type=str.lower, choices=[*COLUMNS], default="steps", help="what to draw against (default steps)"
-    )
+    parser.add_argument("--x", type=str.lower, choices=[*COLUMNS], default="steps", help="the x axis (default steps)")
     args = parser.parse_args(arguments)
     curves = {given: curve(given.run, args.window, given.name) for given in read_runs(args)}
     groups = dict.fromkeys(given.group for given, data in curves.items() if given.by and len(data))

@@ -1,4 +1,4 @@
-"""Which method learns most surely? Tables and a figure from a CSV that benchmarks/evidence/gather.py has written.
+"""Which method learns most reliably? Tables and a figure from a CSV that benchmarks/evidence/gather.py has written.
 
     gala-mpi-analysis robustness benchmarks/results/evidence/robustness.csv --where all_simulators=256
     gala-mpi-analysis robustness benchmarks/results/evidence/mixing-rules.csv --methods gossip fresh
@@ -46,12 +46,12 @@ def chosen(path: Path, where: list[str], methods: list[str], worst: pd.Series, x
     if x is not None:
         if x not in (allowed := [name for name in differing if name not in apart]):
             raise RunError(
-                f"--x {x}: cannot be used; expected a setting that varies: {', '.join(allowed) or 'none does'}"
+                f"--x {x}: invalid value; expected a setting that varies: {', '.join(allowed) or 'none does'}"
             )
         data, apart = data.dropna(subset=x), [*apart, x]
     known = [*data["method"].dropna().unique()]
     if unknown := [name for name in methods if name not in known]:
-        raise RunError(f"--methods {unknown[0]}: cannot be used; expected some of {', '.join(known)}")
+        raise RunError(f"--methods {unknown[0]}: invalid value; expected some of {', '.join(known)}")
     data = pd.concat(data[data["method"] == name] for name in dict.fromkeys(methods or known))
     if data.duplicated(apart).any():
         raise RunError(f"{path}: a method has several runs of a task and seed; expected --where, to take one of them")
@@ -149,9 +149,9 @@ def draw(runs: pd.DataFrame, level: pd.Series, x: str, path: Path) -> None:
 def main(arguments: Sequence[str]) -> None:
     """The command line."""
     parser = parser_of("robustness", __doc__)
-    parser.add_argument("table", type=given_path, metavar="CSV", help="runs of a question")
+    parser.add_argument("table", type=given_path, metavar="CSV", help="results of an experiment grid")
     parser.add_argument("--where", nargs="*", default=[], metavar="SETTING=VALUE", help=WHERE_HELP)
-    parser.add_argument("--methods", nargs="+", default=[], metavar="METHOD", help="these alone, in this order")
+    parser.add_argument("--methods", nargs="+", default=[], metavar="METHOD", help="only these, in this order")
     parser.add_argument("--x", metavar="SETTING", help="compare the methods at each value of this setting")
     parser.add_argument("--out", type=given_path, help="folder for the figure; by default that of the CSV")
     args = parser.parse_args(arguments)

@@ -70,7 +70,7 @@ def sketching(run: Run) -> tuple[float, int]:
     try:
         interval_s, dimension = float(attributes["interval_s"]), int(attributes["dimension"])
     except (KeyError, TypeError, ValueError) as error:
-        raise RunError(f"{run.folder}: interval or dimension of sketches is no number ({error})") from error
+        raise RunError(f"{run.folder}: interval or dimension of sketches is not a number ({error})") from error
     if not (0 < interval_s < np.inf and dimension > 0):
         raise RunError(f"{run.folder}: sketches of {dimension} numbers each {interval_s:g} s; expected some above 0")
     return interval_s, dimension

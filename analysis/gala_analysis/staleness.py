@@ -1,18 +1,17 @@
-"""Staleness of one or several runs: how old what ranks mix is, edge by edge, and what became of their messages.
+"""Staleness and message age on each edge of the topology, and how many messages were mixed, dropped or rejected.
 
     gala-mpi-analysis staleness runs/pong
     gala-mpi-analysis staleness runs/ring runs/exponential --out staleness.svg
 
-Writes a drawing and two tables to --out (by default the first run's folder):
+Writes a figure and two tables to --out (default: the first run's folder). With --by, runs are ordered by group.
 
-staleness.csv has a row for each run and edge of its graph: run, group, receiver, sender, records, staleness_median,
-staleness_p95 and staleness_max (updates of the receiver since it mixed a message of the sender), age_median_s,
-age_p95_s and age_max_s (of the last mixed message, by both ranks' clocks), lost (share of the records in which the
-sender was lost to the receiver).
-staleness-ranks.csv has a row for each run and rank, with the messages that came to it: run, group, rank, mixed, dropped
-(replaced by a newer one before they were taken), rejected (since a value was not finite).
+staleness.csv has one row per run and edge: run, group, receiver, sender, records, lost (fraction of records in which
+the receiver considered the sender lost), staleness_median, staleness_p95 and staleness_max (updates of the receiver
+since it last mixed a message from the sender), age_median_s, age_p95_s and age_max_s (of the last mixed message, by
+both ranks' clocks), staleness_unit (updates, or mixes if PPO mixes several times per update).
 
-With --by the runs of a group follow each other; each still has panels of its own.
+staleness-ranks.csv counts the messages that each rank received: run, group, rank, mixed, dropped (overwritten by a
+newer one before being read), rejected (contained NaN or infinity).
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ def neighbours(run: Run, name: str) -> tuple[pd.DataFrame, pd.DataFrame]:
     edge, sums, kept = ["receiver", "rank"], [], []
     for piece in run.pieces("neighbours", ["time_s", "update", "rank", *MEASURES, "lost"]):
         if not piece["rank"].between(0, size - 1).all():
-            raise RunError(f"{run.folder}: neighbours of ranks that are not there; expected ranks 0 to {size - 1}")
+            raise RunError(f"{run.folder}: damaged table neighbours: a sender is not among ranks 0 to {size - 1}")
         present = ~piece["lost"].to_numpy(bool)
         sums.append(summed(piece, present))
         between = int(run.number("record_every", next(iter(piece["segment"]), None)))
@@ -161,7 +160,7 @@ def draw(found: dict[Given, tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]], pa
             (age, stale), (ages, updates), below = axes[3 * index : 3 * index + 3]
             age.set_title(plain(str(given)), loc="left", fontweight="bold")
             if table.empty:
-                age.text(0.5, 0.5, "no rank has heard of another", transform=age.transAxes, ha="center")
+                age.text(0.5, 0.5, "no gossip messages were recorded", transform=age.transAxes, ha="center")
                 continue
             heat(figure, age, table.assign(ms=1e3 * table["age_median_s"]), "ms", "median age (ms)")
             heat(figure, stale, table, "staleness_median", f"median staleness ({unit_of(given.run)})")
@@ -182,7 +181,7 @@ def oldest(table: pd.DataFrame) -> tuple[int, int]:
 def tell(name: str, table: pd.DataFrame, messages: pd.DataFrame) -> None:
     """The findings on one run in words."""
     if table.empty:
-        say(f"{name}: no rank has heard of another")
+        say(f"{name}: no gossip messages were recorded")
         return
     receiver, sender = oldest(table)
     age_ms = 1e3 * table["age_median_s"]

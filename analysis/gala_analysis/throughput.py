@@ -1,17 +1,16 @@
-"""Throughput of one or several runs: steps per second, where the time of an update goes, and who is slow.
+"""Throughput of one or more runs: steps per second, the time breakdown of an update, and stragglers.
 
     gala-mpi-analysis throughput runs/pong
     gala-mpi-analysis throughput runs/gossip runs/allreduce --out throughput.pdf
 
-Writes a drawing and throughput.csv to --out (by default the first run's folder). The CSV has a row for each run,
-interval and rank: run, group, begin_s, end_s, rank, seconds (of the interval, that the rank's rows cover), agent_steps,
-updates, and the seconds that went into simulators, acting, gradient, optimiser, exchange (waits for other ranks
-included) and the rest. Whether more ranks pay is told by `gala-mpi-analysis efficiency`.
+Writes a figure and throughput.csv to --out (default: the first run's folder). The CSV has one row per run, interval and
+rank: run, group, begin_s, end_s, rank, seconds (that the rank trained in the interval), agent_steps, updates, and the
+seconds spent in simulators, acting, gradient, optimiser, exchange (including waits for other ranks) and rest. These are
+0 for a rank that recorded no profile. For scaling efficiency see `gala-mpi-analysis efficiency`. With --by, runs are
+ordered by group.
 
-With --by the runs of a group follow each other; each still has panels of its own.
-
-A straggler is a rank whose updates take 1.25 times as long as the median of the others', without the exchange: there
-the others wait for it.
+A straggler is a rank whose updates take 1.25 times as long as the median of the other ranks. Exchange time is excluded,
+since that is where the others wait for it.
 """
 
 from __future__ import annotations
@@ -166,7 +165,7 @@ def where(more: pd.Series) -> str:
     """Which part of an update has most of the seconds that it takes `more`, if one has."""
     if more.max() > more.clip(lower=0).sum() / 2:
         return f"most of that is {more.idxmax()}, {rounded(1e3 * more.max())} ms more"
-    return f"{rounded(1e3 * more.sum())} ms more, over all parts, as on a core that does other work too"
+    return f"{rounded(1e3 * more.sum())} ms more, across all phases, which suggests a shared core"
 
 
 def speed(data: pd.DataFrame) -> float:
@@ -202,7 +201,7 @@ def draw(tables: dict[Given, pd.DataFrame], path: Path) -> None:
                 area.set(**fill(colour))
             bottom.set_xlabel(label)
         for panel, label in zip(
-            axes[:, 0], ("steps/s, all ranks", "steps/s, each rank", "an update (ms)"), strict=True
+            axes[:, 0], ("steps/s, all ranks", "steps/s, each rank", "time per update (ms)"), strict=True
         ):
             panel.set_ylabel(label)
             panel.set_ylim(bottom=0)
@@ -213,7 +212,7 @@ def draw(tables: dict[Given, pd.DataFrame], path: Path) -> None:
 def main(arguments: Sequence[str]) -> None:
     """The command line."""
     parser = options("throughput", __doc__)
-    parser.add_argument("--intervals", type=count, default=40, help="into which the time is divided (default 40)")
+    parser.add_argument("--intervals", type=count, default=40, help="number of time intervals (default 40)")
     args = parser.parse_args(arguments)
     tables = {given: intervals(given.run, args.intervals, given.name) for given in read_runs(args)}
     picture, table = outputs(args, "throughput")
@@ -221,7 +220,7 @@ def main(arguments: Sequence[str]) -> None:
     draw(tables, picture)
     for given, data in tables.items():
         if data.empty:
-            say(f"{given}: no two records of an update yet")
+            say(f"{given}: no update has been recorded yet")
             continue
         say(f"{given}: {speed(data):,.0f} steps/s on {given.run.sizes}")
         for rank, why in stragglers(data).items():

@@ -106,7 +106,8 @@ def _check_strongly_connected(place: str, found: Sequence[Collection[int]]) -> N
         missed = set(range(len(found))) - reachable(edges_of, 0)
         if missed:
             allowed = f"a strongly connected graph over {len(found)} ranks: {broken.format(min(missed))}"
-            _refuse(place, f"{allowed} (edges are directed: give an undirected edge as both `0 1` and `1 0`)")
+            hint = "edges are directed: give an undirected edge as both `0 1` and `1 0`"
+            _refuse(place, f"{allowed} ({hint if any(found) else 'there are no edges'})")
 
 
 def reachable(neighbours: list[list[int]], start: int) -> set[int]:

@@ -145,7 +145,7 @@ def test_a_run_with_every_update_on_record_is_followed_message_by_message(tmp_pa
     run = read_run(tmp_path)
     data = distances(run)
     found = by_instant(data).dropna()
-    assert len(found) >= 12 and "the sure bound" in beside(data)
+    assert len(found) >= 12 and "the rigorous bound" in beside(data)
     assert np.allclose(found["expected"], found["greatest"], rtol=1e-4)
     # Steps that all lay in one line, each with the worst sign, would add up.
     sketches = run.table("sketches")

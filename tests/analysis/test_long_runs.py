@@ -220,7 +220,7 @@ def test_nothing_is_said_of_updates_that_mixing_has_hidden(tmp_path: Path) -> No
     sketch(tmp_path / "run", 0.5, 0.5)
     done = analyse("gradients", tmp_path / "run")
     assert done.returncode == 0, done.stderr
-    assert "too much is mixed to tell" in done.stdout and "20 updates later" in done.stdout
+    assert "mixing hides the correlation" in done.stdout and "20 updates later" in done.stdout
     assert pd.read_csv(tmp_path / "run" / "gradients.csv")["correlation"][5:].isna().all()
 
 
@@ -252,7 +252,7 @@ def test_node_hours_and_joules_of_devices_that_ranks_share(counts: bool, tmp_pat
     assert (found["devices"], found["ranks_per_device"], found["utilisation"]) == (2, 2, 0.5)
     assert found["joules_per_million_frames"] == pytest.approx(400 * 36 / 0.144)
     done = analyse("efficiency", tmp_path, "--out", tmp_path / "out")
-    assert done.returncode == 0 and "2 ranks on each of 2 GPUs, which worked 50% of the time" in done.stdout
+    assert done.returncode == 0 and "2 ranks on each of 2 GPUs, busy 50% of the time" in done.stdout
 
 
 def test_what_a_gpu_does_for_1_2_and_4_ranks_on_it(tmp_path: Path) -> None:
@@ -432,7 +432,7 @@ def test_a_run_without_its_first_start_is_judged_by_the_rest(tmp_path: Path) -> 
     assert total(run, "agent_steps", np.array([0.0, 80.0, 180.0])).tolist() == [2000, 2000, 6000]
     happened, _ = events(run)
     gone = happened[happened["kind"] == "missing"]
-    assert gone["rank"].to_list() == [0, 1, 2, 3] and set(gone["what"]) == {"no file that can be read, of start 1"}
+    assert gone["rank"].to_list() == [0, 1, 2, 3] and set(gone["what"]) == {"no readable file for start 1"}
     late = find(run, "run")
     assert late.begins_late and verdicts.wrong(late).tone == "bad"
 

@@ -71,7 +71,7 @@ def test_ranks_of_a_slower_start_are_not_slow() -> None:
     later[5] |= {"updates": 50.0, "simulators": 4.0, "acting": 6.0}
     assert list(stragglers(pd.DataFrame(first + later))) == [5]
     assert where(pd.Series({"simulators": 0.004, "acting": 0.005, "gradient": 0.004})) == (
-        "13 ms more, over all parts, as on a core that does other work too"
+        "13 ms more, across all phases, which suggests a shared core"
     )
 
 

@@ -78,7 +78,7 @@ def found(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Findings]
             "look",
             "Throughput dropped at minute 10. From 320 steps/s to 240. Rank 2 fell silent",
         ),
-        ("well", verdicts.one_policy, "good", "The ranks are one policy"),
+        ("well", verdicts.one_policy, "good", "The ranks are in consensus"),
         ("drop", verdicts.one_policy, "bad", "The ranks have drifted apart"),
         ("well", verdicts.wrong, "look", "Nothing but 4 warnings. The first: the disk is slow"),
         ("two", verdicts.slow, "look", "Rank 1 is slow. Its updates take 1.5 times as long as the others'"),
@@ -97,7 +97,7 @@ def test_the_answer_is_the_known_one(
 
 def test_a_run_without_events_went_well(found: Callable[[str], Findings]) -> None:
     well = found("well")
-    assert verdicts.wrong(replace(well, events=well.events[:0])).head == "Nothing was found"
+    assert verdicts.wrong(replace(well, events=well.events[:0])).head == "No problems were found"
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ def test_who_waits_for_others_has_not_slowed_down(
         (np.zeros(5), "Too early to tell"),
         (np.full(1000, -21.0), "It has not learned"),
         (np.repeat([-21.0, 21.0], 500), "It learned"),
-        (np.repeat([0.0, 9.0, 1.0], 400), "It learned, and lost it again"),
+        (np.repeat([0.0, 9.0, 1.0], 400), "It learned, then regressed"),
         (np.repeat([5.0, 0.0], 500), "It got worse"),
         (np.tile([0.0, 10.0], 500) + np.linspace(0, 4, 1000), "It has begun to learn"),
     ],

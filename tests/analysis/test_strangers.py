@@ -200,7 +200,7 @@ def test_results_are_not_written_through_a_link(script: str, tmp_path: Path) -> 
     for name in ("learning-curve.png", "consensus.png"):
         (tmp_path / "run" / name).symlink_to(tmp_path / "precious")
     done = analyse(script, tmp_path / "run")
-    assert done.returncode == 2 and "is no file of its own" in done.stderr
+    assert done.returncode == 2 and "is a link or not a regular file" in done.stderr
     assert (tmp_path / "precious").read_text() == "mine" and not list((tmp_path / "run").glob("*.csv"))
 
 
@@ -218,7 +218,17 @@ def test_damaged_inputs_are_read_or_refused(loader: object, monkeypatch: pytest.
 def test_damaged_metrics_are_read_or_refused(tmp_path: Path) -> None:
     found = fuzz.try_files(1, fuzz.whole_file(tmp_path), str(tmp_path))
     kinds = [text.partition(":")[0] for text in found]
-    assert kinds.count("read") > 0 and kinds.count("refused") > 0 and "error" not in kinds, found
+    assert set(kinds) == {"read", "refused"}, found
+
+
+def test_a_damaged_heap_of_text_attributes_is_refused(tmp_path: Path) -> None:
+    """HDF5 itself never returns from a heap whose free space has the size 0."""
+    path = make_run(tmp_path)
+    whole = path.read_bytes()
+    place = fuzz.heap_sizes(whole)[0]
+    path.write_bytes(whole[: place - 8] + bytes(16) + whole[place + 8 :])
+    done = analyse("learning-curves", tmp_path)
+    assert done.returncode == 2 and done.stderr.count("\n") == 1 and "text attributes" in done.stderr
 
 
 def left_by_killed_ranks(folder: Path, ranks: int = 2) -> bytes:

@@ -1,15 +1,14 @@
-"""A page about one or several runs: what they did, in words and figures.
+"""An HTML report on one or more runs.
 
     gala-mpi-analysis report runs/pong
     gala-mpi-analysis report runs/gossip runs/allreduce --out comparison.html
     gala-mpi-analysis report runs/* --by exchange
 
-Says whether a run learned, whether throughput dropped and why, whether one rank is slow, whether the ranks are still
-one policy, what went wrong, and how it ended. Below are the figures, in which a part of the time can be looked at more
-closely, the settings in which runs differ, and the machines. With --by the runs of a group have one colour, and one
-learning curve.
+It says whether a run learned and reached the reward threshold, whether throughput dropped and why, whether there are
+stragglers, whether the ranks are in consensus, what went wrong, and how the run ended. Zoomable figures, the settings
+that differ between runs, and the hardware follow. With --by, each group has one colour and one learning curve.
 
-The page is one file, which needs no network: mail it, print it, or put it beside the paper.
+The report is a single file that works offline.
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ def page(all_found: Sequence[Findings]) -> str:
         numbers = json.dumps(drawn, separators=(",", ":"), allow_nan=False)
     except ValueError as error:
         folders = ", ".join(str(found.run.folder) for found in all_found)
-        raise RunError(f"{folders}: has times that are no numbers; expected seconds") from error
+        raise RunError(f"{folders}: damaged metrics: some times are not finite") from error
     return environment.from_string(_text("page.html")).render(
         runs=all_found,
         figures=drawn,
@@ -52,7 +52,7 @@ def page(all_found: Sequence[Findings]) -> str:
             (section, question, [(number, answer(found)) for number, found in enumerate(all_found)])
             for section, question, answer in verdicts.QUESTIONS
         ],
-        facts=[dict(_measures(all_found[0]))[name] for name in ("task", "ranks", "exchange", "time")],
+        facts=[dict(_measures(all_found[0]))[name] for name in ("environment", "ranks", "exchange", "time")],
         glance=list(glance(all_found)),
         differing=differing(all_found),
         signals=signals(all_found),
@@ -89,15 +89,15 @@ def glance(all_found: Sequence[Findings]) -> Iterator[tuple[str, list[str]]]:
 def _measures(found: Findings) -> Iterator[tuple[str, str]]:
     run = found.run
     topology = attribute(found, "topology")
-    yield "task", run.env_id
+    yield "environment", run.env_id
     yield "ranks", run.sizes
     yield "exchange", " over ".join(filter(None, (verdicts.exchange(found), topology))) or UNKNOWN
-    yield "begun", begun(attribute(found, "started"))
+    yield "started", begun(attribute(found, "started"))
     yield "time", verdicts.lasting(found.last_s)
     if len(found.speed):
         yield "agent steps", f"{found.cost['frames'] / frames_per_step(run) + unseen(run):,.0f}"
         yield "agent steps per second", f"{speed(found.speed):,.0f}"
-    for name, measure in (("node hours", "node_hours"), ("joules for a million frames", "joules_per_million_frames")):
+    for name, measure in (("node hours", "node_hours"), ("joules per million frames", "joules_per_million_frames")):
         if found.cost[measure] > 0:
             yield name, rounded(found.cost[measure])
     if len(found.curve):
@@ -105,11 +105,11 @@ def _measures(found: Findings) -> Iterator[tuple[str, str]]:
         yield "episodes", f"{last['episodes']:,}"
         yield f"mean return, last {int(last['episodes_in_window'])} episodes", rounded(last["mean_return"])
         full = found.curve[found.curve["episodes_in_window"] == last["episodes_in_window"]]
-        yield "the same at best", rounded(full["mean_return"].max())
+        yield "best mean return", rounded(full["mean_return"].max())
     if found.threshold is not None:
         yield "reward threshold", f"{found.threshold:,g}"
     if len(found.consensus):
-        yield "radius at the end", f"{verdicts.late(found.consensus)['relative_distance'].max():.2%} of the norm"
+        yield "final consensus distance", f"{verdicts.late(found.consensus)['relative_distance'].max():.2%} of the norm"
     age_ms = 1e3 * float(found.edges["age_median_s"].median()) if len(found.edges) else np.nan
     if np.isfinite(age_ms):
         yield "age of mixed messages, median", f"{rounded(age_ms)} ms"

@@ -145,7 +145,7 @@ def ball(found: Findings, unit_s: float, time: Figure) -> Figure | None:
     x = places(table["time_s"] / unit_s)
     shown = {
         "greatest": ("furthest rank", "c0"),
-        "expected": ("expected of unrelated updates", "c2"),
+        "expected": ("expected for uncorrelated updates", "c2"),
         "bound": (f"{kind_of_bound(found.consensus)} bound", "c1"),
     }
     series = [
@@ -162,14 +162,14 @@ def parts(found: Findings, unit_s: float, time: Figure) -> Figure | None:
     series = [
         {"name": part, "colour": f"c{index}", "x": x, "y": numbers(whole[part])} for index, part in enumerate(PARTS)
     ]
-    return lines(series, time, "an update (ms)", zero=True, stacked=True)
+    return lines(series, time, "time per update (ms)", zero=True, stacked=True)
 
 
 def rank_parts(found: Findings) -> Figure | None:
     """The same by rank."""
     total = found.speed.groupby("rank")[["updates", *PARTS]].sum()
     per_update = total[[*PARTS]].mul(1e3 / total["updates"], axis=0)
-    return _bars(per_update, {part: f"c{index}" for index, part in enumerate(PARTS)}, "an update (ms)")
+    return _bars(per_update, {part: f"c{index}" for index, part in enumerate(PARTS)}, "time per update (ms)")
 
 
 def _bars(table: pd.DataFrame, colours: dict[str, str], y: str, x: str = "rank") -> Figure | None:

@@ -94,16 +94,16 @@ def _improved(found: Findings) -> Verdict:
     if best - begin > max(SURE * error, LARGE * spread) and gained < KEPT * (best - begin):
         return Verdict(
             "bad",
-            "It learned, and lost it again",
+            "It learned, then regressed",
             f"The mean return rose from {rounded(begin)} to {rounded(best)} at {clock_time(peak['time_s'])}, and is "
             f"{rounded(end)} at the end.",
         )
     if abs(gained) <= SURE * error:
-        return Verdict("bad", "It has not learned", f"{way}, which is no more than chance.")
+        return Verdict("bad", "It has not learned", f"{way}, which is within noise.")
     if gained < 0:
         return Verdict("bad", "It got worse", f"{way}.")
     if gained < LARGE * spread:
-        return Verdict("look", "It has begun to learn", f"{way}, less than single episodes differ.")
+        return Verdict("look", "It has begun to learn", f"{way}, less than one standard deviation of the returns.")
     still = "" if end > best - SURE * error else f" The best was {rounded(best)}."
     after = full[(full["mean_return"] - begin >= KEPT * gained).cummax()]
     if len(after) and (low := float(after["mean_return"].min())) - begin < gained / 2:
@@ -115,9 +115,9 @@ def _improved(found: Findings) -> Verdict:
 def slow(found: Findings) -> Verdict:
     """Whether one rank is slower than the others."""
     if found.speed.empty:
-        return Verdict("unknown", "Too early to tell", "No two records of an update yet.")
+        return Verdict("unknown", "Too early to tell", "No update has been recorded yet.")
     if found.speed["rank"].nunique() < 2:
-        return Verdict("good", "There is one rank alone")
+        return Verdict("good", "The run has a single rank")
     if profiled(found.speed)["rank"].nunique() < 2:
         return Verdict("unknown", "Too few records to compare ranks", "A smaller --record-every gives more.")
     ranks = stragglers(found.speed)
@@ -134,7 +134,7 @@ def slow(found: Findings) -> Verdict:
 def dropped(found: Findings) -> Verdict:
     """When the speed of all ranks together fell, and what changed then."""
     if found.speed.empty:
-        return Verdict("unknown", "Too early to tell", "No two records of an update yet.")
+        return Verdict("unknown", "Too early to tell", "No update has been recorded yet.")
     whole, overall = _before_the_ends(found), f"All ranks together made {speed(found.speed):,.0f} steps/s."
     # Intervals between two records of a rank: nothing is known of changes within them.
     apart = found.alive["usual_s"].median() / (found.speed["end_s"] - found.speed["begin_s"]).iat[0]
@@ -207,7 +207,7 @@ def one_policy(found: Findings) -> Verdict:
     """Whether ranks stayed close to one another, beside the way that they went together."""
     data = found.consensus
     if found.run.size < 2:
-        return Verdict("good", "There is one rank alone")
+        return Verdict("good", "The run has a single rank")
     if data.empty or data["instant"].nunique() < 3:
         return Verdict("unknown", "Too early to tell", "Fewer than three snapshots of the parameters.")
     end = late(data)
@@ -222,8 +222,8 @@ def one_policy(found: Findings) -> Verdict:
     each = end.groupby("rank")["distance_to_mean"].median()
     far = each.index[each > FAR * each.median()]
     if len(far) and len(each) > 2:
-        return Verdict("look", f"{listed(far)} {'is' if len(far) == 1 else 'are'} apart from the others", numbers)
-    return Verdict("good", "The ranks are one policy", numbers)
+        return Verdict("look", f"{listed(far)} {'is' if len(far) == 1 else 'are'} far from the others", numbers)
+    return Verdict("good", "The ranks are in consensus", numbers)
 
 
 def late(data: pd.DataFrame) -> pd.DataFrame:
@@ -240,22 +240,22 @@ def _own_share(late: pd.DataFrame) -> float:
 # By the exit code of the run.
 ENDS = {
     0: ("good", "It finished"),
-    1: ("bad", "It ended by an error"),
+    1: ("bad", "It failed with an error"),
     3: ("look", "It finished, but ranks were lost on the way"),
     4: ("look", "It finished, but ranks diverged"),
-    5: ("look", "It ended, and could not write all"),
+    5: ("look", "It ended, but some metrics or checkpoints could not be written"),
     75: ("look", "It was stopped by a signal"),
 }
 
 
 def ended(found: Findings) -> Verdict:
     """How the run's last start came to its end."""
-    end, last = found.end, f"The last record is of {clock_time(found.last_s)}."
+    end, last = found.end, f"The last record is at {clock_time(found.last_s)}."
     if end["goes_on"]:
-        return Verdict("unknown", "It goes on", last)
+        return Verdict("unknown", "It is still running", last)
     if not end["ended"]:
         more = f"{last} It was probably killed; gala-mpi status checks that."
-        return Verdict("bad", "It stopped without an end", more)
+        return Verdict("bad", "It did not exit cleanly", more)
     code = end.get("code")
     tone, head = (
         ENDS.get(code, ("look", f"It ended with exit code {code}")) if code is not None else ("good", "It ended")
@@ -265,14 +265,14 @@ def ended(found: Findings) -> Verdict:
 
 # By kind of event, the gravest first: what is said of ranks, from an instant on.
 WRONG = {
-    "missing": "{} {have} no file that can be read",
-    "failed": "{} ended by an error at {}",
+    "missing": "{} {have} no readable metrics file",
+    "failed": "{} failed with an error at {}",
     "silent": "{} fell silent at {}",
     "diverged": "{} diverged at {}",
-    "dead critic": "{} had a dead critic from {} on",
-    "dead units": "{} had hardly a unit that was not dead from {} on",
+    "dead critic": "{} had a collapsed critic from {} on",
+    "dead units": "{} had over 90 % dead units from {} on",
     "low memory": "{} had a host without free memory from {} on",
-    "swapping": "{} had a host whose memory went to a disk from {} on",
+    "swapping": "{} had a swapping host from {} on",
     "lost": "{} {were} out of contact with the others from {} on",
     "rejected": "{} got messages that were not finite, from {} on",
     "unwritten": "{} could not write all records, from {} on",
@@ -291,7 +291,7 @@ def wrong(found: Findings) -> Verdict:
     if not said:
         warnings = found.events[found.events["kind"] == "warning"]
         if warnings.empty:
-            return Verdict("good", "Nothing was found")
+            return Verdict("good", "No problems were found")
         count = f"{len(warnings)} warnings" if len(warnings) > 1 else "a warning"
         return Verdict("look", f"Nothing but {count}", f"The first: {warnings['what'].iloc[0]}")
     grave = {"missing", "failed", "silent", "diverged"} & set(found.events["kind"])
@@ -302,7 +302,7 @@ QUESTIONS: tuple[tuple[str, str, Callable[[Findings], Verdict]], ...] = (
     ("learning", "Did it learn?", learned),
     ("throughput", "Did throughput drop?", dropped),
     ("throughput", "Is a rank slow?", slow),
-    ("consensus", "Are the ranks one policy?", one_policy),
+    ("consensus", "Are the ranks in consensus?", one_policy),
     ("events", "What went wrong?", wrong),
     ("runs", "How did it end?", ended),
 )
