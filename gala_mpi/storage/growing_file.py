@@ -14,16 +14,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import h5py
-import numpy as np
 
 from gala_analysis.global_heap import check_heap
+from gala_analysis.growing_file import CHECKSUM, END, LENGTH, OPEN_FOR, SIGNATURE, VERSION, checksum
 from gala_mpi.files import regular_file
 
 LARGEST_BYTES = 2**62
-# The superblock, of version 3: where it says who has the file open, where the file ends, and its own checksum.
-SIGNATURE, VERSION, LENGTH = b"\x89HDF\r\n\x1a\n", 3, 48
-OPEN_FOR, END, CHECKSUM = 11, slice(28, 36), slice(44, 48)
-MASK = 0xFFFFFFFF
 
 
 @contextlib.contextmanager
@@ -71,22 +67,3 @@ class _AsIfClosed(io.RawIOBase):
     def tell(self) -> int:
         """The current place."""
         return self._at
-
-
-def checksum(data: bytes | bytearray) -> int:
-    """HDF5's checksum of a superblock: Bob Jenkins' lookup3 (public domain), of whole words."""
-    words: list[int] = np.frombuffer(data, "<u4").tolist()
-    a = b = c = (0xDEADBEEF + len(data)) & MASK
-    while len(words) > 3:
-        a, b, c = (a + words[0]) & MASK, (b + words[1]) & MASK, (c + words[2]) & MASK
-        for bits in (4, 6, 8, 16, 19, 4):
-            a, b, c = b, (c + b) & MASK, ((a - c) & MASK) ^ _rotated(c, bits)
-        del words[:3]
-    a, b, c = ((one + word) & MASK for one, word in zip((a, b, c), [*words, 0, 0], strict=False))
-    for bits in (14, 11, 25, 16, 4, 14, 24):
-        a, b, c = b, ((c ^ b) - _rotated(b, bits)) & MASK, a
-    return b
-
-
-def _rotated(word: int, bits: int) -> int:
-    return ((word << bits) | (word >> (32 - bits))) & MASK
