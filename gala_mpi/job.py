@@ -94,9 +94,9 @@ def _end(code: int) -> None:
     from gala_mpi import _native
 
     let_go()
-    # MPI's end holds the interpreter's lock: a thread without Python watches it.
+    # MPI's end holds the GIL: a thread without Python watches it.
     complaint = (
-        f"gala-mpi: warning: the end of MPI has not returned within {END_WITHIN_S:g} s; this process ends without it"
+        f"gala-mpi: warning: MPI_Finalize has not returned within {END_WITHIN_S:g} s; this process ends without it"
     )
     with contextlib.suppress(MPI.Exception):
         if not MPI.Is_finalized():
@@ -142,7 +142,7 @@ def _start_limit(command: str) -> Iterator[None]:
         raise UsageError(f"{START_VARIABLE}: invalid value {given!r}; expected {allowed}")
     complaint = (
         f"gala-mpi {command}: error: MPI has not started within {within_s:g} s ({START_VARIABLE}); some rank has not "
-        "come so far: it may have died, or its node is slow\n"
+        "reached MPI_Init: it may have died, or its node is slow\n"
     )
     # The first rank of each node says it. It may be the one that is dead: a little later the second does.
     number = libraries.rank_here(libraries.launch(os.environ), os.environ)

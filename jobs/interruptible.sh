@@ -13,7 +13,7 @@ set -uo pipefail
 source "$(dirname "$0")/output.sh"
 program=$(command -v "${1:-}")
 if [[ "$(head -c 2 "$program" 2> /dev/null)" == "#!" ]] && grep -q I_MPI_MPIRUN "$program"; then
-    echo "$1: cannot be used; expected mpiexec.hydra, as Intel's mpirun passes no signal on" >&2
+    echo "$1: Intel's mpirun does not forward signals; use mpiexec.hydra" >&2
     exit 2
 fi
 # A process group of its own for the launcher, and for what passes its output on: the terminal's Ctrl-C comes to this

@@ -52,7 +52,7 @@ refuse() {
 words=()
 # shellcheck disable=SC2034  # the script that asks reads them
 words_of() {
-    xargs <<< "$1" > /dev/null 2>&1 || refuse "$1: cannot be used; expected arguments in which each quote is closed"
+    xargs <<< "$1" > /dev/null 2>&1 || refuse "$1: unmatched quote; close it, or escape it with a backslash"
     mapfile -t words < <(xargs -r printf '%s\n' <<< "$1")
 }
 
@@ -103,7 +103,7 @@ begin() {
     source "$here/env.sh" || refuse "jobs/env.sh: ends with an error"
     if [[ -n "$environment" ]]; then
         if [[ ! -e "$environment/bin/activate" ]]; then
-            refuse "GALA_MPI_ENV: $environment is no virtual environment; set it to the one that gala-mpi is installed in"
+            refuse "GALA_MPI_ENV: $environment is not a virtual environment; set it to the one that gala-mpi is installed in"
         fi
         # shellcheck source=/dev/null
         source "$environment/bin/activate"
@@ -150,7 +150,7 @@ find_the_ranks() {
         nodes="${LSB_MCPU_HOSTS:-}"
         if [[ "${LSB_JOBINDEX:-0}" != 0 ]]; then member=$LSB_JOBINDEX job+="[$member]"; fi
     else
-        refuse "this is no job of Slurm, PBS or LSF: submit it with sbatch, qsub or bsub"
+        refuse "not running in a Slurm, PBS or LSF job: submit it with sbatch, qsub or bsub"
     fi
     number=${job//[^0-9A-Za-z]/-}
     # LSF does not tell how often it has begun a job.
@@ -313,7 +313,7 @@ probe_gpu_put() {
     # shellcheck disable=SC2016  # it is expanded at the end
     leaving+=('rm -f "$runs/.gpu-put-$number"')
     { mkdir -p "$runs" && rm -f "$GALA_MPI_GPU_PUT"; } 2> /dev/null || :
-    say "trying whether MPI can send from GPU memory; if this probe crashes, the job goes on"
+    say "trying whether MPI can send from GPU memory; if this probe crashes, the job continues"
     take_a_new_step
     # Ranks end by the doctor's deadline, but a launcher whose ranks have crashed may not.
     timeout -k 10 150 "${launcher[@]}" gala-mpi doctor --probe-gpu-put "$GALA_MPI_GPU_PUT" < /dev/null || :
@@ -405,7 +405,7 @@ train() {
     shift
     for given in "$@"; do
         if [[ "$given" == --out* || "$given" == --resume* ]]; then
-            refuse "$given: set GALA_MPI_OUT to the run's folder instead; a job that is queued again resumes it by itself"
+            refuse "$given: set GALA_MPI_OUT to the run's folder instead; a requeued job resumes it automatically"
         fi
     done
     watch_the_limit
@@ -427,21 +427,21 @@ train() {
         if [[ "$run_code" != 6 ]]; then
             one_start "$@"
             if [[ "$run_state" == killed ]] && comes_further; then
-                say "$out: was killed at $run_steps steps (exit code $code); it goes on from its checkpoints"
+                say "$out: was killed at $run_steps steps (exit code $code); resuming from its checkpoints"
                 steps_before=$run_steps
                 wait_for_the_dead
                 continue
             fi
             # MPICH may fail by chance: it sends Slurm 4 KB of its memory, and Slurm cuts lines that are longer than it takes.
             if [[ "$run_state" == unstarted ]] && comes_further; then
-                say "MPI did not start (exit code $code); once more"
+                say "MPI did not start (exit code $code); retrying"
                 wait_for_the_dead
                 continue
             fi
             [[ "$code" == 6 ]] || break
         fi
         ((waited < held_s)) || break
-        say "another job goes on with $out, or its ranks do: waiting for it"
+        say "another job is still using $out: waiting for it"
         pause 30
         waited=$((waited + 30))
         read_run
@@ -462,7 +462,7 @@ compare() {
         if ((code == 2 || code >= 6)); then return "$code"; fi
     done
     draw=(gala-mpi-analysis learning-curves "$folder"/{gossip,allreduce,none} --out "$folder")
-    "${draw[@]}" || say "the picture could not be drawn: pip install 'gala-mpi[analysis]', then ${draw[*]}"
+    "${draw[@]}" || say "the learning curves could not be plotted: pip install 'gala-mpi[analysis]', then ${draw[*]}"
     return "$worst"
 }
 
@@ -601,7 +601,7 @@ finish() {
         if [[ -z "$warned" && -n "$(fact PreemptTime)" ]] || comes_further; then go_again; fi
     elif [[ "$code" == 6 ]] && may_go_again 6; then
         idle=0 held=$((held + 1))
-        if ((held < most_held)); then go_again; else say "another job has gone on with $out for $held starts of this one"; fi
+        if ((held < most_held)); then go_again; else say "another job has been using $out for $held starts of this one"; fi
     else
         # The next start, or the next run of this one, begins to count anew.
         if ((run_steps > steps_before)) || has_ended; then idle=0 held=0; fi
@@ -620,7 +620,7 @@ comes_further() {
     idle_at=$run_steps
     if ((run_steps > steps_before)); then idle=0; else idle=$((idle + 1)); fi
     ((idle >= most_idle)) || return 0
-    say "the last $idle starts came no further than $run_steps steps: not begun again; their lines say why"
+    say "the last $idle starts made no progress beyond $run_steps steps: giving up; see their output above"
     return 1
 }
 
@@ -653,7 +653,7 @@ go_again() {
     case "$again-$scheduler" in
         no-*) ;;
         auto-slurm)
-            say "goes on later: into the queue again. Slurm calls that CANCELLED ... DUE TO JOB REQUEUE"
+            say "resumes later: requeued. Slurm calls that CANCELLED ... DUE TO JOB REQUEUE"
             # It ends this script by SIGTERM.
             trap '' TERM
             begins_again=1
@@ -671,20 +671,20 @@ go_again() {
                 pause 2
             done
             begins_again=""
-            say "could not be queued again (${said:-no reason was given}); set GALA_MPI_AGAIN=resubmit"
+            say "could not be requeued (${said:-no reason was given}); set GALA_MPI_AGAIN=resubmit"
             ;;
         auto-lsf)
             begins_again=1
-            say "goes on later: LSF queues it again for exit code $lsf_again (#BSUB -Q)"
+            say "resumes later: LSF requeues it on exit code $lsf_again (#BSUB -Q)"
             exit "$lsf_again"
             ;;
         *)
-            say "goes on later: submitted again"
+            say "resumes later: resubmitting"
             if resubmit; then exit 75; fi
-            say "could not be submitted again"
+            say "could not be resubmitted"
             ;;
     esac
-    say "go on with it: submit it again with GALA_MPI_OUT=${folder:-$out}${array:+ and --array=$SLURM_ARRAY_TASK_ID}"
+    say "to resume, submit it again with GALA_MPI_OUT=${folder:-$out}${array:+ and --array=$SLURM_ARRAY_TASK_ID}"
 }
 
 # Submit the job again, with the environment of this one. What sbatch was given in place of the script's own header is given
@@ -734,14 +734,14 @@ watch_the_limit() {
         lsf) return 0 ;;
     esac
     if ! [[ "$limit" =~ ^([0-9]+-)?([0-9]+):([0-9]+):([0-9]+)$ ]]; then
-        if [[ $scheduler == pbs ]]; then say "qstat tells no walltime: this job will not be told of its limit"; fi
+        if [[ $scheduler == pbs ]]; then say "qstat reports no walltime: this job cannot checkpoint and resubmit before its limit"; fi
         return 0
     fi
     days=${BASH_REMATCH[1]%-}
     limit_s=$((10#${days:-0} * 86400 + 10#${BASH_REMATCH[2]} * 3600 + 10#${BASH_REMATCH[3]} * 60 + 10#${BASH_REMATCH[4]}))
     if ((limit_s < 2 * warned_s)); then
-        refuse "time limit: $limit cannot be used; expected at least $((2 * warned_s / 60)) minutes: the job is told" \
-            "$warned_s s before its limit, and is to train before that"
+        refuse "time limit: $limit is too short; request at least $((2 * warned_s / 60)) minutes, as training stops" \
+            "$warned_s s before the limit"
     fi
     if [[ $scheduler == pbs && -z "$timer" ]]; then
         timer=1

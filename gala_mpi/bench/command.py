@@ -47,19 +47,19 @@ class BenchOptions:
     parameters: tuple[int, ...] = (100_000, 866_000, 1_680_000)
     """Numbers of parameters. The defaults: a small policy, this project's Atari network, and the published one."""
     repeats: int = 30
-    """Rounds of each size; fewer, but three, where they take long beside --deadline-s."""
+    """Rounds for each size; reduced to no fewer than three if --deadline-s requires it."""
     wire: Literal["float32", "bfloat16", "float16"] = "float32"
-    """Type of the parameters under way."""
+    """Data type of the parameters in messages."""
     topology: str = "auto"
-    """Any topology that training knows."""
+    """Topology, as in `gala-mpi train`."""
     delivery: Literal["auto", "inline", "background"] = "auto"
-    """How messages go out: inline, by a thread in the background, or inline to ranks of the same node only."""
+    """How messages are sent: inline, by a progress thread, or inline to ranks of the same node only."""
     gloo: bool = True
     """Measure torch.distributed's gloo all-reduce too."""
     json: Path | None = None
     """Also write all figures, with the raw times, to this JSON file; `-`: to standard output, in place of tables."""
     deadline_s: float = 300.0
-    """Seconds after which the command ends, done or not."""
+    """Time limit for the benchmark, in seconds."""
 
     def __post_init__(self) -> None:
         if self.json is not None:
@@ -153,7 +153,7 @@ def _preflight(options: BenchOptions, topology: Topology, comm: Intracomm, libra
     def fits() -> None:
         # Beside the windows: the parameters, what they are restored from, and the gradient that comes with them.
         if sharing * (need + 3 * largest) > memory:
-            allowed = f"what fits into the node's memory of {in_units(memory)}, ten times or more for each rank"
+            allowed = f"a size of which ten copies per rank fit in the node's memory of {in_units(memory)}"
             raise ConfigError("parameters", max(options.parameters), allowed)
 
     on_all_ranks(comm, fits)
@@ -178,7 +178,7 @@ def _measure(
     """The costs of one size on rank 0, None elsewhere. Collective."""
     from gala_mpi.bench.exchange_cost import Measurement
 
-    watch.doing = f"making the windows for {parameters:,} parameters"
+    watch.doing = f"allocating the windows for {parameters:,} parameters"
     measurement = Measurement(
         comm,
         parameters,

@@ -99,8 +99,8 @@ def _heading(job: Mapping[str, Any]) -> list[str]:
         f"gala-mpi bench: {job['ranks']} rank(s) on {job['nodes']} node(s), {job['topology']}, wire {job['wire']}, "
         f"delivery {job['delivery']}, {job['mpi_library']}"
     ]
-    lines += [f"OVERSUBSCRIBED: {said}; times hold the wait for a core" for said in job["oversubscribed"]]
-    lines.append("median (quartiles) of a call; CPU: of the whole process, its courier included;")
+    lines += [f"OVERSUBSCRIBED: {said}; times include waiting for a core" for said in job["oversubscribed"]]
+    lines.append("median (quartiles) of a call; CPU: of the whole process, progress thread included;")
     lines.append(f"*: other processes took the core from at least {BUSY:.0%} of the calls")
     return lines
 

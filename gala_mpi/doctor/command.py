@@ -36,19 +36,19 @@ class DoctorOptions:
     """What the doctor looks at, and for how long."""
 
     topology: str = "auto"
-    """Whose links to measure; any topology that training knows."""
+    """Topology whose links are measured, as in `gala-mpi train`."""
     parameters: int = 1_680_000
     """Parameters of the policy, for the memory that the windows need. The default is the published Atari
     network, twice the size of this one's."""
     out: Path = Path("runs")
     """Folder that runs would be written to."""
     deadline_s: float = 120.0
-    """Seconds after which the doctor ends, done or not."""
+    """Time limit for all checks, in seconds."""
     json: bool = False
-    """Print one JSON list of findings and not text."""
+    """Print one JSON list of findings instead of text."""
     probe_gpu_put: Path | None = None
-    """Only try whether MPI can send from GPU memory to other nodes. A library that cannot may crash. If it can, this
-    new file is written, and runs with --delivery device send so where GALA_MPI_GPU_PUT names it."""
+    """Only test whether MPI can send from GPU memory to other nodes. A library that cannot may crash. If it can, this
+    new file is written, and runs with --delivery device use that path when GALA_MPI_GPU_PUT names it."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "out", at_home("out", self.out))

@@ -83,7 +83,7 @@ def judge(present: int, usable: int | None, ranks: tuple[int, ...]) -> list[Find
     """Findings on `present` GPUs, of which torch can use `usable` in the first rank of the node."""
     values = {"present": present, "usable": usable}
     if not present:
-        return [Finding("gpu.devices", OK, "no GPU: policies live on the CPU", "", values, ranks)]
+        return [Finding("gpu.devices", OK, "no GPU: policies run on the CPU", "", values, ranks)]
     if not usable:
         reason = "torch is not installed" if usable is None else "torch can use none"
         fix = "ask the scheduler for GPUs (Slurm: --gpus-per-node); pip install a torch built for this driver's CUDA "
@@ -119,7 +119,7 @@ def gpu_of(local_rank: int) -> Device | None:
 def gpu_or_lack(local_rank: int) -> tuple[Device | None, str]:
     """The same, if it can be used; and what is to be said of the rank if not."""
     try:
-        return gpu_of(local_rank), "has no GPU of NVIDIA's"
+        return gpu_of(local_rank), "has no NVIDIA GPU"
     except RuntimeError as error:
         # One that serves a single process at a time, say.
         return None, f"cannot use its GPU: {first_line(error)}"

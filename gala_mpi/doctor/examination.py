@@ -71,7 +71,7 @@ class Examination:
 
     def findings(self) -> list[Finding]:
         """All findings on rank 0, a part of them elsewhere. All ranks call it."""
-        self._watch.doing = "asking all ranks where they are"
+        self._watch.doing = "gathering the placement of all ranks"
         facts: list[Facts | None] = self._peers.gather(self._here, FACTS, self._watch.patience_s())
         known = [fact for fact in facts if fact is not None]
         found = judge_facts(known) if self._rank == 0 else []
@@ -118,7 +118,7 @@ class Examination:
             found += [storage.output_room(self._out, ranks), storage.hdf5(self._out, ranks)]
             if plan.probe and self._rank:
                 found.append(storage.visible(plan.probe, self._out, ranks))
-        watch.doing = "waiting for what the nodes find on themselves"
+        watch.doing = "waiting for the checks of each node"
         gathered = self._peers.gather(found, CHECKED, watch.left_s() / 2)
         return [finding for of_rank in gathered for finding in of_rank or []]
 
@@ -179,12 +179,12 @@ class Examination:
         left = [edge for edge in self._edges if edge not in seen]
         if windows:
             refusal = "windows cannot be used here"
-        fix = "mend what fails first" if refusal else "a larger --deadline-s"
+        fix = "resolve the failures above first" if refusal else "a larger --deadline-s"
         return [
             *([] if windows is None else [libraries.windows(windows, library)]),
             *verdicts.links(measured, self.nodes, threads, library, os.environ),
             *verdicts.unmeasured(left, refusal or "all would take longer than --deadline-s allows", fix),
-            *verdicts.silent(sorted(self._peers.silent), "the examination went on"),
+            *verdicts.silent(sorted(self._peers.silent), "the checks ran"),
         ]
 
 

@@ -82,7 +82,7 @@ def probe(comm: Intracomm, record: Path, nbytes: int, watch: Watch) -> Finding:
 def _check(record: Path) -> None:
     check_writable(OPTION, record)
     if os.path.lexists(record):
-        raise ConfigError(OPTION, str(record), "a file that is not there yet")
+        raise ConfigError.because(OPTION, f"{record} already exists; remove it, or name a new file")
 
 
 def _write(record: Path, text: str) -> None:
@@ -125,7 +125,7 @@ def _payload(source: int, number: int, nbytes: int) -> Bytes:
 def _send(device: Device, puts: DevicePuts, payload: Bytes, within_s: float) -> str:
     try:
         if not wait_until(device.aside(partial(puts.fill, puts.outboxes, torch.from_numpy(payload))), within_s):
-            return f"a GPU has not done a copy within {within_s:.0f} s"
+            return f"a GPU copy has not finished within {within_s:.0f} s"
     except RuntimeError as error:
         return f"a GPU has failed ({first_line(error)})"
     puts.publish(puts.outboxes[0], {"update": 0, "time_s": 0.0, "agent_steps": 0})
@@ -137,5 +137,5 @@ def _receive(mailboxes: Mailboxes, number: int, nbytes: int, within_s: float) ->
         wait_until(inbox.fresh, within_s)
         message = inbox.take()
         if message is None or not np.array_equal(message.payload, _payload(source, number, nbytes)):
-            return f"{nbytes:,} bytes of rank {source} have not arrived as they were sent within {within_s:.0f} s"
+            return f"{nbytes:,} bytes of rank {source} have not arrived intact within {within_s:.0f} s"
     return ""

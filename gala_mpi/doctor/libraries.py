@@ -137,7 +137,7 @@ def lost_ranks(nodes: int, library: str, environ: Mapping[str, str]) -> list[Fin
     if nodes == 1 or not netmod(library, environ).startswith("ucx"):
         return []
     fix = "export MPIR_CVAR_CH4_NETMOD=ofi" if "ofi" in netmods(library) else "an MPICH built with ch4:ofi"
-    message = "MPICH over UCX: a rank that has a message under way to one of another node that dies is ended too"
+    message = "MPICH over UCX: a rank aborts if a rank on another node dies while a message to it is in flight"
     return [Finding("mpi.lost-ranks", WARN, message, fix, {"netmod": "ucx"})]
 
 
@@ -145,7 +145,7 @@ def signals(library: str, environ: Mapping[str, str]) -> list[Finding]:
     """WARN if the launcher passes no signal on to the ranks: Intel's mpirun, a script that waits for mpiexec.hydra."""
     if family(library) != "intel" or not environ.get("I_MPI_MPIRUN"):
         return []
-    message = "Intel's mpirun ends at a signal by itself (SIGTERM, SIGUSR1): the ranks hear nothing and train on"
+    message = "Intel's mpirun exits on SIGTERM or SIGUSR1 without forwarding it: the ranks keep training"
     return [Finding("ranks.signals", WARN, message, "start with mpiexec.hydra in place of mpirun")]
 
 
@@ -165,4 +165,4 @@ def bind_fix(found: Launch, library: str, cores: int) -> str:
     """How to give every rank `cores` cores of its own."""
     if found.launcher in ("srun", "Slurm"):
         return f"srun --cpus-per-task={cores} --cpu-bind=cores"
-    return BIND.get(family(library), "the launcher's option against binding") + ", and no taskset before it"
+    return BIND.get(family(library), "the launcher's option that disables binding") + ", and no taskset before it"

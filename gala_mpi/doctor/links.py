@@ -123,7 +123,7 @@ def measure(peers: Peers, rounds: Sequence[Sequence[Edge]], threaded: bool) -> M
     """
     rank = peers.comm.rank
     links: list[Link] = []
-    peers.watch.doing = "making the windows to measure links"
+    peers.watch.doing = "allocating the windows to measure links"
     if not peers.meet(peers.watch.patience_s()):
         return Measured(links, False, None)
     try:

@@ -48,5 +48,5 @@ def ruinous(comm: Intracomm, nbytes_needed_per_rank: int, out: Path | None, libr
 
 
 def _hidden(out: Path | None, ranks: tuple[int, ...]) -> Finding:
-    message = f"{out} is not there: every rank must write to the same folder"
+    message = f"{out} does not exist: every rank must write to the same folder"
     return Finding("output.shared", FAIL, message, "--out DIR on a file system that all nodes share", {}, ranks)

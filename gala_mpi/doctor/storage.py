@@ -62,7 +62,9 @@ def left_behind(found: Room | None, ranks: tuple[int, ...], place: Path = SHARED
     message = f"killed runs have left {in_units(total)} in {place} ({whose})"
     much = found is None or total > MUCH * found.total
     fix = (
-        f"who owns them, with no run on this node: rm {' '.join(f'{place}/{name}*' for name in OF_MPI)}" if much else ""
+        f"as their owner, with no run on this node: rm {' '.join(f'{place}/{name}*' for name in OF_MPI)}"
+        if much
+        else ""
     )
     values = {"files": {owner: len(sizes) for owner, sizes in owners.items()}, "bytes": total}
     return [Finding("memory.left-behind", WARN if much else OK, message, fix, values, ranks)]
@@ -112,7 +114,7 @@ def way_barred(pid: int) -> str:
             return (
                 f"{path} of {_owner(path)}, left by a run that was killed, has the name that MPICH takes for this "
                 f"process ({pid}), and cannot be removed ({error.strerror}): MPICH, if you use it, will not start; "
-                "what helps: start again (the number is another one then), by mpirun -n 1, or have its owner remove it"
+                "fix: retry (with a new process id), use mpirun -n 1, or have its owner remove it"
             )
     return ""
 
@@ -162,12 +164,12 @@ def judge_room(out: str, kind: str, found: Room | None, ranks: tuple[int, ...]) 
     values = {"type": kind, "free_bytes": found.free}
     message = f"{out} is on {kind}, {in_units(found.free)} free"
     if found.free < SCARCE_BYTES:
-        message += ", which is little"
+        message += ", which may not be enough"
         return Finding(
             "output.room", WARN, message, f"free space there, or --out DIR elsewhere than {out}", values, ranks
         )
     if kind in FLEETING:
-        message += ", which ends with the node or the container"
+        message += ", which is lost when the node or the container stops"
         return Finding("output.room", WARN, message, "--out DIR on a disk or a network file system", values, ranks)
     return Finding("output.room", OK, message, "", values, ranks)
 
@@ -184,9 +186,9 @@ def hdf5(out: Path, ranks: tuple[int, ...]) -> Finding:
         reason = " ".join(str(error).split())
         if isinstance(error, OSError) and error.filename:
             reason = error.strerror or reason
-        message = f"no HDF5 file can be written and followed in {out} ({reason})"
+        message = f"no HDF5 file can be written and read back in {out} ({reason})"
         return Finding("output.hdf5", FAIL, message, "--out DIR where you may write, on another file system", {}, ranks)
-    message = f"a SWMR file without locks is written and followed in {out} (HDF5 {h5py.version.hdf5_version})"
+    message = f"a SWMR file without locks is written and read back in {out} (HDF5 {h5py.version.hdf5_version})"
     return Finding("output.hdf5", OK, message, "", {"locking": False, "swmr": True}, ranks)
 
 
@@ -195,7 +197,7 @@ def probe_folder(out: Path) -> Iterator[Path]:
     """A new folder where `out` is or would be, removed at the end. Local."""
     where = anchor(out)
     if not where.is_dir():
-        raise NotADirectoryError(errno.ENOTDIR, f"{where.name} is no folder", str(out))
+        raise NotADirectoryError(errno.ENOTDIR, f"{where.name} is not a folder", str(out))
     folder = Path(tempfile.mkdtemp(prefix=".gala-mpi-doctor-", dir=where))
     try:
         yield folder

@@ -44,7 +44,7 @@ def _judge(
     """Status and fix of a group of links."""
     network = NETWORK.get(family(library), "name the network interface that joins the nodes to the MPI library")
     if failure:
-        local = "see with ps whether the target runs, and is not stopped"
+        local = "check with ps that the target is running, and is not stopped"
         return FAIL, local if same else f"{local}; name the interface that joins the nodes: {network}"
     if needs and same and environ.get("MPIR_CVAR_NOLOCAL"):
         return WARN, "unset MPIR_CVAR_NOLOCAL"
@@ -110,7 +110,7 @@ def silent(ranks: Sequence[int], doing: str) -> list[Finding]:
     """Ranks that did not answer rank 0 in time."""
     if not ranks:
         return []
-    fix = "see on their nodes whether they run (ps: state T is stopped, D waits for a file system), and dmesg"
+    fix = "check on their nodes that they are running (ps: state T is stopped, D waits for a file system), and dmesg"
     return [Finding("ranks.silent", FAIL, f"no answer while {doing}", fix, {}, tuple(sorted(ranks)))]
 
 
@@ -120,10 +120,10 @@ def clocks(offsets: Mapping[str, tuple[float, float] | None]) -> list[Finding]:
         return [Finding("clocks.offset", OK, "one node, one clock")]
     findings, apart = [], {node: found for node, found in offsets.items() if found is not None}
     within = {node: found for node, found in apart.items() if abs(found[0]) - found[1] <= CLOCKS_WITHIN_S}
-    fix = "start the time service there (systemctl start chronyd), or read no message ages between these nodes"
+    fix = "start the time service there (systemctl start chronyd), or ignore message ages between these nodes"
     for node, (offset_s, error_s) in apart.items():
         if node not in within:
-            message = f"the clock of {node} is {offset_s * 1e3:+,.0f} ms from rank 0's: message ages are wrong by that"
+            message = f"the clock of {node} is {offset_s * 1e3:+,.0f} ms from rank 0's: message ages are off by as much"
             values = {"node": node, "offset_s": round(offset_s, 6), "error_s": round(error_s, 6)}
             findings.append(Finding("clocks.offset", WARN, message, fix, values))
     if within:

@@ -55,7 +55,7 @@ class BoundedCollectives:
 
     def _run(self, begin: Callable[[], Request], memory: tuple[object, ...], timeout_s: float, what: str) -> None:
         if self._out_of_step:
-            raise RuntimeError(f"no {what}: some rank has not come to an earlier one in time; ranks are out of step")
+            raise RuntimeError(f"no {what}: an earlier collective timed out; ranks are out of step")
         request: Request | None = None
 
         def done() -> bool:

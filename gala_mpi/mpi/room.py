@@ -93,4 +93,4 @@ def ask_for_room(comm: Intracomm, leaders: Sequence[int], nbytes: int) -> None:
         found = facts[leader][1]
         # The memory of a rank alone on its node is its own.
         if not alone[leader] and need and (found is None or need > found.free):
-            raise NoRoomError(f"{in_words(found, need, place)}; what helps: {enlarge(found, need, library)}")
+            raise NoRoomError(f"{in_words(found, need, place)}; fix: {enlarge(found, need, library)}")

@@ -24,7 +24,7 @@ STDERR = 2
 # Beyond a limit, for a process that is busy rather than locked.
 LOCKED_FOR_S = 5.0
 LONGEST_S = 1e7
-LOCKED = "every thread waits for a library that holds the interpreter's lock"
+LOCKED = "every thread waits for a library that holds the GIL"
 
 
 def wait_until(done: Callable[[], bool], timeout_s: float) -> bool:
@@ -68,7 +68,7 @@ class Watchdog:
     Its exit without MPI_Finalize makes the launcher end the whole job. For collective calls, which are faster
     when they block than when they are polled. Time for which the process was stopped does not count.
 
-    Code that holds the interpreter's lock for ever (HDF5 on a file system that does not answer, a simulator in C) stops
+    Code that holds the GIL for ever (HDF5 on a file system that does not answer, a simulator in C) stops
     the thread that watches, too: some seconds later one without Python ends the process. That one is alone in its
     process, so a process has one watchdog.
 
@@ -114,7 +114,7 @@ class Watchdog:
         # Nobody may read the words.
         _native.end_within(SPEAK_WITHIN_S)
         try:
-            output.complain(f"{self.name} error: {limit.complaint}; every thread was here:")
+            output.complain(f"{self.name} error: {limit.complaint}; stack traces of all threads:")
             faulthandler.dump_traceback(STDERR, all_threads=True)
         finally:
             END_OF_PROCESS(1)

@@ -49,9 +49,9 @@ def look_ahead(comm: Intracomm, nbytes: int, folder: Path) -> None:
             continue
         # More ranks than cores are slow, but may be meant.
         if finding.status == FAIL and not finding.check.startswith("cores."):
-            raise UsageError(f"{finding.message}; what helps: {finding.fix} (gala-mpi doctor tells more)")
+            raise UsageError(f"{finding.message}; fix: {finding.fix} (run gala-mpi doctor for details)")
         if comm.rank == 0:
-            log.warning("%s; what helps: %s", finding.message, finding.fix)
+            log.warning("%s; fix: %s", finding.message, finding.fix)
 
 
 def ranks_that_count(config: TrainConfig, comm: Intracomm, topology: Topology | None) -> float:
@@ -121,6 +121,6 @@ def within_memory(make: Callable[[], T]) -> T:
             raise
         reason = kind_and_text(error)
         raise UsageError(
-            f"a rank's network and rollouts do not fit into the memory ({reason}); what helps: smaller --hidden, "
+            f"a rank's network and rollouts do not fit in memory ({reason}); fix: smaller --hidden, "
             "--simulators or --rollout-steps"
         ) from error

@@ -294,9 +294,9 @@ def test_shared_memory_too_small_for_mpi_itself_is_told_before_it_starts(
 @pytest.mark.parametrize(
     ("args", "named"),
     [
-        (["--topology", "moebius"], "--topology: 'moebius'"),
-        (["--parameters", "0"], "--parameters: 0"),
-        (["--deadline-s", "-3"], "--deadline-s: -3.0"),
+        (["--topology", "moebius"], "--topology: invalid value 'moebius'"),
+        (["--parameters", "0"], "--parameters: invalid value 0"),
+        (["--deadline-s", "-3"], "--deadline-s: invalid value -3.0"),
         (["--no-such-flag"], "--no-such-flag"),
     ],
     ids=lambda value: value[0] if isinstance(value, list) else "",
@@ -430,4 +430,6 @@ def test_ways_between_gpus_are_tried(one_mpi: Mpi, tmp_path: Path) -> None:
     links = [finding for finding in found if finding["check"] == "gpu.links"]
     assert [(link["status"], link["ranks"]) for link in links] == [("OK", [rank]) for rank in range(4)]
     assert "the target cannot use its GPU: CUDA-capable device(s) is/are busy" in links[1]["message"]
-    assert "the target has no GPU" in links[2]["message"] and "this rank has no GPU" in links[3]["message"]
+    assert (
+        "the target has no NVIDIA GPU" in links[2]["message"] and "this rank has no NVIDIA GPU" in links[3]["message"]
+    )

@@ -345,7 +345,7 @@ def test_a_file_is_written_and_followed_and_nothing_is_left(tmp_path: Path) -> N
 def test_a_file_in_the_folders_place_fails(below: str, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("mine")
     finding = storage.hdf5(Path(f"{tmp_path}/file{below}"), (0,))
-    assert finding.status == FAIL and "file is no folder" in finding.message and finding.fix.startswith("--out")
+    assert finding.status == FAIL and "file is not a folder" in finding.message and finding.fix.startswith("--out")
     assert (tmp_path / "file").read_text() == "mine"
 
 

@@ -52,7 +52,7 @@ def test_a_library_that_crashes_or_sends_other_bytes_leaves_no_record(
     done = probe(cluster.mpi(one_mpi), 2, tmp_path / "record", "--deadline-s", "60", MPI_READS=reads)
     assert done.returncode != 0 and not list(tmp_path.iterdir())
     assert "Traceback" not in done.stderr
-    assert reads == "nothing" or "have not arrived as they were sent" in done.stdout
+    assert reads == "nothing" or "have not arrived intact" in done.stdout
 
 
 def test_one_node_shows_nothing_and_no_file_is_overwritten(one_mpi: Mpi, tmp_path: Path) -> None:
@@ -61,7 +61,7 @@ def test_one_node_shows_nothing_and_no_file_is_overwritten(one_mpi: Mpi, tmp_pat
     assert done.returncode == 1 and "needs two nodes" in json.loads(done.stdout)[0]["message"] and not record.exists()
     record.write_text("mine")
     done = probe(one_mpi, 2, record)
-    assert done.returncode == 2 and done.stderr.count("expected a file that is not there yet") == 1
+    assert done.returncode == 2 and done.stderr.count("already exists; remove it") == 1
     assert record.read_text() == "mine"
 
 

@@ -123,7 +123,7 @@ def test_a_job_that_is_told_of_its_limit_queues_itself_and_goes_on(mpi: Mpi, tmp
 @pytest.mark.skipif(not (ENVIRONMENT / "bin" / "mpirun").exists(), reason="the environment brings no mpirun")
 def test_a_job_that_fails_is_not_queued_again(tmp_path: Path) -> None:
     ended = finish(start(tmp_path, *CARTPOLE, "--simulators", "0"), 60)
-    assert ended.returncode == 2 and "--simulators: 0" in ended.stderr
+    assert ended.returncode == 2 and "--simulators: invalid value 0" in ended.stderr
     assert not (tmp_path / "queue").exists()
 
 
@@ -148,7 +148,7 @@ def test_a_folder_among_the_arguments_is_refused(given: str, tmp_path: Path) -> 
 
 def test_an_environment_that_is_none_is_told(tmp_path: Path) -> None:
     ended = finish(start(tmp_path, environment=tmp_path), 60)
-    assert ended.returncode == 2 and ended.stderr.startswith(f"GALA_MPI_ENV: {tmp_path} is no virtual environment")
+    assert ended.returncode == 2 and ended.stderr.startswith(f"GALA_MPI_ENV: {tmp_path} is not a virtual environment")
 
 
 @pytest.mark.parametrize(
@@ -248,9 +248,7 @@ def test_a_quote_that_is_not_closed_is_told(script: str, tmp_path: Path) -> None
     }[script]
     ended = finish(start(tmp_path, script=script, environment=stand_ins(tmp_path), given=given), 60)
     assert ended.returncode == 2 and "gala-mpi train" not in ended.stdout, ended
-    assert ended.stderr == (
-        "--env 'ALE/Pong-v5 --seed 2: cannot be used; expected arguments in which each quote is closed\n"
-    )
+    assert ended.stderr == ("--env 'ALE/Pong-v5 --seed 2: unmatched quote; close it, or escape it with a backslash\n")
 
 
 @pytest.mark.parametrize(("launched", "recorded"), [(0, 75), (137, 3), (0, 2)])
@@ -274,8 +272,8 @@ def test_a_run_whose_ranks_were_killed_is_begun_again_while_it_comes_further(tmp
     command(environment, "gala-mpi", f"n=$(wc -l < {starts})\necho 75 $n $((n < 2 ? n : 2)) killed")
     ended = finish(start(tmp_path, environment=environment), 60)
     assert ended.returncode == 137 and starts.read_text() == "\n" * 5, ended
-    assert "was killed at 2 steps (exit code 137); it goes on" in ended.stdout
-    assert "the last 3 starts came no further" in ended.stdout
+    assert "was killed at 2 steps (exit code 137); resuming" in ended.stdout
+    assert "the last 3 starts made no progress" in ended.stdout
 
 
 @pytest.mark.parametrize(("library", "says"), [("MPICH", 15), ("Open MPI v5.0.11", 1)])
@@ -292,7 +290,7 @@ def test_an_mpi_that_does_not_start_is_started_again(library: str, says: int, fa
     ended = finish(start(tmp_path, environment=environment, given=given), 60)
     assert ended.returncode == (0 if failures < 3 else says), ended
     assert starts.read_text() == "\n" * min(failures + 1, 3), ended
-    assert ended.stdout.count(f"MPI did not start (exit code {says}); once more\n") == min(failures, 2)
+    assert ended.stdout.count(f"MPI did not start (exit code {says}); retrying\n") == min(failures, 2)
 
 
 @pytest.mark.parametrize("dead", [True, False])
@@ -345,7 +343,7 @@ def test_a_run_that_comes_no_further_is_not_begun_for_ever(tmp_path: Path) -> No
         said.append(finish(start(tmp_path, launcher="srun", environment=environment, given=given), 60).stdout)
         assert said[-1].count("another step\n") == restart
     assert (tmp_path / "queue").read_text() == "requeue incomplete 7\n" * 2
-    assert "the last 3 starts came no further than 4000 steps" in said[2] and "no further" not in said[1]
+    assert "the last 3 starts made no progress beyond 4000 steps" in said[2] and "no progress" not in said[1]
     assert not (tmp_path / "runs").exists()
     # Nor if it could not note how many there were.
     given = {**SLURM, "SLURM_RESTART_COUNT": "2", "GALA_MPI_RUNS": "/proc/runs"}
@@ -398,7 +396,7 @@ def test_a_job_that_waited_for_ranks_of_its_own_run_takes_their_word(restart: in
     command(environment, "gala-mpi", f"[ -e {tmp_path}/slept ] && echo 3 0 4000 finished || echo 6 0 3000 running")
     given = {**SLURM, "SLURM_RESTART_COUNT": str(restart)}
     ended = finish(start(tmp_path, environment=environment, given=given), 60)
-    assert ended.stdout.count("another job goes on with") == 1
+    assert ended.stdout.count("another job is still using") == 1
     assert ended.returncode == (3 if restart else 1), ended
     assert ("has ended already" in ended.stdout) == bool(restart)
     assert ("gala-mpi train" in ended.stdout) == (not restart)
@@ -414,7 +412,7 @@ def test_a_job_waits_for_another_in_the_queue_but_not_for_ever(tmp_path: Path) -
         given = {**SLURM, "SLURM_RESTART_COUNT": str(restart), "GALA_MPI_HELD": before, "GALA_MPI_HELD_S": "60"}
         said.append(finish(start(tmp_path, environment=environment, given=given), 60))
     assert [one.returncode for one in said] == [75, 6] and said[0].stdout.count("waiting for it") == 2, said
-    assert "has gone on with" in said[1].stdout and "for 20 starts of this one" in said[1].stdout
+    assert "has been using" in said[1].stdout and "for 20 starts of this one" in said[1].stdout
     assert (tmp_path / "queue").read_text() == "requeue incomplete 7\n"
 
 
@@ -513,8 +511,8 @@ def test_under_lsf_a_job_that_was_told_ends_with_the_code_that_queues_it_again(t
         ended = finish(job, 60)
         assert f", night 9, restart {restart}\n" in ended.stdout
         if restart < 2:
-            assert ended.returncode == 85 and "LSF queues it again for exit code 85" in ended.stdout, ended
-    assert ended.returncode == 75 and "the last 3 starts came no further" in ended.stdout, ended
+            assert ended.returncode == 85 and "LSF requeues it on exit code 85" in ended.stdout, ended
+    assert ended.returncode == 75 and "the last 3 starts made no progress" in ended.stdout, ended
     assert not (tmp_path / "runs").exists()
 
 
@@ -600,7 +598,7 @@ def test_a_launcher_that_passes_no_signal_on_is_refused(tmp_path: Path) -> None:
     done = subprocess.run(
         [*script, str(tmp_path / "bin" / "mpirun"), "-n", "2"], capture_output=True, text=True, check=False
     )
-    assert done.returncode == 2 and "mpirun: cannot be used; expected mpiexec.hydra" in done.stderr
+    assert done.returncode == 2 and "does not forward signals; use mpiexec.hydra" in done.stderr
 
 
 def test_an_interruptible_launcher_gives_long_updates_the_time_they_need(mpi: Mpi, tmp_path: Path) -> None:
@@ -682,7 +680,7 @@ def test_only_starts_in_a_row_that_had_their_time_count_against_a_job(why: str, 
     for restart, steps in enumerate(["100", "100", "200", "200"]):
         given = {"STEPS": "100", "PREEMPTED": "now"} if why == "preempted" else {"STEPS": steps}
         given |= {**SLURM, "SLURM_RESTART_COUNT": str(restart)}
-        assert "into the queue again" in finish(start(tmp_path, environment=environment, given=given), 60).stdout
+        assert "resumes later: requeued" in finish(start(tmp_path, environment=environment, given=given), 60).stdout
 
 
 @pytest.mark.parametrize(("ending", "code"), [("exit 0", 0), ("exit 75", 75), ("kill -KILL $$", 137)])

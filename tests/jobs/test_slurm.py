@@ -106,7 +106,7 @@ def test_a_job_goes_on_after_its_limit_and_after_a_requeue_and_ends_when_it_is_c
     site.says(job, "steps/s")
     # Its limit is near.
     slurm.warn(job)
-    site.says(job, "job: goes on later: into the queue again. Slurm calls that CANCELLED ... DUE TO JOB REQUEUE")
+    site.says(job, "job: resumes later: requeued. Slurm calls that CANCELLED ... DUE TO JOB REQUEUE")
     site.says(job, "goes on from")
     assert ", restart 1\n" in site.log(job)
     # Killed ranks leave their files in /dev/shm; both nodes are the same again.
@@ -119,7 +119,7 @@ def test_a_job_goes_on_after_its_limit_and_after_a_requeue_and_ends_when_it_is_c
     slurm.warn(job)
     site.ends(job)
     assert slurm.fact(job, "JobState") == "CANCELLED"
-    assert status_of(site.run(job)).code == 75 and site.log(job).count("into the queue again") == 2
+    assert status_of(site.run(job)).code == 75 and site.log(job).count("resumes later: requeued") == 2
 
 
 def test_a_job_that_comes_no_further_is_not_begun_for_ever(site: Site) -> None:
@@ -128,8 +128,8 @@ def test_a_job_that_comes_no_further_is_not_begun_for_ever(site: Site) -> None:
     job = site.train(*ENDLESS, nodes=ONE_NODE)
     assert site.ends(job) == 75
     log = site.log(job)
-    assert "restart 2\n" in log and "the last 3 starts came no further than 0 steps: not begun again" in log
-    assert log.count("into the queue again") == 2 and site.slurm.fact(job, "Restarts") == "2"
+    assert "restart 2\n" in log and "the last 3 starts made no progress beyond 0 steps: giving up" in log
+    assert log.count("resumes later: requeued") == 2 and site.slurm.fact(job, "Restarts") == "2"
 
 
 def test_slurm_itself_tells_a_job_of_its_limit(site: Site) -> None:
@@ -137,9 +137,9 @@ def test_slurm_itself_tells_a_job_of_its_limit(site: Site) -> None:
     site.says(job, "steps/s")
     # With this limit it has come to the last five minutes. Its next start has too little time.
     site.slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=5")
-    site.says(job, "into the queue again")
+    site.says(job, "resumes later: requeued")
     assert status_of(site.run(job)).state == "stopped by a signal"
-    assert site.ends(job) == 2 and "time limit: 00:05:00 cannot be used" in site.log(job)
+    assert site.ends(job) == 2 and "time limit: 00:05:00 is too short" in site.log(job)
 
 
 @pytest.mark.parametrize(("launcher", "told"), [("srun", ["--signal=USR1"]), ("mpirun", ["--batch", "--signal=TERM"])])
@@ -162,7 +162,7 @@ def test_a_job_that_is_preempted_goes_on_later(site: Site, mpis: dict[str, Mpi],
     job = site.train(*ENDLESS, "--wrapper", "slow:slow_to_stop", **env)
     site.says(job, "steps/s")
     urgent = site.submit("--partition=urgent", "--nodes=2", "--exclusive", "--output=/dev/null", "--wrap=sleep 1")
-    site.says(job, "into the queue again")
+    site.says(job, "resumes later: requeued")
     assert slurm.exit_code(urgent) == 0
     # By checkpoints that the ranks have written when they were told. They had the time to end in order.
     site.says(job, "goes on from")
@@ -176,7 +176,7 @@ def test_a_job_that_slurm_preempts_for_good_queues_itself_again(site: Site, laun
     job = site.train(*ENDLESS, nodes=("--partition=cheap", *ONE_NODE), GALA_MPI_LAUNCHER=launcher)
     site.says(job, "steps/s")
     urgent = site.submit("--partition=urgent", "--nodes=2", "--exclusive", "--output=/dev/null", "--wrap=sleep 1")
-    site.says(job, "into the queue again")
+    site.says(job, "resumes later: requeued")
     assert site.slurm.exit_code(urgent) == 0
     site.says(job, "goes on from")
 
@@ -199,7 +199,7 @@ def test_where_all_ranks_end_with_one_the_job_begins_them_again(site: Site, mpis
     job = site.train(*ENDLESS, "--checkpoint-every-s", "1", nodes=ONE_NODE, GALA_MPI_LAUNCHER="srun", **env)
     site.says(job, "steps/s", 2)
     os.kill(site.ranks(job)[1], signal.SIGKILL)
-    site.says(job, "goes on from its checkpoints")
+    site.says(job, "resuming from its checkpoints")
     site.says(job, "checkpoints of updates")
     assert site.slurm.fact(job, "Restarts") == "0"
 
@@ -227,7 +227,7 @@ def test_ranks_that_outlive_their_nodes_daemon_keep_the_run_until_they_end(site:
         # The node is down, and the job begins again on the other, if it is let.
         wait_for(lambda: slurm.fact(job, "JobState") == "PENDING", "the job is in the queue again")
         slurm.run("scontrol", "update", f"JobId={job}", "ReqNodeList=n1")
-        site.says(job, "another job goes on with")
+        site.says(job, "another job is still using")
         assert site.ranks(job) == ranks and status_of(site.run(job)).segment == 0
     finally:
         slurm.script("start-node", "n2")
@@ -244,7 +244,7 @@ def test_a_job_that_loses_one_of_its_nodes_goes_on_when_it_is_back(site: Site, m
     site.says(job, "steps/s", 2)
     slurm.kill_node("n2", whole=True)
     try:
-        site.says(job, "it goes on from its checkpoints")
+        site.says(job, "resuming from its checkpoints")
         wait_for(lambda: slurm.fact(job, "JobState") == "PENDING", "the job is in the queue again")
     finally:
         slurm.script("start-node", "n2")
@@ -332,7 +332,7 @@ def test_a_member_of_an_array_that_is_told_goes_on_alone(site: Site) -> None:
     for member in logs:
         says(member, "steps/s")
     slurm.run("scancel", "--batch", "--signal=USR1", f"{job}_2")
-    says(2, "into the queue again")
+    says(2, "resumes later: requeued")
     says(2, "goes on from")
     assert "restart 1" not in logs[1].read_text() and "queue" not in logs[1].read_text()
     slurm.run("scancel", str(job))
@@ -347,7 +347,7 @@ def test_a_comparison_that_is_told_goes_on_where_it_was(site: Site) -> None:
     wait_for(lambda: list(folder.glob("allreduce/checkpoints/rank-00001/segment-0-*")), "the second run")
     (site.folder / "hold").unlink()
     slurm.warn(job)
-    site.says(job, "into the queue again")
+    site.says(job, "resumes later: requeued")
     assert site.ends(job) == 0
     assert "gossip: has ended already" in site.log(job)
     found = {exchange: status_of(folder / exchange) for exchange in ("gossip", "allreduce", "none")}
@@ -368,12 +368,12 @@ def test_the_doctor_and_a_comparison_end(site: Site) -> None:
 
 def test_what_cannot_be_is_told_in_a_line_with_exit_code_2(site: Site) -> None:
     wrong = {
-        "time limit: 00:05:00 cannot be used; expected at least 10 minutes": site.train(
+        "time limit: 00:05:00 is too short; request at least 10 minutes": site.train(
             *QUICK, nodes=("--time=5", *ONE_NODE[:3])
         ),
         "each is a run of its own": site.train(*QUICK, GALA_MPI_LAUNCHER="srun", GALA_MPI_PMI="none"),
         "nothing-here: not found": site.train(*QUICK, GALA_MPI_LAUNCHER="nothing-here"),
-        "is no virtual environment": site.train(*QUICK, GALA_MPI_ENV=str(site.folder)),
+        "is not a virtual environment": site.train(*QUICK, GALA_MPI_ENV=str(site.folder)),
         "--out: invalid value '/proc/run'; expected a folder that can be written": site.train(
             *QUICK, GALA_MPI_OUT="/proc/run"
         ),
@@ -442,7 +442,7 @@ def test_a_full_disk_is_told_and_ends_no_job_before_its_time(site: Site, small_d
     site.says(job, "steps/s", said + 3)
     site.slurm.warn(job)
     assert site.ends(job) == 5
-    assert "into the queue again" not in site.log(job)
+    assert "resumes later: requeued" not in site.log(job)
     # With room again it goes on.
     (small_disk / "others").unlink()
     again = site.train(*ENDLESS, nodes=ONE_NODE, **out)

@@ -21,5 +21,5 @@ sys.exit(job.under_mpi("train", work))
 def test_a_rank_that_never_comes_to_the_end_holds_nobody(mpi: Mpi) -> None:
     done = mpi.run(2, "-c", LATE, timeout_s=120)
     assert done.returncode != 0
-    line = "gala-mpi: warning: the end of MPI has not returned within 3 s; this process ends without it"
+    line = "gala-mpi: warning: MPI_Finalize has not returned within 3 s; this process ends without it"
     assert done.stderr.count(line) == 1, done.stderr

@@ -53,7 +53,7 @@ def test_the_library_refuses_what_does_not_fit_on_all_ranks(mpi: Mpi, topology: 
     assert done.returncode == 0, done.stderr
     for rank in range(3):
         (line,) = [line for line in done.stdout.splitlines() if line.startswith(f"rank {rank}: ")]
-        assert "the windows need" in line and "of /dev/shm" in line and "what helps: docker run --shm-size=" in line
+        assert "the windows need" in line and "of /dev/shm" in line and "fix: docker run --shm-size=" in line
 
 
 @pytest.mark.parametrize("command", ["train", "bench"])

@@ -25,7 +25,7 @@ def test_the_others_end(mpi: Mpi, command: str, late: int) -> None:
     assert done.returncode != 0
     lines = [line for line in done.stderr.splitlines() if "MPI has not started" in line]
     assert lines == [
-        f"gala-mpi {command}: error: MPI has not started within 6 s ({VARIABLE}); some rank has not come so far: "
+        f"gala-mpi {command}: error: MPI has not started within 6 s ({VARIABLE}); some rank has not reached MPI_Init: "
         "it may have died, or its node is slow"
     ]
 
