@@ -14,7 +14,7 @@ import numpy.typing as npt
 import torch
 from torch import nn
 from torch.nn.parameter import UninitializedParameter
-from torch.utils.dlpack import from_dlpack, to_dlpack
+from torch.utils.dlpack import from_dlpack, to_dlpack  # type: ignore[attr-defined]
 
 LAST_DIGIT = 2.0**-23
 COPIED = (torch.float32, torch.float64, torch.bfloat16, torch.float16)

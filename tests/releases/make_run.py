@@ -1,0 +1,72 @@
+"""RELEASE/bin/python tests/releases/make_run.py COMMIT: writes COMMIT.tar.xz, with that release's own code.
+
+`run` is a run of 2 ranks that was resumed once. `outputs.npz` has what the policy of rank 0 gives for some
+observations. `continued` has the checkpoints after four more updates.
+"""
+
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+import numpy as np
+import torch
+from safetensors.torch import load_file
+
+SMALL = "--hidden 5 3 --sketch-dimension 16 --sketch-every-s 0.02 --keep-checkpoints 1 --record-every 4"
+TASKS = {
+    "95fbe65": "--preset cartpole --learning-rate-scaling sqrt --learning-rate-warmup 0",
+    "58a1182": "--preset ppo --env Pendulum-v1 --normalise-observations --normalise-rewards --simulators 2 "
+    "--rollout-steps 32 --epochs 1 --minibatches 2",
+}
+# The metrics record the command, which is to have no path of this machine.
+MAIN = "import sys, gala_mpi.cli; sys.argv[0] = 'gala-mpi'; gala_mpi.cli.main()"
+
+
+def train(folder, options):
+    launcher = [Path(sys.executable).with_name("mpirun"), "-n", "2"]
+    subprocess.run([*launcher, sys.executable, "-c", MAIN, *options.split()], cwd=folder, check=True, timeout=600)
+
+
+def outputs(commit, run):
+    generator = torch.Generator().manual_seed(0)
+    if commit == "95fbe65":
+        from gala_mpi.networks import MLPPolicy
+
+        policy, width = MLPPolicy(4, (5, 3), 2, generator), 4
+        stored = load_file(max(run.glob("checkpoints/rank-00000/segment-*")))
+        policy.load_state_dict({name: stored[f"parameters.{name}"] for name in policy.state_dict()})
+    else:
+        from gala_mpi.learning.tasks import make_simulators
+        from gala_mpi.storage.run_folder import saved_config
+        from gala_mpi.trained.parameters import find
+        from gala_mpi.trained.policy import make_again
+
+        config = saved_config(run)
+        task = make_simulators(config.environment, 1)
+        policy, width = make_again(config, task.observations, task.actions, *find(run, ["0"], config)), 3
+    observations = torch.randn(16, width, generator=generator)
+    with torch.no_grad():
+        return dict(zip(("observations", "outputs", "values"), (observations, *policy(observations)), strict=True))
+
+
+def main(commit):
+    with (
+        tempfile.TemporaryDirectory() as name,
+        tarfile.open(Path(__file__).with_name(f"{commit}.tar.xz"), "w:xz") as tar,
+    ):
+        folder = Path(name)
+        train(folder, f"{TASKS[commit]} {SMALL} --budget per-rank --total-steps 2000 --out run")
+        # Independent ranks continue deterministically.
+        train(folder, "--resume run --total-steps 4000 --exchange none")
+        np.savez(folder / "outputs.npz", **outputs(commit, folder / "run"))
+        shutil.copytree(folder / "run", folder / "continued")
+        train(folder, "--resume continued --total-steps 4608")
+        for part in ("run", "outputs.npz", "continued/checkpoints"):
+            tar.add(folder / part, part)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

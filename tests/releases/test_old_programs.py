@@ -1,0 +1,65 @@
+"""What earlier releases offered to a training loop still works."""
+
+import numpy as np
+import pytest
+
+from gala_mpi.topology import Topology, make_topology
+
+PROGRAM = """
+import copy, sys, torch
+from mpi4py import MPI
+from safetensors.torch import load_file, save_model
+from gala_mpi import NodeGossip
+from gala_mpi.gossip import Gossip
+from gala_mpi.topology import Topology
+
+comm = MPI.COMM_WORLD
+path = f"{sys.argv[1]}/{comm.rank}.safetensors"
+
+def check(model):
+    for one in (model, copy.deepcopy(model)):
+        save_model(one, path)
+        saved = load_file(path)
+        assert len(saved) == 5 and all((values == 0.5).all() for values in saved.values()), saved
+
+for kind, topology in ((Gossip, Topology("pair", 2, ((1,), (0,)), ((0.25,), (0.25,)))), (NodeGossip, "ring")):
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4), torch.nn.Conv2d(2, 3, 2))
+    model.to(memory_format=torch.channels_last)
+    model[1].weight = model[0].weight
+    with kind(model, comm, topology) as gossip:
+        gossip.step()
+        for parameter in model.parameters():
+            torch.nn.init.constant_(parameter, comm.rank)
+        gossip.average()
+        check(model)
+    del gossip
+    check(model)
+"""
+
+
+def test_safetensors_saves_a_model_before_and_after_close(one_mpi, tmp_path):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    done = one_mpi.run(2, "-m", "mpi4py", str(tmp_path / "program.py"), str(tmp_path))
+    assert done.returncode == 0, done.stderr
+
+
+def test_in_weights_go_with_in_edges():
+    assert make_topology("star", 4).in_weights == ((0.25,) * 3, (0.25,), (0.25,), (0.25,))
+    assert make_topology("one-peer-exponential", 8).in_weights == ((0.5,) * 3,) * 8
+
+
+def test_a_topology_of_lists():
+    edges, weights = ((1, 2), (0,), (1,)), ((0.1, 0.2), (0.3,), (0.4,))
+    topology = Topology("mine", 3, edges, weights)
+    assert (topology.in_edges, topology.in_weights, topology.out_neighbours(1)) == (edges, weights, (0, 2))
+    np.testing.assert_allclose(topology.mixing_matrix(), [[0.7, 0.1, 0.2], [0.3, 0.7, 0], [0, 0.4, 0.6]])
+    assert Topology(name="mine", size=3, in_edges=edges, in_weights=weights).digest == topology.digest
+    assert Topology("mine", 3, edges, (*weights[:2], (0.5,))).digest != topology.digest
+    with pytest.raises(ValueError, match="a weight for each edge"):
+        Topology("mine", 3, edges, weights[::-1])
+
+
+def test_a_rotating_topology_of_lists():
+    lists = make_topology("one-peer-exponential", 8)
+    topology = Topology("mine", 8, lists.in_edges, lists.in_weights, rotating=True)
+    assert [topology.targets(0, update) for update in (1, 2, 3, 4)] == [(2,), (4,), (1,), (2,)]

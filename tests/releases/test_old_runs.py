@@ -1,0 +1,218 @@
+"""Runs that earlier releases stored (see `make_run.py`) open whole and keep their meaning. Newer ones are refused."""
+
+import dataclasses
+import json
+import subprocess
+import sys
+import tarfile
+import tomllib
+from pathlib import Path
+
+import h5py
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from conftest import ROOT
+from torch import nn
+from warm import analyse
+
+from gala_analysis.rank_file import RunError
+from gala_analysis.runs import read_run
+from gala_mpi import migration
+from gala_mpi.config import TrainConfig
+from gala_mpi.config_files import load_preset, read_config
+from gala_mpi.errors import UsageError
+from gala_mpi.export import command as export
+from gala_mpi.learning.tasks import make_simulators
+from gala_mpi.status.command import status_of
+from gala_mpi.storage import checkpoint
+from gala_mpi.storage.run_folder import as_toml, saved_config
+from gala_mpi.train.command import parse
+from gala_mpi.trained.parameters import find
+from gala_mpi.trained.policy import make_again
+from gala_mpi.watch.observer import Observer
+
+FIRST, SECOND = "95fbe65", "58a1182"
+NEWER = r"written by a newer gala-mpi \(format 99; this version reads up to \d\); upgrade"
+
+
+def unpack(commit, folder):
+    with tarfile.open(Path(__file__).with_name(f"{commit}.tar.xz")) as tar:
+        tar.extractall(folder / commit, filter="data")
+    return folder / commit / "run"
+
+
+@pytest.fixture(params=[FIRST, SECOND])
+def run(request, tmp_path):
+    return unpack(request.param, tmp_path)
+
+
+@pytest.fixture
+def first(tmp_path):
+    return unpack(FIRST, tmp_path)
+
+
+def newest(run, rank=0):
+    return checkpoint.read(checkpoint.CheckpointFolder(run, rank).newest_first()[0], 2**30)
+
+
+def contents(run, pattern="**/*.*"):
+    return {path: path.read_bytes() for path in run.glob(pattern)}
+
+
+def edit(run, old, new):
+    path = run / "config.1.toml"
+    assert old in path.read_text()
+    path.write_text(path.read_text().replace(old, new))
+
+
+def policy_of(run):
+    config = saved_config(run)
+    task = make_simulators(dataclasses.replace(config.environment, simulators=1), 1)
+    task.close()
+    return make_again(config, task.observations, task.actions, *find(run, ["0"], config))
+
+
+def test_the_policy_gives_what_its_release_gave(run):
+    with np.load(run.parent / "outputs.npz") as then:
+        outputs, values = policy_of(run)(torch.from_numpy(then["observations"]))
+        np.testing.assert_allclose(outputs, then["outputs"], atol=1e-6)
+        np.testing.assert_allclose(values, then["values"], atol=1e-5)
+
+
+def test_the_atari_network_of_the_first_layout(first):
+    torch.manual_seed(0)
+    layers = [nn.Conv2d(4, 32, 8, 4), nn.ReLU(), nn.Conv2d(32, 64, 4, 2), nn.ReLU(), nn.Conv2d(64, 32, 3), nn.ReLU()]
+    body = nn.Sequential(*layers, nn.Flatten(), nn.Linear(1568, 512), nn.ReLU())
+    old = nn.ModuleDict({"body": body, "head": nn.Linear(512, 7)})
+    stored, tensors = newest(first), {f"parameters.{name}": value.numpy() for name, value in old.state_dict().items()}
+    stored.path.write_bytes(checkpoint.encode(tensors, stored.facts))
+    edit(first, "CartPole-v1", "ALE/Pong-v5")
+    frames = torch.randint(256, (2, 4, 84, 84), dtype=torch.uint8)
+    torch.testing.assert_close(torch.column_stack(policy_of(first)(frames)), old.head(body(frames / 255)))
+
+
+def test_training_continues_as_under_its_release(run, one_mpi):
+    """That takes the optimiser's state, the learning rate, the simulators and the meaning of actions."""
+    before, config = contents(run, "**/*.h5") | contents(run, "*.toml"), saved_config(run)
+    done = one_mpi.run(2, "-m", "gala_mpi", "train", "--resume", str(run), "--total-steps", "4608")
+    assert done.returncode == 0 and done.stdout.count("changed:") == 1, done.stderr
+    for rank in range(2):
+        now, then = newest(run, rank), newest(run.parent / "continued", rank)
+        for name in ("update", "agent_steps", "episodes", "best_return"):
+            assert getattr(now.facts, name) == getattr(then.facts, name), name
+        for name, values in then.tensors.items():
+            np.testing.assert_allclose(now.tensors[name], values, rtol=1e-3, atol=1e-5, err_msg=name)
+    assert before.items() <= contents(run).items()
+    # The next resume reads the current format, which must say the same.
+    assert tomllib.loads((run / "config.2.toml").read_text())["format"] == migration.CONFIG_FORMAT
+    assert dataclasses.replace(saved_config(run), run=config.run) == config
+    assert read_run(run).table("updates").groupby("segment")["update"].max().tolist() == [16, 32, 36]
+
+
+def test_readers_see_all_of_it_and_change_nothing(run, one_mpi, tmp_path):
+    before, status, view = contents(run), status_of(run), Observer(run).look(10)
+    assert (status.state, status.code, status.steps, status.segment) == ("finished", 0, 4096, 1)
+    assert (view.state, view.steps, [rank.state for rank in view.ranks]) == ("finished", 4096, ["ended"] * 2)
+    assert len(read_run(run).table("episodes")) == sum(newest(run, rank).facts.episodes for rank in range(2))
+    assert "update 32" in export.report([str(run), "--policy", "mean", "--out", str(tmp_path / "policy.pt2")])
+    done = one_mpi.run(1, "-m", "gala_mpi", "eval", str(run), "--policy", "mean", "--episodes", "2")
+    assert done.returncode == 0, done.stderr
+    assert contents(run) == before
+
+
+@pytest.mark.parametrize(("more_s", "code"), [(-0.001, 0), (0.001, 75)])
+def test_a_run_below_its_budget_has_finished_only_at_its_time_limit(more_s, code, first):
+    edit(first, "total_steps = 4000", "total_steps = 9000")
+    last = max((newest(first, rank) for rank in range(2)), key=lambda one: one.facts.time_s)
+    last.facts.config["run"]["time_limit_s"] = (
+        last.facts.time_s - read_run(first).segments[1].resumed["time_s"] + more_s
+    )
+    last.path.write_bytes(checkpoint.encode(last.tensors, last.facts))
+    assert status_of(first).code == code
+    assert (Observer(first).look(10).state == "finished") == (code == 0)
+
+
+def test_a_report_groups_runs_by_a_setting_that_one_of_them_lacks(first, tmp_path):
+    assert read_run(first).setting("algorithm") == "a2c"
+    done = analyse("report", first, unpack(SECOND, tmp_path), "--by", "algorithm", "--out", tmp_path)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(("script", "table"), [("learning_curves", "learning-curve"), ("consensus", "consensus")])
+def test_the_analysis_scripts_join_the_segments(script, table, first):
+    subprocess.run([sys.executable, ROOT / "analysis" / f"{script}.py", first], check=True, timeout=480)
+    assert pd.read_csv(first / f"{table}.csv")["time_s"].max() > read_run(first).segments[1].resumed["time_s"]
+
+
+def test_every_setting_has_a_value_for_old_runs(first):
+    """A new setting needs an entry in `migration`."""
+    stored = newest(first).facts.config
+    for section, defaults in TrainConfig().as_dict().items():
+        assert stored[section].keys() == defaults.keys()
+        assert all(defaults[name] is None for name, value in stored[section].items() if value is None)
+
+
+def test_an_old_configuration_is_a_preset_with_or_without_its_header(run):
+    path, config = run / "config.1.toml", saved_config(run)
+    assert not config.environment.scale_actions and config.policy.hidden == (5, 3)
+    assert as_toml(load_preset(str(path))) == as_toml(config)
+    edit(run, migration.CONFIG_HEADER, "")
+    assert as_toml(load_preset(str(path))) == as_toml(config)
+
+
+def test_a_hand_written_preset_has_the_current_defaults_unless_it_names_format_1():
+    text = "[learner]\nhidden = [32, 32]\n"
+    config = read_config(text, "preset", "mine")
+    assert config.policy.hidden == (32, 32) and config.environment.scale_actions
+    assert not read_config(f"format = 1\n{text}", "preset", "mine").environment.scale_actions
+
+
+def test_a_requeued_job_repeats_its_preset_and_keeps_the_old_behaviour(run):
+    (run / "config.2.toml").write_text(as_toml(saved_config(run)))
+    settings = parse(["--resume", str(run), "--preset", "pendulum"]).as_dict()
+    assert all(old.items() <= settings[section].items() for section, old in migration.ADDED_IN_FORMAT_2.items())
+
+
+def test_arguments_that_were_text_stay_text(tmp_path):
+    run = unpack(SECOND, tmp_path)
+    edit(run, "env_kwargs = []", """env_kwargs = ["a=(1,2)", "b='x'", "c=[1", "d=x", "e=[1]", "f=1_0"]""")
+    config = saved_config(run)
+    assert config.environment.keywords == {"a": "(1,2)", "b": "'x'", "c": "[1", "d": "x", "e": [1], "f": "1_0"}
+    assert read_config(as_toml(config), "resume", "run") == config
+
+
+@pytest.mark.parametrize(
+    ("name", "readers"),
+    [
+        ("run.json", (status_of, Observer, read_run, policy_of)),
+        ("lease.json", (status_of, Observer, read_run)),
+        ("config.1.toml", (status_of, Observer, policy_of, lambda run: load_preset(str(run / "config.1.toml")))),
+        ("rank-00000.1.h5", (Observer, read_run)),
+    ],
+)
+def test_a_newer_format_is_refused(name, readers, first):
+    path = first / name
+    if path.suffix == ".h5":
+        with h5py.File(path, "r+") as file:
+            file.attrs["schema"] = 99
+    else:
+        path.write_text(json.dumps({"format": 99}) if path.suffix == ".json" else "format = 99\n[unknown]\n")
+    for read in readers:
+        with pytest.raises((UsageError, RunError), match=NEWER):
+            read(first)
+
+
+def test_a_newer_checkpoint_is_not_passed_over_for_an_older_one(first, one_mpi, monkeypatch):
+    stored = newest(first, 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoint, "CHECKPOINT_FORMAT", 99)
+        checkpoint.CheckpointFolder(first, 1, 2).save({}, dataclasses.replace(stored.facts, update=33), best=False)
+    before = contents(first / "checkpoints")
+    for name in ("mean", "best", "members", "1"):
+        with pytest.raises(UsageError, match=NEWER):
+            find(first, [name], saved_config(first))
+    done = one_mpi.run(2, "-m", "gala_mpi", "train", "--resume", str(first))
+    assert done.returncode == 2 and done.stderr.count("newer gala-mpi") == 1, done.stderr
+    assert contents(first / "checkpoints") == before and status_of(first).code == 0
