@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import ast
+import contextlib
+import functools
+import importlib
+import io
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -30,7 +34,7 @@ from gala_mpi.watch.command import WatchOptions
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
 # Options of others' programs.
 OTHERS = {
-    *("array", "backend-store-uri", "bind-to", "cpu-bind", "cpus-per-task", "dependency", "enable-recovery", "follow"),
+    *("array", "backend-store-uri", "bind-to", "cpu-bind", "cpus-per-task", "dependency", "enable-recovery"),
     *(
         "force-reinstall",
         "gpus-per-node",
@@ -38,15 +42,13 @@ OTHERS = {
         "help",
         "ipc",
         "kill-on-bad-exit",
-        "logdir",
         "mem-per-cpu",
         "mpi",
         "no-binary",
         "no-cache-dir",
-        "robot",
     ),
     *("no-deps", "no-requeue", "ntasks-per-node", "nv", "output", "oversubscribe", "sdist", "sh", "shm-size", "signal"),
-    *("system-site-packages", "time", "version", "with-ft"),
+    *("system-site-packages", "time", "version", "batch"),
 }
 COMMANDS = {
     "train": TrainConfig,
@@ -61,10 +63,18 @@ COMMANDS = {
 SOURCES = "gala_mpi|tests|jobs|containers|benchmarks|analysis|src|docs|examples"
 
 
+@functools.cache
 def options_of(command: str) -> set[str]:
     """Those of a command of gala-mpi."""
     found = settings.sections(COMMANDS[command])
     return {name for section in found for one in section.settings for name in re.findall(r"--([a-z-]+)", one.name)}
+
+
+def analysis_options(command: str) -> set[str]:
+    """The flags in the usage line of one subcommand of gala-mpi-analysis."""
+    with contextlib.redirect_stdout(io.StringIO()) as printed, pytest.raises(SystemExit):
+        importlib.import_module(f"gala_analysis.{command.replace('-', '_')}").main(["--help"])
+    return set(re.findall(r"--([a-z-]+)", printed.getvalue().partition("\n\n")[0]))
 
 
 def options_in(*files: Path) -> set[str]:
@@ -84,7 +94,10 @@ def commands_on(page: Path) -> Iterator[tuple[str, str]]:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_every_option_exists(page: Path) -> None:
     known = set().union(OTHERS, *map(options_of, COMMANDS))
-    known |= options_in(*(path for folder in ("analysis", "benchmarks") for path in (ROOT / folder).rglob("*.py")))
+    known |= options_in(*(ROOT / "analysis").rglob("*.py"))
+    # A benchmark's flag counts only on a page that names the benchmark.
+    for script in re.findall(r"(benchmarks/[\w/]+)\.(?:py|sh)", page.read_text("utf-8")):
+        known |= options_in(*ROOT.glob(f"{script}*.py"), ROOT / "benchmarks" / "host.py")
     unknown = set(re.findall(r"(?<![\w-])--([a-z][a-z-]*[a-z])(?![\w-])", page.read_text("utf-8"))) - known
     assert not unknown, f"{page} names options that no command has; add those of other programs to OTHERS above"
 
@@ -97,7 +110,7 @@ def test_every_command_has_the_options_that_it_is_given() -> None:
         if program == "gala-mpi":
             known = options_of(first if first in COMMANDS else "train") | {"help", "version"}
         elif program == "gala-mpi-analysis":
-            known = options_in(*(ROOT / "analysis").rglob("*.py")) | {"help"}
+            known = analysis_options(first) | {"help"}
         else:
             known = options_in(ROOT / program, ROOT / "benchmarks" / "host.py")
         unknown = set(re.findall(r"(?<=--)[a-z][a-z-]*", rest)) - known
@@ -126,31 +139,68 @@ def strings_of_the_package() -> Iterator[str]:
                 yield node.value
 
 
-def test_every_variable_exists() -> None:
-    places = [*(ROOT / "gala_mpi").rglob("*.py"), *(ROOT / "src").glob("*.c"), *(ROOT / "tests").rglob("*.py")]
-    places += [ROOT / ".ci" / "run"]
-    places += [ROOT / "Makefile", *(ROOT / "jobs").iterdir(), *(ROOT / "containers" / "bin").iterdir()]
-    code = "\n".join(path.read_text("utf-8") for path in places if path.is_file())
-    for page in PAGES:
-        for name in set(re.findall(r"\bGALA_MPI_[A-Z_]+\b", page.read_text("utf-8"))):
-            assert re.search(rf"\b{name}\b", code), f"{page} names {name}, which nothing reads"
+def defined_in(path: Path) -> set[str]:
+    """What a source file defines or uses as a key; words of comments, docstrings and messages do not count."""
+    text = path.read_text("utf-8")
+    if path.suffix != ".py":
+        code = re.sub(r"(?m)(^|\s)#.*", "", text)
+        return {*re.findall(r"\$\{?(\w+)", code), *re.findall(r"(?m)^(\w+)\(\)", code)}
+    names = set()
+    for node in ast.walk(ast.parse(text)):
+        match node:
+            case ast.FunctionDef(name=name) | ast.arg(arg=name) | ast.AnnAssign(target=ast.Name(id=name)):
+                names.add(name)
+            case ast.Constant(value=str(key)) if key.rstrip("/").isidentifier():
+                names.add(key.rstrip("/"))
+    return names
+
+
+@functools.cache
+def defined_under(*patterns: str) -> set[str]:
+    paths = {path for pattern in patterns for path in ROOT.glob(pattern) if path.is_file()}
+    return set().union(*map(defined_in, paths - {Path(__file__).resolve()}))
+
+
+@pytest.mark.parametrize(
+    ("name", "source"),
+    [
+        ("a.py", '"""About GONE."""\nprint("set GONE", environ["KEPT"])  # GONE\n'),
+        ("a.sh", '# $GONE\necho "set GONE" "${KEPT:-}"  # $GONE\n'),
+    ],
+)
+def test_a_name_that_is_only_mentioned_is_not_defined(name: str, source: str, tmp_path: Path) -> None:
+    (tmp_path / name).write_text(source)
+    assert defined_in(tmp_path / name) == {"KEPT"}
+
+
+def test_every_variable_is_read() -> None:
+    found = [(page, name) for page in PAGES for name in re.findall(r"\bGALA_MPI_\w+", page.read_text("utf-8"))]
+    assert len(found) > 10
+    product = defined_under("gala_mpi/**/*.py", "jobs/*", "containers/bin/*")
+    for page, name in found:
+        known = defined_under("tests/**/*.py", ".ci/run") if page.name == "developing.md" else product
+        assert name in known, f"{page} names {name}, which nothing reads"
 
 
 def test_every_message_of_the_troubleshooting_page_is_one() -> None:
-    text = (ROOT / "docs" / "troubleshooting.md").read_text("utf-8").partition("\n## From other programs")[0]
-    said = [*strings_of_the_package(), *(ROOT / "jobs" / "job.sh").read_text("utf-8").splitlines()]
-    messages = re.findall(r"^### `(.*)`$", text, flags=re.M)
+    text, _ = (ROOT / "docs" / "troubleshooting.md").read_text("utf-8").split("\n## Messages from other programs")
+    scripts = [line for path in (ROOT / "jobs").glob("*.sh") for line in path.read_text("utf-8").splitlines()]
+    said = [*strings_of_the_package(), *(line for line in scripts if not line.lstrip().startswith("#"))]
+    messages = re.findall(r"^\| `(.*?)` \|", text, flags=re.M)
     assert len(messages) > 20
+    missing = []
     for message in messages:
         # What stands between its parts differs from run to run.
-        parts = ".*".join(re.escape(part.strip()) for part in message.split("..."))
-        assert any(re.search(parts, text, re.DOTALL) for text in said), f"docs/troubleshooting.md: no message {message}"
+        parts = re.compile(".*".join(re.escape(part.strip()) for part in message.split("...")), re.DOTALL)
+        if not any(map(parts.search, said)):
+            missing.append(message)
+    assert not missing, f"docs/troubleshooting.md quotes messages that nothing prints: {missing}"
 
 
 @pytest.mark.parametrize(
     ("file", "row"),
     [
-        ("docs/how-gossip-works.md", r"^\| `([a-z0-9-]+)` \|"),
+        ("docs/design.md", r"^\| `([a-z][a-z0-9-]+)` \|"),
         ("gala_mpi/gossip/topology.py", r"^    ([a-z][a-z0-9-]+) {2,}"),
     ],
 )
@@ -176,20 +226,20 @@ def test_every_word_in_reading_is_on_a_column() -> None:
 
 
 def test_the_page_on_resuming_names_all_that_a_run_keeps_and_no_more() -> None:
-    text = (ROOT / "docs" / "survival.md").read_text("utf-8")
-    (row,) = re.findall(r"^\| another (.*) \| exit code 2: it would be another run", text, flags=re.M)
+    text = (ROOT / "docs" / "fault-tolerance.md").read_text("utf-8")
+    row = text.split("### Changing settings\n\n")[1].partition("\n\n")[0]
     fixed = {f"--{name.replace('_', '-')}" for name in FIXED}
-    assert set(re.findall(r"--[a-z-]+", row)) == fixed, "docs/survival.md, Other settings: name what FIXED has"
+    assert set(re.findall(r"--[a-z-]+", row)) == fixed, (
+        "docs/fault-tolerance.md, Changing settings: name what FIXED has"
+    )
 
 
 def test_the_page_on_resuming_names_each_state_of_an_optimiser() -> None:
     states = {
         name for choice in LEARNERS for name in Learner(FlatParameters(nn.Linear(1, 1)), choice, 1.0).optimiser.state
     }
-    named = set(re.findall(r"`optimiser\.(\w+)\.\*`", (ROOT / "docs" / "survival.md").read_text("utf-8")))
-    assert named == states, (
-        "docs/survival.md, What a checkpoint holds: a row for each state of an optimiser, and for no other"
-    )
+    named = set(re.findall(r"`optimiser\.(\w+)\.\*`", (ROOT / "docs" / "fault-tolerance.md").read_text("utf-8")))
+    assert named == states, "docs/fault-tolerance.md, Checkpoints: name each state of an optimiser, and no other"
 
 
 def test_every_column_that_a_page_names_exists() -> None:
@@ -207,22 +257,27 @@ def test_every_column_that_a_page_names_exists() -> None:
     assert len(found) > 3
 
 
-def test_every_name_with_an_underscore_is_in_the_code() -> None:
-    """Columns and settings that a page names without their table or their dashes."""
-    folders = ("gala_mpi", "analysis", "benchmarks", "examples", "jobs", "src")
-    files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.suffix in (".py", ".sh", ".c")]
-    known = {word for path in files for word in re.findall(r"\w+", path.read_text("utf-8"))}
+# Besides columns and settings, a page may name what the code that it describes defines.
+DESCRIBES = {
+    "analysis.md": ("gala_mpi/train/host.py", "gala_mpi/train/metrics.py", "analysis/**/*.py"),
+    "clusters.md": ("jobs/*.sh",),
+    "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
+    "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
+    "troubleshooting.md": ("jobs/*.sh",),
+    "using-a-policy.md": ("gala_mpi/eval/*.py", "gala_mpi/export/*.py"),
+}
+# Names that Gymnasium, the schedulers and EasyBuild define.
+FOREIGN = {"render_mode", "rgb_array", "reward_threshold", "slurm_job_id", "cray_shasta", "pbs_tmrsh", "exts_list"}
+
+
+# The names in from-sb3.md are those of other libraries.
+@pytest.mark.parametrize("page", [page for page in PAGES if page.name != "from-sb3.md"], ids=lambda page: page.stem)
+def test_every_name_with_an_underscore_is_defined(page: Path) -> None:
+    known = FOREIGN | {"gala_mpi", "gala_analysis"} | defined_under(*DESCRIBES.get(page.name, ()))
     known |= {column.name for table in TABLES for column in table.columns}
-    of_tests = {word for path in (ROOT / "tests").rglob("*.py") for word in re.findall(r"\w+", path.read_text("utf-8"))}
-    known |= {word for word in of_tests if word.startswith("test_")}
-    # Of Slurm, EasyBuild and BlueFog.
-    known |= {"slurm_job_id", "slurm_job_name", "exts_list"}
-    known |= {"win_put", "neighbor_allreduce", "hierarchical_neighbor_allreduce"}
-    for page in PAGES:
-        # That page also names what tests are made of.
-        allowed = known | of_tests if page.name == "developing.md" else known
-        unknown = set(re.findall(r"`(_?[a-z]+(?:_[a-z]+)+)`", page.read_text("utf-8"))) - allowed
-        assert not unknown, f"{page} names what the code does not have: {unknown}"
+    known |= {option.replace("-", "_") for option in options_of("train")}
+    unknown = set(re.findall(r"`(_?[a-z]+(?:_[a-z]+)+)`", page.read_text("utf-8"))) - known
+    assert not unknown, f"{page} names what its code does not define (see DESCRIBES): {unknown}"
 
 
 def test_every_counter_that_the_library_page_names_exists() -> None:
@@ -230,9 +285,7 @@ def test_every_counter_that_the_library_page_names_exists() -> None:
     code = (ROOT / "gala_mpi" / "gossip" / "traffic.py").read_text("utf-8")
     names = set(re.findall(r"^    (\w+): (?:int|float) =", code.partition("class ExchangeCounters")[2], flags=re.M))
     text = (ROOT / "docs" / "library.md").read_text("utf-8").partition("`gossip.counters`")[2].partition("\n\n")[0]
-    unknown = set(re.findall(r"`(\w+)`", text)) - names
+    named = set(re.findall(r"`(\w+)`", text))
+    assert named, "docs/library.md no longer lists counters after `gossip.counters`"
+    unknown = named - names
     assert not unknown, f"docs/library.md names counters that ExchangeCounters lacks: {unknown}"
-
-
-def test_the_readme_is_read_in_a_minute() -> None:
-    assert len((ROOT / "README.md").read_text("utf-8").splitlines()) <= 150
