@@ -25,15 +25,15 @@ commands, each with a --help of its own:
              mpirun -n 4 gala-mpi train --resume runs/pong
   doctor     examine MPI, the nodes and the file system before a run
              mpirun -n 4 gala-mpi doctor
-  status     say whether runs go on, or how they have ended
+  status     show whether runs are active, or how they ended
              gala-mpi status runs/pong
-  watch      show a run while it goes on: its curves, its ranks, and what has happened
+  watch      monitor a run live: curves, ranks and events
              gala-mpi watch runs/pong
   eval       measure the return of a run's policy, or record a video
              gala-mpi eval runs/pong --video pong.mp4
   export     write a run's policy for programs without this package
              gala-mpi export runs/pong --out policy.onnx
-  topology   describe and draw who sends to whom
+  topology   describe and draw a communication graph
              gala-mpi topology hierarchical --size 16 --ranks-per-node 4 --draw graph.png
   bench      measure what an exchange costs, beside memcpy and all-reduce
              mpirun -n 2 gala-mpi bench
@@ -57,7 +57,7 @@ def main() -> NoReturn:
     if "--help" in rest or "-h" in rest:
         sys.exit(_help(command, rest))
     if command == "train" and rest and not rest[0].startswith("-"):
-        sys.exit(refuse_once(UsageError(f"{rest[0]!r} is no command; allowed: {', '.join(COMMANDS)}")))
+        sys.exit(refuse_once(UsageError(f"{rest[0]!r} is not a command; choose from {', '.join(COMMANDS)}")))
     sys.exit(COMMANDS[command](rest))
 
 

@@ -44,7 +44,7 @@ def _fraction(section: object, *names: str) -> None:
 
 @dataclass(frozen=True)
 class EnvironmentConfig:
-    """The task and its simulators. The Atari settings act on ids that begin with ALE/ only."""
+    """The environment and its instances (simulators). The Atari settings act on ids that begin with ALE/ only."""
 
     env: str = "ALE/Pong-v5"
     """Gymnasium id: an Atari game (ALE/Pong-v5), a MinAtar game (MinAtar/Breakout-v1), or any other that is registered
@@ -90,7 +90,7 @@ class EnvironmentConfig:
     """Atari: probability that the emulator repeats the previous action. Off by default, although ALE/*-v5 registers
     0.25."""
     max_frames: int = 108_000
-    """Atari: emulator frames after which a game is truncated."""
+    """Atari: emulator frames after which an episode is truncated."""
     simulator_timeout_s: float = 600.0
     """Seconds that a rollout may take. The rank ends with an error if a rollout takes longer."""
 
@@ -142,7 +142,7 @@ NETWORKS = ("auto", "mlp", "gala-cnn", "nature-cnn", "small-cnn", "impala")
 
 @dataclass(frozen=True)
 class PolicyConfig:
-    """The network that acts and is learned."""
+    """The policy and value network."""
 
     network: str = "auto"
     """The network that turns observations into features. auto: mlp for numbers, gala-cnn for images of at least 36 x 36
@@ -201,7 +201,7 @@ class LearnerConfig:
     """linear: the learning rate falls to zero by the end of the budget; cooldown: it does so within the last fifth of
     the budget; none: it does not fall."""
     gamma: float = 0.99
-    """Discount for each step."""
+    """Discount factor."""
     gae_lambda: float = 1.0
     """Lambda of generalised advantage estimation. 1 gives n-step returns; lower values trust the learned value more."""
     entropy_weight: float = 0.01
@@ -211,7 +211,7 @@ class LearnerConfig:
     value_weight: float = 0.5
     """Weight of the squared error of the value in the loss."""
     max_grad_norm: float = 0.5
-    """Greatest norm of the gradient. A longer gradient is scaled down to it."""
+    """Gradient clipping: a gradient with a larger norm is scaled down to this."""
     optimiser: Literal["rmsprop", "rmsprop-tf", "adam"] = "rmsprop"
     """rmsprop: RMSprop as in torch; rmsprop-tf: RMSprop as in TensorFlow 1, whose first steps are much smaller; adam:
     Adam. Another optimiser may need another learning rate."""
@@ -280,7 +280,7 @@ class ExchangeConfig:
     """gossip: average whole policies with neighbours, without waiting; allreduce: average gradients over all ranks at
     every update (synchronous A2C); none: independent agents."""
     topology: str = "auto"
-    """Who sends to whom under gossip: auto, another name that `gala-mpi topology --help` lists, or the path of an edge
+    """Communication graph for gossip: auto, another name that `gala-mpi topology --help` lists, or the path of an edge
     list. auto is ring for up to 8 ranks. For more it is hierarchical if several nodes have several ranks each, else
     one-peer-exponential. `gala-mpi topology` describes and draws each topology."""
     max_staleness: int | None = None
@@ -293,10 +293,10 @@ class ExchangeConfig:
     """Number format of the parameters in messages to neighbours."""
     delivery: Literal["auto", "inline", "background", "device"] = "auto"
     """How messages are sent. inline: the learner sends them itself, within a node through shared memory;
-    background: a communication thread sends them; auto: inline to neighbours on the same node, background to others;
+    background: a progress thread sends them; auto: inline to neighbours on the same node, background to others;
     device: as auto, but from GPU to GPU within a node. device has not been tried on a GPU yet."""
     on_divergence: Literal["adopt", "stop"] = "adopt"
-    """What a rank does if its parameters are no longer finite. adopt: it goes on with a neighbour's parameters; stop:
+    """What a rank does if its parameters are no longer finite. adopt: it takes a neighbour's parameters; stop:
     it ends its part of the run. It never sends such parameters."""
 
     def __post_init__(self) -> None:
@@ -398,13 +398,13 @@ class TrainConfig:
         if self.learner.algorithm != "ppo":
             return
         if self.policy.core != "none" and parts > simulators:
-            allowed = f"at most the simulators of a rank, {simulators}: with --core a part has whole games"
+            allowed = f"at most the simulators of a rank, {simulators}: with --core a minibatch holds whole sequences"
             raise ConfigError("minibatches", parts, allowed)
         # The advantage of a single step, standardised, is zero.
         steps = self.learner.rollout_steps * simulators
         if 2 * parts > steps:
             allowed = f"at most {steps // 2}, as a rollout has {steps} steps (--rollout-steps x --simulators)"
-            raise ConfigError("minibatches", parts, f"{allowed} and each part needs two")
+            raise ConfigError("minibatches", parts, f"{allowed} and each minibatch needs two")
 
     @property
     def code(self) -> list[tuple[str, str]]:

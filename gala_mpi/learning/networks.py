@@ -122,7 +122,7 @@ def _body(
         return make_user_module(name, observations.space, shape, generator)
     mixed = not observations.plain and any(part.sides is not None for part in observations.parts)
     if len(shape) == 1 and not mixed and name not in ("auto", MLP):
-        raise ConfigError("network", name, f"auto or {MLP} for a task without images")
+        raise ConfigError("network", name, f"auto or {MLP} for an environment without images")
     first: list[nn.Module] = []
     width = math.prod(shape)
     try:

@@ -45,7 +45,7 @@ def make_user_module(
     module_name, _, function = name.partition(":")
 
     def refuse(why: str) -> ConfigError:
-        return ConfigError("network", name, f"module:function that makes an nn.Module, but {why}")
+        return ConfigError.because("network", f"{name}: {why}")
 
     seed = int(torch.randint(2**62, (), generator=generator))
     inputs = torch.zeros(2, *shape)
@@ -56,11 +56,11 @@ def make_user_module(
             with user_code(lambda: f"making the network {name}"):
                 module = getattr(imported, function)(space)
                 if not isinstance(module, nn.Module):
-                    raise refuse(f"it gave {type(module).__name__}")
+                    raise refuse(f"it gave {type(module).__name__}, not an nn.Module")
                 # Layers that find out their width by themselves do so now.
                 features = module(inputs)
                 if part := _unfit(module):
-                    why = "a run keeps float32 parameters that are learned, and nothing else that changes outputs"
+                    why = "outputs may depend only on trainable float32 parameters, so remove or replace it"
                     raise refuse(f"its {part}: {why}")
     except (ConfigError, EndedProgramError):
         raise

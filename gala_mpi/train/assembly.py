@@ -187,7 +187,7 @@ def _around(
     metrics = Metrics(recorder, config, flat, exchange, stopwatch, origin.time_s, watch)
     journal = Journal(recorder, comm.rank, zero_s, origin.update)
     if info.segment:
-        journal.tell("resumed", "; ".join(origin.lines) or "begins anew, as there was no checkpoint")
+        journal.tell("resumed", "; ".join(origin.lines) or "starts from scratch: there was no checkpoint")
     gauges = _make_gauges(config, comm, courier, device, journal)
     chosen = [*_setting_lines(config, comm, device), *chosen]
     return Rank(simulators, courier, parts, checkpointer, recorder, metrics, journal, gauges, origin, zero_s, chosen)
@@ -345,13 +345,13 @@ def _find_checkpoints(
     )
     if resumption is None and info.before.ended:
         # Each start writes one before its first update, and none is said to have ended in order if it could not.
-        raise ConfigError("resume", str(info.folder), "a run whose checkpoints are still there, as it ended in order")
+        raise ConfigError.because("resume", f"the checkpoints of {info.folder} are missing; restore them")
     if comm.rank == 0:
         if resumption is None:
-            log.warning("%s holds no checkpoint: the run begins anew", info.folder)
+            log.warning("%s holds no checkpoint: the run starts from scratch", info.folder)
         elif resumption.size_before != comm.size:
             log.warning(
-                "changed: ranks from %d to %d: rank r goes on from rank r modulo %d; "
+                "changed: ranks from %d to %d: rank r resumes from rank r modulo %d; "
                 "learning rate %g (after the warm-up, before decay)",
                 resumption.size_before,
                 comm.size,
@@ -366,10 +366,10 @@ def _go_on(comm: Intracomm, resumption: Resumption, checkpointer: Checkpointer, 
     go_on = comm.allgather(checkpointer.restore(resumption))
     updates = [update for update in resumption.updates if update < LARGEST_COUNT]
     between = f"updates {min(updates):,} to {max(updates):,}"
-    lines = [f"goes on from {board.total_steps:,} steps (checkpoints of {between})"]
+    lines = [f"resumes from {board.total_steps:,} steps (checkpoints of {between})"]
     if anew := [rank for rank, whether in enumerate(go_on) if not whether]:
         which = "all ranks" if len(anew) == comm.size else f"rank {', '.join(map(str, anew))}"
-        lines += [f"simulators, and what their wrappers have learned, begin anew on {which}"]
+        lines += [f"simulators and their wrappers are reset on {which}"]
     return Origin(
         update=resumption.learner.facts.update,
         agent_steps=resumption.agent_steps[comm.rank],

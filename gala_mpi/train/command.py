@@ -6,6 +6,7 @@ import gc
 import itertools
 import logging
 import os
+import shlex
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -55,7 +56,7 @@ if TYPE_CHECKING:
 LONGEST_FOLDER = 3900
 # Between the first rank that starts and the last: loading torch from a busy network file system takes minutes.
 START_WITHIN_S = 900.0
-LATE = "the start of the run: some rank has not come within {:g} s"
+LATE = "the start of the run: a rank did not arrive within {:g} s"
 REPEATED = {"env_kwargs": "--env-kwargs", "import_": "--import", "wrapper": "--wrapper"}
 LOSES_STATISTICS = {
     "NormalizeObservation": "--normalise-observations",
@@ -168,7 +169,7 @@ def _refuse_singletons(comm: MPI.Intracomm) -> None:
     from gala_mpi.mpi.window import library_version
 
     for finding in singletons(launch(os.environ), comm.size, library_version()):
-        raise UsageError(f"{finding.message}; what helps: {finding.fix} (gala-mpi doctor tells more)")
+        raise UsageError(f"{finding.message}; fix: {finding.fix} (see gala-mpi doctor)")
 
 
 def _count_nodes(comm: MPI.Intracomm) -> int:
@@ -221,7 +222,7 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
         limit = f"the scaled rate is at --learning-rate-max, {learner.learning_rate_max:g}, once its warm-up is over"
         yield ("--learning-rate",), limit
     if not is_atari(env):
-        yield OF_ATARI, f"{env} is no Atari game"
+        yield OF_ATARI, f"{env} is not an Atari game"
     if policy.core == "none":
         yield ("--core-size",), "--core is none"
     if ":" in policy.network:
@@ -250,8 +251,7 @@ def parse(args: list[str]) -> TrainConfig:
     # No file may choose what code runs.
     if unnamed := [f"{option} {value}" for option, value in before.code if value not in _all(args, option)]:
         name, value = ("preset", preset) if preset is not None else ("resume", resume)
-        allowed = f"one whose environment needs no import, or {' '.join(unnamed)} beside it to allow it"
-        raise ConfigError(name, value, allowed)
+        raise ConfigError.because(name, f"{value} uses your own code; add {' '.join(unnamed)} to allow the import")
     # What is given again and again would be added to what the file has.
     given: dict[str, Any] = {field: () for field, option in REPEATED.items() if _all(args, option)}
     before = replace(before, environment=replace(before.environment, **given))
@@ -292,9 +292,9 @@ def check(config: TrainConfig, size: int) -> TrainConfig:
     """
     name, per_simulator = config.exchange.topology, config.environment.ranks_per_simulator
     if per_simulator > 1 and is_atari(config.environment.env):
-        raise ConfigError("ranks_per_simulator", per_simulator, "1 for an Atari game: its emulator is no MPI program")
+        raise ConfigError("ranks_per_simulator", per_simulator, "1 for an Atari game: the emulator does not use MPI")
     if per_simulator > 1 and config.environment.workers:
-        allowed = "0 with --ranks-per-simulator: processes of a rank have no part in MPI"
+        allowed = "0 with --ranks-per-simulator: worker processes cannot use MPI"
         raise ConfigError("workers", config.environment.workers, allowed)
     if size % per_simulator:
         raise ConfigError("ranks_per_simulator", per_simulator, f"a divisor of the job's number of ranks, {size}")
@@ -305,24 +305,21 @@ def check(config: TrainConfig, size: int) -> TrainConfig:
     _refuse_lost_statistics(config)
     check_environment(config.environment)
     if config.record.tensorboard and find_spec("tensorboard") is None:
-        raise ConfigError("tensorboard", True, "TensorBoard to be installed: pip install 'gala-mpi[tensorboard]'")
+        raise ConfigError.because("tensorboard", "requires TensorBoard: pip install 'gala-mpi[tensorboard]'")
     out, resume = config.record.out, config.run.resume
     if out is not None and resume is not None:
-        raise ConfigError("out", str(out), "nothing with --resume: the run stays in its folder")
+        raise ConfigError.because("out", "--out and --resume are mutually exclusive; a resumed run keeps its folder")
     if resume is not None:
         run_id_of(resume)
     if out is not None:
         with reaching("out", out):
             if len(os.fsencode(out.absolute())) > LONGEST_FOLDER:
-                raise ConfigError("out", str(out), f"a path of at most {LONGEST_FOLDER} bytes: names come below it")
+                raise ConfigError("out", str(out), f"a path of at most {LONGEST_FOLDER} bytes")
             if out.exists() and not out.is_dir():
                 raise ConfigError("out", str(out), "a folder, not a file")
             if out.is_dir() and holds_a_run(out):
-                raise ConfigError(
-                    "out",
-                    str(out),
-                    "a folder that holds no run yet (--resume goes on with one); else remove it, or name another",
-                )
+                remedy = "continue it with --resume, remove it, or choose another folder"
+                raise ConfigError.because("out", f"{str(out)!r} already holds a run; {remedy}")
     return config
 
 
@@ -331,8 +328,8 @@ def _refuse_lost_statistics(config: TrainConfig) -> None:
     for wrapper in config.environment.wrapper if config.run.resume is None else ():
         module, _, name = wrapper.partition(":")
         if module.startswith("gymnasium.") and name in LOSES_STATISTICS:
-            why = "the statistics of such a wrapper are neither shared nor saved with the policy"
-            raise ConfigError("wrapper", wrapper, f"{LOSES_STATISTICS[name]}: {why}")
+            why = f"the running statistics of {wrapper} are neither shared between ranks nor saved with the policy"
+            raise ConfigError.because("wrapper", f"{why}; use {LOSES_STATISTICS[name]} instead")
 
 
 def _check_kept(config: TrainConfig) -> None:
@@ -347,7 +344,7 @@ def _check_kept(config: TrainConfig) -> None:
                 raise ConfigError(name.rstrip("_"), text, "a text in UTF-8: it is kept in the run's folder")
     if len(as_toml(config).encode()) > CONFIG_BYTES:
         name, value = max(kept.items(), key=lambda item: len(str(item[1])))
-        allowed = f"less text: all settings together may take {CONFIG_BYTES:,} bytes (a file's name can stand for it)"
+        allowed = f"less text: all settings together may take {CONFIG_BYTES:,} bytes (pass large data in a file)"
         raise ConfigError(name.rstrip("_"), f"{str(value)[:40]}...", allowed)
 
 
@@ -387,18 +384,18 @@ def _farewell(summary: Summary, info: RunInfo, config: TrainConfig, nodes: int, 
     if summary.unwritten:
         ranks = ", ".join(map(str, summary.unwritten))
         missed += (
-            f"ranks that could not write all metrics, or their last checkpoint: {ranks} (make room there, or put the "
-            "folder back)\n"
+            f"ranks that could not write all metrics, or their last checkpoint: {ranks} (free disk space, or restore "
+            "the folder)\n"
         )
     missed += f"ranks that diverged: {', '.join(map(str, summary.diverged))}\n" if summary.diverged else ""
     if taken_over or not info.folder.is_dir():
         onward = ""
     elif summary.stopped or left > 0:
         # A module is imported only if the command line names it.
-        named = "".join(f" {option} {value}" for option, value in config.code)
-        onward = f"; go on with --resume {info.folder}{named}"
+        named = "".join(f" {option} {shlex.quote(value)}" for option, value in config.code)
+        onward = f"; continue with --resume {shlex.quote(str(info.folder))}{named}"
     else:
-        onward = "" if summary.new_steps else f"; all {config.run.total_steps:,} steps were taken before: --total-steps"
+        onward = "" if summary.new_steps else f"; all {config.run.total_steps:,} steps are done: raise --total-steps"
     steps = f"{summary.total_steps:,} steps" + (f", {summary.new_steps:,} of them" if info.segment else "")
     return missed + (
         f"{ended}: {steps} in {summary.seconds:,.1f} s ({speed:,.0f} steps/s), {returns}, "

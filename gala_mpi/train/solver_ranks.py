@@ -225,7 +225,7 @@ def follow(comm: MPI.Intracomm, watchdog: Watchdog, timeout_s: float) -> int:
     code: int | None = None
     limit_s = SILENT_FOR_S + timeout_s
     while True:
-        with watchdog.limit(limit_s, f"no call has come, or ended, for {limit_s:g} s: this rank's leader is dead"):
+        with watchdog.limit(limit_s, f"no call arrived or finished in {limit_s:g} s: this rank's leader is dead"):
             wait_until(comm.Iprobe, math.inf)
             told: Call | int | None = comm.recv()
             if isinstance(told, int):
@@ -268,14 +268,14 @@ def in_groups(
     if not may_call_from_threads():
         fix = thread_level("less", 2, library_version(), os.environ).fix
         raise UsageError(f"--ranks-per-simulator: this MPI does not grant MPI_THREAD_MULTIPLE; fix: {fix}")
-    with watchdog.limit(SILENT_FOR_S, f"the start of the run: some rank has not come within {SILENT_FOR_S:g} s"):
+    with watchdog.limit(SILENT_FOR_S, f"the start of the run: a rank did not arrive within {SILENT_FOR_S:g} s"):
         group, leaders = part(comm, config.ranks_per_simulator)
     if group.rank > 0:
         return follow(group, watchdog, config.simulator_timeout_s)
     leader = Leader(group, config.simulator_timeout_s)
 
     def end(code: int) -> None:
-        with watchdog.limit(SILENT_FOR_S + config.simulator_timeout_s, "the end: some rank has not come"):
+        with watchdog.limit(SILENT_FOR_S + config.simulator_timeout_s, "the end: a rank did not arrive"):
             # A launcher may crash if a job is aborted while some ranks end (Open MPI 5.0.11).
             if not all(leaders.allgather(leader.end(code))):
                 leave(code, speaks=leaders.rank == 0)

@@ -419,19 +419,19 @@ def tasks() -> Iterator[None]:
         ("no such task", "Gymnasium id"),
         ("ALE/NoSuchGame-v5", "known game"),
         ("ALE/Pong-ram-v5", "known game"),
-        ("Words-v0", "a task whose observations are a Box of numbers, Discrete"),
-        ("Steps-v0", "a task whose actions are Discrete"),
+        ("Words-v0", "observation is a Text, which is not supported"),
+        ("Steps-v0", "convert it with a --wrapper to Discrete"),
     ],
 )
 def test_tasks_that_cannot_be_served_are_refused_by_name(env: str, expected: str) -> None:
     with pytest.raises(ConfigError) as refusal:
         make_simulators(EnvironmentConfig(env=env, simulators=2), threads=1)
-    assert f"--env: {env!r}" in str(refusal.value) and expected in str(refusal.value)
+    assert str(refusal.value).startswith("--env: ") and env in str(refusal.value) and expected in str(refusal.value)
 
 
 def test_unknown_tasks_are_refused_before_one_is_made() -> None:
     for env in ("NoSuchTask-v1", "ALE/NoSuchGame-v5"):
-        with pytest.raises(ConfigError, match=f"--env: '{env}'"):
+        with pytest.raises(ConfigError, match=f"--env: invalid value '{env}'"):
             check_environment(EnvironmentConfig(env=env))
 
 
@@ -464,7 +464,8 @@ def test_values_that_are_not_finite_are_refused_by_name(mode: AutoresetMode, nam
         return observations, rewards, terminated, truncated, info
 
     env.reset, env.step = broken_reset, broken_step  # type: ignore[method-assign]
-    with pytest.raises(SimulatorError, match=r"simulator \d of this rank gave .* not finite"):
+    fault = "overflows float32" if "beyond" in name else "not finite"
+    with pytest.raises(SimulatorError, match=rf"simulator \d of this rank gave .* {fault}"):
         simulators.reset(1)
         for _ in range(20):
             simulators.step(np.zeros((2, 1), np.int64))

@@ -212,16 +212,16 @@ def test_a_layer_whose_dropout_is_0_is_taken() -> None:
     ("network", "space", "complaint"),
     [
         ("nature-cnn", spaces.Box(0, 255, (10, 10, 4), np.uint8), "images of 10 x 10, which are too small"),
-        ("impala", spaces.Discrete(3), "auto or mlp for a task without images"),
+        ("impala", spaces.Discrete(3), "auto or mlp for an environment without images"),
         ("test_networks:broken", spaces.Discrete(3), r"of inputs \(2, 3\) it makes torch.float32 \(6,\)"),
         ("test_networks:with_statistics", spaces.Discrete(3), "1.running_mean is a buffer"),
         ("test_networks:with_dropout", spaces.Discrete(3), "1 has dropout"),
         ("test_networks:with_hidden_dropout", spaces.Discrete(3), "attention has dropout"),
         ("test_networks:missing", spaces.Discrete(3), "AttributeError.*missing"),
-        ("no_module:at_all", spaces.Discrete(3), "is its folder on PYTHONPATH"),
-        ("test_networks:generator", spaces.Discrete(3), "but it "),
+        ("no_module:at_all", spaces.Discrete(3), "or set PYTHONPATH"),
+        ("test_networks:generator", spaces.Discrete(3), "it failed on inputs"),
     ],
 )
 def test_a_network_that_does_not_fit_is_refused(network: str, space: spaces.Space, complaint: str) -> None:
-    with pytest.raises(ConfigError, match=f"^--network: invalid value '{network}'; .*{complaint}"):
+    with pytest.raises(ConfigError, match=f"^--network: (invalid value ')?{network}[':].*{complaint}"):
         policy_for(space, spaces.Discrete(2), generator(), network=network)

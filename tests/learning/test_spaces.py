@@ -137,19 +137,19 @@ def test_types_that_torch_has_are_served(dtype: type) -> None:
 
 @pytest.mark.parametrize("dtype", [np.longdouble, np.dtype(">f4"), np.dtype(">i8")])
 def test_types_that_torch_lacks_are_refused(dtype: Any) -> None:
-    with pytest.raises(SpaceError, match="of a type that torch has"):
+    with pytest.raises(SpaceError, match="which torch lacks; convert it to float32"):
         Observations.of(Dict(a=Box(0, 1, (2,), dtype)))
 
 
 @pytest.mark.parametrize("space", [spaces.Text(3), Dict(a=spaces.Graph(Discrete(2), None)), Box(0, 1, (0,))])
 def test_what_cannot_be_shown_is_refused_with_what_can(space: Space) -> None:
-    with pytest.raises(SpaceError, match="a Box of numbers, Discrete, MultiDiscrete, MultiBinary, or a Dict or Tuple"):
+    with pytest.raises(SpaceError, match=r"^observation.* --wrapper .*Box, Discrete, .*Dict or Tuple"):
         Observations.of(space)
 
 
 @pytest.mark.parametrize("space", [Dict(a=Discrete(2)), Box(0, 9, (2,), np.int64), Box(0, 1, (0,))])
 def test_what_cannot_be_chosen_is_refused_with_what_can(space: Space) -> None:
-    with pytest.raises(SpaceError, match="Discrete, MultiDiscrete, MultiBinary or a Box of real numbers, not"):
+    with pytest.raises(SpaceError, match="Discrete, MultiDiscrete, MultiBinary or a Box of floats"):
         Actions.of(space)
 
 

@@ -133,16 +133,19 @@ def test_a_minatar_game_owes_nothing_to_the_one_before() -> None:
 @pytest.mark.parametrize(
     ("settings", "said"),
     [
-        ({"env": "odd_tasks:Odd-v1"}, "--env: 'odd_tasks:Odd-v1'"),
-        ({"import_": ("no_such_module",)}, "--import: 'no_such_module' .* a module that can be imported"),
-        ({"import_": ("odd_tasks.py",)}, "--import: 'odd_tasks.py' .* the name of a module, such as my_tasks"),
-        ({"wrapper": ("odd_tasks",)}, "--wrapper: 'odd_tasks' .* module:callable"),
+        ({"env": "odd_tasks:Odd-v1"}, "--env: invalid value 'odd_tasks:Odd-v1'"),
+        ({"import_": ("no_such_module",)}, "--import: invalid value 'no_such_module'.* a module that can be imported"),
+        (
+            {"import_": ("odd_tasks.py",)},
+            "--import: invalid value 'odd_tasks.py'.* the name of a module, such as my_tasks",
+        ),
+        ({"wrapper": ("odd_tasks",)}, "--wrapper: invalid value 'odd_tasks'.* module:callable"),
         ({"wrapper": ("odd_tasks:Loudest",)}, "--wrapper: .* something in odd_tasks that can be called"),
         ({"wrapper": ("odd_tasks:nothing",)}, "--wrapper odd_tasks:nothing gave None"),
         ({"env_kwargs": ("width=3",)}, "simulator 0 of this rank cannot be made .*width"),
-        ({"env": "ALE/Pong-v5", "env_kwargs": (), "workers": 2}, "--workers: 2 .* 0 for Atari"),
-        ({"env": "ALE/Pong-v5", "env_kwargs": (), "wrapper": ("odd_tasks:Louder",)}, "--wrapper: .* nothing for Atari"),
-        ({"env": "MinAtar/Pong-v1"}, "--env: 'MinAtar/Pong-v1'"),
+        ({"env": "ALE/Pong-v5", "env_kwargs": (), "workers": 2}, "--workers: not available for ALE/"),
+        ({"env": "ALE/Pong-v5", "env_kwargs": (), "wrapper": ("odd_tasks:Louder",)}, "--wrapper: not avail.* PongNo"),
+        ({"env": "MinAtar/Pong-v1"}, "--env: invalid value 'MinAtar/Pong-v1'"),
     ],
 )
 def test_settings_that_do_not_fit_the_task_are_refused(settings: dict[str, Any], said: str) -> None:
@@ -152,7 +155,7 @@ def test_settings_that_do_not_fit_the_task_are_refused(settings: dict[str, Any],
 
 def test_without_minatar_its_games_are_refused_with_the_way_to_get_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(__import__("sys").modules, "minatar.gym", None)
-    with pytest.raises(ConfigError, match=r"--env: 'MinAtar/Breakout-v1' .* pip install 'gala-mpi\[minatar\]'"):
+    with pytest.raises(ConfigError, match=r"--env: MinAtar/Breakout-v1 requires .* pip install 'gala-mpi\[minatar\]'"):
         check_environment(EnvironmentConfig(env="MinAtar/Breakout-v1"))
 
 
@@ -165,8 +168,7 @@ def test_without_its_simulator_a_task_is_refused_with_the_way_to_get_it(
     monkeypatch.setattr("importlib.util.find_spec", lambda _name: None)
     with pytest.raises(ConfigError) as refused:
         check_environment(EnvironmentConfig(env=env))
-    allowed = f"{module} to be installed: pip install 'gala-mpi[{extra}]'"
-    assert str(refused.value) == f"--env: invalid value '{env}'; expected {allowed}"
+    assert str(refused.value) == f"--env: {env} requires {module}: pip install 'gala-mpi[{extra}]'"
 
 
 @pytest.mark.parametrize(
@@ -177,7 +179,7 @@ def test_without_its_simulator_a_task_is_refused_with_the_way_to_get_it(
         ("CartPole-v7", "CartPole-v0 or CartPole-v1"),
         ("MountainCra-v0", "MountainCar-v0"),
         ("odd_tasks:odd", "Odd-v0"),
-        ("odd_tasks:Nothing-v0", "an id that odd_tasks registers "),
+        ("odd_tasks:Nothing-v0", "an id that odd_tasks registers, or a class"),
         ("Nothing-v0", "a Gymnasium id such as "),
     ],
 )

@@ -236,7 +236,7 @@ def test_simulators_that_the_learner_cannot_serve_are_closed(monkeypatch: pytest
             closed.append(self._number)
 
     monkeypatch.setattr(gymnasium, "make", lambda _env, **_: Whole(len(closed)))
-    with pytest.raises(ConfigError, match="actions are Discrete"):
+    with pytest.raises(ConfigError, match=r"action space .* is not supported"):
         make_simulators(EnvironmentConfig(env="CartPole-v1", simulators=3), threads=1)
     assert len(closed) == 3
 
@@ -305,7 +305,9 @@ def test_what_float32_cannot_hold_is_told_as_it_was_given(value: float, said: st
     simulators = Simulators(SerialVectorEnv(makers))
     simulators.reset(1)
     simulators.step(np.zeros((2, 1), np.int64))
-    with pytest.raises(SimulatorError, match=f"simulator 1 of this rank gave observations that are not finite.*{said}"):
+    with pytest.raises(
+        SimulatorError, match=f"simulator 1 of this rank gave observations .* (not finite|overflows float32).*{said}"
+    ):
         simulators.step(np.zeros((2, 1), np.int64))
 
 
@@ -315,9 +317,7 @@ def test_rewards_whose_returns_have_no_square_are_refused(reward: float, refused
     simulators.reset(1)
     simulators.step(np.zeros((2, 1), np.int64))
     if refused:
-        with pytest.raises(
-            SimulatorError, match=r"simulator 1 of this rank gave rewards that are not finite in float32, .*1e\+"
-        ):
+        with pytest.raises(SimulatorError, match=r"simulator 1 of this rank gave rewards .* overflows float32 .*1e\+"):
             simulators.step(np.zeros((2, 1), np.int64))
     else:
         assert simulators.step(np.zeros((2, 1), np.int64)).rewards.tolist() == pytest.approx([1, reward])

@@ -32,17 +32,17 @@ COMMAND = ("-m", "gala_mpi", "train", "--preset", "cartpole")
 @pytest.mark.parametrize(
     ("args", "named"),
     [
-        (["--env", "NoSuchTask-v1"], "--env: 'NoSuchTask-v1'"),
-        (["--env", "ALE/NoSuchGame-v5"], "--env: 'ALE/NoSuchGame-v5'"),
-        (["--network", "impala"], "--network: 'impala'"),
-        (["--preset", "none-such"], "--preset: 'none-such'"),
-        (["--topology", "moebius"], "--topology: 'moebius'"),
-        (["--simulators", "0"], "--simulators: 0"),
+        (["--env", "NoSuchTask-v1"], "--env: invalid value 'NoSuchTask-v1'"),
+        (["--env", "ALE/NoSuchGame-v5"], "--env: invalid value 'ALE/NoSuchGame-v5'"),
+        (["--network", "impala"], "--network: invalid value 'impala'"),
+        (["--preset", "none-such"], "--preset: invalid value 'none-such'"),
+        (["--topology", "moebius"], "--topology: invalid value 'moebius'"),
+        (["--simulators", "0"], "--simulators: invalid value 0"),
         (["--total-steps", "-5"], "--total-steps: -5"),
         (["--out", "taken"], "--out: 'taken'"),
-        (["--out", "file.txt"], "--out: 'file.txt'"),
-        (["--out", "file.txt/below"], "--out: 'file.txt/below'"),
-        (["--out", "a" * 300], "--out: 'aaa"),
+        (["--out", "file.txt"], "--out: invalid value 'file.txt'"),
+        (["--out", "file.txt/below"], "--out: invalid value 'file.txt/below'"),
+        (["--out", "a" * 300], "--out: invalid value 'aaa"),
         (["--no-such-flag"], "--no-such-flag"),
     ],
     ids=lambda value: value[-1] if isinstance(value, list) else "",
@@ -154,7 +154,7 @@ def test_help_of_an_unknown_preset_is_one_line(capsys: pytest.CaptureFixture[str
         patch.setattr(sys, "argv", ["gala-mpi", "train", "--preset", "nope", "--help"])
         cli.main()
     said = capsys.readouterr().err
-    assert said.startswith("gala-mpi: error: --preset: 'nope'") and len(said.splitlines()) == 1
+    assert said.startswith("gala-mpi: error: --preset: invalid value 'nope'") and len(said.splitlines()) == 1
 
 
 @pytest.mark.check

@@ -160,7 +160,7 @@ def test_a_start_that_is_ended_from_outside_can_be_gone_on_with(one_mpi: Mpi, ta
     again = one_mpi.run(2, *TRAIN, *SHORT, "--out", str(run), env=doing(""), timeout_s=90)
     assert again.returncode == 2 and "(--resume goes on with one)" in again.stderr, again.stderr
     anew = one_mpi.run(2, *TRAIN, *SHORT, "--resume", str(run), env=doing(""), timeout_s=90)
-    assert anew.returncode == 0 and "the run begins anew" in anew.stderr, anew.stderr
+    assert anew.returncode == 0 and "the run starts from scratch" in anew.stderr, anew.stderr
 
 
 @pytest.mark.parametrize("task", ["reset:set torch", "step:close output"])
@@ -178,7 +178,7 @@ def test_a_task_that_does_not_begin_is_refused_again_and_again(
         done = one_mpi.run(size, *TRAIN, *SHORT, "--out", str(tmp_path / "run"), env=doing(task), timeout_s=90)
         assert done.returncode == 2, done.stderr
         said = [line for line in done.stderr.splitlines() if line.startswith("gala-mpi: error:")]
-        assert len(said) == 1 and "--env: 'tasks:Task-v0'" in said[0]
+        assert len(said) == 1 and "--env: tasks:Task-v0: " in said[0]
         assert "ValueError: the level is missing" in said[0] and "tasks.py:" in said[0]
         assert "Traceback" not in done.stderr and list(tmp_path.iterdir()) == []
 
