@@ -323,7 +323,7 @@ def test_what_a_killed_run_left_under_this_process_number_is_removed_or_told(
     assert sorted(path.name for path in tmp_path.iterdir()) == sorted(names[2:])
     (tmp_path / names[0]).mkdir()  # which cannot be unlinked either
     said = storage.way_barred(0xAB)
-    assert str(tmp_path / names[0]) in said and (tmp_path / names[0]).owner() in said and "start again" in said
+    assert str(tmp_path / names[0]) in said and (tmp_path / names[0]).owner() in said and "fix: retry" in said
 
 
 def test_a_full_or_a_fleeting_file_system_is_told() -> None:
@@ -397,6 +397,7 @@ def test_between_gpus_that_are_not_nvidias_messages_take_no_way_of_their_own(mon
     torch = pytest.importorskip("torch")
     for name in ("gpus_present", "torch_devices"):
         monkeypatch.setattr(devices, name, lambda *_: 1)
+    monkeypatch.setattr(devices, "kernel_fault", lambda _: None)
     monkeypatch.setattr(torch.version, "hip", "6.4")
     assert devices.gpu_of(0) is None
 

@@ -166,7 +166,7 @@ def test_a_job_that_is_preempted_goes_on_later(site: Site, mpis: dict[str, Mpi],
     assert slurm.exit_code(urgent) == 0
     # By checkpoints that the ranks have written when they were told. They had the time to end in order.
     site.says(job, "goes on from")
-    assert "stopped (SIG" in site.log(job) and "has not ended in order" not in site.log(job), site.log(job)
+    assert "stopped (SIG" in site.log(job) and "did not exit cleanly" not in site.log(job), site.log(job)
     assert re.search(r"goes on from [1-9]", site.log(job)), site.log(job)
 
 
