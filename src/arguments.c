@@ -98,6 +98,17 @@ struct taken *take_float32(struct held *held, PyObject *object, const char *name
     return take_aligned(held, object, name, "f", access);
 }
 
+void *take_exactly(struct held *held, PyObject *object, const char *name, const char *formats, size_t count,
+                   enum access access)
+{
+    struct taken *taken = take_aligned(held, object, name, formats, access);
+    if (taken == NULL || (access == WRITE && refuse_overlap_with_earlier(held, taken) < 0))
+        return NULL;
+    if (items_in(taken) != count)
+        return PyErr_Format(PyExc_ValueError, "%s: expected %zu values, got %zu", name, count, items_in(taken));
+    return taken->view.buf;
+}
+
 int take_integer(PyObject *object, const char *name, long long low, long long high, long long *value)
 {
     int overflow = 0;

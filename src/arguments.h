@@ -70,6 +70,18 @@ static inline size_t floats_in(const struct taken *taken)
     return (size_t)taken->view.len / sizeof(float);
 }
 
+static inline size_t items_in(const struct taken *taken)
+{
+    return (size_t)(taken->view.len / taken->view.itemsize);
+}
+
+/* The formats of int64 values. */
+#define INT64 (sizeof(long) == 8 ? "lq" : "q")
+
+/* The memory of an aligned buffer of exactly `count` items. One that is written may overlap none taken before it. */
+void *take_exactly(struct held *held, PyObject *object, const char *name, const char *formats, size_t count,
+                   enum access access);
+
 int find_wire(const char *name, enum wire *wire);
 
 /* Take a buffer of items of the wire type, as bytes at any address or in its own format. */

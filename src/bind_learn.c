@@ -165,7 +165,34 @@ static PyObject *py_adam(PyObject *Py_UNUSED(module), PyObject *args, PyObject *
     return finish(&held, Py_NewRef(Py_None));
 }
 
+PyDoc_STRVAR(lambda_returns_doc,
+"lambda_returns(discounts, values, trace, returns, /)\n--\n\n"
+"Turn the rewards in `returns` (T, N) into lambda-returns, by discounts (T, N) and values (T + 1, N); all float32.\n\n"
+"Raises TypeError for a wrong type, ValueError for a wrong shape, layout or overlap. Local.");
+
+static PyObject *py_lambda_returns(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *discounts_object, *values_object, *returns_object;
+    struct taken *discounts;
+    float trace, *values, *returns;
+    struct held held;
+
+    begin(&held);
+    if (!PyArg_ParseTuple(args, "OOfO", &discounts_object, &values_object, &trace, &returns_object) ||
+        (discounts = take_float32(&held, discounts_object, "discounts", READ)) == NULL)
+        return finish(&held, NULL);
+    if (discounts->view.ndim != 2)
+        return finish(&held, PyErr_Format(PyExc_ValueError, "discounts: expected the shape (T, N)"));
+    size_t steps = (size_t)discounts->view.shape[0], count = (size_t)discounts->view.shape[1];
+    if ((values = take_exactly(&held, values_object, "values", "f", (steps + 1) * count, READ)) == NULL ||
+        (returns = take_exactly(&held, returns_object, "returns", "f", steps * count, WRITE)) == NULL)
+        return finish(&held, NULL);
+    lambda_returns(steps, count, discounts->view.buf, values, trace, returns);
+    return finish(&held, Py_NewRef(Py_None));
+}
+
 static PyMethodDef methods[] = {
+    {"lambda_returns", py_lambda_returns, METH_VARARGS, lambda_returns_doc},
     {"scale_frames", (PyCFunction)(void (*)(void))py_scale_frames, METH_VARARGS | METH_KEYWORDS, scale_frames_doc},
     {"normalise_frames", (PyCFunction)(void (*)(void))py_normalise_frames, METH_VARARGS | METH_KEYWORDS,
      normalise_frames_doc},

@@ -113,3 +113,14 @@ MULTIVERSION void adam(size_t count, float *restrict data, const float *restrict
         data[i] -= learning_rate * m / (sqrtf(s) + epsilon);
     }
 }
+
+void lambda_returns(size_t steps, size_t count, const float *discounts, const float *values, float trace,
+                    float *restrict returns)
+{
+    for (size_t i = steps * count; i-- > 0;) {
+        float following = values[i + count];
+        if (i + count < steps * count)
+            following = (1.0f - trace) * following + trace * returns[i + count];
+        returns[i] += discounts[i] * following;
+    }
+}

@@ -9,6 +9,7 @@ int add_wire(PyObject *module);
 int add_checksum(PyObject *module);
 int add_mix(PyObject *module);
 int add_learn(PyObject *module);
+int add_dense(PyObject *module);
 int add_words(PyObject *module);
 int add_watch(PyObject *module);
 

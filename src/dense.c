@@ -1,0 +1,313 @@
+/* Rows go through the networks a block at a time. A block's activations are (units, rows), padded to whole vectors:
+ * weights are then read as torch stores them, and every sum has one order on every instruction set. */
+#include "dense.h"
+
+#include <math.h>
+#include <string.h>
+
+#include "multiversion.h"
+
+enum { LANES = 8, BLOCK = 64, TILE = 4 };
+static const float HALF_LOG_2_PI = 0.91893853f;
+
+typedef float lanes __attribute__((vector_size(LANES * sizeof(float)), aligned(sizeof(float)), may_alias));
+
+/* Element (i, j) is at[i * down + j * across]. */
+struct strided {
+    const float *at;
+    size_t down, across;
+};
+
+/* A tile of the product that fits the registers: `high` and `wide` are constants wherever this is inlined. */
+INLINE void add_tile(size_t high, size_t wide, size_t n, size_t k, struct strided a, const float *b, float *c)
+{
+    lanes sums[TILE][2];
+    for (size_t i = 0; i < high; i++)
+        for (size_t j = 0; j < wide; j++)
+            sums[i][j] = *(lanes *)(c + i * n + j * LANES);
+    for (size_t p = 0; p < k; p++)
+        for (size_t i = 0; i < high; i++)
+            for (size_t j = 0; j < wide; j++)
+                sums[i][j] += a.at[i * a.down + p * a.across] * *(const lanes *)(b + p * n + j * LANES);
+    for (size_t i = 0; i < high; i++)
+        for (size_t j = 0; j < wide; j++)
+            *(lanes *)(c + i * n + j * LANES) = sums[i][j];
+}
+
+INLINE void add_rows(size_t high, size_t n, size_t k, struct strided a, const float *restrict b, float *restrict c)
+{
+    size_t j = 0;
+    for (; j + 2 * LANES <= n; j += 2 * LANES)
+        add_tile(high, 2, n, k, a, b + j, c + j);
+    for (; j + LANES <= n; j += LANES)
+        add_tile(high, 1, n, k, a, b + j, c + j);
+    for (; j < n; j++) {
+        float sums[TILE] = {0};
+        for (size_t p = 0; p < k; p++)
+            for (size_t i = 0; i < high; i++)
+                sums[i] += a.at[i * a.down + p * a.across] * b[p * n + j];
+        for (size_t i = 0; i < high; i++)
+            c[i * n + j] += sums[i];
+    }
+}
+
+/* c (m, n) += a (m, k) times b (k, n). */
+MULTIVERSION static void add_product(size_t m, size_t n, size_t k, struct strided a, const float *restrict b,
+                                     float *restrict c)
+{
+    for (; m >= TILE; m -= TILE, a.at += TILE * a.down, c += TILE * n)
+        add_rows(TILE, n, k, a, b, c);
+    for (; m > 0; m--, a.at += a.down, c += n)
+        add_rows(1, n, k, a, b, c);
+}
+
+/* tanh x = e / (e + 2) with e = exp(2x) - 1, in a form that becomes vector code. NaN stays NaN. */
+INLINE float vector_tanh(float x)
+{
+    x = x > 10.0f ? 10.0f : x;
+    x = x < -10.0f ? -10.0f : x;
+    /* 2x = k log 2 + r. Adding 1.5 * 2^23 rounds k and leaves it in the low bits. */
+    union { float value; uint32_t bits; } power = {.value = x * 2.88539008f + 12582912.0f};
+    float r = 2.0f * x - (power.value - 12582912.0f) * 0.69314718f;
+    float series = r + r * r * (0.5f + r * (1.0f / 6 + r * (1.0f / 24 + r * (1.0f / 120 + r * (1.0f / 720)))));
+    power.bits = (power.bits + 127u) << 23;
+    float e = power.value * series + (power.value - 1.0f);
+    return e / (e + 2.0f);
+}
+
+INLINE size_t padded(size_t rows)
+{
+    return (rows + LANES - 1) / LANES * LANES;
+}
+
+INLINE size_t block_of(size_t left)
+{
+    return left < BLOCK ? left : BLOCK;
+}
+
+/* Floats for the activations of one block: the inputs, and every layer's outputs. */
+static size_t activations_of(const struct dense *policy, size_t count)
+{
+    size_t units = (size_t)policy->layers->inputs;
+    for (size_t l = 0; l < 2 * policy->depth; l++)
+        units += (size_t)policy->layers[l].outputs;
+    return units * padded(block_of(count));
+}
+
+size_t dense_scratch(const struct dense *policy, size_t count)
+{
+    return 3 * activations_of(policy, count);
+}
+
+/* The inputs of a block, from the observations that `rows` names; from the first ones if it is NULL. */
+static void gather(size_t features, size_t count, const float *observations, const int64_t *rows, float *restrict x)
+{
+    size_t n = padded(count);
+    if (n != count)
+        memset(x, 0, features * n * sizeof *x);
+    for (size_t r = 0; r < count; r++) {
+        const float *row = observations + (rows ? (size_t)rows[r] : r) * features;
+        for (size_t f = 0; f < features; f++)
+            x[f * n + r] = row[f];
+    }
+}
+
+/* One network on the inputs `x`. Each layer writes behind the one before it. Returns the outputs of the last. */
+MULTIVERSION static float *forward(const struct dense *policy, const struct layer *layer, size_t n, float *x)
+{
+    for (size_t left = policy->depth; left-- > 0; layer++) {
+        size_t inputs = (size_t)layer->inputs, outputs = (size_t)layer->outputs;
+        float *y = x + inputs * n;
+        for (size_t o = 0; o < outputs; o++)
+            for (size_t r = 0; r < n; r += LANES)
+                *(lanes *)(y + o * n + r) = (lanes){0} + policy->data[(size_t)layer->bias + o];
+        add_product(outputs, n, inputs, (struct strided){policy->data + layer->weight, inputs, 1}, x, y);
+        if (left && policy->relu)
+            for (size_t i = 0; i < outputs * n; i++)
+                y[i] = y[i] < 0.0f ? 0.0f : y[i];
+        else if (left)
+            for (size_t i = 0; i < outputs * n; i++)
+                y[i] = vector_tanh(y[i]);
+        x = y;
+    }
+    return x;
+}
+
+/* Back through a network whose outputs `y` were replaced by their gradient, as each layer's are in turn. */
+MULTIVERSION static void backward(const struct dense *policy, const struct layer *first, size_t count, float *y,
+                                  float *restrict grad, float *restrict by_row, float *restrict below)
+{
+    size_t n = padded(count);
+    for (const struct layer *layer = first + policy->depth - 1;; layer--) {
+        size_t inputs = (size_t)layer->inputs, outputs = (size_t)layer->outputs;
+        float *x = y - inputs * n;
+        for (size_t r = 0; r < count; r++) {
+            for (size_t i = 0; i < inputs; i++)
+                by_row[r * inputs + i] = x[i * n + r];
+            for (size_t o = 0; o < outputs; o++)
+                grad[(size_t)layer->bias + o] += y[o * n + r];
+        }
+        add_product(outputs, inputs, count, (struct strided){y, n, 1}, by_row, grad + layer->weight);
+        if (layer == first)
+            return;
+        memset(below, 0, inputs * n * sizeof *below);
+        add_product(inputs, n, outputs, (struct strided){policy->data + layer->weight, 1, inputs}, y, below);
+        if (policy->relu)
+            for (size_t i = 0; i < inputs * n; i++) {
+                float through = below[i];
+                x[i] = x[i] <= 0.0f ? 0.0f : through;
+            }
+        else
+            for (size_t i = 0; i < inputs * n; i++)
+                x[i] = below[i] * (1.0f - x[i] * x[i]);
+        y = x;
+    }
+}
+
+/* From here on `out` is the actor's outputs of one row, `n` floats apart. */
+
+static void log_softmax(size_t options, size_t n, float *out)
+{
+    float largest = out[0], sum = 0.0f;
+    for (size_t o = 1; o < options; o++)
+        largest = out[o * n] > largest ? out[o * n] : largest;
+    for (size_t o = 0; o < options; o++)
+        sum += expf(out[o * n] -= largest);
+    sum = logf(sum);
+    for (size_t o = 0; o < options; o++)
+        out[o * n] -= sum;
+}
+
+/* Of the action of a row. Leaves in `out` each option's log-probability, or the action in deviations from the mean. */
+static float log_prob(const struct dense *policy, size_t n, float *out, const void *actions, size_t row)
+{
+    float sum = 0.0f;
+    for (size_t c = 0, at = row * policy->components; c < policy->components; c++, at++) {
+        if (policy->choices) {
+            log_softmax((size_t)policy->choices[c], n, out);
+            sum += out[(size_t)((const int64_t *)actions)[at] * n];
+            out += (size_t)policy->choices[c] * n;
+        } else {
+            float log_std = policy->data[policy->log_std + c];
+            float z = out[c * n] = (((const float *)actions)[at] - out[c * n]) * expf(-log_std);
+            sum -= 0.5f * z * z + log_std + HALF_LOG_2_PI;
+        }
+    }
+    return sum;
+}
+
+/* After `log_prob`: the loss's gradient into `out`, of its derivatives by that and by the entropy, which it returns. */
+static float differentiate(const struct dense *policy, size_t n, float *out, const void *actions, size_t row,
+                           float by_log_prob, float by_entropy, float *grad)
+{
+    float sum = 0.0f;
+    for (size_t c = 0; c < policy->components; c++) {
+        if (policy->choices) {
+            size_t options = (size_t)policy->choices[c];
+            float entropy = 0.0f;
+            for (size_t o = 0; o < options; o++)
+                entropy -= expf(out[o * n]) * out[o * n];
+            for (size_t o = 0; o < options; o++)
+                out[o * n] = -expf(out[o * n]) * (by_log_prob + by_entropy * (out[o * n] + entropy));
+            out[(size_t)((const int64_t *)actions)[row * policy->components + c] * n] += by_log_prob;
+            out += options * n;
+            sum += entropy;
+        } else {
+            float log_std = policy->data[policy->log_std + c], z = out[c * n];
+            out[c * n] = by_log_prob * z * expf(-log_std);
+            grad[policy->log_std + c] += by_log_prob * (z * z - 1.0f) + by_entropy;
+            sum += log_std + HALF_LOG_2_PI + 0.5f;
+        }
+    }
+    return sum;
+}
+
+static void sample(const struct dense *policy, size_t n, const float *out, const float *noise, void *actions, size_t row)
+{
+    for (size_t c = 0, at = row * policy->components; c < policy->components; c++, at++) {
+        if (policy->choices) {
+            size_t options = (size_t)policy->choices[c], best = 0;
+            for (size_t o = 1; o < options; o++)
+                best = out[o * n] - noise[o] > out[best * n] - noise[best] ? o : best;
+            ((int64_t *)actions)[at] = (int64_t)best;
+            out += options * n;
+            noise += options;
+        } else
+            ((float *)actions)[at] = out[c * n] + noise[c] * expf(policy->data[policy->log_std + c]);
+    }
+}
+
+/* Adds a row to the policy's terms of the loss; returns the derivative by its log-probability. */
+static float surrogate(const struct minibatch *batch, size_t row, float now, float weight, float clip, double *terms)
+{
+    float advantage = weight * batch->advantages[row];
+    if (clip < 0.0f) {
+        terms[POLICY_LOSS] -= advantage * now;
+        return -advantage;
+    }
+    float moved = now - batch->log_probs[row], ratio = expf(moved);
+    float bounded = ratio < 1.0f - clip ? 1.0f - clip : ratio > 1.0f + clip ? 1.0f + clip : ratio;
+    int clipped = advantage * bounded < advantage * ratio;
+    terms[POLICY_LOSS] -= advantage * (clipped ? bounded : ratio);
+    terms[KL_DIVERGENCE] += weight * (expm1f(moved) - moved);
+    terms[CLIP_FRACTION] += ratio != bounded ? weight : 0.0f;
+    return clipped ? 0.0f : -advantage * ratio;
+}
+
+void dense_values(const struct dense *policy, size_t count, const float *observations, float *values, float *scratch)
+{
+    size_t features = (size_t)policy->layers->inputs;
+    for (size_t first = 0; first < count; first += BLOCK) {
+        size_t rows = block_of(count - first);
+        gather(features, rows, observations + first * features, NULL, scratch);
+        const float *out = forward(policy, policy->layers + policy->depth, padded(rows), scratch);
+        memcpy(values + first, out, rows * sizeof *out);
+    }
+}
+
+void dense_act(const struct dense *policy, size_t count, const float *observations, const float *noise, void *actions,
+               float *log_probs, float *scratch)
+{
+    size_t features = (size_t)policy->layers->inputs, width = (size_t)policy->layers[policy->depth - 1].outputs;
+    for (size_t first = 0; first < count; first += BLOCK) {
+        size_t rows = block_of(count - first), n = padded(rows);
+        gather(features, rows, observations + first * features, NULL, scratch);
+        float *out = forward(policy, policy->layers, n, scratch);
+        for (size_t row = first; row < first + rows; row++, out++) {
+            sample(policy, n, out, noise + row * width, actions, row);
+            log_probs[row] = log_prob(policy, n, out, actions, row);
+        }
+    }
+}
+
+void dense_gradient(const struct dense *policy, const struct minibatch *batch, const struct loss *loss, float *grad,
+                    double terms[TERMS], float *scratch)
+{
+    const struct layer *actor = policy->layers, *critic = actor + policy->depth;
+    size_t room = activations_of(policy, batch->count);
+    for (size_t next = 0; next < batch->count;) {
+        int64_t rows[BLOCK];
+        size_t count = 0;
+        for (; next < batch->count && count < BLOCK; next++)
+            if (batch->valid[batch->rows[next]])
+                rows[count++] = batch->rows[next];
+        size_t n = padded(count);
+        gather((size_t)actor->inputs, count, batch->observations, rows, scratch);
+        float *out = forward(policy, actor, n, scratch), weight = loss->weight;
+        for (size_t r = 0; r < count; r++) {
+            size_t row = (size_t)rows[r];
+            float now = log_prob(policy, n, out + r, batch->actions, row);
+            float slope = surrogate(batch, row, now, weight, loss->clip_range, terms);
+            terms[ENTROPY] += weight * differentiate(policy, n, out + r, batch->actions, row, slope,
+                                                     -weight * loss->entropy_weight, grad);
+        }
+        backward(policy, actor, count, out, grad, scratch + room, scratch + 2 * room);
+        out = forward(policy, critic, n, scratch);
+        for (size_t r = 0; r < count; r++) {
+            float error = out[r] - batch->returns[rows[r]];
+            terms[VALUE_LOSS] += weight * error * error;
+            out[r] = 2.0f * loss->value_weight * weight * error;
+        }
+        backward(policy, critic, count, out, grad, scratch + room, scratch + 2 * room);
+    }
+}
