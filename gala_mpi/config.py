@@ -67,6 +67,8 @@ class EnvironmentConfig:
     only clipped to the bounds."""
     simulators: int = 16
     """Environment instances of each rank: at most 65,536, for Atari 1,024."""
+    total_simulators: int | None = None
+    """Simulators of all ranks together, in place of --simulators. Each rank gets its share, rounded up."""
     simulator_groups: int = 1
     """Groups of equal size in which a rank's simulators step. With 2, a GPU chooses actions for one group while the
     other steps. On a CPU more than 1 gains nothing."""
@@ -99,7 +101,7 @@ class EnvironmentConfig:
         if self.env.startswith("ale_py:ALE/"):
             object.__setattr__(self, "env", self.env.removeprefix("ale_py:"))
         _above_zero(self, "simulator_timeout_s")
-        _at_least(self, 1, "simulators", "simulator_groups", "ranks_per_simulator", below=2**20)
+        _at_least(self, 1, "simulators", "total_simulators", "simulator_groups", "ranks_per_simulator", below=2**20)
         if self.simulators % self.simulator_groups:
             raise ConfigError("simulator_groups", self.simulator_groups, f"a divisor of --simulators {self.simulators}")
         _at_least(self, 0, "workers", below=2**16)
@@ -175,6 +177,9 @@ class PolicyConfig:
             raise ConfigError("initial_log_std", self.initial_log_std, "a number from -20 to 20")
 
 
+FROM_SPACES = ("learning_rate", "entropy_weight", "normalise_observations")
+
+
 @dataclass(frozen=True)
 class LearnerConfig:
     """How a rollout changes the policy."""
@@ -184,9 +189,12 @@ class LearnerConfig:
     minibatches of each rollout. With both, ranks exchange what they have learned after each rollout."""
     rollout_steps: int = 5
     """Steps of every simulator between two updates (T)."""
+    batch_steps: int | None = None
+    """Steps of all ranks together in one update, in place of --rollout-steps. More ranks take shorter rollouts, down to
+    32 steps; from there the batch grows."""
     learning_rate: float = 7e-4
     """Base learning rate, for 16 simulators. --learning-rate-scaling adjusts it to the number of all simulators."""
-    learning_rate_scaling: Literal["sqrt", "sqrt-all", "linear", "effective", "none"] = "sqrt"
+    learning_rate_scaling: Literal["sqrt", "sqrt-all", "linear", "effective", "ranks", "none"] = "sqrt"
     """sqrt: multiply the learning rate by sqrt(n / 16), where n counts the simulators of all ranks that share what they
     learn; linear: as sqrt, but under gossip the rate grows in proportion to the ranks; effective: as sqrt, but n counts
     only the topology's effective neighbours, which `gala-mpi topology` prints; none: use the rate as it is. Under
@@ -227,6 +235,12 @@ class LearnerConfig:
     """Term that keeps Adam's divisor above zero."""
     centre_gradients: bool = False
     """A2C: each layer learns as if its inputs had a mean of zero. Fewer units die at a high learning rate."""
+    interleave: bool = False
+    """PPO: learn from a sliding window of the last rollout-steps steps. Under gossip the optimiser steps are spread
+    through the rollout, and ranks mix after each. Off: classic PPO, with one mix per rollout."""
+    from_spaces: tuple[str, ...] = ()
+    """Settings to choose from the environment's spaces and the network, unless their flags are given: learning_rate,
+    entropy_weight, normalise_observations."""
     epochs: int = 4
     """PPO: passes of an update over its rollout."""
     minibatches: int = 4
@@ -234,6 +248,8 @@ class LearnerConfig:
     --simulators."""
     clip_range: float = 0.2
     """PPO: how far an update may change the probability of an action, as a share of its probability in the rollout."""
+    clip_range_scaling: Literal["none", "ranks"] = "none"
+    """PPO: ranks multiplies the clip range under gossip by the fifth root of the number of ranks, up to 64."""
     clip_range_final: float | None = None
     """PPO: clip range at the end of training. It changes linearly to this value. None: it stays the same."""
     target_divergence: float | None = None
@@ -257,6 +273,9 @@ class LearnerConfig:
     NVIDIA GPUs, convolutions in float32 use TF32, as is torch's default."""
 
     def __post_init__(self) -> None:
+        _at_least(self, 1, "batch_steps", below=2**31)
+        if not set(self.from_spaces) <= set(FROM_SPACES):
+            raise ConfigError("from_spaces", self.from_spaces, f"some of {', '.join(FROM_SPACES)}")
         _at_least(self, 1, "rollout_steps", below=2**20)
         _above_zero(self, "learning_rate", "learning_rate_max", "max_grad_norm")
         # Smaller ones may be zero in float32, and a weight without a gradient would be 0 / 0.
@@ -395,7 +414,7 @@ class TrainConfig:
 
     def __post_init__(self) -> None:
         parts, simulators = self.learner.minibatches, self.environment.simulators
-        if self.learner.algorithm != "ppo":
+        if self.learner.algorithm != "ppo" or self.learner.interleave:
             return
         if self.policy.core != "none" and parts > simulators:
             allowed = f"at most the simulators of a rank, {simulators}: with --core a minibatch holds whole sequences"
@@ -411,6 +430,11 @@ class TrainConfig:
         """Options, with their values, that name code of the user's."""
         network = self.policy.network
         return [*self.environment.code, *([("--network", network)] if ":" in network else [])]
+
+    def interleaves(self, ranks: int) -> bool:
+        """Whether so many learning ranks take their optimiser steps, and mix, within the rollout."""
+        learner = self.learner
+        return learner.algorithm == "ppo" and learner.interleave and self.exchange.exchange == "gossip" and ranks > 1
 
     def as_dict(self) -> dict[str, dict[str, Any]]:
         """The sections as plain JSON values."""

@@ -33,9 +33,15 @@ ALWAYS_STORED = {
 # For each setting that an old run lacks, the value that gives that run's behaviour. Every new setting needs an entry.
 # TOML cannot store None, so an entry may be None only if the setting's default is.
 ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
-    "environment": {"scale_actions": False},
+    "environment": {"scale_actions": False, "total_simulators": None},
     "policy": {"image_scale": None},
-    "learner": {"variance_floor": "absolute"},
+    "learner": {
+        "variance_floor": "absolute",
+        "batch_steps": None,
+        "interleave": False,
+        "from_spaces": [],
+        "clip_range_scaling": "none",
+    },
 }
 ADDED_IN_FORMAT_1: dict[str, dict[str, Any]] = {
     "environment": {

@@ -7,6 +7,7 @@ static PyModuleDef_Slot slots[] = {
     {Py_mod_exec, add_mix},
     {Py_mod_exec, add_learn},
     {Py_mod_exec, add_dense},
+    {Py_mod_exec, add_moments},
     {Py_mod_exec, add_words},
     {Py_mod_exec, add_watch},
     {0, NULL},

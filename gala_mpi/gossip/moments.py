@@ -22,6 +22,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
+from gala_mpi import _native
+
 if TYPE_CHECKING:
     # It starts MPI, and who reads a run needs none.
     from gala_mpi.mpi.window import Bytes
@@ -90,8 +92,9 @@ class Appendix:
         """Merge the statistics of accepted messages, as parameters were mixed: what is left of 1 is this rank's own."""
         if self._moments.size and any(accepted):
             others = [self._read(payload) for payload, mixed in zip(payloads, accepted, strict=True) if mixed]
-            shares = np.array(weights)[accepted]
-            self._moments[:] = merge(np.array([self._moments, *others]), np.array([1 - shares.sum(), *shares]))
+            shares = [weight for weight, mixed in zip(weights, accepted, strict=True) if mixed]
+            populations = np.array([self._moments, *others])
+            _native.merge_moments(populations, np.array([1 - sum(shares), *shares]), self._moments)
 
     def take_over(self, payload: Bytes) -> None:
         """Put a message's statistics, if they are finite, in the place of this rank's own."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 
 from gala_mpi.config import LearnerConfig
+from gala_mpi.learning.interleaved import GpuInterleavedLearner, InterleavedLearner
 from gala_mpi.learning.learner import GpuLearner, Learner
 from gala_mpi.learning.proximal import GpuProximalLearner, ProximalLearner
 
@@ -12,11 +13,13 @@ ALGORITHMS: dict[str, tuple[type[Learner], type[Learner]]] = {
     "a2c": (Learner, GpuLearner),
     "ppo": (ProximalLearner, GpuProximalLearner),
 }
+INTERLEAVED = InterleavedLearner, GpuInterleavedLearner
 
 
 def learner_class(config: LearnerConfig, device: torch.device) -> type[Learner]:
     """The learner for the configuration's algorithm, and for parameters on a device."""
-    return ALGORITHMS[config.algorithm][device.type != "cpu"]
+    interleaved = config.algorithm == "ppo" and config.interleave
+    return (INTERLEAVED if interleaved else ALGORITHMS[config.algorithm])[device.type != "cpu"]
 
 
 def sees_again(config: LearnerConfig) -> bool:

@@ -5,39 +5,42 @@ from __future__ import annotations
 import copy
 import dataclasses
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
+import numpy as np
 import torch
 
 from gala_mpi.config import LearnerConfig
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.centring import Centring
 from gala_mpi.learning.cuda_graph import CudaGraph
+from gala_mpi.learning.fused import UNCLIPPED, Array, Kernels
 from gala_mpi.learning.optimisers import OPTIMISERS, Optimiser
 from gala_mpi.learning.returns import returns_of
 from gala_mpi.learning.rollout import Rollout
 from gala_mpi.learning.schedule import decayed, scheduled
 from gala_mpi.stopwatch import Stopwatch
 
-Terms = dict[str, torch.Tensor]
+Scalar = torch.Tensor | float
+Terms = dict[str, Scalar]
 UNKNOWN = torch.tensor(math.nan)
 
 
 @dataclass(frozen=True)
 class Losses:
-    """Terms of the loss and what goes with them, each a scalar tensor; NaN is what was not measured."""
+    """Terms of the loss and what goes with them, each a scalar; NaN is what was not measured."""
 
-    policy_loss: torch.Tensor
-    value_loss: torch.Tensor
-    entropy: torch.Tensor
-    grad_norm: torch.Tensor
-    update_norm: torch.Tensor = UNKNOWN
-    explained_variance: torch.Tensor = UNKNOWN
-    policy_divergence: torch.Tensor = UNKNOWN
-    clip_fraction: torch.Tensor = UNKNOWN
-    dead_units: torch.Tensor = UNKNOWN
+    policy_loss: Scalar
+    value_loss: Scalar
+    entropy: Scalar
+    grad_norm: Scalar
+    update_norm: Scalar = UNKNOWN
+    explained_variance: Scalar = UNKNOWN
+    policy_divergence: Scalar = UNKNOWN
+    clip_fraction: Scalar = UNKNOWN
+    dead_units: Scalar = UNKNOWN
 
 
 def actor_critic_loss(
@@ -69,7 +72,7 @@ def explained_variance(values: torch.Tensor, returns: torch.Tensor, valid: torch
     return 1 - _variance(returns - values, valid) / _variance(returns, valid).clamp(min=1e-12)
 
 
-def _norms(grad_norm: torch.Tensor, data: torch.Tensor, before: torch.Tensor | None) -> Terms:
+def _norms(grad_norm: Scalar, data: torch.Tensor, before: torch.Tensor | None) -> Terms:
     """The terms of Losses that a step gives; the norm of the change if the parameters `before` it were kept."""
     return {"grad_norm": grad_norm} | (
         {} if before is None else {"update_norm": torch.linalg.vector_norm(data - before)}
@@ -104,6 +107,8 @@ class Learner:
         """The share of all ranks that takes part still."""
         self.rate_for: Callable[[float], float] = lambda share: learning_rate
         """The learning rate for a share of all ranks."""
+        self.clip_factor: Callable[[float], float] = lambda share: 1.0
+        """What PPO's clip range is multiplied by, for a share of all ranks."""
         self.leaves_off: Callable[[], bool] = lambda: False
         """Asked between two steps on one rollout: whether the others are left out, as the run is to end."""
         self.centring: Centring | None = None
@@ -115,6 +120,16 @@ class Learner:
         """Reset the optimiser's state, and begin the warm-up anew, as after parameters that were not finite."""
         self.optimiser.reset()
         self.updates = 0
+
+    def state(self) -> dict[str, Array]:
+        """What checkpoints hold of the algorithm beside the optimiser's state: nothing here."""
+        return {}
+
+    def restore(self, state: Mapping[str, Array]) -> None:
+        """Take over what `state` gave."""
+
+    def begin(self, progress: float, *, measure: bool) -> None:
+        """Be told before a rollout what `update` is told after it."""
 
     def update(self, rollout: Rollout, progress: float, *, measure: bool) -> Losses:
         """One step on `rollout`; `progress` in [0, 1] is how much of the budget is spent.
@@ -156,8 +171,28 @@ class Learner:
             rate = config.learning_rate + (rate - config.learning_rate) * self.updates / config.learning_rate_warmup
         return decayed(rate, config.learning_rate_decay, progress)
 
+    def _clip_at(self, progress: float) -> float:
+        config = self._config
+        return self.clip_factor(self.share) * scheduled(config.clip_range, config.clip_range_final, progress)
+
+    def _fused_gradient(self, kernels: Kernels, rollout: Rollout, measure: bool) -> Terms:
+        config, values, valid = self._config, rollout.taken()[1], rollout.valid.numpy()
+        returns = returns_of(rollout, config.gamma, config.gae_lambda, values)
+        batch, rows = [*rollout.arrays, (returns - values).numpy(), returns.numpy(), valid], np.flatnonzero(valid)
+        self._lap("loss")
+        loss = 1 / max(len(rows), 1), UNCLIPPED, config.value_weight, float(self._entropy_weight)
+        found = kernels.gradient(batch, rows, loss)
+        terms: Terms = {name: found[name] for name in ("policy_loss", "value_loss", "entropy")}
+        if measure:
+            terms["explained_variance"] = explained_variance(values, returns, rollout.valid)
+            terms["dead_units"] = rollout.dead_units()
+        self._lap("backward")
+        return terms
+
     def _gradient(self, rollout: Rollout, measure: bool) -> Terms:
         """Compute the flat gradient; the terms of Losses that are known with it."""
+        if rollout.kernels is not None:
+            return self._fused_gradient(rollout.kernels, rollout, measure)
         total, terms = self._loss(rollout, measure)
         self._lap("loss")
         self._backward(total)
@@ -182,7 +217,7 @@ class Learner:
         """One step on the gradient, scaled down to the greatest norm if it is longer; the other terms of Losses."""
         data, grad = self._flat.data, self._flat.grad
         grad_norm = torch.linalg.vector_norm(grad)
-        if torch.isinf(grad_norm):
+        if math.isinf(grad_norm):
             # Squares are beyond float32 long before the gradient is. The scale would be zero, and nothing learned.
             grad_norm = torch.linalg.vector_norm(grad, dtype=torch.float64)
         before = data.clone() if measure else None

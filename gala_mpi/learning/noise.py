@@ -10,18 +10,18 @@ import torch
 
 
 @contextlib.contextmanager
-def perturbed(data: torch.Tensor, norm: float, stream: Sequence[int]) -> Iterator[None]:
+def perturbed(data: torch.Tensor, norm: float, stream: Sequence[int]) -> Iterator[torch.Tensor | None]:
     """Move the parameters (n,) by `norm` in a random direction, and back afterwards; `stream` fixes the direction.
 
-    What is added to them meanwhile stays, up to rounding. A norm of 0 does nothing. Local.
+    What is added to them meanwhile stays, up to rounding. A norm of 0 does nothing. Gives the noise. Local.
     """
     if not norm:
-        yield
+        yield None
         return
     noise = torch.from_numpy(np.random.default_rng(stream).standard_normal(len(data), np.float32))
     noise = noise.mul_(norm / float(noise.norm())).to(data.device)
     data.add_(noise)
     try:
-        yield
+        yield noise
     finally:
         data.sub_(noise)

@@ -21,6 +21,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from gala_mpi import _native
 from gala_mpi.config import LearnerConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.environments import Episode, Simulators, Step
@@ -44,17 +45,14 @@ class RunningStatistics:
 
     def __init__(self, moments: npt.NDArray[np.float64], floor: str = "absolute") -> None:
         self._count, self.mean, self._squares = moments
-        self._relative = floor == "relative"
+        least = VARIANCE_OF_ZERO if floor == "relative" else LEAST_VARIANCE
+        self._floor = RELATIVE_VARIANCE, least, LEAST_VARIANCE
 
     @property
     def deviation(self) -> npt.NDArray[np.float64]:
         """The square root of the variances, (n,), above 0."""
-        variance = self._squares / np.maximum(self._count, 1.0)
-        if self._relative:
-            variance += np.minimum(RELATIVE_VARIANCE * self.mean * self.mean + VARIANCE_OF_ZERO, LEAST_VARIANCE)
-        else:
-            variance += LEAST_VARIANCE
-        found: npt.NDArray[np.float64] = np.sqrt(variance)
+        found = np.empty(len(self.mean))
+        _native.deviations(self._count, self.mean, self._squares, found, self._floor)
         return found
 
     def update(self, rows: Array) -> None:
@@ -63,15 +61,7 @@ class RunningStatistics:
         By the parallel form of Chan, Golub and LeVeque (1979), but from distances to the mean until now rather than to
         the rows' own: that is one pass less. Sums do not cancel, as that mean is one of as many rows.
         """
-        if not self._count.any():
-            # The mean of no rows may be anything, and this is near to those that come.
-            self.mean[:] = rows[0]
-        apart = rows - self.mean
-        total = np.add.reduce(apart, 0)
-        self._count += len(rows)
-        shift = total / self._count
-        self._squares += np.einsum("ij,ij->j", apart, apart) - total * shift
-        self.mean += shift
+        _native.update_moments(np.ascontiguousarray(rows, np.float64), self._count, self.mean, self._squares)
 
 
 def _clipped(values: Array) -> Array:

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 
 from gala_mpi.config import LearnerConfig
 from gala_mpi.learning.learner import GpuLearner, Learner, Losses, Terms, explained_variance
 from gala_mpi.learning.returns import returns_of
 from gala_mpi.learning.rollout import Rollout
-from gala_mpi.learning.schedule import scheduled
 
 # Added to the standard deviation of advantages, which may be zero.
 LEAST_DEVIATION = 1e-8
@@ -43,13 +43,27 @@ def proximal_loss(
     weight = valid / valid.sum().clamp(min=1)
     advantages = standardised(returns - taken.values[rows], weight)
     log_probs, values, entropies = rollout.evaluate(rows)
-    moved = log_probs - taken.log_probs[rows]
+    moved, errors = log_probs - taken.log_probs[rows], returns - values
+    return clipped_loss(moved, advantages, errors, entropies, weight, clip_range, config.value_weight, entropy_weight)
+
+
+def clipped_loss(
+    moved: torch.Tensor,
+    advantages: torch.Tensor,
+    errors: torch.Tensor,
+    entropies: torch.Tensor,
+    weight: torch.Tensor,
+    clip_range: float,
+    value_weight: float,
+    entropy_weight: torch.Tensor,
+) -> tuple[torch.Tensor, Terms]:
+    """Total loss and its terms, of rows with a `weight`. `moved` is the log ratio, `errors` those of the values."""
     ratio = moved.exp()
     bounded = ratio.clamp(1 - clip_range, 1 + clip_range)
     policy_loss = -(weight * torch.minimum(advantages * ratio, advantages * bounded)).sum()
-    value_loss = (weight * (returns - values).square()).sum()
+    value_loss = (weight * errors.square()).sum()
     entropy = (weight * entropies).sum()
-    total = policy_loss + config.value_weight * value_loss - entropy_weight * entropy
+    total = policy_loss + value_weight * value_loss - entropy_weight * entropy
     terms = {"policy_loss": policy_loss, "value_loss": value_loss, "entropy": entropy}
     # An estimate of the divergence that is never below zero: the mean of r - 1 - log r.
     terms["policy_divergence"] = (weight * (ratio - 1 - moved)).sum()
@@ -67,6 +81,11 @@ def standardised(advantages: torch.Tensor, weight: torch.Tensor) -> torch.Tensor
     return torch.where(weight.amax() == 1, advantages, scaled)
 
 
+def mean_terms(found: list[Terms]) -> Terms:
+    """The mean of each term over some optimiser steps."""
+    return {name: sum((terms[name] for terms in found), 0.0) / len(found) for name in found[0]}
+
+
 class ProximalLearner(Learner):
     """Takes a step on each minibatch of each epoch, until the policy is `target_divergence` away from the rollout's.
 
@@ -76,7 +95,7 @@ class ProximalLearner(Learner):
     def update(self, rollout: Rollout, progress: float, *, measure: bool) -> Losses:
         """All steps on `rollout`. Terms are means over them; `update_norm` is that of the whole change."""
         config, learning_rate = self._config, self._begin(progress)
-        clip_range = scheduled(config.clip_range, config.clip_range_final, progress)
+        clip_range = self._clip_at(progress)
         log_probs, values = rollout.taken()
         returns = returns_of(rollout, config.gamma, config.gae_lambda, values)
         taken = Taken(*(tensor.flatten() for tensor in (log_probs, values, returns, rollout.valid)))
@@ -84,26 +103,41 @@ class ProximalLearner(Learner):
         before = self._flat.data.clone() if measure else None
         found: list[Terms] = []
         for rows in (rows for _ in range(config.epochs) for rows in rollout.split(config.minibatches)):
-            total, terms = proximal_loss(rollout, taken, rows, config, clip_range, self._entropy_weight)
-            self._lap("loss")
-            self._backward(total)
+            terms = self._minibatch_gradient(rollout, taken, rows, clip_range)
             self._lap("backward")
             limit = config.target_divergence
             far = limit is not None and float(terms["policy_divergence"]) > limit
             ends = self._average(enough=far or self.leaves_off())
             if not ends or not found:
-                # On a GPU each step writes over the norm of the one before.
-                norm = self._step(learning_rate, measure=False)["grad_norm"].clone()
+                # A copy: on a GPU each step writes over the norm of the one before.
+                norm = 1 * self._step(learning_rate, measure=False)["grad_norm"]
                 found.append(terms | {"grad_norm": norm})
                 self._lap("optimiser")
             if ends:
                 break
         self.updates += 1
-        means = {name: torch.stack([terms[name] for terms in found]).mean() for name in found[0]}
+        means = mean_terms(found)
         if before is not None:
             means["update_norm"] = torch.linalg.vector_norm(self._flat.data - before)
             means["explained_variance"] = explained_variance(values, returns, rollout.valid)
         return Losses(**means)
+
+    def _minibatch_gradient(self, rollout: Rollout, taken: Taken, rows: torch.Tensor, clip_range: float) -> Terms:
+        if rollout.kernels is None:
+            total, terms = proximal_loss(rollout, taken, rows, self._config, clip_range, self._entropy_weight)
+            self._lap("loss")
+            self._backward(total)
+            return terms
+        valid, returns, chosen = taken.valid.numpy(), taken.returns.numpy(), rows.numpy()
+        chosen = chosen[valid[chosen]]
+        with np.errstate(all="ignore"):
+            advantages = returns - taken.values.numpy()
+            if len(chosen) > 1:
+                advantages -= advantages[chosen].mean()
+                advantages /= np.sqrt(np.square(advantages[chosen]).mean()) + LEAST_DEVIATION
+        self._lap("loss")
+        loss = 1 / max(len(chosen), 1), clip_range, self._config.value_weight, float(self._entropy_weight)
+        return dict(rollout.kernels.gradient([*rollout.arrays, advantages, returns, valid], chosen, loss))
 
 
 class GpuProximalLearner(ProximalLearner, GpuLearner):

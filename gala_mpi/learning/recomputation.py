@@ -10,9 +10,14 @@ where a game begins. No pass reads what it writes itself, so making one twice, a
 
 from __future__ import annotations
 
+from functools import cached_property
+
 import torch
 
 from gala_mpi.learning.networks import Policy
+
+# Of a pass without gradients: bounds the memory of its activations.
+ROWS_AT_ONCE = 256
 
 
 class Recomputation:
@@ -59,7 +64,9 @@ class Recomputation:
     def begin(self) -> None:
         """Go on where the last rollout ended."""
         self._by_step(self._states)[0] = self.memory
-        self._begins.zero_()
+        begins = self._by_step(self._begins)
+        begins[0] = begins[self._steps]
+        begins[1:].zero_()
 
     def _features(self, observations: torch.Tensor) -> torch.Tensor:
         if self._channels_last:
@@ -109,21 +116,39 @@ class Recomputation:
 
         With a core, rows are those of whole simulators side by side: (T, n).
         """
-        policy = self._policy
         if rows is None:
             rows = torch.arange(self._steps * self._count, device=self._device).view(self._steps, self._count)
-        features = self._features(self._observations.flatten(0, 1)[rows.flatten()]).view(*rows.shape, -1)
-        if policy.core is not None:
-            features = self._remembered(features, rows[0])
-        outputs, values = policy.judge(features.flatten(0, -2))
+        return self.evaluate(*self.seen, rows)
+
+    @cached_property
+    def seen(self) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Observations, the recurrent states before them, and where episodes begin: views of T + 1 steps or more."""
+        return self._by_step(self._observations), self._by_step(self._states), self._by_step(self._begins)
+
+    def evaluate(
+        self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor, rows: torch.Tensor
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """As `replay`, on tensors like `seen`. With a core, each column of `rows` (L, n) is consecutive steps."""
+        features = self._features(observations.flatten(0, 1)[rows.flatten()]).view(*rows.shape, -1)
+        if self._policy.core is not None:
+            features = self._remembered(features, states.flatten(0, 1)[rows[0]], begins.flatten(0, 1)[rows])
+        outputs, values = self._policy.judge(features.flatten(0, -2))
         return outputs.view(*rows.shape, -1), values.view(rows.shape)
 
-    def _remembered(self, features: torch.Tensor, games: torch.Tensor) -> torch.Tensor:
+    def values_of(self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
+        """Values (S, N) of all rows of tensors like `seen`. A core is unrolled from the first state."""
+        parts = torch.split(observations.flatten(0, 1), ROWS_AT_ONCE)
+        features = torch.cat([self._features(part) for part in parts]).view(*observations.shape[:2], -1)
+        if self._policy.core is not None:
+            features = self._remembered(features, states[0], begins)
+        return self._policy.judge(features.flatten(0, 1))[1].contiguous().view(features.shape[:2])
+
+    def _remembered(self, features: torch.Tensor, state: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
         """What the core makes of features (T, n, F) of some simulators, step by step."""
-        state, begins, found = self._by_step(self._states)[0, games], self._by_step(self._begins), []
+        found = []
         for t, step in enumerate(features):
             if t:
-                state = state * (1 - begins[t, games])
+                state = state * (1 - begins[t])
             step, state = self._policy.remember(step, state)
             found.append(step)
         return torch.stack(found)

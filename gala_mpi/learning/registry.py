@@ -93,6 +93,15 @@ def spec_of(env: str) -> EnvSpec:
     return gymnasium.spec(env.rpartition(":")[2]) if factory is None else EnvSpec("Unregistered", factory)
 
 
+def reward_threshold(env: str) -> float | None:
+    """The return at which `env` counts as solved, if it is registered with one."""
+    try:
+        threshold = spec_of(env).reward_threshold
+    except gymnasium.error.Error:
+        return None
+    return None if threshold is None else float(threshold)
+
+
 def make_named(env: str, options: dict[str, Any]) -> gymnasium.Env[Any, Any]:
     """One instance of `env` with these keyword arguments, after `check_name`. Raises what its constructor raises."""
     if (factory := _factory(env)) is None:

@@ -6,8 +6,11 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from gala_mpi import _native
+
 if TYPE_CHECKING:
     from gala_mpi.learning.rollout import Rollout
+    from gala_mpi.learning.transitions import Transitions
 
 
 def returns_of(rollout: Rollout, gamma: float, trace: float, values: torch.Tensor) -> torch.Tensor:
@@ -19,12 +22,20 @@ def returns_of(rollout: Rollout, gamma: float, trace: float, values: torch.Tenso
     by `values` (T, N), and of the return, by its weight: returns less values are then the advantages of generalised
     advantage estimation (Schulman et al. 2016, equation 16).
     """
-    not_over = gamma * ~rollout.terminated
-    cut = not_over * rollout.truncated
-    known, going_on = torch.addcmul(rollout.rewards, cut, rollout.truncated_values), not_over - cut
-    returns, following = torch.empty_like(known), rollout.last_values
+    return lambda_returns(rollout, gamma, trace, torch.cat((values, rollout.last_values[None])))
+
+
+def lambda_returns(steps: Rollout | Transitions, gamma: float, trace: float, values: torch.Tensor) -> torch.Tensor:
+    """The same by `values` (T + 1, N), the last of which are of what follows the steps."""
+    not_over = gamma * ~steps.terminated
+    cut = not_over * steps.truncated
+    returns, going_on = torch.addcmul(steps.rewards, cut, steps.truncated_values), not_over - cut
+    if returns.is_cpu and returns.dtype == values.dtype == going_on.dtype == torch.float32:
+        _native.lambda_returns(going_on.numpy(), values.numpy(), trace, returns.numpy())
+        return returns
+    following = values[-1]
     for t in reversed(range(len(returns))):
-        following = torch.addcmul(known[t], going_on[t], following, out=returns[t])
+        following = returns[t].addcmul_(going_on[t], following)
         if trace < 1:
             following = torch.lerp(values[t], following, trace)
     return returns

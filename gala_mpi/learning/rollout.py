@@ -13,10 +13,12 @@ import numpy.typing as npt
 import torch
 
 from gala_mpi.learning.environments import Episode, Simulators
+from gala_mpi.learning.fused import Array, Fused, Kernels
 from gala_mpi.learning.networks import Policy
 from gala_mpi.learning.recomputation import Recomputation
 from gala_mpi.learning.staging import OnCpu, OnGpu, Staging
 from gala_mpi.learning.tape import Tape, serves
+from gala_mpi.learning.transitions import Transitions
 from gala_mpi.stopwatch import Stopwatch
 
 COLUMNS = {"rewards": torch.float32, "terminated": torch.bool, "truncated": torch.bool, "valid": torch.bool}
@@ -33,7 +35,8 @@ class Rollout:
     so many parts of about equal size. `truncated_values` holds the value of the final observation where an episode was
     truncated, 0 elsewhere; `last_values` (N,) that of the observation after the last step. `dead_units` gives the share
     of hidden units that were 0 throughout; NaN where that is not known. `layer_inputs` has what each layer was given in
-    the first step, if a tape has kept it.
+    the first step, if a tape has kept it. On the fused path `kernels` compute gradients from `arrays`: the policy's
+    inputs, the actions and their log-probabilities.
     """
 
     evaluate: Callable[[torch.Tensor | None], tuple[torch.Tensor, torch.Tensor, torch.Tensor]]
@@ -49,6 +52,8 @@ class Rollout:
     episodes: list[Episode]
     dead_units: Callable[[], torch.Tensor] = lambda: torch.tensor(torch.nan)
     layer_inputs: Mapping[torch.nn.Module, torch.Tensor] = field(default_factory=dict)
+    kernels: Kernels | None = None
+    arrays: tuple[Array, ...] = ()
 
     def check(self) -> None:
         """Raise RuntimeError if another rollout has been taken since."""
@@ -106,6 +111,7 @@ class Collector:
     the turns of a step lie side by side, as if all simulators had stepped at once.
 
     several: whether a learner evaluates a rollout several times, or parts of it: a tape serves one whole pass alone.
+    kernels: those of the fused path, if it is to be taken.
     """
 
     def __init__(
@@ -119,6 +125,7 @@ class Collector:
         dtype: torch.dtype = torch.float32,
         *,
         several: bool = False,
+        kernels: Kernels | None = None,
     ) -> None:
         self._simulators, self._policy, self._steps = simulators, policy, steps
         self._stopwatch = stopwatch or Stopwatch()
@@ -126,40 +133,50 @@ class Collector:
         self._device = next(policy.parameters()).device
         self._groups = len(simulators.groups)
         observations = simulators.reset(seed)
-        self._passes = make_passes(policy, steps, torch.from_numpy(observations), dtype, self._groups, several=several)
+        self.kernels, self.distribution = kernels, policy.distribution
+        self.after_step: Callable[[int], None] | None = None
+        """Called within a rollout with the number of steps taken, once the next actions are chosen. It may learn."""
         distribution, width = policy.distribution, simulators.actions.count
         turns = steps * self._groups, simulators.count // self._groups
         self._actions = torch.zeros(steps, simulators.count, width, dtype=distribution.dtype, device=self._device)
         self._chosen = self._actions.view(*turns, width)
         self._noise = torch.zeros(*turns, distribution.noise, device=self._device)
+        self._log_probs = torch.zeros(turns, device=self._device)
+        if kernels is None:
+            shown = torch.from_numpy(observations)
+            self.passes = make_passes(policy, steps, shown, dtype, self._groups, several=several)
+        else:
+            self.passes = Fused(policy, kernels, self._groups, self._noise, self._chosen, self._log_probs)
+        self._on_host = {name: torch.zeros(turns, dtype=dtype).numpy() for name, dtype in COLUMNS.items()}
         self._truncated_values = torch.zeros(turns, device=self._device)
         self._columns = {
             name: torch.zeros(steps, simulators.count, dtype=dtype, device=self._device)
             for name, dtype in COLUMNS.items()
         }
         self._staging: Staging = OnCpu(self._chosen)
-        if self._device.type == "cuda":
+        if self._device.type != "cpu":
             # A graph for each turn: too many for the long rollouts of those that go over them again.
-            self._staging = OnGpu(self._chosen, graphs=isinstance(self._passes, Tape))
-        self._rollouts = 0
+            self._staging = OnGpu(self._chosen, graphs=isinstance(self.passes, Tape))
+        self._rollouts, self._within_rollout = 0, False
         self._observations = self._show_all(observations)
 
     def forget(self) -> None:
         """Forget what a policy remembers of its games, as after parameters that were not finite."""
-        self._passes.memory.zero_()
+        self.passes.memory.zero_()
 
     @property
     def way(self) -> str:
-        """How gradients are found: by the tape or by recomputation."""
-        return type(self._passes).__name__.lower()
+        """How gradients are found: by the tape, by recomputation or by fused kernels."""
+        return "fused kernels" if self.kernels else type(self.passes).__name__.lower()
 
     def state(self) -> dict[str, npt.NDArray[Any]]:
         """What the next rollout depends on, by names; the simulators' part only if they can be saved."""
         found = {"actions.stream": self._generator.get_state().numpy()}
-        if (simulators := self._simulators.state()) is not None:
+        # After an error in a rollout some simulators are ahead of others, and one may be broken.
+        if not self._within_rollout and (simulators := self._simulators.state()) is not None:
             found["observations"] = torch.cat(self._observations).cpu().numpy()
-            if self._passes.memory.numel():
-                found["memory"] = self._passes.memory.cpu().numpy()
+            if self.passes.memory.numel():
+                found["memory"] = self.passes.memory.cpu().numpy()
             found |= {f"simulators.{name}": values for name, values in simulators.items()}
         return found
 
@@ -177,7 +194,7 @@ class Collector:
         if shown is None or shown.shape != now.shape or torch.from_numpy(shown).dtype != now.dtype:
             return False
         memory = torch.from_numpy(state.get("memory", np.zeros((len(now), 0), np.float32)))
-        remembered = self._passes.memory
+        remembered = self.passes.memory
         if memory.shape != remembered.shape or memory.dtype != remembered.dtype:
             return False
         if not np.isfinite(shown).all() or not memory.isfinite().all():
@@ -199,10 +216,10 @@ class Collector:
 
     def collect(self) -> Rollout:
         """Take T steps in every simulator."""
-        arrays: dict[str, list[np.ndarray]] = {name: [] for name in COLUMNS}
+        self._within_rollout = True
         self._rollouts += 1
         number = self._rollouts
-        self._passes.begin()
+        self.passes.begin()
         self._policy.inputs.observe(self._observations)
         self._truncated_values.zero_()
         episodes: list[Episode] = []
@@ -218,23 +235,28 @@ class Collector:
             lap("sampling")
             step = self._simulators.step(actions, group)
             lap("emulator")
-            for name, column in arrays.items():
-                column.append(getattr(step, name))
+            for name, column in self._on_host.items():
+                column[turn] = getattr(step, name)
             if step.final_observations is not None:
                 cut = self._upload(step.truncated)
-                values = self._passes.value(following, cut, self._upload(step.final_observations))
+                values = self.passes.value(following, cut, self._upload(step.final_observations))
                 self._truncated_values[turn, cut] = values
                 lap("forward")
             # Chains of layers remember no game.
-            if isinstance(self._passes, Recomputation) and step.over.any():
-                self._passes.restart(following, self._upload(step.over))
+            if self._policy.state_size and isinstance(self.passes, Recomputation) and step.over.any():
+                self.passes.restart(following, self._upload(step.over))
             episodes += step.episodes
             self._observations[group] = self._staging.up(step.observations, group)
             lap("transfer")
             self._act(following)
             lap("forward")
-        for name, column in arrays.items():
-            self._columns[name].copy_(torch.from_numpy(np.concatenate(column)).view(self._steps, -1))
+            if self.after_step is not None and group == self._groups - 1:
+                self.after_step(following // self._groups)
+        self._within_rollout = False
+        arrays = self.passes.finish() if isinstance(self.passes, Fused) else ()
+        lap("forward")
+        for name, column in self._on_host.items():
+            self._columns[name].copy_(torch.from_numpy(column.reshape(self._steps, -1)))
         lap("sampling")
         return Rollout(
             evaluate=self._evaluate,
@@ -243,43 +265,72 @@ class Collector:
             is_last=lambda: self._rollouts == number,
             **self._columns,
             truncated_values=self._truncated_values.view(self._steps, -1),
-            last_values=self._passes.last_values,
+            last_values=self.passes.last_values,
             episodes=episodes,
-            dead_units=self._passes.dead_units,
-            layer_inputs=self._passes.layer_inputs if isinstance(self._passes, Tape) else {},
+            dead_units=self.passes.dead_units,
+            layer_inputs=self.passes.layer_inputs if isinstance(self.passes, Tape) else {},
+            kernels=self.kernels,
+            arrays=arrays,
         )
+
+    def transitions(self, begin: int, end: int) -> Transitions:
+        """Steps that the current rollout has taken, as views. Needs `several`."""
+        assert isinstance(self.passes, Recomputation)
+        observations, states, begins = (tensor[begin : end + 1] for tensor in self.passes.seen)
+        log_probs = self._taken()[0] if self.after_step is None else self._log_probs.view(self._steps, -1)
+        return Transitions(
+            observations,
+            states,
+            begins,
+            self._actions[begin:end],
+            log_probs[begin:end],
+            **{name: self._upload(rows.reshape(self._steps, -1)[begin:end]) for name, rows in self._on_host.items()},
+            truncated_values=self._truncated_values.view(self._steps, -1)[begin:end],
+        )
+
+    def shuffled(self, count: int) -> torch.Tensor:
+        """The numbers below `count` in a random order, from the stream that a checkpoint holds."""
+        return torch.randperm(count, generator=self._generator, device=self._device)
 
     def _act(self, turn: int) -> None:
         """Have the policy see what the group of this turn shows, and choose its actions unless the rollout is over."""
-        self._staging.work(turn, partial(self._choose, turn))
+        if isinstance(self.passes, Fused):
+            self.passes.act(turn, self._observations[turn % self._groups])
+        else:
+            self._staging.work(turn, partial(self._choose, turn))
 
     @torch.no_grad()
     def _choose(self, turn: int) -> None:
-        outputs, _ = self._passes.forward(turn, self._observations[turn % self._groups])
+        outputs, _ = self.passes.forward(turn, self._observations[turn % self._groups])
         if turn < len(self._chosen):
             self._policy.distribution.choose(outputs, self._noise[turn], self._chosen[turn])
+            if self.after_step is not None:
+                # Later the distribution's own parameters will have changed.
+                self._log_probs[turn] = self.distribution.evaluate(outputs, self._chosen[turn])[0]
 
     def _evaluate(self, rows: torch.Tensor | None) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Log-probabilities of the actions, values, and entropies, of the last rollout."""
-        if isinstance(self._passes, Tape):
+        if isinstance(self.passes, Tape):
             assert rows is None, "a tape serves one whole pass"
-            outputs, values = self._passes.replay()
+            outputs, values = self.passes.replay()
         else:
-            outputs, values = self._passes.replay(rows)
+            outputs, values = self.passes.replay(rows)
         actions = self._actions if rows is None else self._actions.flatten(0, 1)[rows]
         log_probs, entropies = self._policy.distribution.evaluate(outputs, actions)
         return log_probs, values, entropies
 
     @torch.no_grad()
     def _taken(self) -> tuple[torch.Tensor, torch.Tensor]:
-        outputs, values = self._passes.taken()
+        outputs, values = self.passes.taken()
+        if self.kernels is not None:
+            return self._log_probs.view(self._steps, -1), values
         return self._policy.distribution.evaluate(outputs, self._actions)[0], values
 
     def _split(self, parts: int) -> Iterator[torch.Tensor]:
         """Rows (n,); if the policy remembers its games those of whole simulators, (T, n)."""
         steps, count = self._steps, self._simulators.count
         together = self._policy.core is not None
-        order = torch.randperm(count if together else steps * count, generator=self._generator, device=self._device)
+        order = self.shuffled(count if together else steps * count)
         for part in order.tensor_split(parts):
             if len(part):
                 yield torch.arange(steps, device=self._device)[:, None] * count + part if together else part

@@ -5,6 +5,9 @@ import math
 from gala_mpi.config import TrainConfig
 
 REFERENCE_SIMULATORS = 16
+# Beyond so many ranks the batch grows instead of being split further, and scaling by the ranks ends.
+MOST_RANKS = 64
+CLIP_EXPONENT = 0.2
 # The share of the budget, at its end, in which the learning rate falls.
 FALLING_SHARE = {"linear": 1.0, "cooldown": 0.2}
 
@@ -15,10 +18,22 @@ def learning_rate(config: TrainConfig, ranks: float) -> float:
     if learner.learning_rate_scaling == "none":
         return learner.learning_rate
     rate = learner.learning_rate * math.sqrt(config.environment.simulators * ranks / REFERENCE_SIMULATORS)
+    if learner.learning_rate_scaling == "ranks":
+        rate = learner.learning_rate * math.sqrt(_split(config, ranks))
     if learner.learning_rate_scaling == "linear" and config.exchange.exchange == "gossip":
         # A rank divides its gradient by its own noise. That is sqrt(ranks) times the noise of an all-reduce's gradient.
         rate *= math.sqrt(ranks)
     return min(rate, max(learner.learning_rate_max or math.inf, learner.learning_rate))
+
+
+def _split(config: TrainConfig, ranks: float) -> float:
+    """The number of optimisers that share a batch."""
+    return min(ranks, MOST_RANKS) if config.exchange.exchange == "gossip" else 1.0
+
+
+def clip_factor(config: TrainConfig, ranks: float) -> float:
+    """What PPO's clip range is multiplied by: under gossip a rank's distance to the mean uses up part of it. Local."""
+    return math.pow(_split(config, ranks), CLIP_EXPONENT) if config.learner.clip_range_scaling == "ranks" else 1.0
 
 
 def is_limited(config: TrainConfig, ranks: int) -> bool:

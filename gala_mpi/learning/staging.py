@@ -34,7 +34,7 @@ class OnCpu:
     """See `Staging`."""
 
     def __init__(self, actions: torch.Tensor) -> None:
-        self._actions = actions
+        self._actions = actions.numpy()
 
     def up(self, observations: Array, group: int) -> torch.Tensor:
         """See `Staging`."""
@@ -46,7 +46,8 @@ class OnCpu:
 
     def down(self, turn: int) -> Array:
         """See `Staging`."""
-        return self._actions[turn].numpy()
+        actions: Array = self._actions[turn]
+        return actions
 
 
 class OnGpu:

@@ -7,7 +7,7 @@
     rank-00000.h5           metrics of rank 0; segment-1/rank-00000.h5 and so on of each later segment
     checkpoints/rank-00000  checkpoints
 
-A segment's number is taken by making its configuration, which fails if it is there: no file is ever written twice.
+A segment's number is taken by making its configuration, which fails if it is there: no two starts write one file.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.config_files import CONFIG_BYTES, read_config
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.exit_codes import EXIT_HELD
-from gala_mpi.files import first_line, read_file, write_new_file
+from gala_mpi.files import first_line, read_file, write_file, write_new_file
 from gala_mpi.migration import (
     CONFIG_FORMAT,
     CONFIG_HEADER,
@@ -124,6 +124,14 @@ def create_run(config: TrainConfig, comm: Intracomm) -> RunInfo:
 def reopen_run(config: TrainConfig, comm: Intracomm) -> RunInfo:
     """Begin the next segment of the run that `config` resumes. Collective."""
     return _shared(comm, lambda: _reopen(config))
+
+
+def complete_config(config: TrainConfig, info: RunInfo) -> None:
+    """Replace this start's configuration by one with what the spaces have chosen. Local. Raises ConfigError."""
+    try:
+        write_file(config_file(info.folder, info.segment), as_toml(config).encode())
+    except OSError as error:
+        raise _not_written(info.folder, error) from error
 
 
 def _shared(comm: Intracomm, make: object) -> RunInfo:

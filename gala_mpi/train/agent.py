@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import os
 import time
 import zlib
 from collections.abc import Callable, Sequence
@@ -23,6 +24,7 @@ from gala_mpi.exit_codes import code_of_run
 from gala_mpi.files import first_line
 from gala_mpi.gossip.consensus import DivergedError
 from gala_mpi.gossip.exchange import Exchange
+from gala_mpi.learning.interleaved import InterleavedLearner
 from gala_mpi.learning.noise import perturbed
 from gala_mpi.learning.tasks import MakeEnv
 from gala_mpi.mpi.waiting import Watchdog, wait_until
@@ -33,11 +35,13 @@ from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.train.assembly import assemble
 from gala_mpi.train.board import Overview
 from gala_mpi.train.monitor import Monitor
+from gala_mpi.train.pacing import MixPacer
 from gala_mpi.train.preparation import take_process_back
 from gala_mpi.train.signals import StopRequest
 from gala_mpi.user_code import summary, tell
 
 if TYPE_CHECKING:
+    import torch
     from mpi4py.MPI import Intracomm, Request
 
     from gala_mpi.learning.environments import Episode
@@ -50,6 +54,8 @@ STUCK = "the end of the run: the MPI library has not returned"
 LONGEST_TURN_S = 5.0
 # Before a rank tells an error that a lower one may tell too.
 SAME_ERROR_WITHIN_S = 1.0
+# In updates of all ranks.
+NEAR_THE_END = 4
 STUCK_FILES = "writing metrics or a checkpoint: the file system has not answered"
 
 log = logging.getLogger(__name__)
@@ -116,6 +122,14 @@ class Agent:
         self._all_written = True
         # This host's, and the sum of all: as long as that is under way, both stay where they are.
         self._energy_j = np.zeros((2, 2))
+        self._recorded_s, self._saved_update, self._collecting = -math.inf, -1, False
+        self._unrecorded: tuple[float, int, int, Losses] | None = None
+        self._noise: torch.Tensor | None = None
+        self._pacer, self._adopted = MixPacer(), False
+        leaders = self._courier.leaders
+        self._shares_cores = leaders.count(leaders[comm.rank]) > len(os.sched_getaffinity(0))
+        if isinstance(self._learner, InterleavedLearner):
+            self._learner.attach(self._collector, self._mix_in_rollout if config.interleaves(comm.size) else None)
 
     def _now_s(self) -> float:
         """Seconds of training since the run's beginning, those of earlier segments included."""
@@ -153,6 +167,7 @@ class Agent:
                     on_update(self._update)
             # One that has failed since the last gradient waits for the others there.
             self._exchange.give_up()
+            self._write_row()
             # What ends this rank ends the others too: they are to see it with their next update.
             with self._limit():
                 self._board.tell()
@@ -170,7 +185,13 @@ class Agent:
         except BaseException as error:
             failed = True
             self._fail(error)
+            # Within a rollout, parameters and optimiser are those of the last whole step. A GPU may have failed.
+            if self._collecting and self._update > self._saved_update:
+                with contextlib.suppress(RuntimeError):
+                    self._save()
         finally:
+            with contextlib.suppress(RuntimeError):
+                self._write_row()
             energy_j = self._gauges.close()
             self._tell_end(stop, diverged=diverged, failed=failed)
             with self._watchdog.limit(4 * self._timeout_s, STUCK_FILES):
@@ -227,6 +248,7 @@ class Agent:
             # A run that goes on from a checkpoint then misses no row before it.
             self._recorder.flush()
             if self._checkpointer.save(self._update, self._agent_steps, self._now_s()):
+                self._saved_update = self._update
                 self._journal.tell("checkpoint", f"of update {self._update}")
         self._stopwatch.lap("checkpoint")
 
@@ -361,25 +383,35 @@ class Agent:
         return self._board.total_steps / run.total_steps
 
     def _one_update(self) -> None:
-        measure = (self._update + 1) % self._config.record.record_every == 0
+        record, progress = self._config.record, self._progress()
+        due = (self._update + 1) % record.record_every == 0 or self._now_s() - self._recorded_s >= record.flush_every_s
+        # The last update gets a row too, and any near the end of the budget may be that one.
+        batch = self._comm.size * self._config.environment.simulators * self._config.learner.rollout_steps
+        measure = due or progress + NEAR_THE_END * batch / self._config.run.total_steps >= 1
+        self._learner.share = self._exchange.share
+        self._learner.begin(progress, measure=measure)
         stream = self._config.run.seed, self._comm.rank, self._update
-        with perturbed(self._parameters, self._config.learner.parameter_noise, stream):
+        with perturbed(self._parameters, self._config.learner.parameter_noise, stream) as self._noise:
             rollout = self._collect()
             losses = self._learn(rollout, measure=measure)
         self._note(rollout.episodes)
-        self._mix(losses)
-        self._record(losses, measure=measure)
+        try:
+            self._mix()
+        finally:
+            self._unrecorded = self._now_s(), self._update, self._agent_steps, losses
+        self._record(due=due)
 
     def _collect(self) -> Rollout:
         self._stopwatch.lap("status")
         timeout_s = self._config.environment.simulator_timeout_s
         with self._watchdog.limit(timeout_s, f"a rollout takes longer than {timeout_s:g} s (--simulator-timeout-s)"):
+            self._collecting = True
             rollout = self._collector.collect()
+            self._collecting = False
         take_process_back()
         return rollout
 
     def _learn(self, rollout: Rollout, *, measure: bool) -> Losses:
-        self._learner.share = self._exchange.share
         losses = self._learner.update(rollout, self._progress(), measure=measure)
         self._update += 1
         self._agent_steps += rollout.rewards.numel()
@@ -394,26 +426,55 @@ class Agent:
         self._board.note_episodes(episodes)
         self._stopwatch.lap("status")
 
-    def _mix(self, losses: Losses) -> None:
+    def _exchange_limit(self) -> AbstractContextManager[None]:
+        # Nothing in there waits longer than this by its own rules; the watchdog is for a library that does.
+        return self._watchdog.limit(4 * self._timeout_s, "the exchange: the MPI library has not returned")
+
+    def _step_exchange(self) -> None:
+        if self._exchange.step(self._agent_steps):
+            self._learner.forget()
+            self._adopted = True
+        self._stopwatch.lap("exchange")
+
+    def _mix_in_rollout(self) -> None:
+        """One step of the exchange, unless mixing takes too much of the time."""
+        if not self._pacer.due():
+            return
+        counters = self._exchange.counters
+        before_s = counters.exchange_s - counters.wait_s
+        if self._noise is not None:
+            self._parameters.sub_(self._noise)
+        with self._exchange_limit():
+            self._step_exchange()
+        if self._noise is not None:
+            self._parameters.add_(self._noise)
+        self._pacer.note(counters.exchange_s - counters.wait_s - before_s)
+        if self._shares_cores:
+            # Else a rank takes a whole time slice of steps, in which its neighbours send nothing.
+            os.sched_yield()
+
+    def _mix(self) -> None:
         """One step of the exchange, and what the others are to know of this rank."""
-        # Nothing in here waits longer than this by its own rules; the watchdog is for a library that does.
-        with self._watchdog.limit(4 * self._timeout_s, "the exchange: the MPI library has not returned"):
-            try:
-                if self._exchange.step(self._agent_steps):
-                    self._learner.forget()
-                    self._collector.forget()
-            except DivergedError:
-                self._metrics.note_update(self._now_s(), self._update, self._agent_steps, losses)
-                raise
-            self._stopwatch.lap("exchange")
+        with self._exchange_limit():
+            self._step_exchange()
+            if self._adopted:
+                self._collector.forget()
+                self._adopted = False
             self._board.report(self._agent_steps, self._update, self._exchange.counters.staleness)
             self._stopwatch.lap("status")
 
-    def _record(self, losses: Losses, *, measure: bool) -> None:
+    def _write_row(self) -> None:
+        """Record the last whole update, unless it has its row."""
+        row, self._unrecorded = self._unrecorded, None
+        if row is not None:
+            self._recorded_s = row[0]
+            self._metrics.note_update(*row)
+
+    def _record(self, *, due: bool) -> None:
         """Write down this update if a row is due, and a checkpoint if one is."""
         now_s = self._now_s()
-        if measure:
-            self._metrics.note_update(now_s, self._update, self._agent_steps, losses)
+        if due:
+            self._write_row()
         self._metrics.sketch_if_due(now_s, self._update)
         self._journal.write(self._update)
         with self._watchdog.limit(4 * self._timeout_s, STUCK_FILES):

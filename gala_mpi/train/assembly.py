@@ -6,7 +6,7 @@ import logging
 import math
 import os
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -26,12 +26,14 @@ from gala_mpi.learning.atari import describe_atari, is_atari
 from gala_mpi.learning.centring import Centring, means_of
 from gala_mpi.learning.environments import Simulators
 from gala_mpi.learning.frames import normalise_frames, pixels_of
+from gala_mpi.learning.fused import Kernels, can_fuse
 from gala_mpi.learning.learner import Learner
 from gala_mpi.learning.networks import Policy, drawn_by, make_policy, unused_settings
 from gala_mpi.learning.normalisation import moments_of, normalised
 from gala_mpi.learning.precision import precision_for, speed_of_bfloat16, told
+from gala_mpi.learning.registry import reward_threshold
 from gala_mpi.learning.rollout import Collector
-from gala_mpi.learning.schedule import learning_rate, rate_of_share
+from gala_mpi.learning.schedule import clip_factor, learning_rate, rate_of_share
 from gala_mpi.learning.stalls import StallWatch
 from gala_mpi.learning.tasks import MakeEnv, make_simulators, refused
 from gala_mpi.mpi.collective import on_all_ranks
@@ -42,9 +44,10 @@ from gala_mpi.storage.checkpoint import LARGEST_COUNT
 from gala_mpi.storage.lease import Lease
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.resume import Resumption, find_checkpoints
-from gala_mpi.storage.run_folder import RunInfo
+from gala_mpi.storage.run_folder import RunInfo, complete_config
 from gala_mpi.train.board import Board
 from gala_mpi.train.checkpointer import Checkpointer, Identity, Parts, expect, largest_bytes, restore_moments
+from gala_mpi.train.defaults import for_spaces
 from gala_mpi.train.gauges import Device, Gauges, gpus, processors, uuid_of
 from gala_mpi.train.host import host
 from gala_mpi.train.journal import Journal
@@ -59,6 +62,7 @@ from gala_mpi.train.preparation import (
     threads_asked_for,
     within_memory,
 )
+from gala_mpi.train.scaling import budget_warning, describe
 from gala_mpi.train.suitability import checked_network, keep_layout, match_simulators, scale_warnings
 from gala_mpi.units import spans
 
@@ -117,6 +121,9 @@ def assemble(
     simulators = on_all_ranks(comm, lambda: make_simulators(config.environment, threads, make, stream=stream))
     try:
         match_simulators(config, comm, info, simulators)
+        if config.learner.from_spaces:
+            config = for_spaces(config, simulators.observations, simulators.actions)
+            on_all_ranks(comm, lambda: complete_config(config, info) if comm.rank == 0 else None)
         rank = _around(simulators, config, comm, info, lease, watchdog, threads, device)
         # What is wrong with a space is mostly so on all ranks. The first that has seen it tells it.
         if any(comm.allgather(simulators.outside is not None)[: comm.rank]):
@@ -158,6 +165,7 @@ def _around(
     rate = learning_rate(config, counted)
     learner = learner_class(config.learner, device)(flat, config.learner, rate, exchange.average_gradient, stopwatch)
     learner.rate_for = partial(rate_of_share, config, comm.size, counted)
+    learner.clip_factor = lambda share: clip_factor(config, share * comm.size)
     learner.centring = centring
     keep = config.record.keep_checkpoints
     folder = on_all_ranks(comm, lambda: make_checkpoint_folder(info.folder, comm.rank, keep))
@@ -171,7 +179,11 @@ def _around(
         # The first observations are seen by them.
         restore_moments(moments, resumption)
     dtype, chosen = _precision(config, comm, simulators, device)
-    collector = on_all_ranks(comm, lambda: _make_collector(config, simulators, policy, stream, dtype, stopwatch))
+    fused = can_fuse(policy, flat) and dtype == torch.float32 and centring is None
+    kernels = Kernels(policy, flat, simulators.actions.choices) if fused else None
+    collector = on_all_ranks(
+        comm, lambda: _make_collector(config, simulators, policy, stream, dtype, stopwatch, kernels)
+    )
     take_process_back()
     parts = Parts(flat, moments, learner, collector, exchange, board, stopwatch)
     identity = Identity(info.run_id, info.segment, comm.rank, comm.size, config.as_dict())
@@ -182,6 +194,8 @@ def _around(
     zero_s = time.monotonic() - origin.time_s
     about = _about(comm, info, exchange, resumption, origin, comm.bcast(time.time()) - origin.time_s)
     about |= host(device, os.environ) | {"precision": str(dtype).removeprefix("torch.")}
+    if (threshold := reward_threshold(config.environment.env)) is not None:
+        about["reward_threshold"] = threshold
     recorder = on_all_ranks(comm, lambda: open_recorder(config, info, about))
     watch = _stall_watch(config, comm, simulators)
     metrics = Metrics(recorder, config, flat, exchange, stopwatch, origin.time_s, watch)
@@ -189,7 +203,9 @@ def _around(
     if info.segment:
         journal.tell("resumed", "; ".join(origin.lines) or "starts from scratch: there was no checkpoint")
     gauges = _make_gauges(config, comm, courier, device, journal)
-    chosen = [*_setting_lines(config, comm, device), *chosen]
+    chosen = [*_setting_lines(config, comm, device), *describe(config, comm.size, counted), *chosen]
+    if warning := budget_warning(config, comm.size):
+        chosen.append(f"warning: {warning}")
     return Rank(simulators, courier, parts, checkpointer, recorder, metrics, journal, gauges, origin, zero_s, chosen)
 
 
@@ -247,7 +263,12 @@ def _open_windows(
         lease.hold()
     board = Board(comm, courier, config.exchange.neighbour_timeout_s)
     attend, roster = board.come_by, board.roster
-    return courier, board, make_exchange(config.exchange, flat, comm, courier, attend, watchdog, roster, moments)
+    settings = config.exchange
+    if settings.max_staleness and config.interleaves(comm.size):
+        # The bound is in updates, and gossip counts mixes.
+        mixes = max(config.learner.rollout_steps, config.learner.epochs * config.learner.minibatches)
+        settings = replace(settings, max_staleness=min(settings.max_staleness * mixes, LARGEST_COUNT))
+    return courier, board, make_exchange(settings, flat, comm, courier, attend, watchdog, roster, moments)
 
 
 def _stall_watch(config: TrainConfig, comm: Intracomm, simulators: Simulators) -> StallWatch | None:
@@ -309,6 +330,7 @@ def _make_collector(
     stream: list[int],
     dtype: torch.dtype,
     stopwatch: Stopwatch,
+    kernels: Kernels | None,
 ) -> Collector:
     """The collector, with a game begun in every simulator. Raises ConfigError if one cannot begin."""
     simulator_seed, action_seed = np.random.SeedSequence(stream).generate_state(2)
@@ -318,7 +340,9 @@ def _make_collector(
     with refused(config.environment.env):
         several = sees_again(config.learner)
         return within_memory(
-            lambda: Collector(simulators, policy, steps, seed, generator, stopwatch, dtype, several=several)
+            lambda: Collector(
+                simulators, policy, steps, seed, generator, stopwatch, dtype, several=several, kernels=kernels
+            )
         )
 
 

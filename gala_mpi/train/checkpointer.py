@@ -166,6 +166,7 @@ class Checkpointer:
             found |= {prefix + name: value.numpy() for name, value in named.items()}
         if parts.moments.size:
             found[MOMENTS] = parts.moments
+        found |= parts.learner.state()
         return found | {STEPS: parts.learner.optimiser.steps.cpu().numpy()} | parts.collector.state()
 
     def restore(self, resumption: Resumption) -> bool:
@@ -178,6 +179,7 @@ class Checkpointer:
             for name, view in parts.flat.by_name(values).items():
                 view.copy_(torch.from_numpy(learner.tensors[prefix + name]))
         restore_moments(parts.moments, resumption)
+        parts.learner.restore(resumption.checkpoint.tensors)
         parts.learner.updates = learner.facts.update
         # Checkpoints that lack them are of RMSprop, which took one step an update.
         parts.learner.optimiser.steps.fill_(int(learner.tensors.get(STEPS, learner.facts.update)))

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from gala_mpi import __version__, arguments, output
 from gala_mpi.config import EnvironmentConfig, TrainConfig
-from gala_mpi.config_files import CONFIG_BYTES, load_preset
+from gala_mpi.config_files import CONFIG_BYTES, load_preset, preset_names
 from gala_mpi.doctor.libraries import launch, singletons
 from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
 from gala_mpi.exit_codes import code_of_run
@@ -44,6 +44,8 @@ from gala_mpi.storage.run_folder import (
     run_id_of,
     saved_config,
 )
+from gala_mpi.train.defaults import for_resuming, respecting
+from gala_mpi.train.scaling import for_ranks
 from gala_mpi.train.signals import StopRequest, settle
 from gala_mpi.user_code import let_go
 
@@ -65,6 +67,8 @@ LOSES_STATISTICS = {
 OF_ATARI = ("--frame-skip", "--noop-max", "--sticky-actions", "--max-frames", "--normalise-frames")
 OF_RMSPROP, OF_ADAM = ("--rmsprop-alpha", "--rmsprop-epsilon"), ("--adam-beta1", "--adam-beta2", "--adam-epsilon")
 OF_PPO = ("--epochs", "--minibatches", "--clip-range", "--clip-range-final", "--target-divergence")
+OF_PPO += ("--interleave", "--clip-range-scaling")
+IMPLY_A2C = {"centre_gradients", "rmsprop_alpha", "rmsprop_epsilon"}
 log = logging.getLogger(__name__)
 HELP = "Train a policy: mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/pong"
 
@@ -196,6 +200,7 @@ def _read(args: list[str], size: int) -> tuple[TrainConfig, list[str]]:
     seed_at_start(config.run.seed, 0)
     if more := preprocessing_args(config.environment, before.environment.env if before else None):
         config = parse(args := [*args, *more])
+    config = for_ranks(config, max(size // config.environment.ranks_per_simulator, 1))
     check_limits(config, before)
     config = check(config, size)
     if before is not None:
@@ -244,9 +249,12 @@ def parse(args: list[str]) -> TrainConfig:
                 raise ConfigError("resume", resume, what)
         if preset is None:
             before = saved_config(folder)
+    built_in = before is None and _preset(args) in preset_names()
     if before is None:
         before = load_preset(_preset(args))
         if resume is not None:
+            if (before.learner.interleave or before.learner.from_spaces) and (saved := saved_config(folder)):
+                before = for_resuming(before, saved, built_in=built_in)
             before = keep_old_behaviour(before, folder)
     # No file may choose what code runs.
     if unnamed := [f"{option} {value}" for option, value in before.code if value not in _all(args, option)]:
@@ -255,16 +263,24 @@ def parse(args: list[str]) -> TrainConfig:
     # What is given again and again would be added to what the file has.
     given: dict[str, Any] = {field: () for field, option in REPEATED.items() if _all(args, option)}
     before = replace(before, environment=replace(before.environment, **given))
-    return arguments.parse(TrainConfig, "train", HELP, args, before)
+    return respecting(arguments.parse(TrainConfig, "train", HELP, args, before), _named(args), built_in=built_in)
+
+
+def _named(args: list[str]) -> set[str]:
+    """The settings whose flags are among the arguments."""
+    return {arg[2:].partition("=")[0].replace("-", "_").removeprefix("no_") for arg in args if arg.startswith("--")}
 
 
 def _preset(args: list[str]) -> str:
-    """The preset that the arguments name; else atari for games where its centred gradients serve, or gala-atari."""
+    """The preset that the arguments name; else ppo, but for games and for flags that ask for A2C or RMSprop."""
     if (named := _option(args, "--preset")) is not None:
         return named
     env, network = _option(args, "--env") or EnvironmentConfig.env, _option(args, "--network") or "auto"
     plain = network != "impala" and ":" not in network and _option(args, "--core") in (None, "none")
     by_a2c = _option(args, "--algorithm") in (None, "a2c")
+    of_a2c = _option(args, "--algorithm") == "a2c" or _option(args, "--optimiser") not in (None, "adam")
+    if not (is_atari(env.removeprefix("ale_py:")) or env.startswith(MINATAR) or of_a2c or _named(args) & IMPLY_A2C):
+        return "ppo"
     # A wrapper may give observations of several parts, which centred gradients do not serve.
     game = is_atari(env.removeprefix("ale_py:")) or (env.startswith(MINATAR) and not _all(args, "--wrapper"))
     return "atari" if game and plain and by_a2c else "gala-atari"

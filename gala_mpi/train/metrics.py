@@ -92,7 +92,7 @@ class Metrics:
         """
         when: dict[str, Any] = {"time_s": time_s, "update": update}
         learned = {name: float(term) for name, term in vars(losses).items()}
-        if self._watch is not None:
+        if self._watch is not None and update % self._record.record_every == 0:
             watched = {name: learned[name] for name in ("explained_variance", "entropy", "value_loss")}
             self._watch.note(update, **watched)
         exchanged = vars(self._exchange.counters)

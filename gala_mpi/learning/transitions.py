@@ -1,0 +1,36 @@
+"""Consecutive steps of a rank's simulators, which may span rollouts: the sliding window of interleaved PPO."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+
+
+@dataclass(frozen=True)
+class Transitions:
+    """S steps of N simulators. Tensors are (S, N, ...), named as in `Rollout`.
+
+    The first three also have the step after the last: what the policy saw, its recurrent state before that, and
+    whether an episode began there. `log_probs` are those of the policy that acted.
+    """
+
+    observations: torch.Tensor
+    states: torch.Tensor
+    begins: torch.Tensor
+    actions: torch.Tensor
+    log_probs: torch.Tensor
+    rewards: torch.Tensor
+    terminated: torch.Tensor
+    truncated: torch.Tensor
+    valid: torch.Tensor
+    truncated_values: torch.Tensor
+
+    def after(self, older: Transitions | None, steps: int) -> Transitions:
+        """A copy, preceded by the last of the `older` steps, up to `steps` in all."""
+        if older is None:
+            return Transitions(*(tensor.clone() for tensor in vars(self).values()))
+        end = len(older.rewards)
+        kept = slice(max(end + len(self.rewards) - steps, 0), end)
+        pairs = zip(vars(older).values(), vars(self).values(), strict=True)
+        return Transitions(*(torch.cat((old[kept], new)) for old, new in pairs))

@@ -1,0 +1,72 @@
+"""The scaling rule: a rank's simulators and rollout length, from settings that describe the whole job. All local."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from gala_mpi.config import TrainConfig
+from gala_mpi.learning.schedule import clip_factor, learning_rate
+
+# Advantages of shorter rollouts would rest on the critic alone. From here on the batch grows with the ranks.
+SHORTEST_ROLLOUT = 32
+# With fewer updates than these, even the easiest environments are seldom learned.
+FEWEST_UPDATES = {"ppo": 25, "a2c": 250}
+
+
+def _sharing(config: TrainConfig, ranks: int) -> int:
+    """The ranks that share one batch."""
+    return 1 if config.exchange.exchange == "none" else ranks
+
+
+def for_ranks(config: TrainConfig, ranks: int) -> TrainConfig:
+    """The configuration of each of `ranks` learning ranks. Raises ConfigError if a derived value is out of range."""
+    environment, learner, sharing = config.environment, config.learner, _sharing(config, ranks)
+    if environment.total_simulators is not None:
+        unit = environment.simulator_groups * max(environment.workers, 1)
+        environment = replace(environment, simulators=unit * math.ceil(environment.total_simulators / sharing / unit))
+    if learner.batch_steps is not None:
+        # A batch that asks for shorter rollouts on one rank already may have them.
+        alone = math.ceil(learner.batch_steps / (environment.total_simulators or environment.simulators))
+        steps = math.ceil(learner.batch_steps / sharing / environment.simulators)
+        learner = replace(learner, rollout_steps=max(steps, min(SHORTEST_ROLLOUT, alone)))
+    return replace(config, environment=environment, learner=learner)
+
+
+def _job_steps(config: TrainConfig, ranks: int) -> int:
+    return ranks * config.environment.simulators * config.learner.rollout_steps
+
+
+def describe(config: TrainConfig, ranks: int, counted: float) -> list[str]:
+    """Lines on what each rank does. `counted` is the number of ranks that the learning rate goes by."""
+    learner, sharing = config.learner, _sharing(config, ranks)
+    sizes = f"{sharing} x {config.environment.simulators} x {learner.rollout_steps}"
+    updates = math.ceil(config.run.total_steps / _job_steps(config, ranks))
+    how = [learner.algorithm.upper(), f"learning rate {learning_rate(config, counted):.3g}"]
+    if learner.algorithm == "ppo":
+        rows = max(_job_steps(config, 1) // learner.minibatches, 1)
+        how += [f"clip range {learner.clip_range * clip_factor(config, ranks):.2g}"]
+        how += [f"{learner.epochs} epochs", f"minibatches of {rows:,} per rank"]
+    how += ["interleaved with gossip"] * config.interleaves(ranks)
+    how += [f"entropy weight {learner.entropy_weight:g}"]
+    how += ["normalised observations"] * learner.normalise_observations
+    return [
+        f"batch: {_job_steps(config, sharing):,} steps (ranks x simulators x rollout = {sizes}), {updates:,} updates",
+        f"learner: {', '.join(how)}",
+    ]
+
+
+def budget_warning(config: TrainConfig, ranks: int) -> str | None:
+    """What to change if the budget leaves too few updates to learn; None if it leaves enough."""
+    steps, fewest = _job_steps(config, ranks), FEWEST_UPDATES[config.learner.algorithm]
+    if (updates := math.ceil(config.run.total_steps / steps)) >= fewest:
+        return None
+    smaller = "lower --simulators or --rollout-steps"
+    if config.learner.batch_steps is not None and config.learner.rollout_steps > SHORTEST_ROLLOUT:
+        smaller = "lower --batch-steps"
+    elif ranks > 1:
+        smaller = "use fewer ranks" + (" or --simulators" if config.environment.simulators > 1 else "")
+    return (
+        f"the budget ends after update {updates}, which is too early to learn much: raise --total-steps to at least "
+        f"{fewest * steps}, or {smaller}"
+    )

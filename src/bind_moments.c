@@ -1,0 +1,90 @@
+/* The Python binding of moments.h. */
+#include "arguments.h"
+#include "module.h"
+#include "moments.h"
+
+#define ERRORS "All are float64. Raises TypeError for a wrong type, ValueError for a wrong size, layout or overlap. Local."
+
+PyDoc_STRVAR(update_doc,
+"update_moments(rows, count, mean, squares, /)\n--\n\n"
+"Take rows (N, n) into running statistics (n,), in place.\n\n" ERRORS);
+
+static PyObject *py_update(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *given[4];
+    struct taken *rows;
+    double *moments[3];
+    struct held held;
+
+    begin(&held);
+    if (!PyArg_ParseTuple(args, "OOOO", given, given + 1, given + 2, given + 3) ||
+        (rows = take_aligned(&held, given[0], "rows", "d", READ)) == NULL)
+        return finish(&held, NULL);
+    if (rows->view.ndim != 2 || rows->view.shape[0] < 1)
+        return finish(&held, PyErr_Format(PyExc_ValueError, "rows: expected the shape (N, n), with N above 0"));
+    size_t n = (size_t)rows->view.shape[1];
+    for (int m = 0; m < 3; m++)
+        if ((moments[m] = take_exactly(&held, given[m + 1], "moments", "d", n, WRITE)) == NULL)
+            return finish(&held, NULL);
+    update_moments(n, (size_t)rows->view.shape[0], rows->view.buf, moments[0], moments[1], moments[2]);
+    return finish(&held, Py_NewRef(Py_None));
+}
+
+PyDoc_STRVAR(deviations_doc,
+"deviations(count, mean, squares, out, floor, /)\n--\n\n"
+"out (n,) <- sqrt(variance + min(relative * mean**2 + least, most)), for floor = (relative, least, most).\n\n" ERRORS);
+
+static PyObject *py_deviations(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *given[4];
+    struct taken *count;
+    double *mean, *squares, *out, relative, least, most;
+    struct held held;
+
+    begin(&held);
+    if (!PyArg_ParseTuple(args, "OOOO(ddd)", given, given + 1, given + 2, given + 3, &relative, &least, &most) ||
+        (count = take_aligned(&held, given[0], "count", "d", READ)) == NULL ||
+        (mean = take_exactly(&held, given[1], "mean", "d", items_in(count), READ)) == NULL ||
+        (squares = take_exactly(&held, given[2], "squares", "d", items_in(count), READ)) == NULL ||
+        (out = take_exactly(&held, given[3], "out", "d", items_in(count), WRITE)) == NULL)
+        return finish(&held, NULL);
+    deviations(items_in(count), count->view.buf, mean, squares, relative, least, most, out);
+    return finish(&held, Py_NewRef(Py_None));
+}
+
+PyDoc_STRVAR(merge_doc,
+"merge_moments(populations, weights, out, /)\n--\n\n"
+"out (3, n) <- the moments of populations (K, 3, n) with weights (K,), without those that are not finite.\n\n" ERRORS);
+
+static PyObject *py_merge(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *given[3];
+    struct taken *populations;
+    double *weights, *out;
+    struct held held;
+
+    begin(&held);
+    if (!PyArg_ParseTuple(args, "OOO", given, given + 1, given + 2) ||
+        (populations = take_aligned(&held, given[0], "populations", "d", READ)) == NULL)
+        return finish(&held, NULL);
+    if (populations->view.ndim != 3 || populations->view.shape[1] != 3)
+        return finish(&held, PyErr_Format(PyExc_ValueError, "populations: expected the shape (K, 3, n)"));
+    size_t k = (size_t)populations->view.shape[0], n = (size_t)populations->view.shape[2];
+    if ((weights = take_exactly(&held, given[1], "weights", "d", k, READ)) == NULL ||
+        (out = take_exactly(&held, given[2], "out", "d", 3 * n, WRITE)) == NULL)
+        return finish(&held, NULL);
+    merge_moments(n, k, populations->view.buf, weights, out);
+    return finish(&held, Py_NewRef(Py_None));
+}
+
+static PyMethodDef methods[] = {
+    {"update_moments", py_update, METH_VARARGS, update_doc},
+    {"deviations", py_deviations, METH_VARARGS, deviations_doc},
+    {"merge_moments", py_merge, METH_VARARGS, merge_doc},
+    {NULL, NULL, 0, NULL},
+};
+
+int add_moments(PyObject *module)
+{
+    return PyModule_AddFunctions(module, methods);
+}

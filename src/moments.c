@@ -1,0 +1,59 @@
+#include "moments.h"
+
+#include <math.h>
+
+void update_moments(size_t n, size_t length, const double *rows, double *count, double *mean, double *squares)
+{
+    for (size_t i = 0; i < n; i++) {
+        /* The mean of no rows may be anything, and the first row is near to those that come. */
+        double centre = count[i] == 0.0 ? rows[i] : mean[i], total = 0.0, squared = 0.0;
+        for (size_t r = 0; r < length; r++) {
+            double apart = rows[r * n + i] - centre;
+            total += apart;
+            squared += apart * apart;
+        }
+        count[i] += (double)length;
+        double shift = total / count[i];
+        squares[i] += squared - total * shift;
+        mean[i] = centre + shift;
+    }
+}
+
+void deviations(size_t n, const double *count, const double *mean, const double *squares, double relative, double least,
+                double most, double *out)
+{
+    for (size_t i = 0; i < n; i++) {
+        double added = relative * mean[i] * mean[i] + least;
+        out[i] = sqrt(squares[i] / (count[i] < 1.0 ? 1.0 : count[i]) + (added < most ? added : most));
+    }
+}
+
+static int usable(const double *one, size_t n)
+{
+    return isfinite(one[0]) && isfinite(one[n]) && isfinite(one[2 * n]);
+}
+
+void merge_moments(size_t n, size_t k, const double *populations, const double *weights, double *out)
+{
+    for (size_t i = 0; i < n; i++) {
+        double share = 0.0, count = 0.0, first = 0.0, second = 0.0;
+        for (size_t p = 0; p < k; p++) {
+            const double *one = populations + 3 * n * p + i;
+            if (usable(one, n)) {
+                share += weights[p];
+                count += weights[p] * one[0];
+                first += weights[p] * one[0] * one[n];
+            }
+        }
+        double mean = first / (count > 0.0 ? count : 1.0);
+        for (size_t p = 0; p < k; p++) {
+            const double *one = populations + 3 * n * p + i;
+            if (usable(one, n))
+                second += weights[p] * one[2 * n] + weights[p] * one[0] * ((one[n] - mean) * (one[n] - mean));
+        }
+        share = share > 0.0 ? share : 1.0;
+        out[i] = count / share;
+        out[n + i] = mean;
+        out[2 * n + i] = second / share;
+    }
+}

@@ -1,0 +1,17 @@
+/* Running statistics of n values: for each its count, its mean, and the sum of squared distances to the mean. */
+#ifndef GALA_MPI_MOMENTS_H
+#define GALA_MPI_MOMENTS_H
+
+#include <stddef.h>
+
+/* Take in `rows` (length, n), at least one. */
+void update_moments(size_t n, size_t length, const double *rows, double *count, double *mean, double *squares);
+
+/* Each variance is raised by relative * mean^2 + least, but by no more than `most`. */
+void deviations(size_t n, const double *count, const double *mean, const double *squares, double relative, double least,
+                double most, double *out);
+
+/* out (3, n) <- the moments of k weighted populations (k, 3, n). Those that are not finite are left out. */
+void merge_moments(size_t n, size_t k, const double *populations, const double *weights, double *out);
+
+#endif
