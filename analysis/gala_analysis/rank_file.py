@@ -50,6 +50,7 @@ UNREADABLE = (OSError, LookupError, ValueError, TypeError, RuntimeError, Attribu
 TEXTS = ("kind", "text", "device")
 # Of steps and seconds: what the tables can hold.
 LARGEST_NUMBER = 2.0**63
+LONGEST_S = 1e10
 
 
 class RunError(Exception):
@@ -178,6 +179,9 @@ def piece_of(
         # The last one is the sum of all.
         rows, end = slice(max(length - 1, 0) % step, None, step), length
     read = table.fields(columns)[rows]
+    # Rows have no checksum, and every command divides the run by these times.
+    if "time_s" in columns and not (np.abs(read["time_s"]) < LONGEST_S).all():
+        raise ValueError(f"{name} has damaged times")
     found = {column: _column(read[column]) if column in columns else np.nan for column in wanted}
     return pd.DataFrame(found), end if end < length else None
 

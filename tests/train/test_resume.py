@@ -160,7 +160,7 @@ def test_a_signal_and_a_resume_lose_nothing(mpi: Mpi, tmp_path: Path) -> None:
     os.kill(rank_process(process.pid, 1), signal.SIGUSR1)
     done = finish(process, 60)
     assert done.returncode == 75, done.stderr
-    assert f"go on with --resume {run}" in done.stdout
+    assert f"continue with --resume {run}" in done.stdout
     before = [newest(run, rank).facts for rank in range(3)]
     total = sum(facts.agent_steps for facts in before)
     assert f"{total:,} steps in" in done.stdout
@@ -471,17 +471,17 @@ def test_a_start_that_was_killed_at_once_can_be_gone_on_with(
     done = one_mpi.run(1, *CARTPOLE, "--total-steps", "1280", "--out", str(started))
     assert done.returncode == 2 and "(--resume goes on with one)" in done.stderr
     done = one_mpi.run(1, *CARTPOLE, "--total-steps", "1280", "--resume", str(started))
-    assert done.returncode == 0 and "the run begins anew" in done.stderr, done.stderr
+    assert done.returncode == 0 and "the run starts from scratch" in done.stderr, done.stderr
     assert read_run(started).table("updates")["update"].max() == 20
 
 
 def test_a_time_limit_is_of_one_start_and_what_is_left_is_told(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     done = one_mpi.run(1, *CARTPOLE, "--total-steps", "100_000", "--time-limit-s", "0.1", "--out", str(run))
-    assert done.returncode == 0 and f"; go on with --resume {run}" in done.stdout
+    assert done.returncode == 0 and f"; continue with --resume {run}" in done.stdout
     said = resume(one_mpi, run, 1, "--total-steps", "10_000")
-    assert "time-limit" not in said and re.search(r"finished: 10,\d\d\d steps, ", said) and "go on with" not in said
-    assert "all 10,000 steps were taken before: --total-steps" in resume(one_mpi, run, 1)
+    assert "time-limit" not in said and re.search(r"finished: 10,\d\d\d steps, ", said) and "continue with" not in said
+    assert "all 10,000 steps are done: raise --total-steps" in resume(one_mpi, run, 1)
 
 
 def _with_nan(path: Path) -> None:
@@ -575,7 +575,7 @@ def test_an_environment_of_a_module_is_imported_if_the_command_line_says_so(one_
     done = one_mpi.run(2, *CARTPOLE, *args, "--out", "run", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     done = one_mpi.run(2, *TRAIN, "--resume", "run", "--total-steps", "2560", cwd=tmp_path)
-    assert done.returncode == 2 and "or --env mine:Mine-v0 beside it to allow it" in done.stderr
+    assert done.returncode == 2 and "add --env mine:Mine-v0 to allow the import" in done.stderr
     done = one_mpi.run(2, *TRAIN, "--resume", "run", "--env", "mine:Mine-v0", "--total-steps", "2560", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     done = one_mpi.run(1, *TRAIN, "--env", "nowhere:Mine-v0", cwd=tmp_path)
@@ -591,7 +591,7 @@ def test_a_run_that_was_killed_before_its_first_checkpoint_begins_anew(one_mpi: 
     shutil.rmtree(run / "checkpoints")
     lease.write_lease(run, run_folder.run_id_of(run), 0)
     said = resume(one_mpi, run, 2)
-    assert "holds no checkpoint: the run begins anew" in said
+    assert "holds no checkpoint: the run starts from scratch" in said
     table = read_run(run).table("updates")
     # All before it is void.
     assert (table["segment"] == 1).all() and table["agent_steps"].max() < 6_400
@@ -602,7 +602,7 @@ def test_a_run_that_ended_in_order_and_lost_its_checkpoints_is_refused(mpi: Mpi,
     before = {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
     for _ in range(2):
         done = mpi.run(2, *TRAIN, "--resume", str(run))
-        assert done.returncode == 2 and "expected a run whose checkpoints are still there" in done.stderr, done.stderr
+        assert done.returncode == 2 and "are missing; restore them" in done.stderr, done.stderr
         assert {path: path.read_bytes() for path in run.rglob("*") if path.is_file()} == before
 
 
@@ -618,7 +618,7 @@ def test_a_run_that_could_write_no_checkpoint_is_gone_on_with(one_mpi: Mpi, tmp_
     )
     done = one_mpi.run(2, "-c", program, *CARTPOLE[3:], "--total-steps", "1280", "--out", str(run))
     assert done.returncode == 5, done.stderr
-    assert "holds no checkpoint: the run begins anew" in resume(one_mpi, run, 2)
+    assert "holds no checkpoint: the run starts from scratch" in resume(one_mpi, run, 2)
 
 
 def test_what_has_changed_is_told_and_what_must_not_is_refused(one_mpi: Mpi, tmp_path: Path) -> None:
@@ -691,7 +691,7 @@ def test_a_strangers_folder_runs_no_code_and_writes_nowhere_else(
     before = {path for path in tmp_path.rglob("*")}
     done = one_mpi.run(1, *TRAIN, "--resume", str(run), "--total-steps", "1280", cwd=tmp_path)
     assert done.returncode == 2 and len(done.stderr.splitlines()) == 1, done.stderr
-    assert trick != "an import" or "--env evil:CartPole-v1 beside it" in done.stderr
+    assert trick != "an import" or "--env evil:CartPole-v1 to allow" in done.stderr
     assert {path for path in tmp_path.rglob("*")} == before
 
 

@@ -166,7 +166,7 @@ def test_no_file_chooses_what_code_runs(section: str, option: str, value: str, r
         f"{section} = {json.dumps(given)}" if line.startswith(f"{section} = ") else line for line in text.splitlines()
     ]
     (run / "config.toml").write_text("\n".join(lines) + "\n")
-    with pytest.raises(ConfigError, match=f"^RUN: .* expected {option} {value} beside it, to allow the import"):
+    with pytest.raises(ConfigError, match=f"^RUN: .* add {option} {value} to allow the import"):
         configuration(RunOptions(run))
     config = configuration(RunOptions(run, **{section: given}))
     assert config.code == [(option, value)]

@@ -710,7 +710,7 @@ def ranks_of_a_node_go_on_as_one() -> None:
         gossip.step()
     with raises(gala_mpi.DisagreementError, "wire"):
         gala_mpi.NodeGossip(rank_model(), COMM, node=node, wire="float8")
-    with raises(gala_mpi.DisagreementError, "colour: no option"):
+    with raises(gala_mpi.DisagreementError, "colour: unknown option"):
         gala_mpi.NodeGossip(rank_model(), COMM, node=node, **({"colour": "red"} if RANK == LAST else {}))
     if SIZE > 1:
         with gala_mpi.NodeGossip(rank_model(), COMM, node=node) as gossip:
