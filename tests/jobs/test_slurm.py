@@ -107,13 +107,13 @@ def test_a_job_goes_on_after_its_limit_and_after_a_requeue_and_ends_when_it_is_c
     # Its limit is near.
     slurm.warn(job)
     site.says(job, "job: resumes later: requeued. Slurm calls that CANCELLED ... DUE TO JOB REQUEUE")
-    site.says(job, "goes on from")
+    site.says(job, "resumes from")
     assert ", restart 1\n" in site.log(job)
     # Killed ranks leave their files in /dev/shm; both nodes are the same again.
     for pid in site.ranks(job):
         os.kill(pid, signal.SIGKILL)
     slurm.run("scontrol", "requeue", str(job))
-    site.says(job, "goes on from", 2)
+    site.says(job, "resumes from", 2)
     # A user's scancel is the last word, though it comes as the job, told of its limit, asks to be queued again.
     (site.folder / "cancelled").touch()
     slurm.warn(job)
@@ -165,9 +165,9 @@ def test_a_job_that_is_preempted_goes_on_later(site: Site, mpis: dict[str, Mpi],
     site.says(job, "resumes later: requeued")
     assert slurm.exit_code(urgent) == 0
     # By checkpoints that the ranks have written when they were told. They had the time to end in order.
-    site.says(job, "goes on from")
+    site.says(job, "resumes from")
     assert "stopped (SIG" in site.log(job) and "did not exit cleanly" not in site.log(job), site.log(job)
-    assert re.search(r"goes on from [1-9]", site.log(job)), site.log(job)
+    assert re.search(r"resumes from [1-9]", site.log(job)), site.log(job)
 
 
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
@@ -178,7 +178,7 @@ def test_a_job_that_slurm_preempts_for_good_queues_itself_again(site: Site, laun
     urgent = site.submit("--partition=urgent", "--nodes=2", "--exclusive", "--output=/dev/null", "--wrap=sleep 1")
     site.says(job, "resumes later: requeued")
     assert site.slurm.exit_code(urgent) == 0
-    site.says(job, "goes on from")
+    site.says(job, "resumes from")
 
 
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
@@ -233,7 +233,7 @@ def test_ranks_that_outlive_their_nodes_daemon_keep_the_run_until_they_end(site:
         slurm.script("start-node", "n2")
     for pid in ranks:
         os.kill(pid, signal.SIGKILL)
-    site.says(job, "goes on from")
+    site.says(job, "resumes from")
     assert not set(site.ranks(job)) & set(ranks) and status_of(site.run(job)).segment == 1
 
 
@@ -275,12 +275,12 @@ def test_where_a_job_may_not_queue_itself_again_it_submits_itself_or_says_how_to
     assert "set GALA_MPI_AGAIN=resubmit" in site.log(job)
     out = {"GALA_MPI_OUT": str(site.run(job)), "GALA_MPI_AGAIN": "resubmit"}
     again = site.train(*ENDLESS, nodes=("--no-requeue", *TWO_NODES[:3], "--time=1-00:00:00"), **out)
-    site.says(again, "goes on from")
+    site.says(again, "resumes from")
     slurm.warn(again)
     assert site.ends(again) == 75
     assert "Submitted batch job" in site.log(again), site.log(again)
     last = again + 1
-    site.says(last, "goes on from")
+    site.says(last, "resumes from")
     assert slurm.fact(last, "NumNodes") == "2" and slurm.fact(last, "TimeLimit") == "1-00:00:00"
     assert slurm.fact(last, "NtasksPerN:B:S:C").startswith("1:")
     slurm.run("scancel", str(last))
@@ -333,7 +333,7 @@ def test_a_member_of_an_array_that_is_told_goes_on_alone(site: Site) -> None:
         says(member, "steps/s")
     slurm.run("scancel", "--batch", "--signal=USR1", f"{job}_2")
     says(2, "resumes later: requeued")
-    says(2, "goes on from")
+    says(2, "resumes from")
     assert "restart 1" not in logs[1].read_text() and "queue" not in logs[1].read_text()
     slurm.run("scancel", str(job))
 
@@ -446,7 +446,7 @@ def test_a_full_disk_is_told_and_ends_no_job_before_its_time(site: Site, small_d
     # With room again it goes on.
     (small_disk / "others").unlink()
     again = site.train(*ENDLESS, nodes=ONE_NODE, **out)
-    site.says(again, "goes on from")
+    site.says(again, "resumes from")
     site.slurm.run("scancel", "--signal=USR1", str(again))
     assert site.ends(again) == 75
 
