@@ -153,8 +153,9 @@ class Collector:
             name: torch.zeros(steps, simulators.count, dtype=dtype, device=self._device)
             for name, dtype in COLUMNS.items()
         }
-        self._staging: Staging = OnCpu(self._chosen)
-        if self._device.type != "cpu":
+        if self._device.type == "cpu":
+            self._staging: Staging = OnCpu(self._chosen)
+        else:
             # A graph for each turn: too many for the long rollouts of those that go over them again.
             self._staging = OnGpu(self._chosen, graphs=isinstance(self.passes, Tape))
         self._rollouts, self._within_rollout = 0, False
