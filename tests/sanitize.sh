@@ -17,7 +17,7 @@ cmake=$(dirname "$python")/cmake
 mkdir -p "$scratch/gala_mpi"
 cp "$root/gala_mpi/__init__.py" "$scratch/gala_mpi/"
 cp "$scratch"/build/_native*.so "$scratch/gala_mpi/"
-cp "$root/tests/ground/test_native.py" "$root/tests/ground/native_reference.py" "$scratch/"
+cp "$root"/tests/ground/test_native*.py "$root/tests/ground/native_reference.py" "$scratch/"
 
 packages=$("$python" -c 'import os, sys; print(os.pathsep.join(p for p in sys.path if p.endswith("-packages")))')
 export PYTHONPATH=$scratch:$packages PYTHONMALLOC=malloc PYTHONDONTWRITEBYTECODE=1
@@ -30,4 +30,4 @@ import gala_mpi._native as native
 assert native.__file__.startswith("$scratch"), native.__file__
 assert "__asan" in open(native.__file__, "rb").read().decode("latin-1"), "not the sanitized build"
 PY
-"$python" -S -W error -m pytest -q -p no:cacheprovider --rootdir "$scratch" test_native.py
+"$python" -S -W error -m pytest -q -p no:cacheprovider --rootdir "$scratch" test_native*.py

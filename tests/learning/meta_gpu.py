@@ -17,7 +17,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import zip_longest
 from typing import Any
 from unittest import mock
@@ -33,7 +32,6 @@ from gala_mpi.learning.algorithms import learner_class, sees_again
 from gala_mpi.learning.cuda_graph import CudaGraph
 from gala_mpi.learning.learner import Learner
 from gala_mpi.learning.networks import make_policy
-from gala_mpi.learning.tape import serves
 from gala_mpi.learning.tasks import make_simulators
 
 DEVICE = torch.device("meta")
@@ -187,5 +185,4 @@ def agent(
     policy = make_policy(network, simulators.observations, simulators.actions, generator).to(DEVICE)
     learner = learner_class(config, DEVICE)(FlatParameters(policy), config, config.learning_rate)
     several = sees_again(config)
-    with mock.patch.object(rollout, "OnCpu", partial(rollout.OnGpu, graphs=serves(policy) and not several)):
-        return rollout.Collector(simulators, policy, config.rollout_steps, 1, generator, several=several), learner
+    return rollout.Collector(simulators, policy, config.rollout_steps, 1, generator, several=several), learner

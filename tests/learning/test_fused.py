@@ -1,0 +1,44 @@
+"""The fused kernels act, and learn, as autograd does."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from gymnasium import spaces
+from toy_rank import toy_rank
+
+from gala_mpi.config import LearnerConfig, PolicyConfig
+
+ACTIONS = [spaces.Discrete(3), spaces.MultiDiscrete([2, 1, 9]), spaces.Box(-1, 1, (3,))]
+PPO = LearnerConfig(algorithm="ppo", gae_lambda=0.9, epochs=2, minibatches=2, clip_range=0.02)
+LEARNERS = {"a2c": LearnerConfig(), "ppo": PPO, "interleaved": replace(PPO, interleave=True)}
+
+
+@pytest.mark.parametrize("algorithm", LEARNERS)
+@pytest.mark.parametrize(("seed", "case"), list(enumerate(itertools.product(ACTIONS, ("tanh", "relu"), (1, 2)))))
+def test_gradients_and_terms_are_those_of_autograd(algorithm, seed, case):
+    (actions, activation, groups), draw = case, np.random.default_rng(seed).integers
+    network = PolicyConfig("mlp", tuple(draw(1, 40, draw(1, 4)).tolist()), activation, initial_log_std=-0.3)
+    # Nearly plain gradient descent, which does not magnify rounding errors.
+    config = replace(LEARNERS[algorithm], rollout_steps=int(draw(4, 30)), optimiser="rmsprop-tf", learning_rate=0.2)
+    shown = spaces.Box(0, 255, (8, 8, 1), np.uint8) if seed % 5 == 0 else spaces.Box(-3, 3, (int(draw(1, 20)),))
+    count, found = int(draw(1, 6)), []
+    for fused in (True, False):
+        rank = toy_rank(config, network, shown, actions, count=count, groups=groups, fused=fused)
+        losses = [[float(term) for term in vars(rank.update()).values()] for _ in range(2)]
+        found.append((torch.stack(rank.gradients), torch.tensor(losses), rank.flat.data))
+    assert found[0][0].abs().max() > 0.01
+    torch.testing.assert_close(*found, rtol=1e-3, atol=2e-5, equal_nan=True)
+
+
+@pytest.mark.parametrize("activation", ["tanh", "relu"])
+@pytest.mark.parametrize("actions", ACTIONS)
+def test_a_parameter_that_is_not_finite_spoils_the_gradient_but_no_action(actions, activation):
+    rank = toy_rank(LearnerConfig(), PolicyConfig(activation=activation), actions=actions)
+    rank.flat.data[0] = math.nan
+    assert math.isnan(rank.update().grad_norm)

@@ -1,0 +1,57 @@
+"""A collector and a learner on random episodes, which end in both ways and leave rows that are not valid."""
+
+from __future__ import annotations
+
+import copy
+from types import SimpleNamespace
+
+import gymnasium
+import torch
+from gymnasium import spaces
+
+from gala_mpi.config import PolicyConfig
+from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.learning.algorithms import learner_class, sees_again
+from gala_mpi.learning.environments import Simulators
+from gala_mpi.learning.fused import Kernels, can_fuse
+from gala_mpi.learning.networks import make_policy
+from gala_mpi.learning.rollout import Collector
+
+
+class Random(gymnasium.Env):
+    def __init__(self, shown, actions):
+        self.observation_space, self.action_space = copy.deepcopy(shown), actions
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        if seed is not None:
+            self.observation_space.seed(seed)
+        return self.observation_space.sample(), {}
+
+    def step(self, action):
+        assert action in self.action_space
+        end = self.np_random.random()
+        return self.observation_space.sample(), self.np_random.normal(), end < 0.1, end > 0.9, {}
+
+
+def toy_rank(config, network=None, shown=None, actions=None, *, count=2, groups=1, fused=True, mix=lambda: None):
+    def make():
+        return Random(shown or spaces.Box(-1, 1, (3,)), actions or spaces.Box(-1, 1, (2,)))
+
+    def update():
+        learner.begin(0.0, measure=True)
+        return learner.update(collector.collect(), 0.0, measure=True)
+
+    simulators = Simulators(*(gymnasium.vector.SyncVectorEnv([make] * count) for _ in range(groups)))
+    generator, gradients = torch.Generator().manual_seed(1), []
+    policy = make_policy(network or PolicyConfig(hidden=(8,)), simulators.observations, simulators.actions, generator)
+    flat = FlatParameters(policy)
+    kernels = Kernels(policy, flat, simulators.actions.choices) if fused and can_fuse(policy, flat) else None
+    collector = Collector(
+        simulators, policy, config.rollout_steps, 1, generator, several=sees_again(config), kernels=kernels
+    )
+    learner = learner_class(config, flat.data.device)(flat, config, config.learning_rate)
+    learner.has_gradient = lambda: gradients.append(flat.grad.clone())
+    if config.interleave:
+        learner.attach(collector, mix)
+    return SimpleNamespace(update=update, learner=learner, collector=collector, flat=flat, gradients=gradients)

@@ -1,0 +1,43 @@
+"""What the loop leaves behind: rows of the first and last update and by time, and a checkpoint after an error."""
+
+from __future__ import annotations
+
+import h5py
+import numpy as np
+from several import train_all
+from test_determinism import ends
+from test_scaling import TRAIN, table
+
+from gala_mpi.storage.run_folder import rank_file
+
+SMALL = ("--preset", "cartpole", "--simulators", "2", "--rollout-steps", "5", "--learning-rate-decay", "none")
+CRASHING = """
+import gymnasium
+class Fails(gymnasium.Wrapper):
+    steps = 0
+    def step(self, action):
+        self.steps += 1
+        assert self.steps < 98, "the solver crashed"
+        return self.env.step(action)
+"""
+
+
+def test_rows_are_of_the_first_and_last_update_and_come_by_count_and_by_time(one_mpi, tmp_path):
+    runs = {every: (*SMALL, "--total-steps", "230", "--flush-every-s", every) for every in ("1000", "1e-9")}
+    train_all(one_mpi, 1, runs, tmp_path)
+    rows = table(tmp_path / "1000", "updates")
+    assert rows["update"].tolist() == [1, 10, 20, 23] and np.isfinite(rows["update_norm"]).all()
+    assert table(tmp_path / "1e-9", "updates")["update"].tolist() == list(range(1, 24))
+    with h5py.File(rank_file(tmp_path / "1000", 0)) as file:
+        assert file.attrs["reward_threshold"] == 475
+
+
+def test_an_error_of_a_simulator_leaves_a_checkpoint_of_the_last_whole_update(one_mpi, tmp_path):
+    (tmp_path / "crashing.py").write_text(CRASHING)
+    done = one_mpi.run(1, *TRAIN, *SMALL, "--wrapper", "crashing:Fails", "--out", "broken", cwd=tmp_path)
+    assert done.returncode == 1 and "the solver crashed" in done.stderr
+    train_all(one_mpi, 1, {"sound": (*SMALL, "--total-steps", "190")}, tmp_path)
+    (broken,), (sound,) = ends(tmp_path / "broken", 1), ends(tmp_path / "sound", 1)
+    assert broken.facts.agent_steps == 190 and "observations" not in broken.tensors
+    learned = [name for name in sound.tensors if name.startswith(("parameters.", "optimiser."))]
+    assert learned and all(np.array_equal(broken.tensors[name], sound.tensors[name]) for name in learned)

@@ -1,0 +1,126 @@
+"""Settings describe the job: what a rank derives from them, what flags override, and that more ranks still learn."""
+
+from __future__ import annotations
+
+import math
+
+import h5py
+import numpy as np
+import pytest
+from gymnasium import spaces
+from several import train_all
+from test_determinism import ends, same
+
+from gala_mpi.config_files import load_preset
+from gala_mpi.errors import ConfigError
+from gala_mpi.learning.schedule import clip_factor, learning_rate
+from gala_mpi.learning.spaces import Actions, Observations
+from gala_mpi.storage.run_folder import rank_file, saved_config
+from gala_mpi.train.command import parse
+from gala_mpi.train.defaults import for_resuming, for_spaces
+from gala_mpi.train.pacing import MixPacer
+from gala_mpi.train.scaling import budget_warning, for_ranks
+
+RATE = load_preset("ppo").learner.learning_rate
+TRAIN = ("-m", "gala_mpi", "train")
+
+
+def configured(args, ranks=1):
+    return for_ranks(parse(["--env", "Pendulum-v1", *args.split()]), ranks)
+
+
+def table(run, name, rank=0):
+    with h5py.File(rank_file(run, rank), swmr=True) as file:
+        return file[name][:]
+
+
+@pytest.mark.parametrize(
+    ("args", "ranks", "expected"),
+    [
+        ("", 1, (16, 128, RATE, 0.2)),
+        ("", 32, (1, 64, RATE * math.sqrt(32), 0.4)),
+        ("", 1024, (1, 32, RATE * 8, 0.4595)),
+        ("--exchange allreduce", 32, (1, 64, RATE, 0.2)),
+        ("--exchange none", 32, (16, 128, RATE, 0.2)),
+        ("--num-envs 3 --rollout-steps 5 --lr 0.01 --clip-range 0.1", 32, (3, 5, 0.01, 0.1)),
+        ("--workers 2 --simulator-groups 2 --lr 1 --learning-rate-scaling ranks", 32, (4, 32, math.sqrt(32), 0.4)),
+        ("--batch-steps 80", 1, (16, 5, RATE, 0.2)),
+        ("--algorithm a2c", 4, (16, 5, 0.0014, 0.2)),
+    ],
+)
+def test_what_a_rank_derives(args, ranks, expected):
+    config = configured(args, ranks)
+    rates = learning_rate(config, ranks), config.learner.clip_range * clip_factor(config, ranks)
+    assert (config.environment.simulators, config.learner.rollout_steps, *rates) == pytest.approx(expected, rel=1e-3)
+
+
+def test_the_batch_holds_until_rollouts_reach_their_floor_whatever_size_came_before():
+    first = config = configured("")
+    for ranks in range(1024, 0, -1):
+        config = for_ranks(config, ranks)
+        simulators, steps = ranks * config.environment.simulators, config.learner.rollout_steps
+        assert steps == 32 if ranks >= 64 else 2048 <= simulators * steps < 2048 + simulators
+    assert config == first
+
+
+def test_a_setting_of_the_job_and_its_twin_of_a_rank_exclude_each_other():
+    with pytest.raises(ConfigError, match="--batch-steps: it determines --rollout-steps"):
+        configured("--batch-steps 512 --rollout-steps 8")
+
+
+def test_a_budget_of_few_updates_gets_a_warning_with_the_remedy():
+    assert budget_warning(configured("--total-steps 100k", 32), 32) is None
+    assert "at least 819200, or use fewer ranks" in budget_warning(configured("--total-steps 100k", 1024), 1024)
+
+
+@pytest.mark.parametrize(
+    ("args", "shown", "actions", "expected"),
+    [
+        ("", spaces.Box(0, 1, (3,)), spaces.Box(0, 1, (1,)), (RATE, 0.0, True)),
+        ("", spaces.Tuple([spaces.Discrete(5)]), spaces.Discrete(2), (RATE, 0.01, False)),
+        ("", spaces.Box(0, 255, (40, 40, 3), np.uint8), spaces.Discrete(2), (RATE / 4, 0.01, False)),
+        ("--hidden 512 --lr 1 --ent-coef 2 --no-norm-obs", spaces.Box(0, 1, (3,)), spaces.Discrete(2), (1, 2, False)),
+    ],
+)
+def test_what_the_spaces_choose(args, shown, actions, expected):
+    learner = for_spaces(configured(args), Observations.of(shown), Actions.of(actions)).learner
+    assert (learner.learning_rate, learner.entropy_weight, learner.normalise_observations) == expected
+
+
+def test_a_run_of_classic_ppo_stays_one_when_its_job_repeats_the_preset():
+    saved = configured("--preset gala-atari --algorithm ppo --simulators 4")
+    found = for_ranks(for_resuming(load_preset("pendulum"), saved, built_in=True), 32)
+    assert (found.environment, found.policy, found.learner) == (saved.environment, saved.policy, saved.learner)
+
+
+@pytest.mark.parametrize(("costs_s", "mixes"), [([2e-4], 3000), ([2e-4, 2e-4, 0.5], 3000), ([0.1], 12)])
+def test_only_mixes_that_are_always_slow_become_rare(costs_s, mixes):
+    now_s, made = 0.0, 0
+    pacer = MixPacer(lambda: now_s)
+    for _ in range(3000):
+        now_s += 1e-3
+        if pacer.due():
+            now_s, made = now_s + (cost_s := costs_s[made % len(costs_s)]), made + 1
+            pacer.note(cost_s)
+    assert made == mixes
+
+
+@pytest.mark.slow
+def test_eight_ranks_learn_from_the_budget_of_two(one_mpi, tmp_path):
+    """Two ranks end near -170 on this budget. Random play gets -1,200."""
+    train_all(one_mpi, 8, {"run": ("--preset", "pendulum", "--total-steps", "70k", "--seed", "77")}, tmp_path)
+    episodes = np.sort(np.concatenate([table(tmp_path / "run", "episodes", rank) for rank in range(8)]), order="time_s")
+    assert episodes["episode_return"][-50:].mean() > -500
+    last = table(tmp_path / "run", "updates")[-1]
+    assert last["wait_s"] == 0 and last["messages_sent"] > 32 * last["update"]
+
+
+def test_a_resume_is_exact_on_one_rank_and_derives_anew_on_more(one_mpi, tmp_path):
+    args = ("--preset", "ppo", "--total-simulators", "2", "--batch-steps", "128", "--learning-rate-decay", "none")
+    runs = {"whole": (*args, "--total-steps", "512"), "parts": (*args, "--total-steps", "256")}
+    train_all(one_mpi, 1, runs, tmp_path)
+    run = tmp_path / "parts"
+    assert one_mpi.run(1, *TRAIN, *args, "--resume", str(run), "--total-steps", "512").returncode == 0
+    assert same(*ends(run, 1), *ends(tmp_path / "whole", 1)) and saved_config(run).learner.normalise_observations
+    done = one_mpi.run(3, *TRAIN, "--resume", str(run), "--total-steps", "1500", "--max-staleness", "0")
+    assert done.returncode == 0 and "3 x 1 x 43" in done.stdout and "interleaved with gossip" in done.stdout
