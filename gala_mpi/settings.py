@@ -69,7 +69,7 @@ def sections(options: type, default: object | None = None) -> list[Section]:
 
 def hints(options: type) -> dict[str, Any]:
     """The annotation of each setting of a command or a section, by the name that a user writes."""
-    found = {}
+    found: dict[str, Any] = {}
     for name, hint in get_type_hints(options).items():
         nested = isinstance(hint, type) and dataclasses.is_dataclass(hint)
         # A Python keyword has a trailing underscore as a field.

@@ -26,7 +26,7 @@ class Sketches:
         self._run, self._table = run, table
         self.interval_s, self.dimension = sketching(run)
         last_s = run.table(table, ["time_s", "update"], void=True, most=1)["time_s"].max()
-        instants = int(np.nan_to_num(last_s / self.interval_s, posinf=0))
+        instants = max(int(np.nan_to_num(last_s / self.interval_s, posinf=0)), 0)
         most = max(min(INSTANTS, MOST_NUMBERS // self.dimension), 2)
         self._every = max(together * instants // most, 1)
         self._kept = min(together, self._every)

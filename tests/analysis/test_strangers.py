@@ -231,6 +231,15 @@ def test_a_damaged_heap_of_text_attributes_is_refused(tmp_path: Path) -> None:
     assert done.returncode == 2 and done.stderr.count("\n") == 1 and "text attributes" in done.stderr
 
 
+@pytest.mark.parametrize("time_s", [np.nan, 1e300, -1e300])
+def test_damaged_times_are_refused(time_s: float, tmp_path: Path) -> None:
+    recorder = write_rank(tmp_path, 0, size=1)
+    episode(recorder, time_s, 100, 10.0)
+    recorder.close()
+    with pytest.raises(rank_file_module.RunError, match="episodes has damaged times"):
+        read_run(tmp_path).table("episodes")
+
+
 def left_by_killed_ranks(folder: Path, ranks: int = 2) -> bytes:
     """A run of which all ranks were killed, each after 3,000 episodes; the file of its last one."""
     for rank in range(ranks):

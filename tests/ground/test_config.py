@@ -216,7 +216,7 @@ def test_an_edge_list_may_have_any_name(name: str) -> None:
 def test_a_preset_from_elsewhere_chooses_no_module(tmp_path: Path) -> None:
     preset = tmp_path / "preset.toml"
     preset.write_text('[environment]\nenv = "evil:Task-v0"\n')
-    with pytest.raises(ConfigError, match=r"--preset: .* needs no import, or --env evil:Task-v0 beside it"):
+    with pytest.raises(ConfigError, match=r"--preset: .* add --env evil:Task-v0 to allow the import"):
         train_command.parse(["--preset", str(preset)])
     assert train_command.parse(["--preset", str(preset), "--env", "evil:Task-v0"]).environment.env == "evil:Task-v0"
 
@@ -227,7 +227,7 @@ def test_all_code_that_a_file_names_must_be_named_again(tmp_path: Path) -> None:
         '[environment]\nenv = "CartPole-v1"\nimport = ["evil"]\nwrapper = ["a:B", "c:D"]\n'
         '[environment.env_kwargs]\nsutton_barto_reward = true\nname = "x"\n'
     )
-    with pytest.raises(ConfigError, match="or --import evil --wrapper c:D beside it"):
+    with pytest.raises(ConfigError, match="add --import evil --wrapper c:D to allow"):
         train_command.parse(["--preset", str(preset), "--wrapper", "a:B"])
     named = ["--preset", str(preset), "--import=evil", "--wrapper", "a:B", "--wrapper", "c:D"]
     found = train_command.parse(named).environment
@@ -288,14 +288,14 @@ def test_options_of_another_algorithm_are_told(caplog: pytest.LogCaptureFixture)
 
 def test_wrappers_whose_statistics_would_be_lost_are_refused() -> None:
     args = ["--preset", "cartpole", "--wrapper", "gymnasium.wrappers:NormalizeReward"]
-    with pytest.raises(ConfigError, match=r"^--wrapper: .* expected --normalise-rewards: the statistics"):
+    with pytest.raises(ConfigError, match=r"^--wrapper: .* statistics .* use --normalise-rewards instead"):
         train_command._read(args, 1)
 
 
 @pytest.mark.parametrize(
     ("args", "why"),
     [
-        ("--env MinAtar/Breakout-v1 --sticky-actions 0", "MinAtar/Breakout-v1 is no Atari game"),
+        ("--env MinAtar/Breakout-v1 --sticky-actions 0", "MinAtar/Breakout-v1 is not an Atari game"),
         ("--core-size 64", "--core is none"),
         ("--optimiser rmsprop --adam-beta1 0.8", "--optimiser is rmsprop"),
         ("--rmsprop-alpha 0.9", "--optimiser is adam"),
