@@ -85,7 +85,7 @@ def _of_segment(
     norms, squares = [], []
     for _, own in by_rank:
         updates = own["update"].diff().fillna(own["update"].iloc[0] if alike else 0)
-        norm = own["update_norm"].fillna(0)
+        norm = own["update_norm"].ffill().fillna(0)
         for sums, one in ((norms, norm), (squares, norm**2)):
             sums.append(np.interp(edges_s, [begin_s, *own["time_s"]], [0, *(updates * one).cumsum()]))
     most = np.concatenate([[0], np.diff(norms).max(axis=0).cumsum()])

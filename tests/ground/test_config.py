@@ -33,7 +33,7 @@ def test_presets_load_and_name_themselves(preset: str) -> None:
         ("--env MinAtar/Breakout-v1", "atari"),
         ("--env MinAtar/Breakout-v1 --algorithm ppo", "gala-atari"),
         ("--env MinAtar/Breakout-v1 --wrapper gymnasium.wrappers:TimeAwareObservation", "gala-atari"),
-        ("--env CartPole-v1", "gala-atari"),
+        ("--env CartPole-v1", "ppo"),
         ("--algorithm ppo", "gala-atari"),
         ("--core=gru", "gala-atari"),
         ("--network impala", "gala-atari"),
