@@ -14,6 +14,7 @@ import pandas as pd
 import pytest
 import torch
 from conftest import ROOT
+from make_run import SMALL, TASKS
 from torch import nn
 from warm import analyse
 
@@ -171,8 +172,14 @@ def test_a_hand_written_preset_has_the_current_defaults_unless_it_names_format_1
 
 def test_a_requeued_job_repeats_its_preset_and_keeps_the_old_behaviour(run):
     (run / "config.2.toml").write_text(as_toml(saved_config(run)))
-    settings = parse(["--resume", str(run), "--preset", "pendulum"]).as_dict()
-    assert all(old.items() <= settings[section].items() for section, old in migration.ADDED_IN_FORMAT_2.items())
+    options = TASKS[run.parent.name].replace("--learning-rate-scaling sqrt", "")
+    now, before = parse(["--resume", str(run), *options.split(), *SMALL.split()]), saved_config(run)
+    assert (now.environment, now.policy) == (before.environment, before.policy)
+    assert now.learner == dataclasses.replace(before.learner, learning_rate_scaling="none")
+
+
+def test_a_repeated_preset_keeps_the_rate_of_independent_ranks(first):
+    assert parse(["--resume", str(first), "--preset", "gala-atari"]).learner.learning_rate_scaling == "sqrt-all"
 
 
 def test_arguments_that_were_text_stay_text(tmp_path):

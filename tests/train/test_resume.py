@@ -469,7 +469,7 @@ def test_a_start_that_was_killed_at_once_can_be_gone_on_with(
     done = one_mpi.run(1, *TRAIN, "--resume", str(started), "--env", "CartPole-v1", "--network", "impala")
     assert done.returncode == 2, done.stderr
     done = one_mpi.run(1, *CARTPOLE, "--total-steps", "1280", "--out", str(started))
-    assert done.returncode == 2 and "(--resume goes on with one)" in done.stderr
+    assert done.returncode == 2 and "continue it with --resume" in done.stderr
     done = one_mpi.run(1, *CARTPOLE, "--total-steps", "1280", "--resume", str(started))
     assert done.returncode == 0 and "the run starts from scratch" in done.stderr, done.stderr
     assert read_run(started).table("updates")["update"].max() == 20
