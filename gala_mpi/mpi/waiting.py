@@ -114,7 +114,7 @@ class Watchdog:
         # Nobody may read the words.
         _native.end_within(SPEAK_WITHIN_S)
         try:
-            output.complain(f"{self.name} error: {limit.complaint}; stack traces of all threads:")
+            output.complain(f"{self.name} error: {limit.complaint}; every thread's stack trace:")
             faulthandler.dump_traceback(STDERR, all_threads=True)
         finally:
             END_OF_PROCESS(1)

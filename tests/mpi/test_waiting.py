@@ -89,7 +89,7 @@ def test_of_limits_within_each_other_the_nearest_ends_the_process(
     program = NESTED.format(*limits, inside, after)
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=200, check=False)
     assert done.returncode == (-signal.SIGABRT if stuck == LOCK else 1), done.stderr
-    assert f"[0/1] error: {said}; stack traces" in done.stderr and done.stdout == ""
+    assert f"[0/1] error: {said}; every thread" in done.stderr and done.stdout == ""
 
 
 def test_after_limits_within_each_other_none_is_left() -> None:
