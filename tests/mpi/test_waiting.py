@@ -39,7 +39,7 @@ def test_a_process_that_is_stuck_ends_with_its_stack(where: str) -> None:
         assert done.returncode == -signal.SIGABRT
         assert "[0/1] error: stuck; every thread waits for a library that holds the GIL" in done.stderr
     else:
-        assert done.returncode == 1 and "[0/1] error: stuck; stack traces of all threads:" in done.stderr
+        assert done.returncode == 1 and "[0/1] error: stuck; every thread's stack trace:" in done.stderr
 
 
 def test_a_process_that_was_stopped_for_longer_than_a_limit_goes_on() -> None:
