@@ -40,14 +40,19 @@ def placed(node: str, environ: Mapping[str, str]) -> Placed:
     )
 
 
+def sharing(places: Sequence[Placed], rank: int) -> int:
+    """The ranks that may run on some core of this rank, itself included."""
+    here = places[rank]
+    return sum(1 for other in places if other.node == here.node and other.cpus & here.cpus)
+
+
 def share(places: Sequence[Placed], rank: int) -> int:
     """The cores that a rank has for itself, beside others in `places`: as many threads may it start.
 
     Where Slurm binds nobody, a rank may use cores that are given to other jobs.
     """
     here = places[rank]
-    sharing = sum(1 for other in places if other.node == here.node and other.cpus & here.cpus)
-    fair = max(len(here.cpus) // sharing, 1)
+    fair = max(len(here.cpus) // sharing(places, rank), 1)
     return min(fair, here.given or fair)
 
 

@@ -186,7 +186,7 @@ class InterleavedLearner(Learner):
         window = epoch.window
         actions, log_probs, advantages, returns, valid = (column.flatten(0, 1)[rows] for column in epoch.columns[1:])
         # An environment may have switched gradients off during the rollout.
-        with torch.enable_grad():  # type: ignore[no-untyped-call]
+        with torch.enable_grad():
             outputs, values = self._passes.evaluate(window.observations, window.states, window.begins, rows)
             now, entropies = self._collector.distribution.evaluate(outputs, actions)
             weights = config.value_weight, self._entropy_weight

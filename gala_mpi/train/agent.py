@@ -36,7 +36,7 @@ from gala_mpi.train.assembly import assemble
 from gala_mpi.train.board import Overview
 from gala_mpi.train.monitor import Monitor
 from gala_mpi.train.pacing import MixPacer
-from gala_mpi.train.preparation import take_process_back
+from gala_mpi.train.preparation import shares_cores, take_process_back
 from gala_mpi.train.signals import StopRequest
 from gala_mpi.user_code import summary, tell
 
@@ -126,8 +126,7 @@ class Agent:
         self._unrecorded: tuple[float, int, int, Losses] | None = None
         self._noise: torch.Tensor | None = None
         self._pacer, self._adopted = MixPacer(), False
-        leaders = self._courier.leaders
-        self._shares_cores = leaders.count(leaders[comm.rank]) > len(os.sched_getaffinity(0))
+        self._shares_cores = shares_cores(comm)
         if isinstance(self._learner, InterleavedLearner):
             self._learner.attach(self._collector, self._mix_in_rollout if config.interleaves(comm.size) else None)
 

@@ -66,7 +66,7 @@ LOSES_STATISTICS = {
 }
 OF_ATARI = ("--frame-skip", "--noop-max", "--sticky-actions", "--max-frames", "--normalise-frames")
 OF_RMSPROP, OF_ADAM = ("--rmsprop-alpha", "--rmsprop-epsilon"), ("--adam-beta1", "--adam-beta2", "--adam-epsilon")
-OF_PPO = ("--epochs", "--minibatches", "--clip-range", "--clip-range-final", "--target-divergence")
+OF_PPO: tuple[str, ...] = ("--epochs", "--minibatches", "--clip-range", "--clip-range-final", "--target-divergence")
 OF_PPO += ("--interleave", "--clip-range-scaling")
 IMPLY_A2C = {"centre_gradients", "rmsprop_alpha", "rmsprop_epsilon"}
 log = logging.getLogger(__name__)

@@ -99,6 +99,12 @@ def place(comm: Intracomm, device: str) -> tuple[int, torch.device]:
     return threads, torch.device("cpu")
 
 
+def shares_cores(comm: Intracomm) -> bool:
+    """Whether more ranks run on this rank's cores than there are of them. Collective."""
+    placed = comm.allgather(placement.placed(platform.node(), os.environ))
+    return placement.sharing(placed, comm.rank) > len(placed[comm.rank].cpus)
+
+
 def take_process_back() -> None:
     """Put back what holds for the whole process, where an environment has set it: signals, torch's modes. Local."""
     hear_again()

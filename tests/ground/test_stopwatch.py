@@ -42,7 +42,7 @@ def test_a_run_tells_where_its_time_went(one_mpi: Mpi, exchange: str, tmp_path: 
     args += ("--checkpoint-every-s", "0.05")
     done = one_mpi.run(2, "-m", "gala_mpi", *args, "--profile", "--out", str(tmp_path / "run"))
     assert done.returncode == 0, done.stderr
-    assert all(f"  {part} " in done.stdout for part in PARTS) and "gradients by tape" in done.stdout
+    assert all(f"  {part} " in done.stdout for part in PARTS) and "gradients by fused kernels" in done.stdout
     with h5py.File(tmp_path / "run" / "rank-00000.h5", "r", locking=False) as file:
         profile, updates = file["profile"][:], file["updates"][:]
     assert len(profile) == len(updates) > 0
