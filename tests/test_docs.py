@@ -19,6 +19,7 @@ from torch import nn
 from gala_mpi import settings
 from gala_mpi.bench.command import BenchOptions
 from gala_mpi.config import TrainConfig
+from gala_mpi.config_files import load_preset
 from gala_mpi.doctor.command import DoctorOptions
 from gala_mpi.eval.options import EvalOptions
 from gala_mpi.export.command import ExportOptions
@@ -26,6 +27,7 @@ from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.topology import TOPOLOGIES
 from gala_mpi.graphs.command import TopologyOptions
 from gala_mpi.learning.learner import Learner
+from gala_mpi.spellings import ALIASES
 from gala_mpi.status.command import StatusOptions
 from gala_mpi.storage.resume import FIXED
 from gala_mpi.storage.schema import READING, TABLES
@@ -67,7 +69,8 @@ SOURCES = "gala_mpi|tests|jobs|containers|benchmarks|analysis|src|docs|examples"
 def options_of(command: str) -> set[str]:
     """Those of a command of gala-mpi."""
     found = settings.sections(COMMANDS[command])
-    return {name for section in found for one in section.settings for name in re.findall(r"--([a-z-]+)", one.name)}
+    names = {name for section in found for one in section.settings for name in re.findall(r"--([a-z-]+)", one.name)}
+    return names | {alias.replace("_", "-") for name in names for alias in ALIASES.get(name.replace("-", "_"), ())}
 
 
 def analysis_options(command: str) -> set[str]:
@@ -262,6 +265,7 @@ DESCRIBES = {
     "analysis.md": ("gala_mpi/train/host.py", "gala_mpi/train/metrics.py", "analysis/**/*.py"),
     "clusters.md": ("jobs/*.sh",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
+    "fault-tolerance.md": ("gala_mpi/learning/interleaved.py",),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
     "troubleshooting.md": ("jobs/*.sh",),
     "using-a-policy.md": ("gala_mpi/eval/*.py", "gala_mpi/export/*.py"),
@@ -278,6 +282,15 @@ def test_every_name_with_an_underscore_is_defined(page: Path) -> None:
     known |= {option.replace("-", "_") for option in options_of("train")}
     unknown = set(re.findall(r"`(_?[a-z]+(?:_[a-z]+)+)`", page.read_text("utf-8"))) - known
     assert not unknown, f"{page} names what its code does not define (see DESCRIBES): {unknown}"
+
+
+def test_the_preset_for_users_of_stable_baselines3_is_classic_ppo_with_their_batch(tmp_path: Path) -> None:
+    (text,) = re.findall(r"```toml\n(.*?)```", (ROOT / "docs" / "from-sb3.md").read_text("utf-8"), flags=re.S)
+    (tmp_path / "sb3.toml").write_text(text)
+    config = load_preset(str(tmp_path / "sb3.toml"))
+    learner = config.learner
+    assert (learner.algorithm, learner.interleave, learner.optimiser, learner.epochs) == ("ppo", False, "adam", 10)
+    assert config.environment.simulators * learner.rollout_steps / learner.minibatches == 64
 
 
 def test_every_counter_that_the_library_page_names_exists() -> None:
