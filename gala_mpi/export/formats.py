@@ -45,10 +45,11 @@ def _silence() -> Iterator[None]:
 
 
 def _traced(program: Program, inputs: Arrays) -> torch.export.ExportedProgram:
-    rows = torch.export.Dim("rows")
+    # Older torch needs a bound, and traces strictly by default.
+    rows = torch.export.Dim("rows", max=2**31 - 1)
     tensors = tuple(torch.from_numpy(values) for values in inputs.values())
     shapes = {name: {0: rows} for name in inputs}
-    return torch.export.export(program, tensors, dynamic_shapes=shapes)
+    return torch.export.export(program, tensors, dynamic_shapes=shapes, strict=False)
 
 
 class TorchExport(Format):

@@ -195,7 +195,7 @@ class Actions:
             if self.scaling is not None:
                 centre, half_range = self.scaling
                 rows = rows * half_range + centre
-            allowed: Array = np.clip(rows, space.low, space.high)
+            allowed: Array = np.minimum(np.maximum(rows, space.low), space.high)
             return allowed.astype(space.dtype, copy=False)
         return (rows + getattr(space, "start", 0)).astype(space.dtype, copy=False)
 

@@ -154,6 +154,8 @@ class SerialVectorEnv(RowVectorEnv):
 
     def close_extras(self, **_: Any) -> None:
         """Close all environments, also if some cannot be closed; then raises what the first of them raised."""
+        # Even if this raises: before 1.3, Gymnasium would close again in __del__.
+        self.closed = True
         errors: list[Exception] = []
         for index, env in enumerate(self.envs):
             try:

@@ -173,7 +173,7 @@ def _refuse_singletons(comm: MPI.Intracomm) -> None:
     from gala_mpi.mpi.window import library_version
 
     for finding in singletons(launch(os.environ), comm.size, library_version()):
-        raise UsageError(f"{finding.message}; fix: {finding.fix} (see gala-mpi doctor)")
+        raise UsageError(f"{finding.message}; fix: {finding.fix} (run gala-mpi doctor for details)")
 
 
 def _count_nodes(comm: MPI.Intracomm) -> int:

@@ -38,7 +38,7 @@ COMMAND = ("-m", "gala_mpi", "train", "--preset", "cartpole")
         (["--preset", "none-such"], "--preset: invalid value 'none-such'"),
         (["--topology", "moebius"], "--topology: invalid value 'moebius'"),
         (["--simulators", "0"], "--simulators: invalid value 0"),
-        (["--total-steps", "-5"], "--total-steps: -5"),
+        (["--total-steps", "-5"], "--total-steps: invalid value -5"),
         (["--out", "taken"], "--out: 'taken'"),
         (["--out", "file.txt"], "--out: invalid value 'file.txt'"),
         (["--out", "file.txt/below"], "--out: invalid value 'file.txt/below'"),

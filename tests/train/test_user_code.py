@@ -158,7 +158,7 @@ def test_a_start_that_is_ended_from_outside_can_be_gone_on_with(one_mpi: Mpi, ta
     run = tmp_path / "run"
     assert finish(one_mpi.start(2, *TRAIN, *SHORT, "--out", str(run), env=doing(task)), 90).returncode not in (0, 2)
     again = one_mpi.run(2, *TRAIN, *SHORT, "--out", str(run), env=doing(""), timeout_s=90)
-    assert again.returncode == 2 and "(--resume goes on with one)" in again.stderr, again.stderr
+    assert again.returncode == 2 and "continue it with --resume" in again.stderr, again.stderr
     anew = one_mpi.run(2, *TRAIN, *SHORT, "--resume", str(run), env=doing(""), timeout_s=90)
     assert anew.returncode == 0 and "the run starts from scratch" in anew.stderr, anew.stderr
 
