@@ -87,7 +87,7 @@ EVENTS = {
 TABLES = (
     Table(
         "updates",
-        "one record, every --record-every updates, and at the update after which a rank ends since it diverged",
+        "one record, of the first and the last update, every --record-every updates, and every --flush-every-s",
         (
             *_WHEN,
             _STEPS,
@@ -111,14 +111,14 @@ TABLES = (
             Column("messages_dropped", "<i8", "messages", "sum: replaced by a newer one before they were taken"),
             Column("messages_rejected", "<i8", "messages", "sum: not mixed since a value was not finite"),
             Column("divergences", "<i8", "1", "sum: updates after which the parameters were not finite"),
-            Column("staleness", "<i8", "updates", "updates since the last mix"),
+            Column("staleness", "<i8", "updates", "updates since the last mix; exchange steps with interleaved PPO"),
             Column("message_age_s", "<f8", "s", "age of the oldest message of the last mix, by both ranks' clocks"),
             Column("neighbour_distance", "<f8", "1", "mean norm of parameters - message at the last mix, before it"),
         ),
     ),
     Table(
         "profile",
-        "one record, every --record-every updates; on a GPU parts are told apart with --profile only, the loss never",
+        "one record for each of the table updates; on a GPU parts are told apart with --profile only, the loss never",
         (*_WHEN, *(Column(f"{part}_s", "<f8", "s", f"sum: {meaning}") for part, meaning in PARTS.items())),
     ),
     Table(
@@ -153,11 +153,16 @@ TABLES = (
     ),
     Table(
         "neighbours",
-        "one record per in-neighbour, and per rank that stands in for a lost one, every --record-every updates",
+        "one record per in-neighbour, and per rank that stands in for a lost one, for each of the table updates",
         (
             *_WHEN,
             Column("rank", "<i4", "1", "the one that is heard"),
-            Column("staleness", "<i8", "updates", "updates since one of its messages was mixed"),
+            Column(
+                "staleness",
+                "<i8",
+                "updates",
+                "updates (interleaved PPO: exchange steps) since one of its messages was mixed",
+            ),
             Column("message_age_s", "<f8", "s", "age of its last mixed message, by both ranks' clocks"),
             Column("message_update", "<i8", "updates", "the sender's update of that message; 0 before the first"),
             Column("weight", "<f4", "1", "share of that message in the mix"),
@@ -231,7 +236,7 @@ READING = {
     "neighbour_distance": "levels off, far below the parameters' norm. Bad: it grows: the ranks drift apart",
     "episode_return": "rises, with noise. Bad: it stays at the level of random play, or falls for good",
     "norm": "of parameters it changes slowly. Bad: jumps. Of a gradient: as `grad_norm` of the table `updates`",
-    "message_update": "near `update` among ranks of equal speed. Bad: it stands still",
+    "message_update": "near `update` among ranks of equal speed, unless PPO interleaves. Bad: it stands still",
     "weight": "as the topology has it, or less where messages of several rounds meet. Bad: NaN for long: none is mixed",
     "distance": "as `neighbour_distance` of the table `updates`",
     "lost": "False. Bad: True for a rank that still runs",

@@ -9,7 +9,7 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.learning.schedule import clip_factor, learning_rate
 
 # Advantages of shorter rollouts would rest on the critic alone. From here on the batch grows with the ranks.
-SHORTEST_ROLLOUT = 32
+SHORTEST_ROLLOUT = {"ppo": 32, "a2c": 5}
 # With fewer updates than these, even the easiest environments are seldom learned.
 FEWEST_UPDATES = {"ppo": 25, "a2c": 250}
 
@@ -26,10 +26,8 @@ def for_ranks(config: TrainConfig, ranks: int) -> TrainConfig:
         unit = environment.simulator_groups * max(environment.workers, 1)
         environment = replace(environment, simulators=unit * math.ceil(environment.total_simulators / sharing / unit))
     if learner.batch_steps is not None:
-        # A batch that asks for shorter rollouts on one rank already may have them.
-        alone = math.ceil(learner.batch_steps / (environment.total_simulators or environment.simulators))
         steps = math.ceil(learner.batch_steps / sharing / environment.simulators)
-        learner = replace(learner, rollout_steps=max(steps, min(SHORTEST_ROLLOUT, alone)))
+        learner = replace(learner, rollout_steps=max(steps, SHORTEST_ROLLOUT[learner.algorithm]))
     return replace(config, environment=environment, learner=learner)
 
 
@@ -58,11 +56,12 @@ def describe(config: TrainConfig, ranks: int, counted: float) -> list[str]:
 
 def budget_warning(config: TrainConfig, ranks: int) -> str | None:
     """What to change if the budget leaves too few updates to learn; None if it leaves enough."""
-    steps, fewest = _job_steps(config, ranks), FEWEST_UPDATES[config.learner.algorithm]
+    learner = config.learner
+    steps, fewest = _job_steps(config, ranks), FEWEST_UPDATES[learner.algorithm]
     if (updates := math.ceil(config.run.total_steps / steps)) >= fewest:
         return None
     smaller = "lower --simulators or --rollout-steps"
-    if config.learner.batch_steps is not None and config.learner.rollout_steps > SHORTEST_ROLLOUT:
+    if learner.batch_steps is not None and learner.rollout_steps > SHORTEST_ROLLOUT[learner.algorithm]:
         smaller = "lower --batch-steps"
     elif ranks > 1:
         smaller = "use fewer ranks" + (" or --simulators" if config.environment.simulators > 1 else "")

@@ -44,7 +44,7 @@ def table(run, name, rank=0):
         ("--exchange none", 32, (16, 128, RATE, 0.2)),
         ("--num-envs 3 --rollout-steps 5 --lr 0.01 --clip-range 0.1", 32, (3, 5, 0.01, 0.1)),
         ("--workers 2 --simulator-groups 2 --lr 1 --learning-rate-scaling ranks", 32, (4, 32, math.sqrt(32), 0.4)),
-        ("--batch-steps 80", 1, (16, 5, RATE, 0.2)),
+        ("--simulators 500", 1, (500, 32, RATE, 0.2)),
         ("--algorithm a2c", 4, (16, 5, 0.0014, 0.2)),
     ],
 )
