@@ -94,7 +94,8 @@ class EnvironmentConfig:
     max_frames: int = 108_000
     """Atari: emulator frames after which an episode is truncated."""
     simulator_timeout_s: float = 600.0
-    """Seconds that a rollout may take. The rank ends with an error if a rollout takes longer."""
+    """Seconds that a rollout may take, or with --batch-steps one step of it. After that the rank exits with an
+    error."""
 
     def __post_init__(self) -> None:
         # The emulators' own spelling: they are imported in any case.
@@ -102,7 +103,7 @@ class EnvironmentConfig:
             object.__setattr__(self, "env", self.env.removeprefix("ale_py:"))
         _above_zero(self, "simulator_timeout_s")
         _at_least(self, 1, "simulators", "total_simulators", "simulator_groups", "ranks_per_simulator", below=2**20)
-        if self.simulators % self.simulator_groups:
+        if self.total_simulators is None and self.simulators % self.simulator_groups:
             raise ConfigError("simulator_groups", self.simulator_groups, f"a divisor of --simulators {self.simulators}")
         _at_least(self, 0, "workers", below=2**16)
         _at_least(self, 1, "max_episode_steps", below=2**31)
@@ -186,20 +187,21 @@ class LearnerConfig:
 
     algorithm: Literal["a2c", "ppo"] = "a2c"
     """a2c: advantage actor-critic, one step for each rollout; ppo: proximal policy optimisation, several steps on
-    minibatches of each rollout. With both, ranks exchange what they have learned after each rollout."""
+    minibatches of each rollout."""
     rollout_steps: int = 5
     """Steps of every simulator between two updates (T)."""
     batch_steps: int | None = None
     """Steps of all ranks together in one update, in place of --rollout-steps. More ranks take shorter rollouts, down to
-    32 steps; from there the batch grows."""
+    32 steps (A2C: 5); from there the batch grows."""
     learning_rate: float = 7e-4
-    """Base learning rate, for 16 simulators. --learning-rate-scaling adjusts it to the number of all simulators."""
+    """Base learning rate, which --learning-rate-scaling adjusts to the size of the job."""
     learning_rate_scaling: Literal["sqrt", "sqrt-all", "linear", "effective", "ranks", "none"] = "sqrt"
     """sqrt: multiply the learning rate by sqrt(n / 16), where n counts the simulators of all ranks that share what they
     learn; linear: as sqrt, but under gossip the rate grows in proportion to the ranks; effective: as sqrt, but n counts
     only the topology's effective neighbours, which `gala-mpi topology` prints; none: use the rate as it is. Under
     gossip a scaled rate falls when ranks are lost or have finished. sqrt-all: as sqrt, but n counts all ranks even with
-    --exchange none."""
+    --exchange none. ranks: under gossip, multiply by the square root of the number of ranks, up to 64; a built-in
+    preset drops this if you give --learning-rate alone."""
     learning_rate_max: float | None = None
     """Scaling does not raise the learning rate above this. None: no limit."""
     learning_rate_warmup: int = 1000
@@ -332,7 +334,8 @@ class RecordConfig:
     out: Path | None = None
     """Folder of the run. It must not hold a run yet. By default a new folder under runs/."""
     record_every: int = 10
-    """Updates between two rows of the tables updates, profile and neighbours."""
+    """Updates between two rows of the tables updates, profile and neighbours. The first and last update get a row
+    too, and so does one every flush-every-s."""
     flush_every_s: float = 5.0
     """Seconds between two writes to the file. A killed run loses at most the rows of this time."""
     sketch_every_s: float = 10.0
@@ -372,8 +375,8 @@ class RunConfig:
     preset: str | None = None
     """Settings to start from: a built-in preset (atari, gala-atari, atari-ppo, ppo, minatar, minatar-long,
     cartpole, cartpole-ppo, acrobot, pendulum, lunarlander, bipedalwalker, halfcheetah, hopper, walker2d), or the path
-    of your own TOML file. Without this option a game of Atari or MinAtar has atari. Other tasks have gala-atari, and so
-    has a game with PPO, a core, impala, a wrapper or a network of your own."""
+    of your own TOML file. Without this option Atari and MinAtar get atari, or gala-atari with PPO, a core, impala, a
+    wrapper or a custom network. Other environments get ppo, or gala-atari with A2C."""
     resume: Path | None = None
     """Folder of a run to continue. It keeps its settings, except those that you give here. The number of ranks may
     change."""
@@ -413,6 +416,11 @@ class TrainConfig:
     record: RecordConfig = field(default_factory=RecordConfig)
 
     def __post_init__(self) -> None:
+        if self.learner.batch_steps is None and self.environment.total_simulators is None:
+            self.check_minibatches()
+
+    def check_minibatches(self) -> None:
+        """Raise ConfigError if classic PPO cannot split a rank's rollout, whose size must have been derived."""
         parts, simulators = self.learner.minibatches, self.environment.simulators
         if self.learner.algorithm != "ppo" or self.learner.interleave:
             return

@@ -5,12 +5,17 @@ from __future__ import annotations
 import ast
 import contextlib
 import json
+import re
 import warnings
 from typing import Any
 
 from gala_mpi.errors import ConfigError
 
 JSON_WORDS = {"true": True, "false": False, "null": None}
+# Python takes these for numbers: 2024_01_05, 00, 0x1F, 4j. Underscores between thousands do mean a number.
+LABEL = re.compile(r"[-+]?(?!\d{1,3}(?:_\d{3})+$)\d\w*")
+# Text that only begins with brackets: [a-z]+, {id}.xml.
+PATTERN = re.compile(r"[(\[{][^,:]*[)\]}].*[^)\]}]")
 
 
 class _JsonWords(ast.NodeTransformer):
@@ -32,9 +37,9 @@ def value_of(text: str) -> Any:
         with warnings.catch_warnings(action="ignore"):
             tree = ast.parse(bare, mode="eval").body
         # Python would read 3#a as 3 and a comment.
-        if ast.get_source_segment(bare, tree) == bare or bare.startswith("("):
+        if (ast.get_source_segment(bare, tree) == bare and not LABEL.fullmatch(bare)) or bare.startswith("("):
             return ast.literal_eval(_JsonWords().visit(tree))
-    if bare.startswith(("(", "[", "{")):
+    if bare.startswith(("(", "[", "{")) and not PATTERN.fullmatch(bare):
         raise ValueError("neither JSON nor a Python literal")
     return text
 

@@ -158,6 +158,11 @@ def _keep_text(keyword: str) -> str:
     return f"{name}={json.dumps(value)}"
 
 
+def repeated_keywords(given: tuple[str, ...], stored: tuple[str, ...]) -> tuple[str, ...]:
+    """`--env-kwargs` that a requeued job repeats: a value that the run has as text stays text."""
+    return tuple(_keep_text(one) if _keep_text(one) in stored else one for one in given)
+
+
 def old_metrics_file(folder: Path, rank: int, segment: int) -> Path:
     """Where the earlier layout has a rank's metrics of a segment after the first. `OLD_METRICS` matches the name."""
     return folder / f"rank-{rank:05d}.{segment}.h5"

@@ -120,7 +120,7 @@ void lambda_returns(size_t steps, size_t count, const float *discounts, const fl
     for (size_t i = steps * count; i-- > 0;) {
         float following = values[i + count];
         if (i + count < steps * count)
-            following = (1.0f - trace) * following + trace * returns[i + count];
+            following = (trace < 1.0f ? (1.0f - trace) * following : 0.0f) + trace * returns[i + count];
         returns[i] += discounts[i] * following;
     }
 }

@@ -24,11 +24,22 @@ NEEDY = (
     "test_convert.py::test_wandb",
 )
 # Left out for their time: those marked `slow`, and those with one of these in their id.
-LONG = ("benchmarks/test_thin.py",)
+LONG = (
+    "benchmarks/test_thin.py",
+    "benchmarks/test_evidence.py",
+    "test_analysis.py::test_drawings_come_out",
+    "test_analysis.py::test_runs_of_a_group",
+    "test_environments.py::test_a_game_without_fire",
+    "test_mailbox.py::test_every_message_over_tcp",
+    "test_strangers.py::test_damaged_inputs",
+)
 # Of a parametrised test that starts ranks, `make test` runs so many cases.
 CASES_WITH_RANKS = 1
 # In `make test` whatever time they take, as are those marked `check`.
-KEPT = ("test_resume.py::test_cartpole_is_solved_by_a_run_that_was_stopped",)
+KEPT = (
+    "test_scaling.py::test_eight_ranks_learn",
+    "test_resume.py::test_cartpole_is_solved_by_a_run_that_was_stopped",
+)
 
 
 def mark_extended(items: Iterable[pytest.Item]) -> None:

@@ -173,7 +173,7 @@ class AllReduce(NoExchange):
             shared[-2], shared[-1] = float(self._stop), float(enough)
             begin = time.perf_counter()
             self._host.copy_(shared)
-            complaint = f"all-reduce: some rank did not come within {self._timeout_s:g} s (--neighbour-timeout-s)"
+            complaint = f"all-reduce: a rank did not arrive within {self._timeout_s:g} s (--neighbour-timeout-s)"
             with self._watchdog.limit(self._timeout_s, complaint):
                 self._comm.Allreduce(MPI.IN_PLACE, self._host.numpy())
                 if self._moments.size and not self._merged and self._host[-2] <= self._comm.size:

@@ -27,10 +27,10 @@ def returns_of(rollout: Rollout, gamma: float, trace: float, values: torch.Tenso
 
 def lambda_returns(steps: Rollout | Transitions, gamma: float, trace: float, values: torch.Tensor) -> torch.Tensor:
     """The same by `values` (T + 1, N), the last of which are of what follows the steps."""
-    not_over = gamma * ~steps.terminated
+    not_over = gamma * (~steps.terminated).float()
     cut = not_over * steps.truncated
     returns, going_on = torch.addcmul(steps.rewards, cut, steps.truncated_values), not_over - cut
-    if returns.is_cpu and returns.dtype == values.dtype == going_on.dtype == torch.float32:
+    if returns.is_cpu and returns.dtype == values.dtype == torch.float32:
         _native.lambda_returns(going_on.numpy(), values.numpy(), trace, returns.numpy())
         return returns
     following = values[-1]

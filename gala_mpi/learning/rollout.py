@@ -133,7 +133,11 @@ class Collector:
         self._device = next(policy.parameters()).device
         self._groups = len(simulators.groups)
         observations = simulators.reset(seed)
+        # An environment may have changed it, and all buffers below are float32.
+        torch.set_default_dtype(torch.float32)
         self.kernels, self.distribution = kernels, policy.distribution
+        self.on_progress: Callable[[], None] = lambda: None
+        """Called before each turn. What it raises ends the rollout, and the collector with it."""
         self.after_step: Callable[[int], None] | None = None
         """Called within a rollout with the number of steps taken, once the next actions are chosen. It may learn."""
         distribution, width = policy.distribution, simulators.actions.count
@@ -232,6 +236,7 @@ class Collector:
         lap("forward")
         for turn in range(len(self._chosen)):
             group, following = turn % self._groups, turn + self._groups
+            self.on_progress()
             actions = self._staging.down(turn)
             lap("sampling")
             step = self._simulators.step(actions, group)

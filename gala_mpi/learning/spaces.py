@@ -41,6 +41,8 @@ BRIGHTEST = 65535
 ROUNDING = 1e-5
 # An action bound beyond it, such as the largest float32, stands for no bound.
 UNBOUNDED = 1e15
+# So do bounds that lie this far from zero on both sides.
+PLACEHOLDER = 1e6
 
 
 @dataclass(frozen=True)
@@ -206,7 +208,7 @@ def _scaling(box: spaces.Box) -> tuple[Array, Array] | None:
     A component with one bound keeps its unit, and is shifted just enough for -1 to 1 to lie inside the bound.
     """
     low, high = box.low.astype(np.float64), box.high.astype(np.float64)
-    bounded = (low > -UNBOUNDED) & (high < UNBOUNDED)
+    bounded = (low > -UNBOUNDED) & (high < UNBOUNDED) & (np.minimum(-low, high) < PLACEHOLDER)
     inside = np.clip(0.0, low + 1, high - 1)
     low, high = np.where(bounded, low, inside - 1), np.where(bounded, high, inside + 1)
     centre, half_range = np.asarray((low + high) / 2), np.asarray((high - low) / 2)

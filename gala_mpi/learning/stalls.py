@@ -54,8 +54,8 @@ class _Sign:
 
 
 CERTAIN = (
-    "the policy has long been certain of every action (entropy 0): it explores no more, and hardly learns. Unless the "
-    "task is solved, start a new run with a higher --entropy-weight, or a lower --learning-rate"
+    "the entropy has collapsed to 0: the policy is certain of every action and no longer explores. Unless the "
+    "environment is solved, start a new run with a higher --entropy-weight, or a lower --learning-rate"
 )
 
 

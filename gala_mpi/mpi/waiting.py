@@ -99,6 +99,10 @@ class Watchdog:
         finally:
             self._arm(outer)
 
+    def renew(self, timeout_s: float) -> None:
+        """Give the current limit, which must be within no other, `timeout_s` seconds from now."""
+        self._arm(_Limit(_native.running_s() + timeout_s, self._limit.complaint))
+
     def _arm(self, limit: _Limit) -> None:
         """Let this limit hold, in place of the one before."""
         self._limit = limit

@@ -54,11 +54,18 @@ STUCK = "the end of the run: the MPI library has not returned"
 LONGEST_TURN_S = 5.0
 # Before a rank tells an error that a lower one may tell too.
 SAME_ERROR_WITHIN_S = 1.0
+# After a request to stop. A rollout that is finished allows an exact resume.
+FINISH_WITHIN_S = 10.0
+LOOK_EVERY_S = 0.1
 # In updates of all ranks.
 NEAR_THE_END = 4
 STUCK_FILES = "writing metrics or a checkpoint: the file system has not answered"
 
 log = logging.getLogger(__name__)
+
+
+class RolloutAbandonedError(Exception):
+    """The run is to stop, and cannot wait for the end of a long rollout."""
 
 
 @dataclass(frozen=True)
@@ -124,6 +131,7 @@ class Agent:
         self._energy_j = np.zeros((2, 2))
         self._recorded_s, self._saved_update, self._collecting = -math.inf, -1, False
         self._unrecorded: tuple[float, int, int, Losses] | None = None
+        self._next_look_s, self._abandon_s = 0.0, math.inf
         self._noise: torch.Tensor | None = None
         self._pacer, self._adopted = MixPacer(), False
         self._shares_cores = shares_cores(comm)
@@ -154,13 +162,18 @@ class Agent:
         self._learner.leaves_off = lambda: self._wants_to_stop(stop)
         if self._config.record.sketch_gradients:
             self._learner.has_gradient = lambda: self._metrics.sketch_gradient_if_due(self._now_s(), self._update + 1)
+        if self._config.learner.batch_steps is not None:
+            self._collector.on_progress = lambda: self._within_rollout(stop)
         diverged = failed = False
         try:
             # What it needs is loaded before the first update, not in it.
             self._show()
             self._save_in_turn()
             while self._progress() < 1 and not self._exchange.agree(self._wants_to_stop(stop)):
-                self._one_update()
+                try:
+                    self._one_update()
+                except RolloutAbandonedError:
+                    break
                 self._show()
                 if on_update is not None:
                     on_update(self._update)
@@ -176,7 +189,7 @@ class Agent:
         except DivergedError as error:
             diverged = True
             told = event("diverged")
-            log.warning("this rank ends, without a checkpoint of what diverged: %s", error, extra=told)
+            log.warning("this rank diverged, and exits without a new checkpoint: %s", error, extra=told)
         except MpiError:
             failed = True
             raise
@@ -262,8 +275,7 @@ class Agent:
         self._journal.tell("failed", f"{type(error).__name__}: {first_line(error)}")
         if not self._told_by_another(error):
             tell(error, self._comm.rank, self._comm.size)
-            onward = "then --resume goes on from checkpoints"
-            log.error("this rank ends by the error above, and all others with it; %s", onward)
+            log.error("all ranks stop because of the error above; fix it, then --resume continues from the checkpoints")
         with self._limit():
             self._board.ask_all_to_stop(failed=True)
             self._board.tell()
@@ -410,6 +422,18 @@ class Agent:
         take_process_back()
         return rollout
 
+    def _within_rollout(self, stop: StopRequest) -> None:
+        """Renew the deadline and heed a request to stop: a rollout of derived length may take any time."""
+        if (now_s := self._now_s()) < self._next_look_s:
+            return
+        self._next_look_s = now_s + LOOK_EVERY_S
+        self._watchdog.renew(self._config.environment.simulator_timeout_s + LOOK_EVERY_S)
+        # Not at the time limit: a run whose limit is below one rollout would never advance.
+        if self._wants_to_stop(stop) and (stop.reason or self._board.stop_requested):
+            self._abandon_s = min(self._abandon_s, now_s + FINISH_WITHIN_S)
+            if now_s >= self._abandon_s:
+                raise RolloutAbandonedError
+
     def _learn(self, rollout: Rollout, *, measure: bool) -> Losses:
         losses = self._learner.update(rollout, self._progress(), measure=measure)
         self._update += 1
@@ -437,7 +461,8 @@ class Agent:
 
     def _mix_in_rollout(self) -> None:
         """One step of the exchange, unless mixing takes too much of the time."""
-        if not self._pacer.due():
+        # A bound on staleness is converted to mixes, so none may be left out.
+        if not self._pacer.due() and self._config.exchange.max_staleness is None:
             return
         counters = self._exchange.counters
         before_s = counters.exchange_s - counters.wait_s

@@ -63,7 +63,7 @@ from gala_mpi.train.preparation import (
     within_memory,
 )
 from gala_mpi.train.scaling import budget_warning, describe
-from gala_mpi.train.suitability import checked_network, keep_layout, match_simulators, scale_warnings
+from gala_mpi.train.suitability import action_warnings, checked_network, keep_layout, match_simulators, scale_warnings
 from gala_mpi.units import spans
 
 if TYPE_CHECKING:
@@ -129,7 +129,8 @@ def assemble(
         if any(comm.allgather(simulators.outside is not None)[: comm.rank]):
             simulators.looks = 0
         if comm.rank == 0 and simulators.first is not None:
-            for warning in scale_warnings(config, simulators.observations, simulators.first):
+            inputs = scale_warnings(config, simulators.observations, simulators.first)
+            for warning in (*inputs, *action_warnings(config, simulators.actions)):
                 log.warning("%s", warning)
         keep_layout(config, comm, info, simulators)
         return rank

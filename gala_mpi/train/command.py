@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import itertools
 import logging
 import os
 import shlex
@@ -13,26 +12,25 @@ from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from gala_mpi import __version__, arguments, output
-from gala_mpi.config import EnvironmentConfig, TrainConfig
-from gala_mpi.config_files import CONFIG_BYTES, load_preset, preset_names
+from gala_mpi.config import TrainConfig
+from gala_mpi.config_files import CONFIG_BYTES, load_preset
 from gala_mpi.doctor.libraries import launch, singletons
-from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
+from gala_mpi.errors import ConfigError, UsageError, reaching
 from gala_mpi.exit_codes import code_of_run
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called, make_topology
 from gala_mpi.learning.atari import is_atari
 from gala_mpi.learning.atari_ids import preprocessing_args
-from gala_mpi.learning.schedule import is_limited
 from gala_mpi.learning.seeding import seed_at_start
-from gala_mpi.learning.tasks import MINATAR, MakeEnv, check_environment, make_one
+from gala_mpi.learning.tasks import MakeEnv, check_environment, make_one
 from gala_mpi.limits import check_limits
 from gala_mpi.mpi.collective import RankFailureError, leave, on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.stopwatch import profile_table
 from gala_mpi.storage.lease import LEASE_FILE, End, Lease
-from gala_mpi.storage.resume import check_changes, keep_old_behaviour
+from gala_mpi.storage.resume import check_changes
 from gala_mpi.storage.run_folder import (
     LEFT_OUT,
     RunInfo,
@@ -44,8 +42,8 @@ from gala_mpi.storage.run_folder import (
     run_id_of,
     saved_config,
 )
-from gala_mpi.train.defaults import for_resuming, respecting
-from gala_mpi.train.scaling import for_ranks
+from gala_mpi.train.options import HELP, parse, preset_for, warn_of_unused
+from gala_mpi.train.scaling import for_ranks, overridden
 from gala_mpi.train.signals import StopRequest, settle
 from gala_mpi.user_code import let_go
 
@@ -59,24 +57,17 @@ LONGEST_FOLDER = 3900
 # Between the first rank that starts and the last: loading torch from a busy network file system takes minutes.
 START_WITHIN_S = 900.0
 LATE = "the start of the run: a rank did not arrive within {:g} s"
-REPEATED = {"env_kwargs": "--env-kwargs", "import_": "--import", "wrapper": "--wrapper"}
 LOSES_STATISTICS = {
     "NormalizeObservation": "--normalise-observations",
     "NormalizeReward": "--normalise-rewards",
 }
-OF_ATARI = ("--frame-skip", "--noop-max", "--sticky-actions", "--max-frames", "--normalise-frames")
-OF_RMSPROP, OF_ADAM = ("--rmsprop-alpha", "--rmsprop-epsilon"), ("--adam-beta1", "--adam-beta2", "--adam-epsilon")
-OF_PPO: tuple[str, ...] = ("--epochs", "--minibatches", "--clip-range", "--clip-range-final", "--target-divergence")
-OF_PPO += ("--interleave", "--clip-range-scaling")
-IMPLY_A2C = {"centre_gradients", "rmsprop_alpha", "rmsprop_epsilon"}
 log = logging.getLogger(__name__)
-HELP = "Train a policy: mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/pong"
 
 
 def help_text(args: list[str]) -> str:
     """What `gala-mpi train --help` prints, with the defaults of the preset that `args` name or imply."""
     args = arguments.canonical(TrainConfig, args)
-    return arguments.help_text(TrainConfig, "train", HELP, load_preset(_preset(args)))
+    return arguments.help_text(TrainConfig, "train", HELP, load_preset(preset_for(args)))
 
 
 def run(args: list[str], comm: MPI.Intracomm, stop: StopRequest, at_end: list[Callable[[int], None]]) -> int:
@@ -200,7 +191,9 @@ def _read(args: list[str], size: int) -> tuple[TrainConfig, list[str]]:
     seed_at_start(config.run.seed, 0)
     if more := preprocessing_args(config.environment, before.environment.env if before else None):
         config = parse(args := [*args, *more])
-    config = for_ranks(config, max(size // config.environment.ranks_per_simulator, 1))
+    given, config = config, for_ranks(config, max(size // config.environment.ranks_per_simulator, 1))
+    for warning in overridden(given, config) if folder is None else ():
+        log.warning("%s", warning)
     check_limits(config, before)
     config = check(config, size)
     if before is not None:
@@ -209,96 +202,8 @@ def _read(args: list[str], size: int) -> tuple[TrainConfig, list[str]]:
     if folder is not None:
         unknown = f"{folder} holds no configuration: all settings are those given here, or the preset's"
         changes = [unknown] if before is None else check_changes(before, config, folder)
-    for options, why in _idle(config, size // config.environment.ranks_per_simulator):
-        if given := [option for option in options if _all([*args, ""], option)]:
-            log.warning("%s: without effect, as %s", ", ".join(given), why)
+    warn_of_unused(args, config, size // config.environment.ranks_per_simulator)
     return config, changes
-
-
-def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Options that change nothing in this configuration on so many ranks that learn, and why."""
-    env, policy, learner = config.environment.env, config.policy, config.learner
-    if learner.algorithm != "ppo":
-        yield OF_PPO, f"--algorithm is {learner.algorithm}"
-    yield OF_RMSPROP if learner.optimiser == "adam" else OF_ADAM, f"--optimiser is {learner.optimiser}"
-    if learner.learning_rate_scaling == "none":
-        yield ("--learning-rate-max",), "--learning-rate-scaling is none"
-    if is_limited(config, ranks):
-        limit = f"the scaled rate is at --learning-rate-max, {learner.learning_rate_max:g}, once its warm-up is over"
-        yield ("--learning-rate",), limit
-    if not is_atari(env):
-        yield OF_ATARI, f"{env} is not an Atari game"
-    if policy.core == "none":
-        yield ("--core-size",), "--core is none"
-    if ":" in policy.network:
-        yield ("--hidden", "--activation"), f"--network is {policy.network}"
-
-
-def parse(args: list[str]) -> TrainConfig:
-    """The configuration that the arguments describe, on top of the preset that they name, or the run they resume."""
-    args = arguments.canonical(TrainConfig, args)
-    preset, resume = _option(args, "--preset"), _option(args, "--resume")
-    before = None
-    if resume is not None:
-        folder = at_home("resume", Path(resume))
-        with reaching("resume", resume):
-            if not folder.is_dir():
-                what = (
-                    "the folder of a run, not a file" if folder.exists() else "the folder of a run; there is none here"
-                )
-                raise ConfigError("resume", resume, what)
-        if preset is None:
-            before = saved_config(folder)
-    built_in = before is None and _preset(args) in preset_names()
-    if before is None:
-        before = load_preset(_preset(args))
-        if resume is not None:
-            if (before.learner.interleave or before.learner.from_spaces) and (saved := saved_config(folder)):
-                before = for_resuming(before, saved, built_in=built_in)
-            before = keep_old_behaviour(before, folder)
-    # No file may choose what code runs.
-    if unnamed := [f"{option} {value}" for option, value in before.code if value not in _all(args, option)]:
-        name, value = ("preset", preset) if preset is not None else ("resume", resume)
-        raise ConfigError.because(name, f"{value} uses your own code; add {' '.join(unnamed)} to allow the import")
-    # What is given again and again would be added to what the file has.
-    given: dict[str, Any] = {field: () for field, option in REPEATED.items() if _all(args, option)}
-    before = replace(before, environment=replace(before.environment, **given))
-    return respecting(arguments.parse(TrainConfig, "train", HELP, args, before), _named(args), built_in=built_in)
-
-
-def _named(args: list[str]) -> set[str]:
-    """The settings whose flags are among the arguments."""
-    return {arg[2:].partition("=")[0].replace("-", "_").removeprefix("no_") for arg in args if arg.startswith("--")}
-
-
-def _preset(args: list[str]) -> str:
-    """The preset that the arguments name; else ppo, but for games and for flags that ask for A2C or RMSprop."""
-    if (named := _option(args, "--preset")) is not None:
-        return named
-    env, network = _option(args, "--env") or EnvironmentConfig.env, _option(args, "--network") or "auto"
-    plain = network != "impala" and ":" not in network and _option(args, "--core") in (None, "none")
-    by_a2c = _option(args, "--algorithm") in (None, "a2c")
-    of_a2c = _option(args, "--algorithm") == "a2c" or _option(args, "--optimiser") not in (None, "adam")
-    if not (is_atari(env.removeprefix("ale_py:")) or env.startswith(MINATAR) or of_a2c or _named(args) & IMPLY_A2C):
-        return "ppo"
-    # A wrapper may give observations of several parts, which centred gradients do not serve.
-    game = is_atari(env.removeprefix("ale_py:")) or (env.startswith(MINATAR) and not _all(args, "--wrapper"))
-    return "atari" if game and plain and by_a2c else "gala-atari"
-
-
-def _option(args: list[str], name: str) -> str | None:
-    """The last value that the arguments give an option, before they are parsed."""
-    return next(reversed(_all(args, name)), None)
-
-
-def _all(args: list[str], name: str) -> list[str]:
-    """All values that the arguments give an option, before they are parsed."""
-    found = []
-    for arg, following in itertools.zip_longest(args, args[1:]):
-        option, equals, value = arg.partition("=")
-        if option.replace("_", "-") == name and (equals or following is not None):
-            found.append(value if equals else following)
-    return found
 
 
 def check(config: TrainConfig, size: int) -> TrainConfig:

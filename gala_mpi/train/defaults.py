@@ -11,6 +11,7 @@ from gymnasium import spaces
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.spaces import Actions, Observations, Space
+from gala_mpi.train.scaling import FEWEST_UPDATES
 
 # The presets' learning rates suit hidden layers of this width. Adam moves a unit in proportion to its inputs.
 REFERENCE_WIDTH = 64
@@ -22,7 +23,8 @@ DISCRETE_ENTROPY_WEIGHT = 0.01
 def respecting(config: TrainConfig, given: Collection[str], *, built_in: bool) -> TrainConfig:
     """The configuration in which none of the settings `given` on the command line is derived. Raises ConfigError.
 
-    On a `built_in` preset, a given learning rate or clip range is also exempt from scaling with the ranks.
+    On a `built_in` preset, a given learning rate or clip range is also exempt from scaling with the ranks, and
+    the batch shrinks to fit a small budget.
     """
     for of_rank, of_job in (("simulators", "total_simulators"), ("rollout_steps", "batch_steps")):
         if of_rank in given and of_job in given:
@@ -31,6 +33,8 @@ def respecting(config: TrainConfig, given: Collection[str], *, built_in: bool) -
     changes: dict[str, Any] = {"from_spaces": tuple(name for name in config.learner.from_spaces if name not in given)}
     if "rollout_steps" in given:
         changes["batch_steps"] = None
+    elif built_in and "batch_steps" not in given and (batch := config.learner.batch_steps):
+        changes["batch_steps"] = min(batch, max(config.run.total_steps // FEWEST_UPDATES["ppo"], 1))
     for name in ("learning_rate", "clip_range") if built_in else ():
         scaling = f"{name}_scaling"
         if name in given and scaling not in given and getattr(config.learner, scaling) == "ranks":

@@ -148,7 +148,7 @@ class Gauges:
                 pass
             self._look(devices)
         except (OSError, ValueError, KeyError) as error:
-            log.warning("memory and devices are looked at no more: %s", first_line(error))
+            log.warning("resource monitoring is disabled: %s", first_line(error))
 
     def _look(self, devices: Sequence[Device]) -> float:
         """Add a row for each thing to be looked at; seconds until the next time."""

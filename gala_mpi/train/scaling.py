@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import replace
 
 from gala_mpi.config import TrainConfig
@@ -28,7 +29,20 @@ def for_ranks(config: TrainConfig, ranks: int) -> TrainConfig:
     if learner.batch_steps is not None:
         steps = math.ceil(learner.batch_steps / sharing / environment.simulators)
         learner = replace(learner, rollout_steps=max(steps, SHORTEST_ROLLOUT[learner.algorithm]))
-    return replace(config, environment=environment, learner=learner)
+    derived = replace(config, environment=environment, learner=learner)
+    derived.check_minibatches()
+    return derived
+
+
+def overridden(config: TrainConfig, derived: TrainConfig) -> Iterator[str]:
+    """Warnings on values for a rank that a preset sets in vain."""
+    for section, name, by in (
+        ("environment", "simulators", "total_simulators"),
+        ("learner", "rollout_steps", "batch_steps"),
+    ):
+        given, found, default = (getattr(getattr(one, section), name) for one in (config, derived, TrainConfig()))
+        if given not in (found, default):
+            yield f"the preset's {name} = {given} becomes {found}, as it also sets {by}; delete that to keep {given}"
 
 
 def _job_steps(config: TrainConfig, ranks: int) -> int:

@@ -98,7 +98,9 @@ def hear_again() -> None:
     """
     if (taken := _take_back()) and not _warned:
         _warned.append(True)
-        log.warning("the environment has taken %s, which end a run in order: taken back", ", ".join(taken))
+        log.warning(
+            "the environment has taken %s, which gala-mpi needs to exit cleanly: handlers restored", ", ".join(taken)
+        )
 
 
 def _take_back() -> list[str]:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import numpy as np
+from gymnasium.spaces import Box
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError, UsageError
@@ -19,7 +20,7 @@ from gala_mpi.learning.environments import Simulators
 from gala_mpi.learning.layout import adopt, layout_of
 from gala_mpi.learning.network_checks import flaw_of
 from gala_mpi.learning.networks import Policy
-from gala_mpi.learning.spaces import Array, Observations
+from gala_mpi.learning.spaces import PLACEHOLDER, UNBOUNDED, Actions, Array, Observations
 from gala_mpi.learning.user_module import is_user_module
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.run_folder import RunInfo
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
 # Inputs below these hardly move a freshly initialised network: of an image after scaling, and of other values.
 DIM_IMAGE, TINY_VALUE = 1 / 8, 1e-4
+WIDE_ACTION = 999
 log = logging.getLogger(__name__)
 
 
@@ -70,6 +72,18 @@ def checked_network(config: TrainConfig, policy: Policy, rank: int) -> Policy:
         if rank == 0:
             log.warning("--network: %s: %s", name, flaw)
     return policy
+
+
+def action_warnings(config: TrainConfig, actions: Actions) -> Iterator[str]:
+    """A warning on bounds so wide that they may be real, or stand for none. Local."""
+    box = actions.space
+    if config.environment.scale_actions and isinstance(box, Box):
+        reach = np.minimum(-box.low.astype(np.float64), box.high).ravel()
+        for size in reach[(reach >= WIDE_ACTION) & (reach < UNBOUNDED)][:1]:
+            if size < PLACEHOLDER:
+                yield f"actions are scaled to bounds of about {size:g}; if these mean none, pass --no-scale-actions"
+            else:
+                yield f"action bounds of about {size:g} count as none; if they are real, rescale actions in a --wrapper"
 
 
 def scale_warnings(config: TrainConfig, observations: Observations, first: Array) -> Iterator[str]:

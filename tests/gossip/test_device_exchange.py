@@ -86,7 +86,7 @@ def test_who_diverges_in_the_last_update_is_told(one_mpi: Mpi, tmp_path: Path) -
     agent = ("-m", "gala_mpi", "train", "--preset", "cartpole", "--delivery", "device", "--learning-rate", "1e38")
     done = one_mpi.run(2, "-m", "mpi4py", ON_DEVICE, *agent, "--total-steps", "1", "--out", str(tmp_path / "run"))
     assert done.returncode == 4, done.stderr
-    assert "ranks that diverged: 0, 1" in done.stdout and "without a checkpoint of what diverged" in done.stderr
+    assert "ranks that diverged: 0, 1" in done.stdout and "without a new checkpoint" in done.stderr
 
 
 def survivors_go_on(mpi: Mpi, folder: Path, **env: str) -> None:

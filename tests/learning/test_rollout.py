@@ -251,7 +251,7 @@ def test_real_actions_are_taken_clipped_and_learned_from_as_they_were_chosen() -
     taken = [float(env.unwrapped.last_u) for env in simulators.groups[0].envs]
     chosen = collects._actions
     assert chosen.abs().max() > 10
-    np.testing.assert_allclose(taken, chosen[-1, :, 0].clamp(-2, 2), rtol=1e-6)
+    np.testing.assert_allclose(taken, (2 * chosen[-1, :, 0]).clamp(-2, 2), rtol=1e-6)
     means = policy(torch.from_numpy(simulators.reset(1)))[0]
     assert means.shape == (3, 1)
     # Densities at the torques that were chosen: of a deviation of e^2, and means near zero.

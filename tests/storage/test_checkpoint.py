@@ -333,7 +333,7 @@ def checkpointer(
     """One of a rank without a network, or with that of a learner. Checkpoints are due every 300 s."""
     optimiser = SimpleNamespace(state={}, steps=torch.tensor(0))
     plain = SimpleNamespace(data=torch.zeros(2), by_name=lambda values: {"w": values})
-    flat, learning = learner or (plain, SimpleNamespace(optimiser=optimiser))
+    flat, learning = learner or (plain, SimpleNamespace(optimiser=optimiser, state=dict))
     exchange = SimpleNamespace(
         synchronous=synchronous, counters=SimpleNamespace(), in_neighbours=[], go_on_from=lambda *_: None
     )

@@ -249,7 +249,7 @@ def test_an_all_reduce_does_not_wait_for_ever(mpi: Mpi, tmp_path: Path) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(stopped, signal.SIGKILL)
     assert done.returncode != 0
-    assert "some rank did not come within 3 s" in done.stderr
+    assert "a rank did not arrive within 3 s" in done.stderr
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGUSR1])

@@ -115,7 +115,7 @@ def check_that_all_end_with_checkpoints(mpi: Mpi, fault: str, said: str, run: Pa
     assert done.returncode == 1, done.stderr
     assert f"[2/3] RuntimeError: {said}" in done.stderr
     assert "[2/3] Traceback (most recent call last):" in done.stderr
-    assert "--resume goes on" in done.stderr and "ranks that ended by an error: 2" in done.stdout
+    assert "--resume continues" in done.stderr and "ranks that ended by an error: 2" in done.stdout
     assert "stopped (rank 2 ended by an error, see above): " in done.stdout and "another rank" not in done.stdout
     assert_closed(run, 3, failed={2})
     for rank in range(2):
@@ -497,7 +497,7 @@ def test_under_all_reduce_an_error_after_the_last_gradient_of_an_update_ends_all
     args = ("--exchange", "allreduce", "--neighbour-timeout-s", "20", "--normalise-observations")
     args += ("--simulators", "4", "--rollout-steps", "5", "--total-steps", str(10 * 2 * 4 * 5))
     done = one_mpi.run(2, "-c", program, *TRAIN[3:], *args, "--out", str(run))
-    assert done.returncode == 1 and "some rank did not come" not in done.stderr, done.stderr
+    assert done.returncode == 1 and "a rank did not arrive" not in done.stderr, done.stderr
     assert "ranks that ended by an error: 1" in done.stdout
     assert_closed(run, 2, failed={1})
     assert read(CheckpointFolder(run, 0).newest_first()[0], 10**8).facts.update == 10

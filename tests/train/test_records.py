@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import h5py
 import numpy as np
+import pytest
 from several import train_all
 from test_determinism import ends
 from test_scaling import TRAIN, table
@@ -41,3 +42,36 @@ def test_an_error_of_a_simulator_leaves_a_checkpoint_of_the_last_whole_update(on
     assert broken.facts.agent_steps == 190 and "observations" not in broken.tensors
     learned = [name for name in sound.tensors if name.startswith(("parameters.", "optimiser."))]
     assert learned and all(np.array_equal(broken.tensors[name], sound.tensors[name]) for name in learned)
+
+
+def test_a_small_budget_with_default_settings_keeps_its_training_too(one_mpi, tmp_path):
+    (tmp_path / "crashing.py").write_text(CRASHING)
+    args = ("--env", "CartPole-v1", "--wrapper", "crashing:Fails", "--simulators", "2", "--total-steps", "300")
+    assert one_mpi.run(1, *TRAIN, *args, "--out", "run", cwd=tmp_path).returncode == 1
+    assert ends(tmp_path / "run", 1)[0].facts.agent_steps == 192
+
+
+SLOW = """
+import os, signal, time, gymnasium
+from gala_mpi.train import agent
+agent.FINISH_WITHIN_S = 0.0
+class Slow(gymnasium.Wrapper):
+    steps = 0
+    def step(self, action):
+        self.steps += 1
+        time.sleep(0.1)
+        if self.steps == 70:
+            os.kill(os.getpid(), signal.SIGTERM)
+        return self.env.step(action)
+"""
+
+
+@pytest.mark.parametrize("exchange", ["gossip", "allreduce"])
+def test_a_rollout_of_hours_is_no_hang_and_ends_at_a_signal(one_mpi, tmp_path, exchange):
+    (tmp_path / "slow.py").write_text(SLOW)
+    args = ("--env", "CartPole-v1", "--wrapper", "slow:Slow", "--simulators", "1", "--batch-steps", "200k")
+    done = one_mpi.run(
+        2, *TRAIN, *args, "--simulator-timeout-s", "6", "--exchange", exchange, "--out", "run", cwd=tmp_path
+    )
+    assert done.returncode == 75, done.stderr
+    assert all("observations" not in end.tensors for end in ends(tmp_path / "run", 2))

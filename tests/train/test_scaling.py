@@ -19,7 +19,7 @@ from gala_mpi.storage.run_folder import rank_file, saved_config
 from gala_mpi.train.command import parse
 from gala_mpi.train.defaults import for_resuming, for_spaces
 from gala_mpi.train.pacing import MixPacer
-from gala_mpi.train.scaling import budget_warning, for_ranks
+from gala_mpi.train.scaling import budget_warning, for_ranks, overridden
 
 RATE = load_preset("ppo").learner.learning_rate
 TRAIN = ("-m", "gala_mpi", "train")
@@ -45,6 +45,8 @@ def table(run, name, rank=0):
         ("--num-envs 3 --rollout-steps 5 --lr 0.01 --clip-range 0.1", 32, (3, 5, 0.01, 0.1)),
         ("--workers 2 --simulator-groups 2 --lr 1 --learning-rate-scaling ranks", 32, (4, 32, math.sqrt(32), 0.4)),
         ("--simulators 500", 1, (500, 32, RATE, 0.2)),
+        ("--total-simulators 12 --simulator-groups 3 --no-interleave --minibatches 64", 1, (12, 171, RATE, 0.2)),
+        ("--total-steps 25600", 1, (16, 64, RATE, 0.2)),
         ("--algorithm a2c", 4, (16, 5, 0.0014, 0.2)),
     ],
 )
@@ -66,6 +68,12 @@ def test_the_batch_holds_until_rollouts_reach_their_floor_whatever_size_came_bef
 def test_a_setting_of_the_job_and_its_twin_of_a_rank_exclude_each_other():
     with pytest.raises(ConfigError, match="--batch-steps: it determines --rollout-steps"):
         configured("--batch-steps 512 --rollout-steps 8")
+
+
+def test_a_value_that_a_preset_sets_in_vain_is_named():
+    config = configured("", 2)
+    (warning,) = overridden(config, for_ranks(config, 4))
+    assert "simulators = 8 becomes 4" in warning
 
 
 def test_a_budget_of_few_updates_gets_a_warning_with_the_remedy():

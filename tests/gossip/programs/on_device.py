@@ -50,6 +50,7 @@ def own_device(*, late: bool = False) -> Device | None:
 if __name__ == "__main__":
     connections.device_of = lambda flat: own_device() if hasattr(flat, "data") else None
     devices.gpus_present, devices.torch_devices, devices.gpu_of = (lambda _: 1), (lambda: 1), (lambda _: own_device())
+    devices.kernel_fault = lambda _: None
     del sys.argv[0]
     if sys.argv[0] == "-m":
         del sys.argv[0]
