@@ -204,7 +204,7 @@ def main(arguments: Sequence[str]) -> None:
         last, full = data.iloc[-1], data[data["episodes_in_window"] == min(args.window, data["episodes"].iloc[-1])]
         say(
             f"{given}: {last['episodes']:,.0f} episodes, {last['agent_steps']:,.0f} agent steps in "
-            f"{last['time_s']:,.0f} s; mean return {last['mean_return']:.2f} at the end, "
+            f"{last['time_s']:,.0f} s to the last of them; mean return {last['mean_return']:.2f} at the end, "
             f"{full['mean_return'].max():.2f} at best"
         )
     say(*results)

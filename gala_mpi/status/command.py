@@ -116,7 +116,7 @@ def _line(one: Status | UsageError, options: StatusOptions) -> str:
     if options.json:
         return json.dumps(dataclasses.asdict(one))
     starts = "1 start" if one.segment == 0 else f"{one.segment + 1:,} starts"
-    onward = ""
+    onward = "; running, with the steps of its last checkpoint: see gala-mpi watch" if one.code == EXIT_HELD else ""
     if one.code == EXIT_STOPPED:
         # A module is imported only if the command line names it.
         config = saved_config(Path(one.run), RUN)

@@ -80,6 +80,6 @@ def budget_warning(config: TrainConfig, ranks: int) -> str | None:
     elif ranks > 1:
         smaller = "use fewer ranks" + (" or --simulators" if config.environment.simulators > 1 else "")
     return (
-        f"the budget ends after update {updates}, which is too early to learn much: raise --total-steps to at least "
+        f"the budget ends after update {updates}, which may be too early to learn: raise --total-steps to at least "
         f"{fewest * steps}, or {smaller}"
     )

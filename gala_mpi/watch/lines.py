@@ -25,7 +25,9 @@ def cells(rank: Rank) -> tuple[str, ...]:
 def summary(view: View) -> str:
     """How the run stands, in one line."""
     games = (
-        f"mean return {view.mean_return:.2f} over {view.games} episodes" if view.games else "no episode has ended yet"
+        f"mean return {view.mean_return:.2f} over {view.games} episodes"
+        if view.games
+        else "no episode since this start"
     )
     parts = [
         clock(view.time_s),
