@@ -12,14 +12,14 @@ from time_to_threshold import HERE, PEER, RESULTS, TASKS, Row, read_rows
 PAGE = HERE.parent.parent / "docs" / "results" / "scaling.md"
 Cell = tuple[str, int]
 PRESETS = ("pendulum", "lunarlander", "halfcheetah", "minatar")
-OF_PRESETS = [("0.1.0", 2), ("gossip", 2), ("gossip", 8), ("gossip", 32), ("allreduce", 32)]
-OF_SLOW = [("gossip", 2), ("gossip", 8), ("gossip", 32), ("allreduce", 32), (PEER, 32)]
+OF_PRESETS = [("0.1.0", 2), ("gossip", 2), ("gossip", 32)]
+OF_SLOW = [("gossip", 2), ("gossip", 8), ("gossip", 32), (PEER, 32)]
 UNTUNED, OF_UNTUNED = ("acrobot", "invertedpendulum", "reacher"), [("gossip", 1), ("gossip", 4), ("gossip", 32)]
 # By title: the key that is shown, its unit, the tasks and the methods.
 TABLES = {
     "seconds to the threshold": ("seconds", 1, ("slow", "straggler"), OF_SLOW),
     "thousand steps": ("steps", 1000, PRESETS, OF_PRESETS),
-    "processor seconds of a rank": ("rank_cpu_s", 1, PRESETS, OF_PRESETS[:-1]),
+    "processor seconds of a rank": ("rank_cpu_s", 1, PRESETS, OF_PRESETS),
     "thousand steps, untuned": ("steps", 1000, UNTUNED, OF_UNTUNED),
 }
 
@@ -58,14 +58,14 @@ def draw(rows: list[Row]) -> None:
 
     figure = Figure((7, 3.6), layout="constrained")
     axes = figure.add_subplot(xscale="log", yscale="log", xlabel="ranks (subprocesses)", ylabel="minutes")
-    for number, method in enumerate(("gossip", "allreduce", PEER)):
+    for number, method in enumerate(("gossip", PEER)):
         minutes = {
             cell[1]: [run["seconds"] / 60 for run in runs_of(rows, "slow", cell) if run["reached"]]
             for cell in OF_SLOW
             if cell[0] == method
         }
         dots = [(ranks, value) for ranks, values in minutes.items() for value in values]
-        axes.plot(*zip(*dots, strict=True), "os^"[number], color=f"C{number}", label=method, alpha=0.7)
+        axes.plot(*zip(*dots, strict=True), "os"[number], color=f"C{number}", label=method, alpha=0.7)
         axes.plot(list(minutes), [statistics.median(values) for values in minutes.values()], color=f"C{number}")
     for axis, ticks in ((axes.xaxis, [2, 4, 8, 16, 32]), (axes.yaxis, [2, 5, 10, 20, 40])):
         axis.set_ticks(ticks, list(map(str, ticks)))
