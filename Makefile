@@ -59,7 +59,7 @@ levels: $(VENV)/.dev
 	GALA_MPI_SECOND_ENV=none $(BIN)/python -m pytest -m level $(if $(T),-k "$(T)") --durations=0 -rA tests/levels
 
 # Messages over every transport, MPI's end, and a run of each kind.
-OF_MPIS := tests/gossip/test_mailbox.py tests/mpi/test_end.py \
+OF_MPIS := tests/gossip/transport/test_mailbox.py tests/mpi/test_end.py \
   "tests/gossip/test_cluster.py::test_the_mailbox_keeps_its_promises_across_hosts[mpich-background]" \
   "tests/gossip/test_cluster.py::test_the_mailbox_keeps_its_promises_across_hosts[openmpi-background]" \
   $(addprefix tests/train/test_training.py::test_, zero_staleness_mixes_at_every_update \

@@ -32,7 +32,7 @@ from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.mpi.waiting import wait_until
 
 if TYPE_CHECKING:
-    from gala_mpi.gossip.cuda import Device
+    from gala_mpi.gossip.cuda.driver import Device
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests" / "gossip" / "programs"))
 from on_device import own_device

@@ -43,15 +43,15 @@ from host import machine  # noqa: E402
 from test_checkpoint import FACTS, TENSORS, WHOLE  # noqa: E402
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RecordConfig  # noqa: E402
-from gala_mpi.config_files import load_preset, read_config  # noqa: E402
+from gala_mpi.config.files import load_preset, read_config  # noqa: E402
 from gala_mpi.errors import ConfigError  # noqa: E402
 from gala_mpi.gossip.moments import NONE  # noqa: E402
 from gala_mpi.gossip.parameters import FlatParameters  # noqa: E402
-from gala_mpi.learning.environments import Episode  # noqa: E402
-from gala_mpi.learning.learner import Learner  # noqa: E402
-from gala_mpi.learning.networks import make_policy  # noqa: E402
-from gala_mpi.learning.rollout import Collector  # noqa: E402
-from gala_mpi.learning.tasks import make_simulators  # noqa: E402
+from gala_mpi.learning.algorithms.a2c import Learner  # noqa: E402
+from gala_mpi.learning.envs.environments import Episode  # noqa: E402
+from gala_mpi.learning.envs.tasks import make_simulators  # noqa: E402
+from gala_mpi.learning.policies.networks import make_policy  # noqa: E402
+from gala_mpi.learning.rollout.collector import Collector  # noqa: E402
 from gala_mpi.stopwatch import Stopwatch  # noqa: E402
 from gala_mpi.storage import lease  # noqa: E402
 from gala_mpi.storage.checkpoint import Checkpoint, CheckpointError, Facts, decode, encode  # noqa: E402

@@ -39,7 +39,7 @@ EXCHANGES = ("none", "gossip", "allreduce")
 # The last rank spins; pauses are drawn by every rank.
 HELD_UP = """
 import random, sys, time
-from gala_mpi import cli
+from gala_mpi.commands import cli
 from gala_mpi.train import agent
 from mpi4py import MPI
 factor, pause_s, pause_share = map(float, sys.argv[1:4])

@@ -33,8 +33,8 @@ from thin import Seen, Setting, running
 from topologies import MESSAGE_BYTES, placed
 
 from gala_mpi.errors import ConfigError
-from gala_mpi.gossip.mixing import GAMMA, effective_neighbours
 from gala_mpi.gossip.topology import HIERARCHICAL, TOPOLOGIES
+from gala_mpi.gossip.topology.mixing import GAMMA, effective_neighbours
 
 
 def measure(args: argparse.Namespace) -> dict[str, Any]:

@@ -32,11 +32,11 @@ from typing import Any
 import numpy as np
 
 from gala_mpi import _native
-from gala_mpi.gossip import roster as module
-from gala_mpi.gossip.mailbox import HEADER
-from gala_mpi.gossip.news import ROW_BYTES, ROW_WORDS, Heirs, call_bytes, heirs_among, round_s
-from gala_mpi.gossip.roster import Roster, roster_bytes
-from gala_mpi.gossip.shared_rows import BEAT, FLAGS, shared_bytes
+from gala_mpi.gossip.membership import roster as module
+from gala_mpi.gossip.membership.news import ROW_BYTES, ROW_WORDS, Heirs, call_bytes, heirs_among, round_s
+from gala_mpi.gossip.membership.roster import Roster, roster_bytes
+from gala_mpi.gossip.membership.shared_rows import BEAT, FLAGS, shared_bytes
+from gala_mpi.gossip.transport.mailbox import HEADER
 
 PER_NODE = 64
 TIMEOUT_S = 60.0

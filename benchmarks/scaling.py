@@ -36,13 +36,13 @@ from host import cpu_name
 from simulation import FREE, Checkpoints, Cluster, Network, Outcome, Straggling, allreduce, gossip
 from thin import Seen, Setting, courier_rest_s, running
 
-from gala_mpi.gossip.news import ROW_BYTES, Heirs, round_s
+from gala_mpi.gossip.membership.news import ROW_BYTES, Heirs, round_s
 from gala_mpi.gossip.topology import HIERARCHICAL, Topology, make_topology
 from gala_mpi.storage.turns import TOGETHER_BYTES_PER_S
 
 # Couriers look at a message when it waits, when it has arrived, and when it is answered.
 LOOKS = 3
-# SLEEP_S and IDLE_S of gala_mpi.gossip.courier, which is not imported, as that starts MPI.
+# SLEEP_S and IDLE_S of gala_mpi.gossip.transport.courier, which is not imported, as that starts MPI.
 COURIER_REST_S, IDLE_REST_S = 0.002, 0.05
 CHECKPOINT_EVERY_S, PER_NODE = 300.0, 64
 COUNTED = ("update", "mixed", "sent", "mixing_updates", "stale_sum", "learner_s", "process_s", "time_s", "board_bytes")

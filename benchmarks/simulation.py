@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from gala_mpi.gossip.news import Heirs, round_s
+from gala_mpi.gossip.membership.news import Heirs, round_s
 from gala_mpi.gossip.topology import Topology
 from gala_mpi.storage.turns import next_turn_s
 

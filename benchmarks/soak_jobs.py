@@ -34,8 +34,8 @@ from conftest import MPIS, SECOND_ENV  # noqa: E402
 from host import machine  # noqa: E402
 from slurm import ENDED, ONE_NODE, TWO_NODES, Site, Slurm, wait_for  # noqa: E402
 
+from gala_mpi.commands.status import status_of  # noqa: E402
 from gala_mpi.errors import UsageError  # noqa: E402
-from gala_mpi.status.command import status_of  # noqa: E402
 
 AT_ONCE = 2
 PATIENCE_S = 600

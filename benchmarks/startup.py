@@ -29,7 +29,7 @@ from host import cpu_name, launcher
 STARTED = """
 import json, sys, time
 begin = time.perf_counter()
-from gala_mpi import cli
+from gala_mpi.commands import cli
 from gala_mpi.train import agent
 imports_s = time.perf_counter() - begin
 make = agent.make_simulators

@@ -48,13 +48,13 @@ import numpy as np
 from host import launcher, machine
 from simulation import FREE, Straggling
 
-from gala_mpi.gossip.news import heirs_among
+from gala_mpi.gossip.membership.news import heirs_among
 from gala_mpi.storage.checkpoint import CheckpointFolder, Facts
 from gala_mpi.storage.turns import next_turn_s
 
 if TYPE_CHECKING:
-    from gala_mpi.gossip.mailbox import Delivery
-    from gala_mpi.gossip.roster import Roster
+    from gala_mpi.gossip.membership.roster import Roster
+    from gala_mpi.gossip.transport.mailbox import Delivery
 
 LOST = 3
 # Of a row of the board, see gala_mpi.train.board.
@@ -96,11 +96,11 @@ def thin(setting: Setting, folder: Path) -> int:
     """One rank."""
     from mpi4py import MPI
 
-    from gala_mpi.gossip import courier as couriers
-    from gala_mpi.gossip.courier import Courier
     from gala_mpi.gossip.gossip import Gossip
-    from gala_mpi.gossip.mailbox import HEADER
-    from gala_mpi.gossip.mixing import GAMMA
+    from gala_mpi.gossip.topology.mixing import GAMMA
+    from gala_mpi.gossip.transport import courier as couriers
+    from gala_mpi.gossip.transport.courier import Courier
+    from gala_mpi.gossip.transport.mailbox import HEADER
     from gala_mpi.mpi.waiting import wait_until
     from gala_mpi.train.board import Board
 

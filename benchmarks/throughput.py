@@ -161,7 +161,7 @@ def run_emulator(game: str, simulators: int, seconds: float) -> float:
     import numpy as np
 
     from gala_mpi.config import EnvironmentConfig
-    from gala_mpi.learning.tasks import make_simulators
+    from gala_mpi.learning.envs.tasks import make_simulators
 
     made = make_simulators(EnvironmentConfig(env=game, simulators=simulators), 1)
     rng, steps = np.random.default_rng(0), 0
@@ -194,8 +194,8 @@ def operations(game: str, algorithm: Algorithm, network: str) -> float:
     from torch.utils.flop_counter import FlopCounterMode
 
     from gala_mpi.config import EnvironmentConfig, PolicyConfig
-    from gala_mpi.learning.networks import make_policy
-    from gala_mpi.learning.tasks import make_simulators
+    from gala_mpi.learning.envs.tasks import make_simulators
+    from gala_mpi.learning.policies.networks import make_policy
 
     made = make_simulators(EnvironmentConfig(env=game, simulators=1), 1)
     policy = make_policy(PolicyConfig(network), made.observations, made.actions, torch.Generator())

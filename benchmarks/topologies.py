@@ -28,10 +28,10 @@ from typing import Any
 
 import numpy as np
 
+from gala_mpi.commands.graphs.measures import messages, spectral_gap
 from gala_mpi.errors import ConfigError
-from gala_mpi.gossip.mixing import GAMMA, effective_neighbours
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, make_topology, mixing_weights
-from gala_mpi.graphs.measures import messages, spectral_gap
+from gala_mpi.gossip.topology.mixing import GAMMA, effective_neighbours
 
 SIZES = (8, 32, 256, 1024)
 RANKS_PER_NODE = 16

@@ -26,7 +26,7 @@ from typing import Any
 
 from topologies import placed, several
 
-from gala_mpi.gossip.mixing import GAMMA
+from gala_mpi.gossip.topology.mixing import GAMMA
 
 WAYS = ("all", "come", "aged")
 CASES = ("even", "half speed", "silent")

@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, Any
 
 from mkdocs.structure.files import File
 
-from gala_mpi import exit_codes, settings
-from gala_mpi.bench.command import BenchOptions
-from gala_mpi.config import TrainConfig
-from gala_mpi.config_files import load_preset, preset_names
-from gala_mpi.doctor.command import DoctorOptions
-from gala_mpi.eval.options import EvalOptions
-from gala_mpi.export.command import ExportOptions
-from gala_mpi.graphs.command import TopologyOptions
-from gala_mpi.status.command import StatusOptions
+from gala_mpi import exit_codes
+from gala_mpi.commands.bench.command import BenchOptions
+from gala_mpi.commands.doctor import DoctorOptions
+from gala_mpi.commands.eval.options import EvalOptions
+from gala_mpi.commands.export.command import ExportOptions
+from gala_mpi.commands.graphs.command import TopologyOptions
+from gala_mpi.commands.status import StatusOptions
+from gala_mpi.commands.watch.command import WatchOptions
+from gala_mpi.config import TrainConfig, settings
+from gala_mpi.config.files import load_preset, preset_names
 from gala_mpi.storage.schema import EVENTS, READING, TABLES
-from gala_mpi.watch.command import WatchOptions
 
 if TYPE_CHECKING:
     from mkdocs.structure.files import Files
@@ -54,7 +54,7 @@ def configuration() -> Iterator[str]:
     """All settings of all commands."""
     yield "# Configuration"
     yield ""
-    yield "This page is generated from the dataclasses in `gala_mpi/config.py` and from the other commands' options."
+    yield "This page is generated from the fields in `gala_mpi/config/sections.py` and the other commands' options."
     yield "A preset is a TOML file with a section for each heading of `train`. Its names have `_` in place of `-`."
     yield "The command line overrides the preset. Each run saves the settings that it used in its `config.toml`."
     yield ""

@@ -8,7 +8,10 @@ any version. Importing this package initialises no MPI, seeds nothing and starts
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
+
+from gala_mpi._moved import Aliases
 
 if TYPE_CHECKING:
     from gala_mpi.errors import ConfigError
@@ -44,6 +47,7 @@ _HOME = {
     "make_changing_topology": "gossip.topology",
     "make_topology": "gossip.topology",
 }
+sys.meta_path.append(Aliases())
 
 
 def __getattr__(name: str) -> Any:

@@ -145,7 +145,7 @@ def _import_package() -> None:
         if module.name.split(".")[1] in PACKAGES:
             with contextlib.suppress(ImportError):
                 importlib.import_module(module.name)
-    from gala_mpi.train.command import parse
+    from gala_mpi.commands.train import parse
 
     parse([])
     del sys.modules["mpi4py.MPI"]

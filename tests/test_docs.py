@@ -16,22 +16,21 @@ from choices import LEARNERS
 from conftest import ROOT
 from torch import nn
 
-from gala_mpi import settings
-from gala_mpi.bench.command import BenchOptions
-from gala_mpi.config import TrainConfig
-from gala_mpi.config_files import load_preset
-from gala_mpi.doctor.command import DoctorOptions
-from gala_mpi.eval.options import EvalOptions
-from gala_mpi.export.command import ExportOptions
+from gala_mpi.commands.bench.command import BenchOptions
+from gala_mpi.commands.doctor import DoctorOptions
+from gala_mpi.commands.eval.options import EvalOptions
+from gala_mpi.commands.export.command import ExportOptions
+from gala_mpi.commands.graphs.command import TopologyOptions
+from gala_mpi.commands.status import StatusOptions
+from gala_mpi.commands.watch.command import WatchOptions
+from gala_mpi.config import TrainConfig, settings
+from gala_mpi.config.files import load_preset
+from gala_mpi.config.spellings import ALIASES
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.topology import TOPOLOGIES
-from gala_mpi.graphs.command import TopologyOptions
-from gala_mpi.learning.learner import Learner
-from gala_mpi.spellings import ALIASES
-from gala_mpi.status.command import StatusOptions
+from gala_mpi.learning.algorithms.a2c import Learner
 from gala_mpi.storage.resume import FIXED
 from gala_mpi.storage.schema import READING, TABLES
-from gala_mpi.watch.command import WatchOptions
 
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
 # Options of others' programs.
@@ -204,7 +203,7 @@ def test_every_message_of_the_troubleshooting_page_is_one() -> None:
     ("file", "row"),
     [
         ("docs/design.md", r"^\| `([a-z][a-z0-9-]+)` \|"),
-        ("gala_mpi/gossip/topology.py", r"^    ([a-z][a-z0-9-]+) {2,}"),
+        ("gala_mpi/gossip/topology/topology.py", r"^    ([a-z][a-z0-9-]+) {2,}"),
     ],
 )
 def test_every_topology_is_in_the_tables(file: str, row: str) -> None:
@@ -265,7 +264,7 @@ DESCRIBES = {
     "analysis.md": ("gala_mpi/train/host.py", "gala_mpi/train/metrics.py", "analysis/**/*.py"),
     "clusters.md": ("jobs/*.sh",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
-    "fault-tolerance.md": ("gala_mpi/learning/interleaved.py",),
+    "fault-tolerance.md": ("gala_mpi/learning/algorithms/interleaved.py",),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
     "troubleshooting.md": ("jobs/*.sh",),
     "using-a-policy.md": ("gala_mpi/eval/*.py", "gala_mpi/export/*.py"),

@@ -13,46 +13,41 @@ from pathlib import Path
 import gala_mpi
 
 PACKAGE = Path(__file__).resolve().parent.parent / "gala_mpi"
-# The ground: modules beside the packages, which all packages may import. `cli` and `job` stand above all of them.
+# The ground: modules beside the packages, which all packages may import.
 GROUND = {
+    "_moved",
     "_native",
-    "arguments",
-    "config",
-    "config_files",
     "errors",
     "exit_codes",
     "files",
-    "keywords",
-    "limits",
-    "migration",
     "output",
-    "settings",
-    "spellings",
     "stopwatch",
     "text_files",
     "units",
+    "user_code",
 }
-GROUND |= {"user_code"}
-TOP = {"__main__", "cli", "job"}
+TOP = {"__main__"}
 # What each package may import, beside the ground and itself; a module stands for itself alone.
 BELOW = {
-    "mpi": set(),
-    "gossip": {"mpi"},
-    "storage": {"mpi"},
-    "status": {"storage"},
-    "watch": {"storage"},
-    "learning": {"gossip.parameters"},
-    "graphs": {"gossip.topology", "gossip.mixing"},
-    "topology": {"gossip.topology"},
-    "doctor": {"mpi", "gossip"},
-    "bench": {"mpi", "gossip", "doctor"},
-    "train": {"mpi", "gossip", "storage", "learning", "doctor"},
-    "trained": {"gossip.moments", "storage", "learning"},
-    "eval": {"mpi", "learning", "trained"},
-    "export": {"learning", "trained"},
+    "config": set(),
+    "mpi": {"config"},
+    "gossip": {"config", "mpi"},
+    "storage": {"config", "mpi"},
+    "learning": {"config", "gossip.parameters"},
+    "doctor": {"config", "mpi", "gossip"},
+    "inference": {"config", "gossip.moments", "storage", "learning"},
+    "train": {"config", "mpi", "gossip", "storage", "learning", "doctor", "inference"},
+    "commands": {"config", "mpi", "gossip", "storage", "learning", "doctor", "inference", "train"},
 }
+# Sub-packages from the lowest up; None stands for the modules beside them.
+LAYERS = {
+    "gossip": ["topology", "transport", "cuda", "membership", None],
+    "learning": ["envs", "policies", "rollout", "algorithms"],
+}
+# Packages that offer the names of one of their modules.
+OFFERED = {"config": "config.sections", "gossip.topology": "gossip.topology.topology"}
 # The doctor's examination asks the library for its version and its thread level; the benchmark times MPI's all-reduce.
-MAY_IMPORT_MPI = {"mpi.window", "gossip.exchange", "job", "doctor.examination", "bench.exchange_cost"}
+MAY_IMPORT_MPI = {"mpi.window", "gossip.exchange", "commands.job", "doctor.examination", "commands.bench.exchange_cost"}
 # Gymnasium copies what environments are made with: a communicator too.
 MAY_IMPORT_MPI |= {"train.solver_ranks"}
 
@@ -88,7 +83,7 @@ def all_modules() -> list[str]:
 def own_imports(module: str) -> set[str]:
     """The modules of this package among them."""
     names = {name.removeprefix("gala_mpi.") for name in runtime_imports(module)}
-    return names & {*all_modules(), "_native"}
+    return {OFFERED.get(name, name) for name in names} & {*all_modules(), "_native"}
 
 
 def package_of(module: str) -> str:
@@ -106,6 +101,17 @@ def test_packages_import_only_from_those_below() -> None:
         for name in own_imports(module):
             allowed = {package_of(name), name} & (GROUND | BELOW.get(package, set()) | {package} - GROUND)
             assert allowed, f"{module} imports {name}"
+
+
+def test_sub_packages_import_only_from_those_below():
+    def height(module):
+        package, *folders, _ = module.split(".")
+        return LAYERS[package].index(folders[0] if folders else None)
+
+    for module in all_modules():
+        for name in own_imports(module):
+            if package_of(name) == package_of(module) in LAYERS:
+                assert height(name) <= height(module), f"{module} imports {name}"
 
 
 def test_no_module_imports_itself_by_way_of_others() -> None:

@@ -226,7 +226,7 @@ def _sections(config: dict[str, Any]) -> Iterator[Any]:
     """The stored sections; then, if `gala_mpi` is installed, those with the settings that an old run lacks."""
     yield from config.values()
     with contextlib.suppress(ImportError):
-        from gala_mpi.migration import upgrade_settings
+        from gala_mpi.config.migration import upgrade_settings
 
         yield from upgrade_settings(config, 1).values()
 

@@ -12,7 +12,7 @@ from typing import Any
 from gala_analysis.progress import warn
 from gala_analysis.rank_file import DamagedError, RunError, head_of, refuse_newer
 
-# As in `gala_mpi.migration`: this package must work without that one.
+# As in `gala_mpi.config.migration`: this package must work without that one.
 RUN_FORMAT = LEASE_FORMAT = 1
 OLD_METRICS = re.compile(r"rank-(?P<rank>\d{5,9})\.(?P<segment>[1-9]\d{0,8})\.h5")
 # In a rank's list of updates: of a rank whose checkpoints were gone.

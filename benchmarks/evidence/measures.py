@@ -49,15 +49,15 @@ from gala_analysis import ball, consensus, gradients
 from gala_analysis.learning_curves import curve
 from gala_analysis.rank_file import RunError
 from gala_analysis.runs import Run, read_run
-from gala_mpi.graphs.measures import gap_of
-from gala_mpi.learning.environments import Simulators
-from gala_mpi.learning.networks import Policy
-from gala_mpi.learning.player import GAMES, Player
-from gala_mpi.learning.tasks import make_simulators
+from gala_mpi.commands.graphs.measures import gap_of
+from gala_mpi.inference.options import RunOptions, configuration
+from gala_mpi.inference.parameters import MEMBERS, find
+from gala_mpi.inference.policy import make_again
+from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.envs.tasks import make_simulators
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.policies.player import GAMES, Player
 from gala_mpi.storage.checkpoint import ranks_with_checkpoints
-from gala_mpi.trained.options import RunOptions, configuration
-from gala_mpi.trained.parameters import MEMBERS, find
-from gala_mpi.trained.policy import make_again
 
 LAST = 0.1
 # In which a unit must show that it lives, in each of GAMES games.

@@ -23,9 +23,9 @@ import torch
 from gather import RESULTS, RUNS, Table, about
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
-from gala_mpi.learning.environments import Simulators
-from gala_mpi.learning.optimisers import OPTIMISERS
-from gala_mpi.learning.tasks import make_simulators
+from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
+from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.envs.tasks import make_simulators
 
 ENV, AGENTS, SIMULATORS, WIDTH, OLDEST, GAMES = "MinAtar/Breakout-v1", 16, 16, 64, 2, 1000
 

@@ -6,6 +6,7 @@ It uses only what version 0.1.0 has too. To import torch on 32 ranks takes longe
 from __future__ import annotations
 
 import contextlib
+import importlib
 import json
 import sys
 import threading
@@ -14,8 +15,10 @@ from pathlib import Path
 
 from mpi4py import MPI
 
-from gala_mpi.train import command
+from gala_mpi import __version__
 from gala_mpi.train.signals import StopRequest
+
+command = importlib.import_module("gala_mpi.train.command" if __version__ == "0.1.0" else "gala_mpi.commands.train")
 
 
 def watch(folder: Path, stop: StopRequest, ended: threading.Event) -> None:

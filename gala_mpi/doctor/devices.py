@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 from gala_mpi.doctor.findings import FAIL, OK, WARN, Finding
 from gala_mpi.files import first_line
-from gala_mpi.gossip import put_probe
+from gala_mpi.gossip.cuda import put_probe
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-    from gala_mpi.gossip.cuda import Device
+    from gala_mpi.gossip.cuda.driver import Device
     from gala_mpi.gossip.topology import Topology
 
 TRIED_BYTES = 4096
@@ -109,7 +109,7 @@ def gpu_of(local_rank: int) -> Device | None:
         return None
     import torch
 
-    from gala_mpi.gossip.cuda import gpu_at
+    from gala_mpi.gossip.cuda.driver import gpu_at
 
     if fault := kernel_fault(local_rank % usable):
         raise RuntimeError("; ".join(fault))
@@ -131,9 +131,9 @@ def refusals(comm: Intracomm, graph: Topology, local_rank: int) -> tuple[str, di
 
     Found as training finds it: by a copy.
     """
-    from gala_mpi.gossip.courier import Courier
-    from gala_mpi.gossip.device_slots import DeviceSlots
-    from gala_mpi.gossip.mailboxes import Mailboxes
+    from gala_mpi.gossip.cuda.device_slots import DeviceSlots
+    from gala_mpi.gossip.transport.courier import Courier
+    from gala_mpi.gossip.transport.mailboxes import Mailboxes
 
     courier = Courier(comm)
     mailboxes = Mailboxes(comm, courier, graph, TRIED_BYTES)

@@ -251,7 +251,7 @@ def versions(found: Sequence[dict[str, str]]) -> list[Finding]:
 
 def need_bytes(parameters: int, edges: Sequence[links.Edge], nodes: Sequence[str], ranks: Sequence[int]) -> list[int]:
     """Bytes of the windows of `ranks`, on `nodes`, for gossip of so many float32 parameters."""
-    from gala_mpi.gossip.mailboxes import gossip_bytes
+    from gala_mpi.gossip.transport.mailboxes import gossip_bytes
 
     inline = Counter(target for origin, target in edges if nodes[origin] == nodes[target])
     carried = Counter(target for origin, target in edges if nodes[origin] != nodes[target])

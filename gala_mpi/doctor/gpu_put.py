@@ -21,12 +21,12 @@ from gala_mpi.doctor import devices
 from gala_mpi.doctor.findings import FAIL, OK, Finding
 from gala_mpi.errors import ConfigError, check_writable, reaching
 from gala_mpi.files import first_line, write_new_file
-from gala_mpi.gossip.courier import Courier
-from gala_mpi.gossip.cuda import Device
-from gala_mpi.gossip.device_put import DevicePuts
-from gala_mpi.gossip.mailboxes import Mailboxes
-from gala_mpi.gossip.news import Heirs
-from gala_mpi.gossip.put_probe import VARIABLE, circumstances
+from gala_mpi.gossip.cuda.device_put import DevicePuts
+from gala_mpi.gossip.cuda.driver import Device
+from gala_mpi.gossip.cuda.put_probe import VARIABLE, circumstances
+from gala_mpi.gossip.membership.news import Heirs
+from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.transport.mailboxes import Mailboxes
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import Bytes

@@ -12,17 +12,17 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Protocol, TypeVar, cast
 
-from gala_mpi.gossip import put_probe
-from gala_mpi.gossip.courier import Courier
+from gala_mpi.gossip.cuda import put_probe
 from gala_mpi.gossip.flat import Flat
 from gala_mpi.gossip.given import device_of
-from gala_mpi.gossip.mailboxes import Mailboxes
+from gala_mpi.gossip.membership.neighbours import InNeighbours
+from gala_mpi.gossip.membership.roster import Roster
+from gala_mpi.gossip.membership.survivors import Survivors
 from gala_mpi.gossip.moments import Moments
-from gala_mpi.gossip.neighbours import InNeighbours
-from gala_mpi.gossip.roster import Roster
-from gala_mpi.gossip.survivors import Survivors
 from gala_mpi.gossip.topology import Topology, make_topology, warning_of
 from gala_mpi.gossip.traffic import Traffic
+from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.transport.mailboxes import Mailboxes
 from gala_mpi.mpi.bounded import BoundedCollectives
 from gala_mpi.mpi.room import NoRoomError
 
@@ -97,8 +97,8 @@ class Connections:
         if not self.courier.on_devices:
             return Traffic(flat, wire, heard, moments)
         # Not at the top: they need torch.
-        from gala_mpi.gossip.device_put import DevicePuts
-        from gala_mpi.gossip.device_slots import DeviceSlots
+        from gala_mpi.gossip.cuda.device_put import DevicePuts
+        from gala_mpi.gossip.cuda.device_slots import DeviceSlots
         from gala_mpi.gossip.device_traffic import DeviceTraffic
 
         device = device_of(flat)

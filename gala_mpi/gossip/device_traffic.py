@@ -38,20 +38,20 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gala_mpi.gossip.cuda import Device, Done
-from gala_mpi.gossip.device_put import DevicePuts
-from gala_mpi.gossip.device_slots import DEVICE_TIMEOUT_S, DeviceSlots
+from gala_mpi.gossip.cuda.device_put import DevicePuts
+from gala_mpi.gossip.cuda.device_slots import DEVICE_TIMEOUT_S, DeviceSlots
+from gala_mpi.gossip.cuda.driver import Device, Done
 from gala_mpi.gossip.given import WIRES
-from gala_mpi.gossip.mailbox import ON_DEVICE
+from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Taken
 from gala_mpi.gossip.moments import NONE, Appendix, Moments
-from gala_mpi.gossip.neighbours import InNeighbour, InNeighbours, Taken
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.traffic import Traffic
+from gala_mpi.gossip.transport.mailbox import ON_DEVICE
 from gala_mpi.mpi.waiting import wait_until
 
 if TYPE_CHECKING:
-    from gala_mpi.gossip.background import BackgroundOutbox
-    from gala_mpi.gossip.mailbox import About, Delivery, Message
+    from gala_mpi.gossip.transport.background import BackgroundOutbox
+    from gala_mpi.gossip.transport.mailbox import About, Delivery, Message
 
 # What `begin` gives: the parameters are not in host memory.
 ELSEWHERE = np.zeros(0, np.float32)

@@ -13,17 +13,17 @@ from mpi4py import MPI
 from gala_mpi import _native
 from gala_mpi.config import ExchangeConfig
 from gala_mpi.gossip.consensus import DivergedError
-from gala_mpi.gossip.courier import Courier
 from gala_mpi.gossip.given import share_parameters
 from gala_mpi.gossip.gossip import Gossip
-from gala_mpi.gossip.mailboxes import gossip_bytes
+from gala_mpi.gossip.membership.neighbours import InNeighbour
+from gala_mpi.gossip.membership.roster import Roster
 from gala_mpi.gossip.moments import NONE, Moments, merge
-from gala_mpi.gossip.neighbours import InNeighbour
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.gossip.roster import Roster
-from gala_mpi.gossip.shared_topology import topology_on_all_ranks
 from gala_mpi.gossip.topology import Topology
+from gala_mpi.gossip.topology.shared_topology import topology_on_all_ranks
 from gala_mpi.gossip.traffic import ExchangeCounters
+from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.transport.mailboxes import gossip_bytes
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.mpi.window import may_call_from_threads, node_leaders
 

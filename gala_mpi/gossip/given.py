@@ -11,14 +11,14 @@ import numpy.typing as npt
 
 from gala_mpi.gossip.flat import Flat, FlatArray
 from gala_mpi.gossip.moments import NONE, Moments, check_moments
-from gala_mpi.gossip.shared_topology import known_here
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology
+from gala_mpi.gossip.topology.shared_topology import known_here
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
     from torch import nn
 
-    from gala_mpi.gossip.cuda import Device
+    from gala_mpi.gossip.cuda.driver import Device
 
 WIRES = ("float32", "bfloat16", "float16")
 ALLOWED = {
@@ -104,7 +104,7 @@ def device_of(flat: Flat) -> Device | None:
     data = getattr(flat, "data", None)
     if data is None or data.device.type != "cuda":
         return None
-    from gala_mpi.gossip.cuda import gpu_at
+    from gala_mpi.gossip.cuda.driver import gpu_at
 
     return gpu_at(data.device)
 

@@ -42,17 +42,17 @@ from gala_mpi.gossip.consensus import (
     merged_of_all,
     store_buffers,
 )
-from gala_mpi.gossip.courier import Courier
 from gala_mpi.gossip.flat import Flat
 from gala_mpi.gossip.given import WIRES, given_to_gossip, share_parameters
-from gala_mpi.gossip.mailbox import About
+from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Taken
+from gala_mpi.gossip.membership.news import SHORTEST_ROUND_S
+from gala_mpi.gossip.membership.roster import Roster
 from gala_mpi.gossip.moments import NONE, Moments
-from gala_mpi.gossip.neighbours import InNeighbour, InNeighbours, Taken
-from gala_mpi.gossip.news import SHORTEST_ROUND_S
-from gala_mpi.gossip.roster import Roster
-from gala_mpi.gossip.shared_topology import told_by_rank_0
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology
+from gala_mpi.gossip.topology.shared_topology import told_by_rank_0
 from gala_mpi.gossip.traffic import ExchangeCounters
+from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.transport.mailbox import About
 from gala_mpi.mpi.collective import ClosedTogether, alike_on_all_ranks
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.output import event

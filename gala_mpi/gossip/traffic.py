@@ -23,11 +23,11 @@ import numpy.typing as npt
 from gala_mpi import _native
 from gala_mpi.gossip.flat import Flat
 from gala_mpi.gossip.given import WIRES
+from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Taken
 from gala_mpi.gossip.moments import NONE, Appendix, Moments
-from gala_mpi.gossip.neighbours import InNeighbour, InNeighbours, Taken
 
 if TYPE_CHECKING:
-    from gala_mpi.gossip.mailbox import About, Delivery, Message
+    from gala_mpi.gossip.transport.mailbox import About, Delivery, Message
 
 log = logging.getLogger(__name__)
 

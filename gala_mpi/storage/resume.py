@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gala_mpi.config import TrainConfig
-from gala_mpi.config_files import preset_names
+from gala_mpi.config.files import preset_names
+from gala_mpi.config.migration import ADDED_IN_FORMAT_2
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.migration import ADDED_IN_FORMAT_2
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.checkpoint import (
     BEST,

@@ -8,9 +8,9 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+from gala_mpi.config.migration import check_format
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line, read_file, write_file
-from gala_mpi.migration import check_format
 
 SPACES_FILE = "spaces.json"
 FORMAT = 1

@@ -24,9 +24,9 @@ from gala_mpi.exit_codes import code_of_run
 from gala_mpi.files import first_line
 from gala_mpi.gossip.consensus import DivergedError
 from gala_mpi.gossip.exchange import Exchange
-from gala_mpi.learning.interleaved import InterleavedLearner
-from gala_mpi.learning.noise import perturbed
-from gala_mpi.learning.tasks import MakeEnv
+from gala_mpi.learning.algorithms.interleaved import InterleavedLearner
+from gala_mpi.learning.algorithms.noise import perturbed
+from gala_mpi.learning.envs.tasks import MakeEnv
 from gala_mpi.mpi.waiting import Watchdog, wait_until
 from gala_mpi.mpi.window import MpiError
 from gala_mpi.output import event
@@ -44,9 +44,9 @@ if TYPE_CHECKING:
     import torch
     from mpi4py.MPI import Intracomm, Request
 
-    from gala_mpi.learning.environments import Episode
-    from gala_mpi.learning.learner import Losses
-    from gala_mpi.learning.rollout import Rollout
+    from gala_mpi.learning.algorithms.a2c import Losses
+    from gala_mpi.learning.envs.environments import Episode
+    from gala_mpi.learning.rollout.collector import Rollout
     from gala_mpi.train.curves import Curves
 
 STUCK = "the end of the run: the MPI library has not returned"

@@ -15,27 +15,27 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError
-from gala_mpi.gossip.courier import Courier
 from gala_mpi.gossip.exchange import Exchange, make_exchange, window_bytes
+from gala_mpi.gossip.membership.news import heirs_among
+from gala_mpi.gossip.membership.roster import roster_bytes
 from gala_mpi.gossip.moments import Moments
-from gala_mpi.gossip.news import heirs_among
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.gossip.roster import roster_bytes
-from gala_mpi.learning.algorithms import learner_class, sees_again
-from gala_mpi.learning.atari import describe_atari, is_atari
-from gala_mpi.learning.centring import Centring, means_of
-from gala_mpi.learning.environments import Simulators
-from gala_mpi.learning.frames import normalise_frames, pixels_of
-from gala_mpi.learning.fused import Kernels, can_fuse
-from gala_mpi.learning.learner import Learner
-from gala_mpi.learning.networks import Policy, drawn_by, make_policy, unused_settings
-from gala_mpi.learning.normalisation import moments_of, normalised
-from gala_mpi.learning.precision import precision_for, speed_of_bfloat16, told
-from gala_mpi.learning.registry import reward_threshold
-from gala_mpi.learning.rollout import Collector
-from gala_mpi.learning.schedule import clip_factor, learning_rate, rate_of_share
-from gala_mpi.learning.stalls import StallWatch
-from gala_mpi.learning.tasks import MakeEnv, make_simulators, refused
+from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.learning.algorithms.a2c import Learner
+from gala_mpi.learning.algorithms.centring import Centring, means_of
+from gala_mpi.learning.algorithms.choice import learner_class, sees_again
+from gala_mpi.learning.algorithms.schedule import clip_factor, learning_rate, rate_of_share
+from gala_mpi.learning.algorithms.stalls import StallWatch
+from gala_mpi.learning.envs.atari import describe_atari, is_atari
+from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.envs.registry import reward_threshold
+from gala_mpi.learning.envs.tasks import MakeEnv, make_simulators, refused
+from gala_mpi.learning.policies.frames import normalise_frames, pixels_of
+from gala_mpi.learning.policies.networks import Policy, drawn_by, make_policy, unused_settings
+from gala_mpi.learning.policies.normalisation import moments_of, normalised
+from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.learning.rollout.fused import Kernels, can_fuse
+from gala_mpi.learning.rollout.precision import precision_for, speed_of_bfloat16, told
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.mpi.window import node_leaders

@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gala_mpi.gossip.courier import Courier
-from gala_mpi.gossip.news import ROW_BYTES
-from gala_mpi.gossip.roster import FINISHED, Roster
+from gala_mpi.gossip.membership.news import ROW_BYTES
+from gala_mpi.gossip.membership.roster import FINISHED, Roster
+from gala_mpi.gossip.transport.courier import Courier
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-    from gala_mpi.learning.environments import Episode
+    from gala_mpi.learning.envs.environments import Episode
 
 # Of all ranks together, or a few more.
 RECENT_EPISODES = 100

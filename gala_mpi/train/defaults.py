@@ -10,7 +10,7 @@ from gymnasium import spaces
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.spaces import Actions, Observations, Space
+from gala_mpi.learning.envs.spaces import Actions, Observations, Space
 from gala_mpi.train.scaling import FEWEST_UPDATES
 
 # The presets' learning rates suit hidden layers of this width. Adam moves a unit in proportion to its inputs.

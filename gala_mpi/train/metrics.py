@@ -16,9 +16,9 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.exchange import Exchange
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.environments import Episode
-from gala_mpi.learning.learner import Losses
-from gala_mpi.learning.stalls import StallWatch
+from gala_mpi.learning.algorithms.a2c import Losses
+from gala_mpi.learning.algorithms.stalls import StallWatch
+from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.mpi.window import library_version
 from gala_mpi.stopwatch import LEARN, ROLLOUT, Stopwatch
 from gala_mpi.storage.recorder import Recorder

@@ -9,14 +9,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from gala_mpi import arguments
-from gala_mpi.config import EnvironmentConfig, TrainConfig
-from gala_mpi.config_files import load_preset, preset_names
+from gala_mpi.config import EnvironmentConfig, TrainConfig, arguments
+from gala_mpi.config.files import load_preset, preset_names
+from gala_mpi.config.migration import repeated_keywords
 from gala_mpi.errors import ConfigError, at_home, reaching
-from gala_mpi.learning.atari import is_atari
-from gala_mpi.learning.schedule import is_limited
-from gala_mpi.learning.tasks import MINATAR
-from gala_mpi.migration import repeated_keywords
+from gala_mpi.learning.algorithms.schedule import is_limited
+from gala_mpi.learning.envs.atari import is_atari
+from gala_mpi.learning.envs.tasks import MINATAR
 from gala_mpi.storage.resume import keep_old_behaviour
 from gala_mpi.storage.run_folder import (
     saved_config,

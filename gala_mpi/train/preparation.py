@@ -18,8 +18,8 @@ from gala_mpi.doctor.devices import kernel_fault
 from gala_mpi.doctor.findings import FAIL
 from gala_mpi.doctor.preflight import ruinous
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.gossip.mixing import effective_neighbours
 from gala_mpi.gossip.topology import Topology
+from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.mpi.window import library_version
 from gala_mpi.storage.checkpoint import CheckpointError, CheckpointFolder
 from gala_mpi.train.signals import hear_again

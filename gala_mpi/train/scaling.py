@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from gala_mpi.config import TrainConfig
-from gala_mpi.learning.schedule import clip_factor, learning_rate
+from gala_mpi.learning.algorithms.schedule import clip_factor, learning_rate
 
 # Advantages of shorter rollouts would rest on the critic alone. From here on the batch grows with the ranks.
 SHORTEST_ROLLOUT = {"ppo": 32, "a2c": 5}

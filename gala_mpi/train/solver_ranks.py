@@ -35,8 +35,8 @@ from gala_mpi import output
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.doctor.libraries import thread_level
 from gala_mpi.errors import UsageError
-from gala_mpi.learning.seeding import seed_globals
-from gala_mpi.learning.tasks import MakeEnv, check_environment, make_one
+from gala_mpi.learning.envs.seeding import seed_globals
+from gala_mpi.learning.envs.tasks import MakeEnv, check_environment, make_one
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.groups import part
 from gala_mpi.mpi.waiting import Watchdog, wait_until

@@ -15,13 +15,13 @@ from gymnasium.spaces import Box
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.files import first_line
-from gala_mpi.learning.atari import is_atari
-from gala_mpi.learning.environments import Simulators
-from gala_mpi.learning.layout import adopt, layout_of
-from gala_mpi.learning.network_checks import flaw_of
-from gala_mpi.learning.networks import Policy
-from gala_mpi.learning.spaces import PLACEHOLDER, UNBOUNDED, Actions, Array, Observations
-from gala_mpi.learning.user_module import is_user_module
+from gala_mpi.learning.envs.atari import is_atari
+from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.envs.layout import adopt, layout_of
+from gala_mpi.learning.envs.spaces import PLACEHOLDER, UNBOUNDED, Actions, Array, Observations
+from gala_mpi.learning.policies.network_checks import flaw_of
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.policies.user_module import is_user_module
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.storage.spaces_file import SPACES_FILE, read_spaces, write_spaces

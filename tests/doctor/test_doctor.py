@@ -324,7 +324,7 @@ def test_a_deadline_that_is_too_short_is_one_line(mpi: Mpi, tmp_path: Path) -> N
 STOPS = """
 import os, signal, sys
 from gala_mpi.doctor import {module}
-from gala_mpi.cli import main
+from gala_mpi.commands.cli import main
 from mpi4py import MPI
 def stop(*_, **__):
     os.kill(os.getpid(), signal.SIGSTOP)
@@ -353,7 +353,7 @@ def test_a_rank_that_stops_is_named_in_a_report(mpi: Mpi, module: str, name: str
 
 def test_a_link_that_does_not_answer_fails(mpich: Mpi, tmp_path: Path) -> None:
     """Over the network, a Put to a target that never enters MPI again is given up; the target itself does speak."""
-    code = "from gala_mpi.doctor import links\nimport sys, time\nfrom gala_mpi.cli import main\n"
+    code = "from gala_mpi.doctor import links\nimport sys, time\nfrom gala_mpi.commands.cli import main\n"
     code += "links._serve = lambda peers, origin, patience_s: time.sleep(1.5 * patience_s)\n"
     code += "sys.argv[1:1] = ['doctor']\nmain()\n"
     done = mpich.run(2, "-c", code, "--deadline-s", "12", "--json", env=NETWORK, timeout_s=60, cwd=tmp_path)

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gala_mpi.doctor import command as doctor
+from gala_mpi.commands import doctor
 from gala_mpi.doctor import devices, examination, libraries, links, placement, storage, verdicts
 from gala_mpi.doctor.findings import FAIL, OK, WARN, Finding, as_json, as_text, failed, merge
 from gala_mpi.mpi.library import family as family_of

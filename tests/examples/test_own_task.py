@@ -15,11 +15,11 @@ import pytest
 from conftest import ROOT, Mpi
 from gymnasium.envs import registration
 
-from gala_mpi.learning.player import Player
-from gala_mpi.learning.spaces import Actions, Observations
-from gala_mpi.trained.options import RunOptions, configuration
-from gala_mpi.trained.parameters import find
-from gala_mpi.trained.policy import make_again
+from gala_mpi.inference.options import RunOptions, configuration
+from gala_mpi.inference.parameters import find
+from gala_mpi.inference.policy import make_again
+from gala_mpi.learning.envs.spaces import Actions, Observations
+from gala_mpi.learning.policies.player import Player
 
 PAGE = (ROOT / "docs" / "own-task.md").read_text("utf-8")
 # In place of the page's: four updates, by which the policy does not yet play well, but does not stand still either.

@@ -19,7 +19,7 @@ import pytest
 from conftest import ROOT, SECOND_ENV, Mpi, forks
 from slurm import MPS, ONE_NODE, TWO_NODES, Site, Slurm, SlurmUnavailable, wait_for
 
-from gala_mpi.status.command import status_of
+from gala_mpi.commands.status import status_of
 
 ENVIRONMENT = Path(sys.executable).parent.parent
 REAL = {"GALA_MPI_ENV": str(ENVIRONMENT)}

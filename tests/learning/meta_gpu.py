@@ -27,12 +27,12 @@ from torch.utils._pytree import tree_leaves
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning import rollout
-from gala_mpi.learning.algorithms import learner_class, sees_again
-from gala_mpi.learning.cuda_graph import CudaGraph
-from gala_mpi.learning.learner import Learner
-from gala_mpi.learning.networks import make_policy
-from gala_mpi.learning.tasks import make_simulators
+from gala_mpi.learning.algorithms.a2c import Learner
+from gala_mpi.learning.algorithms.choice import learner_class, sees_again
+from gala_mpi.learning.envs.tasks import make_simulators
+from gala_mpi.learning.policies.networks import make_policy
+from gala_mpi.learning.rollout import collector as rollout
+from gala_mpi.learning.rollout.cuda_graph import CudaGraph
 
 DEVICE = torch.device("meta")
 aten = torch.ops.aten
@@ -166,7 +166,7 @@ def meta_gpu() -> Iterator[MetaGpu]:
     with (
         mock.patch.multiple(torch.cuda, graph=gpu.capture, graph_pool_handle=object, **idle),
         mock.patch.object(CudaGraph, "__init__", construct_checked),
-        mock.patch("gala_mpi.learning.cuda_graph._rehearsal_stream"),
+        mock.patch("gala_mpi.learning.rollout.cuda_graph._rehearsal_stream"),
         # FlatParameters refuses parameters without values.
         mock.patch("gala_mpi.gossip.parameters._trained", lambda module, _: list(module.named_parameters())),
         # torch has no autocast for this device.

@@ -9,8 +9,8 @@ import numpy as np
 import torch
 
 from gala_mpi.config import PolicyConfig
-from gala_mpi.learning.networks import Policy, make_policy
-from gala_mpi.learning.spaces import Actions, Observations
+from gala_mpi.learning.envs.spaces import Actions, Observations
+from gala_mpi.learning.policies.networks import Policy, make_policy
 
 
 def policy_for(

@@ -11,11 +11,11 @@ from gymnasium import spaces
 
 from gala_mpi.config import PolicyConfig
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms import learner_class, sees_again
-from gala_mpi.learning.environments import Simulators
-from gala_mpi.learning.fused import Kernels, can_fuse
-from gala_mpi.learning.networks import make_policy
-from gala_mpi.learning.rollout import Collector
+from gala_mpi.learning.algorithms.choice import learner_class, sees_again
+from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.policies.networks import make_policy
+from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.learning.rollout.fused import Kernels, can_fuse
 
 
 class Random(gymnasium.Env):

@@ -8,7 +8,7 @@ from conftest import Mpi
 LATE = """
 import sys, time
 from mpi4py import MPI
-from gala_mpi import job
+from gala_mpi.commands import job
 job.END_WITHIN_S = 3.0
 def work(comm):
     if comm.rank:

@@ -40,9 +40,10 @@ def outputs(commit, run):
         policy.load_state_dict({name: stored[f"parameters.{name}"] for name in policy.state_dict()})
     else:
         from gala_mpi.learning.tasks import make_simulators
-        from gala_mpi.storage.run_folder import saved_config
         from gala_mpi.trained.parameters import find
         from gala_mpi.trained.policy import make_again
+
+        from gala_mpi.storage.run_folder import saved_config
 
         config = saved_config(run)
         task = make_simulators(config.environment, 1)

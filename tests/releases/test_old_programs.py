@@ -2,7 +2,6 @@
 
 import numpy as np
 import pytest
-
 from gala_mpi.topology import Topology, make_topology
 
 PROGRAM = """

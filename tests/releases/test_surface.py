@@ -44,7 +44,7 @@ def flags(help_text):
 
 def commands():
     from gala_analysis.__main__ import COMMANDS
-    from gala_mpi import cli
+    from gala_mpi.commands import cli
 
     for name in cli.COMMANDS:
         yield f"gala-mpi {name}", flags(cli.help_text(name, []))
@@ -100,7 +100,7 @@ def surface():
 
     mpi4py.rc.initialize = False
     from gala_mpi import exit_codes
-    from gala_mpi.config_files import preset_names
+    from gala_mpi.config.files import preset_names
     from gala_mpi.gossip.topology import TOPOLOGIES
     from gala_mpi.storage.schema import TABLES
 

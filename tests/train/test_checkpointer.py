@@ -18,7 +18,7 @@ PONG_BYTES = 7_000_000
 # Notes each turn, without the wait, and what was written by then.
 PROGRAM = """
 import sys
-from gala_mpi import cli
+from gala_mpi.commands import cli
 from gala_mpi.storage import turns
 from gala_mpi.train import agent, checkpointer
 turn_s, save = checkpointer.Checkpointer.turn_s, checkpointer.Checkpointer.save

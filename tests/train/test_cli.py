@@ -21,7 +21,7 @@ import pytest
 from conftest import ROOT, Mpi, finish, rank_process
 from rights import without_rights
 
-from gala_mpi import cli
+from gala_mpi.commands import cli
 from gala_mpi.storage.checkpoint import CheckpointFolder, read
 from gala_mpi.train.signals import TWICE_WITHIN_S
 
@@ -165,8 +165,8 @@ def test_version(one_mpi: Mpi) -> None:
 
 RAISES = """
 import sys
-from gala_mpi import cli
-from gala_mpi.learning import rollout
+from gala_mpi.commands import cli
+from gala_mpi.learning.rollout import collector as rollout
 from mpi4py import MPI
 collect, calls = rollout.Collector.collect, []
 def failing(self):
@@ -266,7 +266,7 @@ def test_a_signal_to_the_launcher_ends_all_with_closed_files(mpi: Mpi, number: s
 
 SLOW_UPDATES = """
 import sys, time
-from gala_mpi import cli
+from gala_mpi.commands import cli
 from gala_mpi.train import agent
 update = agent.Agent._one_update
 def slow(self):
@@ -297,7 +297,7 @@ def test_a_signal_to_a_rank_is_known_to_all_within_some_updates(one_mpi: Mpi, tm
 # Rank 0 has soon taken its half of the budget; rank 1 would need twenty minutes.
 DONE_EARLY = """
 import sys, time
-from gala_mpi import cli
+from gala_mpi.commands import cli
 from gala_mpi.train import agent
 update, end = agent.Agent._one_update, agent.Agent._end
 def slow(self):
@@ -355,8 +355,8 @@ def listens(pid: int, number: signal.Signals) -> bool:
 
 STUCK = """
 import ctypes, sys, time
-from gala_mpi import cli
-from gala_mpi.learning import rollout
+from gala_mpi.commands import cli
+from gala_mpi.learning.rollout import collector as rollout
 where = sys.argv.pop(1)
 collect, calls = rollout.Collector.collect, []
 def slow(self):

@@ -25,9 +25,9 @@ from conftest import Mpi, finish, forks, read_until
 from test_cli import assert_closed
 
 from gala_mpi import files
+from gala_mpi.commands.status import status_of
 from gala_mpi.config import RecordConfig
 from gala_mpi.mpi.waiting import wait_until
-from gala_mpi.status.command import status_of
 from gala_mpi.storage.checkpoint import CheckpointError, CheckpointFolder, read
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.run_folder import rank_file
@@ -42,9 +42,9 @@ FAULTY = """
 import os, shutil, sys, time
 import numpy as np
 from mpi4py import MPI
-from gala_mpi import cli
+from gala_mpi.commands import cli
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning import environments
+from gala_mpi.learning.envs import environments
 from gala_mpi.train import agent
 step, calls, wall = environments.Simulators.step, [], time.time
 fault = sys.argv.pop(1)
@@ -475,8 +475,8 @@ def test_a_file_on_a_disk_of_any_size_stays_readable(space: int, small_disk: Pat
 LATE = """
 import sys
 from mpi4py import MPI
-from gala_mpi import cli
-from gala_mpi.learning.learner import Learner
+from gala_mpi.commands import cli
+from gala_mpi.learning.algorithms.a2c import Learner
 step, steps = Learner._step, []
 def faulty(self, *args, **options):
     steps.append(1)

@@ -20,11 +20,11 @@ from test_resume import CARTPOLE, assert_goes_on_to_the_bit, assert_same_paramet
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.learner import GpuLearner, Learner, actor_critic_loss
-from gala_mpi.learning.networks import Policy
-from gala_mpi.learning.rollout import Collector
-from gala_mpi.learning.tape import Tape
-from gala_mpi.learning.tasks import make_simulators
+from gala_mpi.learning.algorithms.a2c import GpuLearner, Learner, actor_critic_loss
+from gala_mpi.learning.envs.tasks import make_simulators
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.learning.rollout.tape import Tape
 
 PROGRAMS = ROOT / "tests" / "gossip" / "programs"
 pytestmark = [
@@ -165,7 +165,7 @@ def test_a_run_is_the_same_to_the_bit_each_time(one_mpi: Mpi, preset: str, tmp_p
     ids=["what gossip promises", "messages are whole", "several messages are whole"],
 )
 def test_parameters_stay_on_the_device(mpi: Mpi, program: tuple[str, ...]) -> None:
-    """What tests/gossip/test_device_exchange.py tries with a stand-in."""
+    """What tests/gossip/cuda/test_device_exchange.py tries with a stand-in."""
     done = mpi.run(3, "-m", "mpi4py", str(PROGRAMS / program[0]), *program[1:], env={"ON_GPU": "1"})
     assert done.returncode == 0, done.stderr
 

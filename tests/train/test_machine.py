@@ -14,9 +14,9 @@ import h5py
 import pytest
 import torch
 
+from gala_mpi.commands.train import _cost
 from gala_mpi.config import EnvironmentConfig, RecordConfig, TrainConfig
 from gala_mpi.storage.recorder import Recorder
-from gala_mpi.train.command import _cost
 from gala_mpi.train.gauges import Gauges, gpus, processors
 from gala_mpi.train.host import commit, host, memory_limit
 from gala_mpi.train.journal import Journal

@@ -21,8 +21,8 @@ from test_cli import start_long_run
 
 from gala_analysis.learning_curves import curve, seams
 from gala_analysis.runs import read_run
+from gala_mpi.commands.status import status_of
 from gala_mpi.errors import ConfigError
-from gala_mpi.status.command import status_of
 from gala_mpi.storage import lease, run_folder
 from gala_mpi.storage.checkpoint import Checkpoint, CheckpointFolder, encode, ranks_with_checkpoints, read
 from gala_mpi.storage.resume import _Found, _shares
@@ -67,7 +67,7 @@ def resume(mpi: Mpi, run: Path, size: int, *args: str, timeout_s: float = 120) -
 # The last rank asks for the end after an update of a given number.
 STOPS = """
 import sys
-from gala_mpi import cli
+from gala_mpi.commands import cli
 from gala_mpi.train import agent
 number, train = int(sys.argv.pop(1)), agent.Agent.train
 def stopping(self, stop):
@@ -267,7 +267,7 @@ def test_cartpole_is_solved_by_a_run_that_was_stopped(one_mpi: Mpi, tmp_path: Pa
 # Each rank writes down every update when it is done, at once.
 NOTES = """
 import os, sys
-from gala_mpi import cli
+from gala_mpi.commands import cli
 from gala_mpi.train import agent
 folder, train = sys.argv.pop(1), agent.Agent.train
 def noting(self, stop):

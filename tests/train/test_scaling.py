@@ -11,12 +11,12 @@ from gymnasium import spaces
 from several import train_all
 from test_determinism import ends, same
 
-from gala_mpi.config_files import load_preset
+from gala_mpi.commands.train import parse
+from gala_mpi.config.files import load_preset
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.schedule import clip_factor, learning_rate
-from gala_mpi.learning.spaces import Actions, Observations
+from gala_mpi.learning.algorithms.schedule import clip_factor, learning_rate
+from gala_mpi.learning.envs.spaces import Actions, Observations
 from gala_mpi.storage.run_folder import rank_file, saved_config
-from gala_mpi.train.command import parse
 from gala_mpi.train.defaults import for_resuming, for_spaces
 from gala_mpi.train.pacing import MixPacer
 from gala_mpi.train.scaling import budget_warning, for_ranks, overridden

@@ -190,8 +190,8 @@ def test_auto_chooses_a_topology_says_and_records_it_and_chooses_anew_for_anothe
 # As if the warning began at 2 ranks.
 SHORT_RING = """
 import sys
-from gala_mpi import cli
-from gala_mpi.gossip import topology
+from gala_mpi.commands import cli
+from gala_mpi.gossip.topology import topology
 topology.RING_WARNING_FROM = 2
 cli.main()
 """
@@ -209,7 +209,7 @@ from dataclasses import replace
 from mpi4py import MPI
 from gala_mpi.config import ExchangeConfig, LearnerConfig, TrainConfig
 from gala_mpi.gossip.topology import make_topology
-from gala_mpi.learning.schedule import learning_rate
+from gala_mpi.learning.algorithms.schedule import learning_rate
 from gala_mpi.train.preparation import ranks_that_count
 
 def rate(scaling, exchange, topology, most=None):
@@ -264,7 +264,7 @@ def test_zero_staleness_mixes_at_every_update(mpi: Mpi, once: Once) -> None:
 SLOW = """
 import time
 from mpi4py import MPI
-from gala_mpi.learning import rollout
+from gala_mpi.learning.rollout import collector as rollout
 collect = rollout.Collector.collect
 def slow(self):
     if MPI.COMM_WORLD.rank == MPI.COMM_WORLD.size - 1:
@@ -317,8 +317,8 @@ SILENT = """
 import sys, time
 from collections import deque
 from pathlib import Path
-from gala_mpi import cli
-from gala_mpi.learning import rollout
+from gala_mpi.commands import cli
+from gala_mpi.learning.rollout import collector as rollout
 from gala_mpi.train import agent
 from mpi4py import MPI
 rank, missed = MPI.COMM_WORLD.rank, Path("missed")
@@ -424,7 +424,7 @@ def test_atari_trains(mpi: Mpi, tmp_path: Path) -> None:
 # Whoever sees that the task is solved, with some room, asks for the end: what comes after takes most of the time.
 UNTIL_SOLVED = """
 import sys
-from gala_mpi import cli
+from gala_mpi.commands import cli
 from gala_mpi.train import agent
 train = agent.Agent.train
 def until_solved(self, stop):

@@ -34,14 +34,15 @@ from hypothesis.stateful import (
 )
 from mpi4py import MPI
 
-from gala_mpi.gossip import background, neighbours
-from gala_mpi.gossip import courier as couriers
-from gala_mpi.gossip.background import BackgroundInbox, BackgroundOutbox, lay_out
-from gala_mpi.gossip.courier import Courier, Peer
-from gala_mpi.gossip.news import ROW_WORDS
-from gala_mpi.gossip.shared_rows import BEAT
-from gala_mpi.gossip.survivors import Survivors
+from gala_mpi.gossip.membership import neighbours
+from gala_mpi.gossip.membership.news import ROW_WORDS
+from gala_mpi.gossip.membership.shared_rows import BEAT
+from gala_mpi.gossip.membership.survivors import Survivors
 from gala_mpi.gossip.topology import make_topology
+from gala_mpi.gossip.transport import background
+from gala_mpi.gossip.transport import courier as couriers
+from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox, lay_out
+from gala_mpi.gossip.transport.courier import Courier, Peer
 from gala_mpi.mpi.window import WORD_BYTES, MpiError
 
 CAPACITY = 8192

@@ -20,7 +20,8 @@ from on_device import own_device
 from torch import nn
 
 import gala_mpi
-from gala_mpi.gossip import connections, device_slots
+from gala_mpi.gossip import connections
+from gala_mpi.gossip.cuda import device_slots
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.mpi.window import abort
 

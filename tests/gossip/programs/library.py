@@ -24,10 +24,10 @@ from torch import nn
 
 import gala_mpi
 from gala_mpi.gossip.exchange import AllReduce
+from gala_mpi.gossip.membership.shared_rows import BEAT
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.gossip.shared_rows import BEAT
 from gala_mpi.gossip.topology import Topology, make_topology
-from gala_mpi.learning.normalisation import RunningStatistics
+from gala_mpi.learning.policies.normalisation import RunningStatistics
 from gala_mpi.mpi.waiting import Watchdog
 
 # Those of the scenarios that run.

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from gala_mpi.gossip.lifeline import Slot, sealed
+from gala_mpi.gossip.membership.lifeline import Slot, sealed
 
 sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks"))
 from roster import TIMEOUT_S, Cluster, Roster, heirs_among, module

@@ -20,7 +20,7 @@ from stand_in import StandIn
 
 from gala_mpi.doctor import devices
 from gala_mpi.gossip import connections
-from gala_mpi.gossip.cuda import Cuda, Device, Done, Work
+from gala_mpi.gossip.cuda.driver import Cuda, Device, Done, Work
 
 
 class LateCuda(Cuda):

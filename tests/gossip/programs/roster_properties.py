@@ -22,11 +22,11 @@ from collections.abc import Callable
 import numpy as np
 from mpi4py import MPI
 
-from gala_mpi.gossip import roster as module
-from gala_mpi.gossip.courier import Courier
-from gala_mpi.gossip.news import ROW_BYTES, heirs_among
-from gala_mpi.gossip.roster import Roster, roster_bytes
-from gala_mpi.gossip.shared_rows import BEAT, Rows, SharedRows
+from gala_mpi.gossip.membership import roster as module
+from gala_mpi.gossip.membership.news import ROW_BYTES, heirs_among
+from gala_mpi.gossip.membership.roster import Roster, roster_bytes
+from gala_mpi.gossip.membership.shared_rows import BEAT, Rows, SharedRows
+from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.mpi.waiting import wait_until
 
 PER_NODE = 5

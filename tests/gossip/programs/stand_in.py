@@ -1,4 +1,4 @@
-"""A stand-in for a GPU (`gala_mpi.gossip.cuda.Device`), for machines that have none.
+"""A stand-in for a GPU (`gala_mpi.gossip.cuda.driver.Device`), for machines that have none.
 
 Its memory is a file that processes map, and handles are names of files. What a GPU's streams do, threads do: work is
 done in its order, late by chance, and a copy to another process in two halves. With `late` the stream of the training
@@ -79,7 +79,7 @@ class Lane:
 
 
 class StandIn:
-    """See `gala_mpi.gossip.cuda.Device`. Its memory lies in `folder`, the same for all processes."""
+    """See `gala_mpi.gossip.cuda.driver.Device`. Its memory lies in `folder`, the same for all processes."""
 
     place = torch.device("cpu")
 

@@ -44,11 +44,11 @@ from broken_mailboxes import (
 from mpi4py import MPI
 
 from gala_mpi import _native
-from gala_mpi.gossip import background
-from gala_mpi.gossip import courier as couriers
-from gala_mpi.gossip.background import BackgroundInbox, BackgroundOutbox
-from gala_mpi.gossip.courier import Courier
-from gala_mpi.gossip.mailbox import CACHE_LINE_BYTES, HEADER, About, Delivery, Inbox, Message, Outbox, lay_out
+from gala_mpi.gossip.transport import background
+from gala_mpi.gossip.transport import courier as couriers
+from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox
+from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.transport.mailbox import CACHE_LINE_BYTES, HEADER, About, Delivery, Inbox, Message, Outbox, lay_out
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import Window
 

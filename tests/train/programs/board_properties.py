@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 from mpi4py import MPI
 
-from gala_mpi.gossip.courier import Courier
-from gala_mpi.learning.environments import Episode
+from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.train.board import RECENT_EPISODES, Board
 

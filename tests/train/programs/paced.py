@@ -16,8 +16,8 @@ from pathlib import Path
 
 from mpi4py import MPI
 
-from gala_mpi import cli
-from gala_mpi.learning import learner
+from gala_mpi.commands import cli
+from gala_mpi.learning.algorithms import a2c as learner
 from gala_mpi.train import agent
 
 pause_s, args = float(sys.argv[1]), sys.argv[2:]

@@ -1,0 +1,188 @@
+"""The command line: which command, its help, and whether it runs under MPI."""
+
+from __future__ import annotations
+
+import importlib
+import signal
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NoReturn
+
+from gala_mpi import __version__, output
+from gala_mpi.commands.job import refuse, refuse_once, speaks_for_launcher, under_mpi
+from gala_mpi.errors import UsageError
+from gala_mpi.exit_codes import EXIT_OK
+from gala_mpi.train.signals import StopRequest, heard_by
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+HELP_OF_ALL = """usage: gala-mpi [COMMAND] [OPTIONS]
+
+commands, each with a --help of its own:
+  train      train a policy; the command may be left out
+             mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/pong
+             mpirun -n 4 gala-mpi train --resume runs/pong
+  doctor     examine MPI, the nodes and the file system before a run
+             mpirun -n 4 gala-mpi doctor
+  status     show whether runs are active, or how they ended
+             gala-mpi status runs/pong
+  watch      monitor a run live: curves, ranks and events
+             gala-mpi watch runs/pong
+  eval       measure the return of a run's policy, or record a video
+             gala-mpi eval runs/pong --video pong.mp4
+  export     write a run's policy for programs without this package
+             gala-mpi export runs/pong --out policy.onnx
+  topology   describe and draw a communication graph
+             gala-mpi topology hierarchical --size 16 --ranks-per-node 4 --draw graph.png
+  bench      measure what an exchange costs, beside memcpy and all-reduce
+             mpirun -n 2 gala-mpi bench
+
+  --version  print the version
+  --help     print this; `gala-mpi train --help` lists all settings of a run
+"""
+WATCH_ENDS_WITHIN_S = 1.0
+
+
+def main() -> NoReturn:
+    """The command `gala-mpi`."""
+    output.guard()
+    args = sys.argv[1:]
+    if "--version" in args:
+        sys.exit(_print_once(f"gala-mpi {__version__}"))
+    if args and all(arg in ("--help", "-h") for arg in args):
+        sys.exit(_print_once(HELP_OF_ALL))
+    # The default command may be left out; others stand first.
+    command, rest = (args[0], args[1:]) if args and args[0] in COMMANDS else ("train", args)
+    if "--help" in rest or "-h" in rest:
+        sys.exit(_help(command, rest))
+    if command == "train" and rest and not rest[0].startswith("-"):
+        sys.exit(refuse_once(UsageError(f"{rest[0]!r} is not a command; choose from {', '.join(COMMANDS)}")))
+    sys.exit(COMMANDS[command](rest))
+
+
+def _help(command: str, args: list[str]) -> int:
+    try:
+        return _print_once(help_text(command, args))
+    except UsageError as error:
+        return refuse_once(error)
+
+
+def help_text(command: str, args: list[str]) -> str:
+    """What `gala-mpi COMMAND --help` prints. Raises UsageError."""
+    module = importlib.import_module(f"gala_mpi.commands.{MODULES.get(command, command)}")
+    return str(module.help_text(args))
+
+
+def train(args: list[str]) -> int:
+    """Train; returns the exit code. Collective over all ranks of the job."""
+    stop = StopRequest()
+    at_end: list[Callable[[int], None]] = []
+
+    def run(comm: MPI.Intracomm) -> int:
+        from gala_mpi.commands import train as train_command
+
+        return train_command.run(args, comm, stop, at_end)
+
+    # Before all that takes long: a job may be preempted while it loads its libraries, and others wait in MPI's start
+    # for a rank that an exception ends there.
+    with heard_by(stop):
+        return under_mpi("train", run, at_end)
+
+
+def topology(args: list[str]) -> int:
+    """Describe and draw a topology; returns the exit code. Local: without MPI."""
+    from gala_mpi.commands.graphs import command as topology_report
+
+    try:
+        return _print_once(topology_report.report(args))
+    except UsageError as error:
+        return refuse_once(error)
+
+
+def status(args: list[str]) -> int:
+    """Say how runs stand; returns the exit code. Local: without MPI."""
+    from gala_mpi.commands import status as status_report
+
+    try:
+        text, code = status_report.report(args)
+    except UsageError as error:
+        return refuse_once(error)
+    _print_once(text)
+    return code
+
+
+def watch(args: list[str]) -> int:
+    """Show a run while it goes on; returns the exit code. Local: without MPI."""
+    from gala_mpi import _native
+    from gala_mpi.commands.watch import command as watcher
+
+    if not speaks_for_launcher():
+        return EXIT_OK
+    # There is nothing to save.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    try:
+        code = watcher.run(args)
+    except UsageError as error:
+        code = refuse(error)
+    # A look at a file system that does not answer has no end.
+    _native.watch(WATCH_ENDS_WITHIN_S, "", code)
+    return code
+
+
+def evaluate(args: list[str]) -> int:
+    """Play whole games with a run's policy; returns the exit code. Collective over all ranks of the job."""
+    from gala_mpi.commands.eval import command as evaluation
+
+    # Whoever has seen enough ends it at once: there is nothing to save.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    return under_mpi("eval", lambda comm: evaluation.run(args, comm))
+
+
+def export(args: list[str]) -> int:
+    """Write a run's policy to a file; returns the exit code. Local: without MPI."""
+    from gala_mpi.commands.export import command as exporter
+
+    if not speaks_for_launcher():
+        return EXIT_OK
+    try:
+        return _print_once(exporter.report(args))
+    except UsageError as error:
+        return refuse(error)
+
+
+def doctor(args: list[str]) -> int:
+    """Examine MPI, the nodes and the file system; returns the exit code. All ranks of the job call it."""
+    from gala_mpi.commands import doctor as examiner
+
+    watch = examiner.start_watch(args)
+    return under_mpi("doctor", lambda comm: examiner.run(args, comm, watch))
+
+
+def bench(args: list[str]) -> int:
+    """Measure the cost of an exchange; returns the exit code. Collective over all ranks of the job."""
+    from gala_mpi.commands.bench import command as benchmark
+
+    watch = benchmark.start_watch(args)
+    return under_mpi("bench", lambda comm: benchmark.run(args, comm, watch))
+
+
+COMMANDS: dict[str, Callable[[list[str]], int]] = {
+    "train": train,
+    "status": status,
+    "watch": watch,
+    "eval": evaluate,
+    "export": export,
+    "topology": topology,
+    "doctor": doctor,
+    "bench": bench,
+}
+# The module with the `help_text` of a command, where it has another name.
+MODULES = {name: f"{name}.command" for name in ("watch", "eval", "export", "bench")} | {"topology": "graphs.command"}
+
+
+def _print_once(text: str) -> int:
+    """Print on one rank, without starting MPI: help works on a login node too."""
+    if speaks_for_launcher():
+        output.say(text)
+    return EXIT_OK

@@ -1,0 +1,106 @@
+"""Simulators that can be looked at: the first one also gives the picture that it shows to people. Local."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from gymnasium.vector import VectorEnv, VectorWrapper
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.learning.envs.atari import is_atari, make_emulators
+from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.envs.tasks import make_simulators
+from gala_mpi.learning.envs.vector_env import RowVectorEnv
+from gala_mpi.user_code import SimulatorError
+
+Picture = npt.NDArray[np.uint8]
+ATARI_FRAMES_A_S = 60
+# Of the emulator's own screen.
+HEIGHT, WIDTH = 210, 160
+FRAMES_A_S = 30
+
+
+@dataclass(frozen=True)
+class Shown:
+    """Simulators, `look` for what the first shows now, (H, W, 3), and how many pictures make a second."""
+
+    simulators: Simulators
+    look: Callable[[], Picture]
+    rate: Callable[[], float]
+    stop: Callable[[], None] = lambda: None
+    """Ends the work that only pictures need."""
+
+    @property
+    def per_second(self) -> float:
+        """Pictures per second, after a reset."""
+        return self.rate()
+
+
+def shown(config: EnvironmentConfig, threads: int = 1, stream: tuple[int, ...] = ()) -> Shown:
+    """One group of simulators, as by `make_simulators`. `look` raises SimulatorError if there is no picture."""
+    simulators = make_simulators(config, threads, stream=stream, rendered=True)
+    if is_atari(config.env):
+        return _atari(config, simulators)
+    (group,) = simulators.groups
+    assert isinstance(group, RowVectorEnv)
+    return Shown(simulators, lambda: as_bytes(group.picture()[0]), lambda: group.picture()[1] or FRAMES_A_S)
+
+
+def as_bytes(picture: npt.NDArray[Any]) -> Picture:
+    """A rendered picture, grey, RGB or RGBA, as RGB bytes. Raises SimulatorError if it is none."""
+    planes = picture[..., None] if picture.ndim == 2 else picture
+    if planes.ndim != 3 or planes.shape[2] not in (1, 3, 4) or planes.dtype.kind not in "biuf" or not planes.size:
+        raise SimulatorError(f"render gave {picture.dtype} of shape {picture.shape}, not a picture (H, W, 3)")
+    planes = planes.repeat(3, 2) if planes.shape[2] == 1 else planes[..., :3]
+    # Real numbers go from 0 to 1, with some overshoot, or else to 255.
+    if planes.dtype.kind in "bf" and planes.max() < 2:
+        planes = planes * 255.0
+    found: Picture = planes.clip(0, 255).astype(np.uint8, copy=False)
+    return found
+
+
+class _Twin(VectorWrapper[Any, Any, Any, Any, Any]):
+    """Emulators whose frames are prepared for a policy, beside one in colour that plays the first one's game.
+
+    ALE gives one of the two alone. With one seed and the same actions both go the same way, sticky actions included.
+    """
+
+    def __init__(self, env: VectorEnv[Any, Any, Any], coloured: VectorEnv[Any, Any, Any]) -> None:
+        super().__init__(env)
+        self._coloured = coloured
+        self.picture: Picture = np.zeros((HEIGHT, WIDTH, 3), np.uint8)
+
+    def reset(self, **options: Any) -> Any:
+        """Begin a game in both."""
+        self.picture = self._coloured.reset(**options)[0][0, 0]
+        return self.env.reset(**options)
+
+    def step(self, actions: Any) -> Any:
+        """Take a step in both."""
+        seen, rewards, *_ = self._coloured.step(actions[:1])
+        self.picture = seen[0, 0]
+        found = self.env.step(actions)
+        if found[1][0] != rewards[0]:
+            raise SimulatorError("two emulators with one seed have diverged, so no video can be recorded")
+        return found
+
+    def close(self, **options: Any) -> None:
+        """Free both."""
+        self._coloured.close(**options)
+        self.env.close(**options)
+
+
+def _atari(config: EnvironmentConfig, simulators: Simulators) -> Shown:
+    single = replace(config, simulators=1)
+    coloured = make_emulators(single, 1, grayscale=False, stack_num=1, img_height=HEIGHT, img_width=WIDTH)
+    twin = _Twin(simulators.groups[0], coloured)
+    simulators.groups = (twin,)
+
+    def stop() -> None:
+        simulators.groups = (twin.env,)
+
+    return Shown(simulators, lambda: twin.picture, lambda: ATARI_FRAMES_A_S / config.frame_skip, stop)

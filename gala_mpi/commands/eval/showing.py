@@ -1,0 +1,56 @@
+"""A game that is shown, in a film or a window, while it is played. Local."""
+
+from __future__ import annotations
+
+import logging
+
+from gala_mpi.commands.eval.options import EvalOptions
+from gala_mpi.commands.eval.pictures import Shown
+from gala_mpi.commands.eval.screens import Film, Screen, Window
+from gala_mpi.errors import ConfigError
+from gala_mpi.user_code import EndedProgramError, SimulatorError
+
+log = logging.getLogger(__name__)
+
+
+class Showing:
+    """The screens for the first of the simulators, which have been reset.
+
+    Raises ConfigError if it has no picture, or a screen cannot be opened.
+    """
+
+    def __init__(self, options: EvalOptions, env: str, shown: Shown) -> None:
+        self._shown, self._black = shown, True
+        self._screens: list[Screen] = []
+        try:
+            shown.look()
+            per_second = shown.per_second
+        except EndedProgramError:
+            raise
+        except SimulatorError as error:
+            reason = f"{env}: {error}; it must support render_mode='rgb_array'"
+            raise ConfigError.because("watch" if options.video is None else "video", reason) from error
+        if options.video is not None:
+            self._screens.append(Film(options.video, per_second))
+        if options.watch:
+            self._screens.append(Window(env, per_second))
+
+    @property
+    def broken(self) -> bool:
+        """Whether not all could be shown."""
+        return any(screen.broken for screen in self._screens)
+
+    def show(self) -> None:
+        """Put the simulator's picture on all screens."""
+        picture = self._shown.look()
+        self._black = self._black and not picture.any()
+        for screen in self._screens:
+            screen.show(picture)
+
+    def close(self, *, whole: bool) -> None:
+        """Close the screens; `whole`: the episode was played to its end."""
+        for screen in self._screens:
+            screen.close(whole=whole)
+        self._shown.stop()
+        if whole and self._black:
+            log.warning("every frame is black; check the environment's render(), or set SDL_VIDEODRIVER=offscreen")

@@ -1,0 +1,99 @@
+"""The files that a program can be exported to: how each is made, and how it is run again. All in memory. Local."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import logging
+import warnings
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from typing import Any
+
+import numpy.typing as npt
+import torch
+
+from gala_mpi.commands.export.program import Arrays, Program
+from gala_mpi.errors import ConfigError
+
+INSTALL = "pip install 'gala-mpi[export]'"
+
+
+class Format(ABC):
+    """A kind of file."""
+
+    @abstractmethod
+    def make(self, program: Program, inputs: Arrays) -> bytes:
+        """The content of the file, for any number of rows like `inputs`."""
+
+    @abstractmethod
+    def run(self, data: bytes, program: Program, inputs: Arrays) -> dict[str, npt.NDArray[Any]]:
+        """What the file makes of `inputs`, by name."""
+
+
+@contextlib.contextmanager
+def _silence() -> Iterator[None]:
+    """Without what the exporter says of itself: of libraries that it could use, say. What it raises is told."""
+    before = logging.root.manager.disable
+    logging.disable(logging.WARNING)
+    try:
+        with contextlib.redirect_stdout(io.StringIO()), warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            yield
+    finally:
+        logging.disable(before)
+
+
+def _traced(program: Program, inputs: Arrays) -> torch.export.ExportedProgram:
+    # Older torch needs a bound, and traces strictly by default.
+    rows = torch.export.Dim("rows", max=2**31 - 1)
+    tensors = tuple(torch.from_numpy(values) for values in inputs.values())
+    shapes = {name: {0: rows} for name in inputs}
+    return torch.export.export(program, tensors, dynamic_shapes=shapes, strict=False)
+
+
+class TorchExport(Format):
+    """torch.export's own: `torch.export.load(file).module()` gives it back."""
+
+    def make(self, program: Program, inputs: Arrays) -> bytes:
+        """Needs torch alone."""
+        file = io.BytesIO()
+        with _silence():
+            torch.export.save(_traced(program, inputs), file)
+        return file.getvalue()
+
+    def run(self, data: bytes, program: Program, inputs: Arrays) -> dict[str, npt.NDArray[Any]]:
+        """By torch."""
+        module = torch.export.load(io.BytesIO(data)).module()
+        with torch.no_grad():
+            found = module(*(torch.from_numpy(values) for values in inputs.values()))
+        return {name: tensor.numpy() for name, tensor in zip(program.names[1], found, strict=True)}
+
+
+class Onnx(Format):
+    """ONNX, which many runtimes play in many languages."""
+
+    def __init__(self) -> None:
+        try:
+            import onnxruntime
+            import onnxscript  # noqa: F401 - torch's exporter needs it
+        except ImportError as error:
+            raise ConfigError.because("out", f"ONNX requires the exporter: {INSTALL}") from error
+        self._session = onnxruntime.InferenceSession
+
+    def make(self, program: Program, inputs: Arrays) -> bytes:
+        """By torch's exporter."""
+        names = program.names
+        with _silence():
+            made = torch.onnx.export(_traced(program, inputs), input_names=names[0], output_names=names[1], dynamo=True)
+        assert made is not None
+        data: bytes = made.model_proto.SerializeToString()
+        return data
+
+    def run(self, data: bytes, program: Program, inputs: Arrays) -> dict[str, npt.NDArray[Any]]:
+        """By onnxruntime, on the CPU."""
+        session = self._session(data, providers=["CPUExecutionProvider"])
+        return dict(zip(program.names[1], session.run(program.names[1], dict(inputs)), strict=True))
+
+
+FORMATS: dict[str, type[Format]] = {".onnx": Onnx, ".pt2": TorchExport}

@@ -1,0 +1,126 @@
+"""The policy as a program of its own: from what an environment gives to what it takes, in torch alone.
+
+observations (N, ...)    as the environment gives them; of a Dict and the like as flat rows, float32
+state (N, state_size)    of a recurrent policy alone; zeros where a game begins
+->
+actions (N, ...)         the likeliest ones, as the environment takes them: shifted, or scaled and clipped
+outputs (N, width)       what the distribution of actions is made of: logits, or means before scaling
+values (N,)              of the states, as they were learned
+new_state                of a recurrent policy alone
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from gymnasium import spaces
+from torch import nn
+
+from gala_mpi.learning.envs.spaces import Actions, Observations, Space
+from gala_mpi.learning.policies.networks import Policy
+
+OBSERVATIONS, STATE = "observations", "state"
+ACTIONS, OUTPUTS, VALUES, NEW_STATE = "actions", "outputs", "values", "new_state"
+# Of an observation without bounds, so many are looked at.
+EXAMPLES = 16
+# Bounds beyond it are those of a type. Of such numbers a network makes infinite ones, which are like no others. Not a
+# float: float16 cannot hold it.
+FARTHEST = np.float64(1e15)
+
+Arrays = Mapping[str, npt.NDArray[Any]]
+
+
+class Program(nn.Module):
+    """What is exported. The policy's own step is in it, with all that prepares its inputs."""
+
+    def __init__(self, policy: Policy, actions: Actions) -> None:
+        super().__init__()
+        self._policy, self._space = policy, actions.space
+        self.recurrent = policy.state_size > 0
+        for name in ("low", "high", "start"):
+            self.register_buffer(name, torch.as_tensor(np.asarray(getattr(actions.space, name, 0))), persistent=False)
+        self._scaled = actions.scaling is not None
+        # In float32 unless the space has more: not every runtime has float64.
+        dtype = torch.float64 if actions.space.dtype == np.float64 else torch.float32
+        for name, values in zip(("centre", "half_range"), actions.scaling or (), strict=False):
+            self.register_buffer(name, torch.tensor(values, dtype=dtype), persistent=False)
+
+    @property
+    def names(self) -> tuple[list[str], list[str]]:
+        """Those of what goes in and comes out."""
+        inputs, found = [OBSERVATIONS], [ACTIONS, OUTPUTS, VALUES]
+        return ([*inputs, STATE], [*found, NEW_STATE]) if self.recurrent else (inputs, found)
+
+    def forward(self, observations: torch.Tensor, state: torch.Tensor | None = None) -> tuple[torch.Tensor, ...]:
+        """See above."""
+        if state is None:
+            outputs, values = self._policy(observations)
+            return self._taken(outputs), outputs, values
+        outputs, values, state = self._policy.step(observations, state)
+        return self._taken(outputs), outputs, values, state
+
+    def _taken(self, outputs: torch.Tensor) -> torch.Tensor:
+        """The likeliest actions, as `Actions.decode` gives them."""
+        space = self._space
+        rows = self._policy.distribution.mode(outputs).reshape(-1, *(space.shape or ()))
+        if isinstance(space, spaces.Box):
+            if self._scaled:
+                centre = self.get_buffer("centre")
+                rows = rows.to(centre.dtype) * self.get_buffer("half_range") + centre
+            # An output is not to be another one too.
+            rows = torch.minimum(torch.maximum(rows, self.get_buffer("low")), self.get_buffer("high")).clone()
+        else:
+            rows = rows + self.get_buffer("start")
+        return rows.to(getattr(torch, str(space.dtype)))
+
+
+def examples(observations: Observations, state_size: int, seed: int = 0) -> dict[str, npt.NDArray[Any]]:
+    """Inputs at random, by name: observations of the space, and states if there are any."""
+    space = _likely(observations.space)
+    space.seed(seed)
+    rows = np.stack([observations.encode(space.sample()) for _ in range(EXAMPLES)])
+    generator = np.random.default_rng(seed)
+    state = generator.uniform(-1, 1, (EXAMPLES, state_size)).astype(np.float32)
+    return {OBSERVATIONS: rows} | ({STATE: state} if state_size else {})
+
+
+def _likely(space: Space) -> Space:
+    """The space without bounds that say nothing of what is seen."""
+    if isinstance(space, spaces.Dict):
+        return spaces.Dict({name: _likely(part) for name, part in space.items()})
+    if isinstance(space, spaces.Tuple):
+        return spaces.Tuple([_likely(part) for part in space])
+    if isinstance(space, spaces.Box) and space.dtype.kind == "f":
+        low = np.where(space.low < -FARTHEST, -np.inf, space.low)
+        return spaces.Box(low, np.where(space.high > FARTHEST, np.inf, space.high), dtype=space.dtype.type)
+    return space
+
+
+def _same_actions(actions: Actions, found: npt.NDArray[Any], taken: npt.NDArray[Any]) -> bool:
+    """Whether they are equal, but for the rounding of their scaling."""
+    if found.dtype != taken.dtype or found.shape != taken.shape:
+        return False
+    if actions.scaling is None:
+        return np.array_equal(found, taken)
+    centre, half_range = actions.scaling
+    rounding = 4 * np.finfo(taken.dtype).eps * (np.abs(centre) + half_range + np.abs(taken))
+    return bool((np.abs(found - taken) <= rounding).all())
+
+
+def differences(policy: Policy, actions: Actions, inputs: Arrays, found: Arrays) -> Iterator[str]:
+    """In what the exported program's results `found` are not those of the policy itself."""
+    observations = torch.from_numpy(inputs[OBSERVATIONS])
+    state = torch.from_numpy(inputs.get(STATE, np.zeros((len(observations), 0), np.float32)))
+    with torch.no_grad():
+        expected = dict(zip((OUTPUTS, VALUES, NEW_STATE), policy.step(observations, state), strict=True))
+        # Of its own outputs: where two actions are as good as each other, rounding decides.
+        taken = actions.decode(policy.distribution.mode(torch.from_numpy(found[OUTPUTS])).numpy())
+    for name, tensor in expected.items():
+        if name in found and not np.allclose(found[name], tensor.numpy(), rtol=1e-3, atol=1e-4):
+            yield f"{name} by up to {np.abs(found[name] - tensor.numpy()).max():.2g}"
+    if not _same_actions(actions, found[ACTIONS], taken):
+        yield f"{ACTIONS} ({found[ACTIONS].dtype} {found[ACTIONS].shape}, not {taken.dtype} {taken.shape})"

@@ -1,0 +1,104 @@
+"""A run as it goes on, from any machine that sees its folder: gala-mpi watch runs/pong"""
+
+from __future__ import annotations
+
+import importlib.util
+import math
+import os
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+import tyro
+
+from gala_mpi import output
+from gala_mpi.commands.watch import lines
+from gala_mpi.commands.watch.observer import RUN, Observer
+from gala_mpi.commands.watch.view import Event, View
+from gala_mpi.config import arguments
+from gala_mpi.errors import ConfigError, UsageError, at_home
+from gala_mpi.exit_codes import EXIT_OK
+
+DESCRIPTION = """Monitor a run, from any machine that sees its folder: gala-mpi watch runs/pong
+
+On a terminal: curves, a table of all ranks, and events; ? shows help, q quits. In a log or a pipe: one line per
+refresh and per event, until the run ends. Watching does not affect the run."""
+ON_A_TERMINAL_S, ELSEWHERE_S = 2.0, 30.0
+# Of the time between refreshes, for reading: hundreds of ranks take their turns.
+SHARE = 0.1
+# Until it is known whether a run goes on.
+AGAIN_S = 0.2
+
+
+@dataclass(frozen=True)
+class WatchOptions:
+    """Which run to watch, and how often."""
+
+    run: tyro.conf.Positional[Annotated[Path, tyro.conf.arg(metavar="RUN")]]
+    """Folder of a run."""
+    every_s: float | None = None
+    """Seconds between refreshes; by default 2 on a terminal, and 30 elsewhere."""
+    once: bool = False
+    """Print the current state of the run and its ranks as plain text, and exit."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "run", at_home(RUN, self.run))
+        if self.every_s is not None and not 0.1 <= self.every_s < math.inf:
+            raise ConfigError("every_s", self.every_s, "at least 0.1 seconds")
+
+
+def help_text(_args: list[str]) -> str:
+    """What `gala-mpi watch --help` prints."""
+    return arguments.help_text(WatchOptions, "watch", DESCRIPTION)
+
+
+def run(args: list[str]) -> int:
+    """Watch a run; returns the exit code. Raises UsageError for what is no run."""
+    options = arguments.parse(WatchOptions, "watch", DESCRIPTION, args)
+    observer = Observer(options.run)
+    if options.once:
+        output.say("\n".join(lines.table(_known(observer, math.inf))))
+    elif _on_a_terminal():
+        _show(observer, options)
+    else:
+        _tell(observer, options.every_s or ELSEWHERE_S)
+    return EXIT_OK
+
+
+def _known(observer: Observer, within_s: float) -> View:
+    """The run, once it is known whether it goes on."""
+    while not (view := observer.look(within_s)).known:
+        time.sleep(AGAIN_S)
+    return view
+
+
+def _tell(observer: Observer, every_s: float) -> None:
+    """Print a line at each look, after those of new events, until the run is over."""
+    told: set[Event] = set()
+    while True:
+        view = _known(observer, SHARE * every_s)
+        new = tuple(event for event in view.events if event not in told)
+        output.say("\n".join([*lines.happened(new), lines.summary(view)]))
+        if view.over:
+            return
+        told.update(new)
+        time.sleep(every_s)
+
+
+def _on_a_terminal() -> bool:
+    """Whether somebody looks, and can press keys. Launchers hand out terminals without a size."""
+    try:
+        return all(os.isatty(stream) for stream in range(3)) and os.get_terminal_size(1).columns > 0
+    except OSError:
+        return False
+
+
+def _show(observer: Observer, options: WatchOptions) -> None:
+    if importlib.util.find_spec("textual") is None:
+        missing = "gala-mpi watch needs Textual on a terminal: pip install 'gala-mpi[watch]'"
+        raise UsageError(f"{missing} (or look at plain text: --once)")
+    from gala_mpi.commands.watch.screen import WatchApp
+
+    every_s = options.every_s or ON_A_TERMINAL_S
+    WatchApp(f"gala-mpi watch {options.run}", lambda: observer.look(SHARE * every_s), every_s).run()

@@ -1,0 +1,59 @@
+"""A run in plain text: a line of how it stands, and a table of its ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from gala_mpi.commands.watch.view import RUNNING, Event, Rank, View, clock, number
+
+NAMES = ("rank", "state", "steps/s", "return", "staleness", "distance", "node")
+
+
+def cells(rank: Rank) -> tuple[str, ...]:
+    """A rank's numbers, in the order of NAMES."""
+    return (
+        str(rank.rank),
+        rank.state,
+        number(rank.steps_per_s),
+        number(rank.mean_return, 2),
+        number(rank.staleness),
+        number(rank.distance, 3),
+        rank.node,
+    )
+
+
+def summary(view: View) -> str:
+    """How the run stands, in one line."""
+    games = (
+        f"mean return {view.mean_return:.2f} over {view.games} episodes"
+        if view.games
+        else "no episode since this start"
+    )
+    parts = [
+        clock(view.time_s),
+        view.state,
+        f"{view.steps:,} of {view.total_steps:,} steps",
+        *([] if view.over else [f"{number(view.steps_per_s)} steps/s", f"{clock(view.left_s)} left"]),
+        games,
+        *([] if view.over else [f"{sum(rank.state == RUNNING for rank in view.ranks)} of {len(view.ranks)} ranks run"]),
+    ]
+    return "  |  ".join(parts)
+
+
+def happened(events: tuple[Event, ...]) -> Iterator[str]:
+    """A line for each event."""
+    return (f"{clock(event.time_s)}  |  {event.text}" for event in events)
+
+
+def table(view: View) -> Iterator[str]:
+    """The run, its events, and a line for each rank under the columns' names."""
+    yield f"{view.name}: {view.task}"
+    yield summary(view)
+    yield from happened(view.events)
+    rows = [NAMES, *map(cells, view.ranks)]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        texts = zip(NAMES, row, widths, strict=True)
+        yield "  ".join(
+            f"{text:{'<' if name in ('state', 'node') else '>'}{width}}" for name, text, width in texts
+        ).rstrip()

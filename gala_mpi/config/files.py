@@ -1,0 +1,190 @@
+"""Configurations as TOML files: presets, and what a run was started with. What cannot be used raises ConfigError."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import logging
+import re
+import tomllib
+from importlib import resources
+from pathlib import Path
+from typing import Any, get_origin
+
+from gala_mpi.config import TrainConfig, settings, spellings
+from gala_mpi.config.migration import upgrade_config
+from gala_mpi.config.spellings import preset_names as preset_names
+from gala_mpi.errors import ConfigError, abridged, at_home, reaching
+from gala_mpi.text_files import excerpt, read_lines
+
+# Of the settings that a run stores, and of a preset with its comments.
+CONFIG_BYTES, PRESET_BYTES = 2**14, 2**18
+DEEPEST = 32
+TOO_DEEP = f"keys or values are nested more than {DEEPEST} levels deep"
+# tomllib needs time and memory of the square of a dotted key's length, so such a key must not reach it.
+DEEP_KEY = re.compile(rf"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){{{DEEPEST}}}""")
+COMMAND_LINE_ONLY = ("preset", "resume", "out")
+KINDS = {int: 'a whole number such as 1000, 1e6 or "10M"', float: "a number", bool: "true or false", str: "a string"}
+SECTIONS = {name: settings.hints(type(section)) for name, section in vars(TrainConfig()).items()}
+log = logging.getLogger(__name__)
+
+
+class _Float(float):
+    """A float that prints as it was written, so that an integer setting reads it as the command line does."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __repr__(self) -> str:
+        return self._text
+
+
+def load_preset(preset: str) -> TrainConfig:
+    """The configuration that a preset's name, or the path of a TOML file, stands for."""
+    preset = spellings.choice(preset, preset_names())
+    if preset in preset_names():
+        text = (resources.files("gala_mpi.config") / "presets" / f"{preset}.toml").read_text("utf-8")
+    else:
+        text = _read_preset(preset)
+    config = read_config(text, "preset", preset)
+    return dataclasses.replace(config, run=dataclasses.replace(config.run, preset=preset))
+
+
+def _read_preset(preset: str) -> str:
+    path = at_home("preset", Path(preset))
+    with reaching("preset", preset):
+        if path.suffix.lower() != ".toml" or not path.is_file():
+            raise ConfigError("preset", preset, f"one of {', '.join(preset_names())}, or the path of a .toml file")
+    try:
+        text = "".join(f"{line}\n" for line in read_lines(path, PRESET_BYTES))
+    except (OSError, ValueError) as error:
+        raise ConfigError.because("preset", f"cannot read {preset!r}: {error}") from error
+    if not re.search(r"^[^#=\n]*=", text, re.MULTILINE):
+        log.warning("--preset: %r contains no settings, so the defaults apply", preset)
+    return text
+
+
+def read_config(text: str, option: str, value: str) -> TrainConfig:
+    """The configuration in a TOML text that `option` led to with its `value`; ConfigError names these."""
+    config = TrainConfig()
+    try:
+        changes = _changes(upgrade_config(_parsed(text), text))
+    except ValueError as error:
+        raise ConfigError.because(option, f"{abridged(repr(value))}: {abridged(str(error))}") from error
+    sections = {name: dataclasses.replace(getattr(config, name), **values) for name, values in changes.items()}
+    return dataclasses.replace(config, **sections)
+
+
+def _parsed(text: str) -> dict[str, Any]:
+    """The tables of a TOML text, with the known sections and keys in their own spelling. Raises ValueError."""
+    if DEEP_KEY.search(text):
+        raise ValueError(TOO_DEEP)
+    try:
+        tables = tomllib.loads(text, parse_float=_Float)
+    except RecursionError as error:
+        raise ValueError(TOO_DEEP) from error
+    except ValueError as error:
+        raise ValueError(f"not valid TOML: {error}{_offending_line(text, str(error))}") from error
+    _check_sizes(tables)
+    names = [name for hints in SECTIONS.values() for name in hints]
+    return {
+        section: _respelled(values, names) if isinstance(values, dict) else values
+        for section, values in _respelled(tables, list(SECTIONS)).items()
+    }
+
+
+def _offending_line(text: str, message: str) -> str:
+    found = re.search(r"\(at line (\d+), column \d+\)$", message)
+    if found is None:
+        return ""
+    line = text.split("\n")[int(found[1]) - 1]
+    return f': {excerpt(line)!r} (write each key once, with a value such as 0.5, true, "adam", "10M" or [64, 64])'
+
+
+def _check_sizes(value: object, depth: int = 0) -> None:
+    if depth > DEEPEST:
+        raise ValueError(TOO_DEEP)
+    # Python refuses to print much longer ones. Seeds of NumPy among env_kwargs have 128 bits.
+    if isinstance(value, int) and value.bit_length() > 1000:
+        raise ValueError("an integer is too large")
+    if isinstance(value, dict | list):
+        for part in value.values() if isinstance(value, dict) else value:
+            _check_sizes(part, depth + 1)
+
+
+def _respelled(table: dict[str, Any], names: list[str]) -> dict[str, Any]:
+    keys: dict[str, str] = {}
+    for key in table:
+        name = spellings.setting_name(key.lower(), names) or key
+        if keys.setdefault(name, key) != key:
+            raise ValueError(f"{keys[name]} and {key} mean the same; keep one of them")
+    return {name: table[key] for name, key in keys.items()}
+
+
+def _changes(tables: dict[str, Any]) -> dict[str, dict[str, Any]]:
+    """The values by section and field, each checked for its name and type. Raises ValueError."""
+    changes: dict[str, dict[str, Any]] = {}
+    for section, values in tables.items():
+        if not isinstance(values, dict) or section == "env_kwargs":
+            raise ValueError(f"{excerpt(section)!r} is outside any section; {_advice(section)}")
+        if section not in SECTIONS:
+            raise ValueError(f"unknown section {excerpt(section)!r}; the sections are {', '.join(SECTIONS)}")
+        fields = {field.rstrip("_"): field for field in vars(getattr(TrainConfig(), section))}
+        changes[section] = {}
+        for key, value in values.items():
+            if key not in fields or key in COMMAND_LINE_ONLY:
+                raise ValueError(f"[{section}] has no setting {excerpt(key)!r}; {_advice(key)}")
+            changes[section][fields[key]] = _converted(key, value, SECTIONS[section][key])
+    return changes
+
+
+def _advice(key: str) -> str:
+    """What to do about a key that is unknown where it stands."""
+    homes = {name: section for section, hints in SECTIONS.items() for name in hints}
+    name = spellings.setting_name(key.lower(), homes)
+    if name in COMMAND_LINE_ONLY:
+        return f"give --{name} on the command line"
+    if name is not None:
+        return f"it belongs in [{homes[name]}]"
+    like = spellings.similar_name(excerpt(key), homes)
+    return f"did you mean {like} in [{homes[like]}]?" if like else "gala-mpi train --help lists the settings"
+
+
+def _converted(key: str, value: object, hint: Any) -> object:
+    """A TOML value as the type that the field's annotation asks for. Raises ValueError."""
+    kinds = settings.accepted(hint)
+    if get_origin(hint) is not tuple:
+        return _single(key, value, kinds)
+    if key == "env_kwargs" and isinstance(value, dict):
+        value = [f"{word}={json.dumps(given, default=str)}" for word, given in value.items()]
+    if int in kinds and isinstance(value, str):
+        value = spellings.integers(value) or value
+    if not isinstance(value, list):
+        example = "[64, 64]" if int in kinds else '["a", "b"]'
+        raise ValueError(f"{key} must be a list such as {example}, not {excerpt(repr(value))}")
+    return tuple(_single(f"each item of {key}", item, kinds) for item in value)
+
+
+def _single(key: str, value: object, kinds: list[Any]) -> object:
+    choices = [kind for kind in kinds if isinstance(kind, str)]
+    if isinstance(value, str):
+        if re.search("[\udc80-\udcff]", value):
+            raise ValueError(f"{key} has characters of an unknown encoding; save the file as UTF-8")
+        if (chosen := spellings.choice(value, choices)) in choices:
+            return chosen
+        if str in kinds:
+            return spellings.named_choice(key, value)
+        if Path in kinds:
+            return Path(value)
+    if type(value) is bool and bool in kinds:
+        return value
+    if int in kinds and (number := spellings.integer(str(value))) is not None:
+        if abs(number) >= 2**63:
+            raise ValueError(f"{key} must fit into 64 bits")
+        return number
+    if float in kinds:
+        with contextlib.suppress(ValueError):
+            return float(str(value))
+    allowed = [*map(repr, choices), *(KINDS[kind] for kind in kinds if kind in KINDS)]
+    raise ValueError(f"{key} must be {' or '.join(allowed) or 'a path'}, not {excerpt(repr(value))}")

@@ -1,0 +1,173 @@
+"""Versions of the stored formats, and how files of earlier versions are read. Stored files are never rewritten.
+
+Format 1 has two layouts. The earlier one has no section [policy], names the tensors of the heads differently, and keeps
+the metrics of all segments in one folder. A file without a version has format 1. All functions are local.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, TypeVar
+
+from gala_mpi.config.keywords import value_of
+
+T = TypeVar("T")
+
+CONFIG_FORMAT = 2
+CHECKPOINT_FORMAT = 2
+# Of run.json, and of the layout of the folder.
+RUN_FORMAT = 1
+LEASE_FORMAT = 1
+
+CONFIG_HEADER = "# The effective configuration of this run; `--preset` reads it."
+# Every run stores these. Together they identify a run's configuration whose header was removed.
+ALWAYS_STORED = {
+    "run": {"budget", "device", "profile"},
+    "environment": {"max_frames", "simulator_timeout_s"},
+    "record": {"flush_every_s", "sketch_dimension", "keep_checkpoints"},
+}
+# For each setting that an old run lacks, the value that gives that run's behaviour. Every new setting needs an entry.
+# TOML cannot store None, so an entry may be None only if the setting's default is.
+ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
+    "environment": {"scale_actions": False, "total_simulators": None},
+    "policy": {"image_scale": None},
+    "learner": {
+        "variance_floor": "absolute",
+        "batch_steps": None,
+        "interleave": False,
+        "from_spaces": [],
+        "clip_range_scaling": "none",
+    },
+}
+ADDED_IN_FORMAT_1: dict[str, dict[str, Any]] = {
+    "environment": {
+        "env_kwargs": [],
+        "import": [],
+        "wrapper": [],
+        "max_episode_steps": None,
+        "simulator_groups": 1,
+        "workers": 0,
+        "ranks_per_simulator": 1,
+        "normalise_frames": False,
+    },
+    "policy": {
+        "network": "auto",
+        "activation": "tanh",
+        "initial_log_std": 0.0,
+        "core": "none",
+        "core_size": 128,
+    },
+    "learner": {
+        "algorithm": "a2c",
+        "gae_lambda": 1.0,
+        "optimiser": "rmsprop",
+        "adam_beta1": 0.9,
+        "adam_beta2": 0.999,
+        "adam_epsilon": 1e-5,
+        "centre_gradients": False,
+        "epochs": 4,
+        "minibatches": 4,
+        "clip_range": 0.2,
+        "clip_range_final": None,
+        "target_divergence": None,
+        "learning_rate_max": None,
+        "entropy_weight_final": None,
+        "parameter_noise": 0.0,
+        "normalise_observations": False,
+        "normalise_rewards": False,
+    },
+    "record": {"sketch_gradients": False, "machine_every_s": 10.0, "tensorboard": False},
+}
+HEADS = {"actor": "heads.0", "critic": "heads.1", "head": "heads.0.0"}
+OLD_TENSOR = re.compile(r"\A(parameters\.|optimiser\.mean_square\.)(actor|critic|head)(?=\.)")
+OLD_METRICS = re.compile(r"rank-(?P<rank>\d{5,9})\.(?P<segment>[1-9]\d{0,8})\.h5")
+
+
+class NewerFormatError(ValueError):
+    """A file that a later version of gala-mpi wrote. It is intact, so readers must not skip or replace it."""
+
+
+def check_format(found: object, supported: int) -> int:
+    """A file's format version. Raises NewerFormatError if it is above `supported`, ValueError if it is no version."""
+    if type(found) is not int or not 1 <= found < 2**63:
+        raise ValueError("its format version is not a positive integer")
+    if found > supported:
+        raise NewerFormatError(
+            f"it was written by a newer gala-mpi (format {found}; this version reads up to {supported}); "
+            "upgrade gala-mpi"
+        )
+    return found
+
+
+def upgrade_config(document: Mapping[str, Any], text: str) -> dict[str, Any]:
+    """The parsed TOML `document` of `text` in the current layout, without its key `format`.
+
+    A run's configuration of format 1 gets the values above. A hand-written preset gets them only if it says
+    `format = 1`. Malformed sections are left for the caller to refuse. Raises ValueError as `check_format` does.
+    """
+    sections = dict(document)
+    stored = CONFIG_HEADER in text or all(
+        isinstance(sections.get(name), dict) and keys <= sections[name].keys() for name, keys in ALWAYS_STORED.items()
+    )
+    version = check_format(sections.pop("format", 1 if stored else CONFIG_FORMAT), CONFIG_FORMAT)
+    return {
+        name: {key: value for key, value in values.items() if value is not None} if isinstance(values, dict) else values
+        for name, values in upgrade_settings(sections, version).items()
+    }
+
+
+def upgrade_settings(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
+    """The sections of a configuration or checkpoint of format `version`, in the current layout."""
+    sections = {name: dict(values) if isinstance(values, dict) else values for name, values in stored.items()}
+    learner, policy = sections.get("learner"), sections.get("policy", {})
+    if isinstance(learner, dict) and isinstance(policy, dict) and "hidden" in learner and "hidden" not in policy:
+        sections["policy"] = policy | {"hidden": learner.pop("hidden")}
+    if version == 1:
+        _keep_meaning(sections)
+        for name, values in (*ADDED_IN_FORMAT_1.items(), *ADDED_IN_FORMAT_2.items()):
+            if isinstance(given := sections.get(name, {}), dict):
+                sections[name] = values | given
+    return sections
+
+
+def _keep_meaning(sections: dict[str, Any]) -> None:
+    """Respell values of format 1 that mean something else today."""
+    match sections:
+        # Only the earlier layout lacks `algorithm`. There independent ranks scaled their rate by all ranks.
+        case {"exchange": {"exchange": "none"}, "learner": {"learning_rate_scaling": "sqrt", **others}}:
+            if "algorithm" not in others:
+                sections["learner"]["learning_rate_scaling"] = "sqrt-all"
+    match sections:
+        case {"environment": {"env_kwargs": list(given)}}:
+            sections["environment"]["env_kwargs"] = [_keep_text(one) if isinstance(one, str) else one for one in given]
+
+
+def _keep_text(keyword: str) -> str:
+    """In format 1 a value that is not JSON was text. Quote it if it would now be read as a Python literal."""
+    name, _, value = keyword.partition("=")
+    with contextlib.suppress(ValueError, RecursionError):
+        json.loads(value)
+        return keyword
+    with contextlib.suppress(ValueError):
+        if value_of(value) == value:
+            return keyword
+    return f"{name}={json.dumps(value)}"
+
+
+def repeated_keywords(given: tuple[str, ...], stored: tuple[str, ...]) -> tuple[str, ...]:
+    """`--env-kwargs` that a requeued job repeats: a value that the run has as text stays text."""
+    return tuple(_keep_text(one) if _keep_text(one) in stored else one for one in given)
+
+
+def old_metrics_file(folder: Path, rank: int, segment: int) -> Path:
+    """Where the earlier layout has a rank's metrics of a segment after the first. `OLD_METRICS` matches the name."""
+    return folder / f"rank-{rank:05d}.{segment}.h5"
+
+
+def upgrade_tensors(tensors: Mapping[str, T]) -> dict[str, T]:
+    """A checkpoint's tensors by their current names. No current policy has a part with one of the old names."""
+    return {OLD_TENSOR.sub(lambda old: old[1] + HEADS[old[2]], name): tensor for name, tensor in tensors.items()}

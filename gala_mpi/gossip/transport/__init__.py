@@ -1,0 +1,1 @@
+"""Mailboxes in one-sided windows, and the thread that delivers between nodes."""

@@ -1,0 +1,110 @@
+"""Whole games of a policy, so that the result depends neither on how long they take nor on who plays them. Local.
+
+Games come in blocks of GAMES. A block has a seed, from which each of its games has its own. They are played side by
+side, in several rounds if there are fewer simulators. A round ends with its last game: short games count no more than
+long ones. Ranks share blocks, so any number of ranks and simulators plays the same games.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from gala_mpi.learning.envs.environments import Episode, Simulators
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.policies.player import GAMES, Player
+
+
+@dataclass(frozen=True)
+class Game:
+    """A game: its number among those of a policy, the sum of its unclipped rewards, and its length in agent steps.
+
+    `cut`: it was ended after the most steps that were allowed, and counts as it stood. `trace` is a digest of
+    its actions and rewards under --greedy: games that repeat each other have the same.
+    """
+
+    number: int
+    episode_return: float
+    length: int
+    cut: bool
+    trace: bytes = field(default=b"", compare=False)
+
+
+@dataclass(frozen=True)
+class Rules:
+    """How all games are played."""
+
+    seed: int
+    greedy: bool
+    max_steps: int
+
+
+def seeds(seed: int, block: int) -> tuple[int, int]:
+    """Of a block: for its first simulator, whose successors the others take, and for the policy's noise."""
+    simulators, noise = np.random.SeedSequence([seed, block]).generate_state(2)
+    # Those of ALE are int32.
+    return int(simulators) >> 2, int(noise)
+
+
+def play(
+    policy: Policy,
+    simulators: Simulators,
+    rules: Rules,
+    block: int,
+    games: int,
+    around_step: Callable[[int], AbstractContextManager[object]] = nullcontext,
+    show: Callable[[], None] | None = None,
+) -> list[Game]:
+    """The first `games` games of a block.
+
+    Each step is taken within `around_step(steps until then)`. `show` is called before each step of the first game.
+    """
+    found: list[Game] = []
+    for first in range(0, games, simulators.count):
+        places = range(first, min(first + simulators.count, games))
+        found += _round(policy, simulators, rules, block, places, around_step, None if first else show)
+    return found
+
+
+def _round(
+    policy: Policy,
+    simulators: Simulators,
+    rules: Rules,
+    block: int,
+    places: range,
+    around_step: Callable[[int], AbstractContextManager[object]],
+    show: Callable[[], None] | None,
+) -> list[Game]:
+    """The games at these places of a block, side by side."""
+    simulator_seed, noise_seed = seeds(rules.seed, block)
+    player = Player(policy, simulators.count, noise_seed, greedy=rules.greedy, first=places.start)
+    with around_step(0):
+        observations, steps = simulators.reset(simulator_seed + places.start), 0
+    traces = [hashlib.blake2b(digest_size=8) for _ in places]
+    found: dict[int, Game] = {}
+
+    def note(episode: Episode, *, cut: bool) -> None:
+        # Simulators whose game is over play on, and nobody looks.
+        if (index := episode.env_index) < len(places) and index not in found:
+            number = block * GAMES + places[index]
+            found[index] = Game(number, episode.episode_return, episode.length, cut, traces[index].digest())
+
+    while len(found) < len(places):
+        if show is not None and 0 not in found:
+            show()
+        with around_step(steps):
+            step = simulators.step(actions := player.act(observations))
+        for index, trace in enumerate(traces if rules.greedy else ()):
+            trace.update(actions[index].tobytes() + step.rewards[index].tobytes())
+        observations, steps = step.observations, steps + 1
+        player.forget(step.over)
+        for episode in step.episodes:
+            note(episode, cut=False)
+        if steps == rules.max_steps:
+            for episode in simulators.under_way:
+                note(episode, cut=True)
+    return [found[index] for index in range(len(places))]

@@ -1,0 +1,1 @@
+"""A2C and PPO, with their optimisers, returns and schedules."""

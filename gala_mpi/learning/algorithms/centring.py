@@ -1,0 +1,86 @@
+"""Centred gradients: each layer learns as if its inputs had a mean of zero (Schraudolph 1998).
+
+Behind a ReLU all inputs of a layer are positive. So the gradients of a unit's weights mostly have one sign, and RMSprop
+and Adam move all of them that way at once. That shifts the unit for every observation, and a high rate kills it.
+
+Write a layer W x + b as W (x - m) + c, where m is the mean of its inputs and c = b + W m. The optimiser takes its step
+on W and c. The gradient of c is that of b, and the gradient of W loses that of b times m. Afterwards b = c - W m again.
+The network computes what it did, so whoever averages, plays or exports it needs to know nothing of this.
+
+The means are columns of the `moments` that go with the parameters (see `normalisation`), with a count of 1. So
+all-reduce makes them the same on all ranks before the step, and the parameters stay the same. All is local.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import nn
+
+from gala_mpi.config import LearnerConfig
+from gala_mpi.errors import ConfigError
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.rollout.tape import WEIGHTED, serves
+
+# The weight of a rollout in the means. They must keep up with the layers below, which learn.
+NEWEST = 0.2
+
+
+def _layers(policy: Policy) -> list[nn.Conv2d | nn.Linear]:
+    return [layer for layer in policy.modules() if isinstance(layer, WEIGHTED)]
+
+
+def means_of(config: LearnerConfig, policy: Policy) -> int:
+    """The number of means, one for each input or channel of each layer; 0 without centring. Raises ConfigError."""
+    if not config.centre_gradients:
+        return 0
+    if config.algorithm != "a2c" or not serves(policy):
+        allowed = "A2C, no core, and a built-in network other than impala, on one image or on numbers"
+        raise ConfigError("centre_gradients", True, f"{allowed}; else begin a run with --no-centre-gradients")
+    return sum(layer.weight.shape[1] for layer in _layers(policy))
+
+
+class Centring:
+    """Centres the steps of a policy's layers. `moments` (3, `means_of`) may be changed by others."""
+
+    def __init__(self, policy: Policy, moments: npt.NDArray[np.float64]) -> None:
+        self._layers = _layers(policy)
+        self._count, self._means, self._squares = map(torch.from_numpy, moments)
+        self._widths = [layer.weight.shape[1] for layer in self._layers]
+
+    @torch.no_grad()
+    def observe(self, inputs: Mapping[nn.Module, torch.Tensor]) -> None:
+        """Take in some inputs of each layer: (N, features) or (N, channels, H, W)."""
+        sums = [inputs[layer].mean(0, dtype=torch.float32) for layer in self._layers]
+        means = torch.cat([one.mean((1, 2)) if one.ndim == 3 else one for one in sums]).to(self._means)
+        means = self._means.lerp(means, 1 - (1 - NEWEST) * self._count.round())
+        # Those of parameters that are not finite would outlast them.
+        self._means.copy_(means.where(means.isfinite(), self._means))
+        self._count.fill_(1)
+        self._squares.zero_()
+
+    @contextlib.contextmanager
+    def centred(self) -> Iterator[None]:
+        """Within it the biases are c, and the gradients are those of W and c: the place of the optimiser's step."""
+        means = torch.split(self._means.to(self._layers[0].weight), self._widths)
+        for layer, mean in zip(self._layers, means, strict=True):
+            weight, bias = layer.weight.grad, layer.get_parameter("bias").grad
+            assert weight is not None and bias is not None
+            if weight.ndim == 2:
+                weight.addr_(bias, mean, alpha=-1)
+            else:
+                weight.sub_(torch.outer(bias, mean)[..., None, None])
+        self._shift(means, 1)
+        yield
+        self._shift(means, -1)
+
+    @torch.no_grad()
+    def _shift(self, means: tuple[torch.Tensor, ...], sign: int) -> None:
+        """Add W m to each bias, or take it away."""
+        for layer, mean in zip(self._layers, means, strict=True):
+            weight = layer.weight if layer.weight.ndim == 2 else layer.weight.sum((2, 3))
+            layer.get_parameter("bias").addmv_(weight, mean, alpha=sign)

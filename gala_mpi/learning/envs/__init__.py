@@ -1,0 +1,1 @@
+"""Environments: making them, their spaces, and stepping many of them."""

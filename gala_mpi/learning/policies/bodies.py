@@ -1,0 +1,137 @@
+"""Bodies: the layers that make features of a policy's inputs.
+
+Weights are orthogonal, of gain sqrt(2), drawn from `generator`; biases are zero. Convolutions:
+
+    gala-cnn     32, 64 and 32 channels, then 512 units: that of the GALA paper's experiments
+    nature-cnn   32, 64 and 64 channels, then 512 units (Mnih et al. 2015)
+    small-cnn    16 channels of 3 x 3, then 128 units: for planes of some 10 x 10 (Young and Tian 2019)
+    impala       three stages of 16, 32 and 32 channels, of two residual blocks each, then 256 units
+                 (Espeholt et al. 2018)
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import nn
+
+from gala_mpi.learning.envs.spaces import Part
+
+# Channels, side of the kernel and stride of each convolution, and the units after them.
+CHAINS: dict[str, tuple[tuple[tuple[int, int, int], ...], int]] = {
+    "gala-cnn": (((32, 8, 4), (64, 4, 2), (32, 3, 1)), 512),
+    "nature-cnn": (((32, 8, 4), (64, 4, 2), (64, 3, 1)), 512),
+    "small-cnn": (((16, 3, 1),), 128),
+}
+STAGES, IMPALA_UNITS = (16, 32, 32), 256
+MLP = "mlp"
+ACTIVATIONS: dict[str, type[nn.Module]] = {"tanh": nn.Tanh, "relu": nn.ReLU}
+
+
+def draw(layer: nn.Conv2d | nn.Linear, gain: float, generator: torch.Generator) -> nn.Module:
+    """The layer with an orthogonal weight and no bias."""
+    nn.init.orthogonal_(layer.weight, gain, generator=generator)
+    nn.init.zeros_(layer.get_parameter("bias"))
+    return layer
+
+
+def dense(inputs: int, widths: Sequence[int], activation: str, generator: torch.Generator) -> Iterator[nn.Module]:
+    """Layers of these widths, each with its activation."""
+    for width in widths:
+        yield draw(nn.Linear(inputs, width), math.sqrt(2), generator)
+        yield ACTIVATIONS[activation]()
+        inputs = width
+
+
+def convolutions(name: str, shape: tuple[int, ...], generator: torch.Generator) -> tuple[list[nn.Module], int]:
+    """The layers of a name above for images (C, H, W), and how many features they give.
+
+    Raises ValueError if the images are too small for them.
+    """
+    layers: list[nn.Module] = []
+    if name == "impala":
+        channels, units = shape[0], IMPALA_UNITS
+        for wider in STAGES:
+            layers += [_Stage(channels, wider, generator)]
+            channels = wider
+        layers += [nn.ReLU()]
+    else:
+        stack, units = CHAINS[name]
+        channels = shape[0]
+        for wider, side, stride in stack:
+            layers += [draw(nn.Conv2d(channels, wider, side, stride=stride), math.sqrt(2), generator), nn.ReLU()]
+            channels = wider
+    try:
+        with torch.no_grad():
+            width = nn.Sequential(*layers)(torch.zeros(1, *shape)).numel()
+    except RuntimeError as error:
+        raise ValueError(f"a network for images of {shape[1]} x {shape[2]}, which are too small for {name}") from error
+    layers += [nn.Flatten(), *dense(width, (units,), "relu", generator)]
+    for layer in layers:
+        # Memory formats that products are faster with on a CPU: channels_last takes a quarter to a third off the
+        # convolutions, and the transpose a third off the forward pass of the one large matrix.
+        layer.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    large = layers[-2].get_parameter("weight")
+    large.data = large.data.t().contiguous().t()
+    return layers, units
+
+
+class _Stage(nn.Module):
+    """A convolution, a pooling that halves the sides, and two residual blocks."""
+
+    def __init__(self, inputs: int, channels: int, generator: torch.Generator) -> None:
+        super().__init__()
+
+        def layer(before: int) -> nn.Module:
+            return draw(nn.Conv2d(before, channels, 3, padding=1), math.sqrt(2), generator)
+
+        self.widen, self.halve = layer(inputs), nn.MaxPool2d(3, stride=2, padding=1)
+        self.blocks = nn.ModuleList(
+            nn.Sequential(nn.ReLU(), layer(channels), nn.ReLU(), layer(channels)) for _ in range(2)
+        )
+
+    def forward(self, images: torch.Tensor) -> torch.Tensor:
+        """(N, inputs, H, W) to (N, channels, H / 2, W / 2)."""
+        images = self.halve(self.widen(images))
+        for block in self.blocks:
+            images = images + block(images)
+        return images
+
+
+class SideBySide(nn.Module):
+    """Rows of several parts: features of each image, and all other numbers as they are. `width` is their number.
+
+    `name`: of convolutions; auto chooses them for each image, and mlp takes images as numbers too.
+    """
+
+    def __init__(self, parts: Sequence[Part], name: str, generator: torch.Generator) -> None:
+        super().__init__()
+        self._parts, self.width = parts, 0
+        self.images = nn.ModuleDict()
+        for number, part in enumerate(parts):
+            if part.sides is None:
+                self.width += part.size
+                continue
+            shape = part.channels_first
+            layers: list[nn.Module] = [nn.Flatten()]
+            width = part.size
+            if name != MLP:
+                layers, width = convolutions(fitting(shape) if name == "auto" else name, shape, generator)
+            self.images[str(number)] = nn.Sequential(*layers)
+            self.width += width
+
+    def forward(self, rows: torch.Tensor) -> torch.Tensor:
+        """(N, F) to (N, width)."""
+        found = []
+        for number, part in enumerate(self._parts):
+            values = rows[:, part.start : part.start + part.size]
+            image = str(number) in self.images
+            found.append(self.images[str(number)](part.frames(values)) if image else values)
+        return torch.cat(found, 1)
+
+
+def fitting(shape: tuple[int, ...]) -> str:
+    """The name of the convolutions that serve images (C, H, W) of a size."""
+    return "gala-cnn" if min(shape[1:]) >= 36 else "small-cnn"

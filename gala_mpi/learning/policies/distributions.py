@@ -1,0 +1,118 @@
+"""Distributions of actions: from what a policy's networks give to actions, their log-probabilities and entropies.
+
+Noise is drawn for a whole rollout at once, and actions are a function of it: so the same noise gives the same actions,
+and choosing them can be part of a CUDA graph.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import operator
+from abc import ABC, abstractmethod
+
+import torch
+from torch import nn
+
+from gala_mpi.learning.envs.spaces import Actions
+
+# Of a Gaussian's entropy, for each component beside its log_std.
+HALF_LOG_2_PI_E = 0.5 * math.log(2 * math.pi * math.e)
+HALF_LOG_2_PI = 0.5 * math.log(2 * math.pi)
+
+
+class Distribution(nn.Module, ABC):
+    """A distribution over rows (..., k) of actions, given `width` outputs (..., width) of the networks.
+
+    `noise` numbers serve one row. `dtype` is that of actions.
+    """
+
+    width: int
+    noise: int
+    dtype: torch.dtype
+
+    @abstractmethod
+    def draw(self, noise: torch.Tensor, generator: torch.Generator) -> None:
+        """Fill `noise` (..., noise)."""
+
+    @abstractmethod
+    def choose(self, outputs: torch.Tensor, noise: torch.Tensor, out: torch.Tensor) -> None:
+        """Write into `out` (N, k) the actions that the noise (N, noise) picks."""
+
+    @abstractmethod
+    def mode(self, outputs: torch.Tensor) -> torch.Tensor:
+        """The likeliest actions (..., k)."""
+
+    @abstractmethod
+    def evaluate(self, outputs: torch.Tensor, actions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Log-probabilities of actions (..., k), and entropies, both (...)."""
+
+
+class Categorical(Distribution):
+    """One choice for each component, independent of the others; outputs are logits, side by side."""
+
+    dtype = torch.int64
+
+    def __init__(self, choices: tuple[int, ...]) -> None:
+        super().__init__()
+        self._choices = list(choices)
+        self.width = self.noise = sum(choices)
+
+    def draw(self, noise: torch.Tensor, generator: torch.Generator) -> None:
+        """Logarithms of draws from Exp(1)."""
+        noise.exponential_(generator=generator).log_()
+
+    def choose(self, outputs: torch.Tensor, noise: torch.Tensor, out: torch.Tensor) -> None:
+        """The largest of the logits, each less the logarithm of a draw from Exp(1), is distributed as their softmax."""
+        for component, scores in enumerate(torch.split(outputs - noise, self._choices, 1)):
+            torch.argmax(scores, 1, out=out[:, component])
+
+    def mode(self, outputs: torch.Tensor) -> torch.Tensor:
+        """The largest logits."""
+        return torch.stack([logits.argmax(-1) for logits in torch.split(outputs, self._choices, -1)], -1)
+
+    def evaluate(self, outputs: torch.Tensor, actions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Sums over the components."""
+        log_probs, entropies = [], []
+        for component, logits in enumerate(torch.split(outputs, self._choices, -1)):
+            log_policy = torch.log_softmax(logits, dim=-1)
+            log_probs.append(log_policy.gather(-1, actions[..., component, None]).squeeze(-1))
+            entropies.append(-(log_policy.exp() * log_policy).sum(-1))
+        return functools.reduce(operator.add, log_probs), functools.reduce(operator.add, entropies)
+
+
+class DiagonalGaussian(Distribution):
+    """Real numbers, independent of each other: outputs are their means.
+
+    `log_std` (k,), the logarithms of their standard deviations, is learned, and is the same for all observations.
+    """
+
+    dtype = torch.float32
+
+    def __init__(self, count: int, log_std: float = 0.0) -> None:
+        super().__init__()
+        self.width = self.noise = count
+        self.log_std = nn.Parameter(torch.full((count,), log_std))
+
+    def draw(self, noise: torch.Tensor, generator: torch.Generator) -> None:
+        """Standard normal numbers."""
+        noise.normal_(generator=generator)
+
+    def choose(self, outputs: torch.Tensor, noise: torch.Tensor, out: torch.Tensor) -> None:
+        """Means, and the noise by its scale."""
+        torch.addcmul(outputs, noise, self.log_std.exp(), out=out)
+
+    def mode(self, outputs: torch.Tensor) -> torch.Tensor:
+        """The means."""
+        return outputs
+
+    def evaluate(self, outputs: torch.Tensor, actions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Densities of actions as they were chosen: an environment may have clipped them."""
+        scaled = (actions - outputs) * torch.exp(-self.log_std)
+        log_probs = -(0.5 * scaled.square() + self.log_std + HALF_LOG_2_PI).sum(-1)
+        return log_probs, (self.log_std + HALF_LOG_2_PI_E).sum().expand_as(log_probs)
+
+
+def distribution_for(actions: Actions, log_std: float = 0.0) -> Distribution:
+    """The distribution that serves a task's actions; `log_std` is where that of real numbers begins."""
+    return Categorical(actions.choices) if actions.choices else DiagonalGaussian(actions.count, log_std)

@@ -1,0 +1,82 @@
+"""Atari frames by running statistics of each pixel, so that what moves stands out from what is always there.
+
+A pixel becomes (x - mean) / deviation, within FARTHEST of 0. The frames of a stack share the statistics. A frame that
+is all black becomes 0: the emulator fills a stack with those at the start of a game.
+
+The statistics are columns of the `moments` that go with the parameters (see `normalisation`). All is local.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from gala_mpi import _native
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.learning.envs.atari import is_atari
+from gala_mpi.learning.envs.spaces import Observations
+from gala_mpi.learning.policies.inputs import Inputs, as_buffer
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.policies.normalisation import RunningStatistics
+
+# In deviations. A ball is seldom at any one pixel, and would be far beyond.
+FARTHEST = 5.0
+# Of 255. Its square is added to each variance: a pixel that has never changed is not blown up when it does.
+LEAST_DEVIATION = 8.0
+
+
+def pixels_of(config: EnvironmentConfig, observations: Observations) -> int:
+    """The number of pixels that have statistics: those of one frame, or 0 if frames are not normalised."""
+    return math.prod(observations.shape[1:]) if config.normalise_frames and is_atari(config.env) else 0
+
+
+class NormalisedFrames(Inputs):
+    """Those of stacks of frames, bytes (N, 4, H, W), on a device. `moments` (3, H * W) may be changed by others."""
+
+    def __init__(
+        self,
+        observations: Observations,
+        moments: npt.NDArray[np.float64],
+        device: torch.device,
+        *,
+        as_numbers: bool = False,
+    ) -> None:
+        super().__init__(observations, as_numbers=as_numbers)
+        self._seen = RunningStatistics(moments)
+        # They stay where they are, as a CUDA graph needs it.
+        self._mean, self._factor = (torch.zeros(observations.shape[1:], device=device) for _ in range(2))
+        self._refresh()
+
+    def observe(self, observations: list[torch.Tensor]) -> None:
+        """Take in the newest frame of each stack, and go by the statistics as they are now until the next call."""
+        self._seen.update(torch.cat([group[:, -1] for group in observations]).flatten(1).cpu().numpy())
+        self._refresh()
+
+    def _refresh(self) -> None:
+        factor = (self._seen.deviation**2 + LEAST_DEVIATION**2) ** -0.5
+        for own, values in ((self._mean, self._seen.mean), (self._factor, factor)):
+            own.view(-1).copy_(torch.from_numpy(values.astype(np.float32)))
+
+    def of(self, observations: torch.Tensor) -> torch.Tensor:
+        """Those of observations (N, 4, H, W), in float32."""
+        frames = observations.float()
+        shown = frames.amax((2, 3), keepdim=True).clamp(max=1)
+        frames = ((frames - self._mean) * self._factor).clamp(-FARTHEST, FARTHEST) * shown
+        return frames.flatten(1) if self._as_numbers else frames
+
+    def write(self, observations: torch.Tensor, inputs: torch.Tensor) -> None:
+        """The same into `inputs`, in one pass where it can be."""
+        if self._as_numbers or observations.device.type != "cpu":
+            inputs.copy_(self.of(observations))
+        else:
+            by = self._mean.numpy(), self._factor.numpy(), FARTHEST
+            _native.normalise_frames(observations.numpy(), as_buffer(inputs), *by)
+
+
+def normalise_frames(policy: Policy, observations: Observations, moments: npt.NDArray[np.float64]) -> None:
+    """Give a policy normalised frames as its inputs, on its device and in the shape that it takes."""
+    device, as_numbers = next(policy.parameters()).device, len(policy.inputs.shape) == 1
+    policy.inputs = NormalisedFrames(observations, moments, device, as_numbers=as_numbers)

@@ -1,0 +1,66 @@
+"""Inputs: what a policy's networks work on, made of observations as simulators give them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy.typing as npt
+import torch
+
+from gala_mpi import _native
+from gala_mpi.learning.envs.spaces import Observations
+
+BYTES = 255.0
+
+
+def as_buffer(images: torch.Tensor) -> npt.NDArray[Any]:
+    """Images (N, C, H, W) with channels last, as a kernel writes them: (N, H, W, C)."""
+    # NumPy has no bfloat16: its bits go as integers.
+    return (images.view(torch.uint16) if images.dtype == torch.bfloat16 else images).permute(0, 2, 3, 1).numpy()
+
+
+class Inputs:
+    """One image as (C, H, W) in memory with channels last, scaled to about 1; all else as one row of numbers.
+
+    `shape` is that of one of them. as_numbers: an image as a row too.
+    """
+
+    def __init__(self, observations: Observations, *, as_numbers: bool = False) -> None:
+        self.parts = observations.parts
+        self._image = self.parts[0] if observations.plain and self.parts[0].sides is not None else None
+        self._as_numbers = as_numbers or self._image is None
+        if self._as_numbers or self._image is None:
+            self.shape: tuple[int, ...] = (sum(part.size for part in self.parts),)
+        else:
+            self.shape = self._image.channels_first
+
+    def make(self, rows: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+        """Room for the inputs of so many observations, in float32 or bfloat16. It is not cleared."""
+        layout = torch.contiguous_format if self._as_numbers else torch.channels_last
+        return torch.empty(rows, *self.shape, dtype=dtype, device=device, memory_format=layout)
+
+    def observe(self, observations: list[torch.Tensor]) -> None:
+        """Be told what each group of simulators shows as a rollout begins. These inputs do not depend on it."""
+
+    def of(self, observations: torch.Tensor) -> torch.Tensor:
+        """Those of observations (N, ...), in float32."""
+        if self._image is None:
+            return observations.flatten(1).to(torch.float32)
+        frames = self._image.frames(observations)
+        return frames.flatten(1) if self._as_numbers else frames
+
+    def write(self, observations: torch.Tensor, inputs: torch.Tensor) -> None:
+        """The same into `inputs`, in one pass where it can be."""
+        image = self._image
+        if image is None:
+            inputs.copy_(observations.flatten(1))
+        elif (
+            not self._as_numbers
+            and image.is_channels_first
+            and image.scale == BYTES
+            and observations.dtype == torch.uint8
+            and observations.device.type == "cpu"
+        ):
+            _native.scale_frames(observations.view(-1, *self.shape).numpy(), as_buffer(inputs))
+        else:
+            inputs.copy_(self.of(observations))

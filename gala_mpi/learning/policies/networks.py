@@ -1,0 +1,138 @@
+"""Policies: from observations to what a distribution of actions needs, and the state's value.
+
+    observations -> inputs -> body -> core, if there is one -> heads -> outputs and value
+
+The heads are orthogonal, of gain 0.01 at the outputs and 1 at the value. See `bodies` for what lies below.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from itertools import chain
+
+import numpy as np
+import torch
+from torch import nn
+
+from gala_mpi.config import PolicyConfig
+from gala_mpi.errors import ConfigError
+from gala_mpi.learning.envs.spaces import Actions, Observations
+from gala_mpi.learning.policies.bodies import MLP, SideBySide, convolutions, dense, draw, fitting
+from gala_mpi.learning.policies.distributions import Distribution, distribution_for
+from gala_mpi.learning.policies.inputs import Inputs
+from gala_mpi.learning.policies.recurrence import Core
+from gala_mpi.learning.policies.user_module import is_user_module, make_user_module
+
+
+def drawn_by(seed: int) -> torch.Generator:
+    """The stream that a run's parameters are drawn from: the same on all ranks, and when its policy is made again."""
+    return torch.Generator().manual_seed(int(np.random.SeedSequence([seed]).generate_state(1)[0]))
+
+
+class Policy(nn.Module):
+    """What acts and is learned.
+
+    The outputs of `heads`, which all work on the same features, stand side by side: those of the distribution, and last
+    the value.
+    """
+
+    def __init__(
+        self,
+        inputs: Inputs,
+        body: Sequence[nn.Module],
+        heads: Sequence[Sequence[nn.Module]],
+        distribution: Distribution,
+        core: Core | None = None,
+    ) -> None:
+        super().__init__()
+        self.inputs = inputs
+        self.body = nn.Sequential(*body)
+        self.core = core
+        self.heads = nn.ModuleList(nn.Sequential(*head) for head in heads)
+        self.distribution = distribution
+        self.state_size = 0 if core is None else core.state_size
+        """Numbers that it remembers of a game."""
+
+    @property
+    def chains(self) -> list[list[nn.Module]]:
+        """The layers from the inputs to the outputs of each head, where there is no core."""
+        return [[*chain(self.body, head)] for head in self.heads]  # type: ignore[arg-type]
+
+    def forward(self, observations: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Outputs (N, width) and values (N,) of observations (N, ...) with which games begin, if it has a core."""
+        # Not len: an exported policy takes any number.
+        state = torch.zeros(observations.shape[0], self.state_size, device=observations.device)
+        return self.step(observations, state)[:2]
+
+    def step(self, observations: torch.Tensor, state: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Outputs, values and new states, of observations (N, ...) and of states (N, state_size) of their games."""
+        features, state = self.remember(self.body(self.inputs.of(observations)), state)
+        return (*self.judge(features), state)
+
+    def remember(self, features: torch.Tensor, state: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """What the core makes of features (N, F) and of states (N, state_size) of games; without one, the same."""
+        return (features, state) if self.core is None else self.core(features, state)
+
+    def judge(self, features: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Outputs and values of features (N, F), as the body or the core gives them."""
+        out = torch.cat([head(features) for head in self.heads], 1)
+        return out[:, :-1], out[:, -1]
+
+
+def make_policy(
+    config: PolicyConfig, observations: Observations, actions: Actions, generator: torch.Generator
+) -> Policy:
+    """The policy that the configuration describes for a task, drawn from `generator`. Raises ConfigError."""
+    observations = observations.with_image_scale(config.image_scale)
+    inputs = Inputs(observations, as_numbers=config.network == MLP)
+    distribution = distribution_for(actions, config.initial_log_std)
+    body, features = _body(config, observations, inputs, generator)
+    core = None
+    if config.core != "none":
+        core = Core(config.core, features, config.core_size, generator)
+        features = core.size
+    if body or core is not None:
+        # One matrix product serves both heads; the last row is the value's.
+        head = draw(nn.Linear(features, distribution.width + 1), 1.0, generator)
+        with torch.no_grad():
+            nn.init.orthogonal_(head.get_parameter("weight")[: distribution.width], 0.01, generator)
+        return Policy(inputs, body, [[head]], distribution, core)
+    # Two networks that share nothing: values of hundreds would drown the policy's gradient in a shared body.
+    heads = []
+    for outputs, gain in ((distribution.width, 0.01), (1, 1.0)):
+        hidden = [*dense(features, config.hidden, config.activation, generator)]
+        heads.append([*hidden, draw(nn.Linear(config.hidden[-1], outputs), gain, generator)])
+    return Policy(inputs, [], heads, distribution)
+
+
+def unused_settings(config: PolicyConfig, policy: Policy) -> list[str]:
+    """Options for hidden layers that are not the default, though the policy is a built-in network of convolutions."""
+    if len(policy.inputs.shape) != 3 or is_user_module(config.network):
+        return []
+    return [f"--{name}" for name in ("hidden", "activation") if getattr(config, name) != getattr(PolicyConfig, name)]
+
+
+def _body(
+    config: PolicyConfig, observations: Observations, inputs: Inputs, generator: torch.Generator
+) -> tuple[list[nn.Module], int]:
+    """Its layers and the features that they give; none for flat observations without a core: heads serve those."""
+    name, shape = config.network, inputs.shape
+    if is_user_module(name):
+        return make_user_module(name, observations.space, shape, generator)
+    mixed = not observations.plain and any(part.sides is not None for part in observations.parts)
+    if len(shape) == 1 and not mixed and name not in ("auto", MLP):
+        raise ConfigError("network", name, f"auto or {MLP} for an environment without images")
+    first: list[nn.Module] = []
+    width = math.prod(shape)
+    try:
+        if len(shape) == 3:
+            return convolutions(fitting(shape) if name == "auto" else name, shape, generator)
+        if mixed:
+            parts = SideBySide(observations.parts, name, generator)
+            first, width = [parts], parts.width
+    except ValueError as error:
+        raise ConfigError("network", name, str(error)) from error
+    if not first and config.core == "none":
+        return [], width
+    return [*first, *dense(width, config.hidden, config.activation, generator)], config.hidden[-1]

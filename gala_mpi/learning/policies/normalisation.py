@@ -1,0 +1,242 @@
+"""What a policy sees and learns from in place of raw observations and rewards: both by running statistics.
+
+Of an observation each value becomes (x - mean) / deviation; images stay as they are. Rewards are divided by the
+deviation of the discounted return so far, which begins anew with each episode; their mean stays, as it says what is
+worth doing.
+
+All statistics of a rank are one array, `moments` (3, n), float64: the count, the mean and M2, the sum of squared
+distances to the mean, of n values. They belong to the weights that were learned with them. So an exchange takes that
+array along with the parameters, and merges it by the same weights, in place (`gossip.moments`). Nothing that follows
+from it is kept here. Its last columns may be those of `frames`, then those of `centring`. All is local.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from gala_mpi import _native
+from gala_mpi.config import LearnerConfig
+from gala_mpi.errors import ConfigError
+from gala_mpi.learning.envs.environments import Episode, Simulators, Step
+from gala_mpi.learning.envs.spaces import Observations
+from gala_mpi.learning.policies.inputs import Inputs
+
+Array = npt.NDArray[Any]
+
+# In deviations: what is farther out is as good as that.
+FARTHEST = 10.0
+# A variance, added to each: what hardly varies is not blown up.
+LEAST_VARIANCE = 1e-8
+# The relative floor is this share of the squared mean, where that is less: rounding errors of a constant stay small.
+RELATIVE_VARIANCE = 1e-12
+# Of a value that has always been zero. Its inverse root fits float32 with room to spare.
+VARIANCE_OF_ZERO = 1e-50
+
+
+class RunningStatistics:
+    """Count, mean and M2 of n values over all rows so far, in `moments` (3, n), which others may change as well."""
+
+    def __init__(self, moments: npt.NDArray[np.float64], floor: str = "absolute") -> None:
+        self._count, self.mean, self._squares = moments
+        least = VARIANCE_OF_ZERO if floor == "relative" else LEAST_VARIANCE
+        self._floor = RELATIVE_VARIANCE, least, LEAST_VARIANCE
+
+    @property
+    def deviation(self) -> npt.NDArray[np.float64]:
+        """The square root of the variances, (n,), above 0."""
+        found = np.empty(len(self.mean))
+        _native.deviations(self._count, self.mean, self._squares, found, self._floor)
+        return found
+
+    def update(self, rows: Array) -> None:
+        """Take in rows (N, n) of finite values.
+
+        By the parallel form of Chan, Golub and LeVeque (1979), but from distances to the mean until now rather than to
+        the rows' own: that is one pass less. Sums do not cancel, as that mean is one of as many rows.
+        """
+        _native.update_moments(np.ascontiguousarray(rows, np.float64), self._count, self.mean, self._squares)
+
+
+def _clipped(values: Array) -> Array:
+    """Within FARTHEST of 0, in place. On small arrays np.clip spends most of its time in Python."""
+    np.minimum(np.maximum(values, -FARTHEST, out=values), FARTHEST, out=values)
+    return values
+
+
+class Normaliser:
+    """Normalises what a rank's simulators give; where `observations` or `rewards` is False those stay as they are.
+
+    shape: of one observation. gamma: the discount of returns. columns: those of a flat observation that are normalised,
+    if not all. further: columns of `moments`, behind its own, that others keep. floor: as --variance-floor.
+    """
+
+    def __init__(
+        self,
+        simulators: int,
+        shape: tuple[int, ...],
+        gamma: float,
+        *,
+        observations: bool,
+        rewards: bool,
+        columns: Array | None = None,
+        further: int = 0,
+        floor: str = "absolute",
+    ) -> None:
+        self._size = math.prod(shape)
+        self._columns = slice(None) if columns is None or len(columns) == self._size else columns
+        width = len(np.arange(self._size)[self._columns]) if observations else 0
+        self.moments = np.zeros((3, width + rewards + further))
+        """Of each value of an observation, then of the return. The exchange's, too."""
+        self._gamma, self._returns = gamma, np.zeros(simulators)
+        self._seen = RunningStatistics(self.moments[:, :width], floor) if observations else None
+        self._earned = RunningStatistics(self.moments[:, width : width + 1], floor) if rewards else None
+
+    def observe(self, observations: Array) -> Array:
+        """Take in what the simulators show, (N, *shape), and give it as the policy is to see it."""
+        if self._seen is not None:
+            self._seen.update(observations.reshape(-1, self._size)[:, self._columns])
+        return self.normalise(observations)
+
+    def normalise(self, observations: Array) -> Array:
+        """The same without taking it in, for any number of observations: final ones, say. float32."""
+        if self._seen is None:
+            return observations
+        rows = observations.reshape(-1, self._size)
+        numbers = (rows[:, self._columns] - self._seen.mean).astype(np.float32)
+        numbers *= (1 / self._seen.deviation).astype(np.float32)
+        found = rows.astype(np.float32)
+        found[:, self._columns] = _clipped(numbers)
+        return found.reshape(observations.shape)
+
+    def scale(self, rewards: Array, over: npt.NDArray[np.bool_], rows: slice = slice(None)) -> Array:
+        """The rewards of a step of simulators `rows` as they are to be learned from, float32.
+
+        `over`, as long as they are, says whether an episode ends.
+        """
+        if self._earned is None:
+            return rewards
+        returns = self._returns[rows]
+        returns *= self._gamma
+        returns += rewards
+        self._earned.update(returns[:, None])
+        returns[over] = 0.0
+        return _clipped(rewards / self._earned.deviation).astype(np.float32)
+
+    def state(self) -> dict[str, npt.NDArray[np.float64]]:
+        """What the next step depends on, by names."""
+        return {"moments": self.moments.copy(), "returns": self._returns.copy()}
+
+    def restore(self, state: Mapping[str, Array]) -> None:
+        """Take over what `state` gave; returns so far begin anew if they are missing, or those of other simulators.
+
+        Raises ValueError, and changes nothing, if the statistics are none, or those of other values.
+        """
+        moments, returns = state.get("moments"), state.get("returns")
+        if moments is None or moments.dtype != np.float64 or moments.shape != self.moments.shape:
+            found = "missing" if moments is None else f"{moments.dtype} {moments.shape}"
+            raise ValueError(f"moments: {found}; expected float64 {self.moments.shape}")
+        if not np.isfinite(moments).all() or (moments[::2] < 0).any():
+            raise ValueError("moments: expected finite numbers, and no count and no M2 below 0")
+        self.moments[:] = moments
+        goes_on = returns is not None and returns.shape == self._returns.shape and bool(np.isfinite(returns).all())
+        self._returns[:] = returns if goes_on else 0.0
+
+
+class NormalisedSimulators(Simulators):
+    """Others, as a policy is to see them and to learn from. What is recorded of their games stays as it is."""
+
+    def __init__(self, simulators: Simulators, normaliser: Normaliser) -> None:
+        self._simulators, self.normaliser = simulators, normaliser
+        self.groups, self.count = simulators.groups, simulators.count
+        self.observations, self.actions = simulators.observations, simulators.actions
+
+    def reset(self, seed: int) -> Array:
+        """Normalised observations (N, ...)."""
+        return self.normaliser.observe(self._simulators.reset(seed))
+
+    def step(self, actions: Array, group: int = 0) -> Step:
+        """Observations, final ones and rewards are normalised."""
+        step, normaliser = self._simulators.step(actions, group), self.normaliser
+        final = None if step.final_observations is None else normaliser.normalise(step.final_observations)
+        return dataclasses.replace(
+            step,
+            observations=normaliser.observe(step.observations),
+            final_observations=final,
+            rewards=normaliser.scale(step.rewards, step.terminated | step.truncated, self.rows(group)),
+        )
+
+    def state(self) -> dict[str, Array] | None:
+        """With the returns so far. Not the statistics: they go with the parameters."""
+        state = self._simulators.state()
+        return None if state is None else state | {"discounted": self.normaliser.state()["returns"]}
+
+    def restore(self, state: Mapping[str, Array]) -> None:
+        """Take over what `state` gave. Raises ValueError if it is that of other simulators."""
+        self._simulators.restore({name: values for name, values in state.items() if name != "discounted"})
+        statistics = {"moments": self.normaliser.moments.copy(), "returns": state.get("discounted")}
+        self.normaliser.restore({name: values for name, values in statistics.items() if values is not None})
+
+    @property
+    def under_way(self) -> list[Episode]:
+        """The games that are played now, as far as they are."""
+        return self._simulators.under_way
+
+    def close(self) -> None:
+        """Free the simulators."""
+        self._simulators.close()
+        self.groups = ()
+
+
+class NormalisedInputs(Inputs):
+    """Those of a policy that plays and does not learn: it normalises what it sees by itself, as `Normaliser` did."""
+
+    def __init__(self, observations: Observations, moments: npt.NDArray[np.float64], floor: str = "absolute") -> None:
+        super().__init__(observations)
+        columns, size = observations.numbers, math.prod(observations.shape)
+        # Of the return there may be statistics as well.
+        seen = RunningStatistics(moments[:, : len(columns)], floor)
+        mean, factor, farthest = np.zeros(size), np.ones(size, np.float32), np.full(size, np.inf, np.float32)
+        mean[columns], factor[columns], farthest[columns] = seen.mean, 1 / seen.deviation, FARTHEST
+        self._mean, self._factor, self._farthest = map(torch.from_numpy, (mean, factor, farthest))
+
+    def of(self, observations: torch.Tensor) -> torch.Tensor:
+        """Those of observations (N, ...) as the environment gives them, in float32."""
+        apart = (observations.flatten(1).to(torch.float64) - self._mean).to(torch.float32)
+        return torch.clamp(apart * self._factor, -self._farthest, self._farthest)
+
+
+def normalised(simulators: Simulators, config: LearnerConfig, further: int = 0) -> Simulators:
+    """The simulators, normalised as the configuration asks for; their moments have `further` columns for others.
+
+    Raises ConfigError if observations are to be normalised, and all they show is images.
+    """
+    observations, rewards = config.normalise_observations, config.normalise_rewards
+    shape, columns = simulators.observations.shape, simulators.observations.numbers
+    if observations and not len(columns):
+        remedy = "leave it out, and scale them with --image-scale (Atari: --normalise-frames)"
+        raise ConfigError.because("normalise_observations", f"the environment shows only images; {remedy}")
+    if not (observations or rewards or further):
+        return simulators
+    made = Normaliser(
+        simulators.count,
+        shape,
+        config.gamma,
+        observations=observations,
+        rewards=rewards,
+        columns=columns,
+        further=further,
+        floor=config.variance_floor,
+    )
+    return NormalisedSimulators(simulators, made)
+
+
+def moments_of(simulators: Simulators) -> npt.NDArray[np.float64]:
+    """The statistics that go with the parameters (3, n); n is 0 where nothing is normalised."""
+    return simulators.normaliser.moments if isinstance(simulators, NormalisedSimulators) else np.zeros((3, 0))

@@ -1,0 +1,1 @@
+"""Collecting rollouts, and the forward and backward passes over them."""

@@ -1,0 +1,342 @@
+"""Rollouts: T steps of N simulators, with what a learner needs of the policy's passes."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from gala_mpi.learning.envs.environments import Episode, Simulators
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.rollout.fused import Array, Fused, Kernels
+from gala_mpi.learning.rollout.recomputation import Recomputation
+from gala_mpi.learning.rollout.staging import OnCpu, OnGpu, Staging
+from gala_mpi.learning.rollout.tape import Tape, serves
+from gala_mpi.learning.rollout.transitions import Transitions
+from gala_mpi.stopwatch import Stopwatch
+
+COLUMNS = {"rewards": torch.float32, "terminated": torch.bool, "truncated": torch.bool, "valid": torch.bool}
+
+
+@dataclass
+class Rollout:
+    """T steps of N simulators; tensors are (T, N), and the collector's own: the next rollout overwrites them.
+
+    `evaluate` gives log-probabilities of the actions, values and entropies, with gradients, at the parameters as they
+    are: of some rows of all T * N, in their shape, or of all. `log_probs`, `values` and `entropies` are those of all;
+    it is called when one of them is first asked for, which raises RuntimeError after the next rollout. `taken` gives
+    log-probabilities and values as they were in the rollout. `split` deals out all rows, in an order that is drawn, to
+    so many parts of about equal size. `truncated_values` holds the value of the final observation where an episode was
+    truncated, 0 elsewhere; `last_values` (N,) that of the observation after the last step. `dead_units` gives the share
+    of hidden units that were 0 throughout; NaN where that is not known. `layer_inputs` has what each layer was given in
+    the first step, if a tape has kept it. On the fused path `kernels` compute gradients from `arrays`: the policy's
+    inputs, the actions and their log-probabilities.
+    """
+
+    evaluate: Callable[[torch.Tensor | None], tuple[torch.Tensor, torch.Tensor, torch.Tensor]]
+    taken: Callable[[], tuple[torch.Tensor, torch.Tensor]]
+    split: Callable[[int], Iterator[torch.Tensor]]
+    is_last: Callable[[], bool]
+    rewards: torch.Tensor
+    terminated: torch.Tensor
+    truncated: torch.Tensor
+    valid: torch.Tensor
+    truncated_values: torch.Tensor
+    last_values: torch.Tensor
+    episodes: list[Episode]
+    dead_units: Callable[[], torch.Tensor] = lambda: torch.tensor(torch.nan)
+    layer_inputs: Mapping[torch.nn.Module, torch.Tensor] = field(default_factory=dict)
+    kernels: Kernels | None = None
+    arrays: tuple[Array, ...] = ()
+
+    def check(self) -> None:
+        """Raise RuntimeError if another rollout has been taken since."""
+        if not self.is_last():
+            raise RuntimeError("another rollout has been taken since: what this one gave is overwritten")
+
+    @cached_property
+    def _evaluated(self) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        self.check()
+        return self.evaluate(None)
+
+    @cached_property
+    def log_probs(self) -> torch.Tensor:
+        """Log-probabilities of the actions."""
+        return self._evaluated[0]
+
+    @cached_property
+    def values(self) -> torch.Tensor:
+        """Values of the observations."""
+        return self._evaluated[1]
+
+    @cached_property
+    def entropies(self) -> torch.Tensor:
+        """Entropies of the policy."""
+        return self._evaluated[2]
+
+
+def _within_its_words(stream: torch.Tensor) -> bool:
+    """Whether a CPU generator of this state reads its own words only: torch takes one that would read beyond.
+
+    After the seed come how many of its 624 words are left (int32), whether it is seeded (int32), and which is next
+    (int64): both always make 625, but for 1 and 0 of a new one.
+    """
+    if stream.dtype != torch.uint8 or stream.ndim != 1 or len(stream) < 24:
+        return False
+    left, following = int(stream[8:12].view(torch.int32)), int(stream[16:24].view(torch.int64))
+    return (left, following) == (1, 0) or (left + following == 625 and 1 <= following <= 624)
+
+
+def make_passes(
+    policy: Policy, steps: int, observations: torch.Tensor, dtype: torch.dtype, groups: int = 1, *, several: bool
+) -> Tape | Recomputation:
+    """What computes a policy's passes over rollouts of observations like these (N, ...); the rest as `Collector`."""
+    count = len(observations)
+    if serves(policy) and not several:
+        return Tape(policy, steps, count, dtype, groups)
+    return Recomputation(policy, steps, count, observations.shape[1:], observations.dtype, dtype, groups)
+
+
+class Collector:
+    """Steps a rank's simulators with its policy. The simulators go on where the last rollout ended.
+
+    Where they are in G groups, each step has G turns: turn t is step t // G of group t % G. A group's next actions are
+    chosen as soon as it has stepped, and a GPU does that while the other groups step. In memory, and so for a learner,
+    the turns of a step lie side by side, as if all simulators had stepped at once.
+
+    several: whether a learner evaluates a rollout several times, or parts of it: a tape serves one whole pass alone.
+    kernels: those of the fused path, if it is to be taken.
+    """
+
+    def __init__(
+        self,
+        simulators: Simulators,
+        policy: Policy,
+        steps: int,
+        seed: int,
+        generator: torch.Generator,
+        stopwatch: Stopwatch | None = None,
+        dtype: torch.dtype = torch.float32,
+        *,
+        several: bool = False,
+        kernels: Kernels | None = None,
+    ) -> None:
+        self._simulators, self._policy, self._steps = simulators, policy, steps
+        self._stopwatch = stopwatch or Stopwatch()
+        self._generator = generator
+        self._device = next(policy.parameters()).device
+        self._groups = len(simulators.groups)
+        observations = simulators.reset(seed)
+        # An environment may have changed it, and all buffers below are float32.
+        torch.set_default_dtype(torch.float32)
+        self.kernels, self.distribution = kernels, policy.distribution
+        self.on_progress: Callable[[], None] = lambda: None
+        """Called before each turn. What it raises ends the rollout, and the collector with it."""
+        self.after_step: Callable[[int], None] | None = None
+        """Called within a rollout with the number of steps taken, once the next actions are chosen. It may learn."""
+        distribution, width = policy.distribution, simulators.actions.count
+        turns = steps * self._groups, simulators.count // self._groups
+        self._actions = torch.zeros(steps, simulators.count, width, dtype=distribution.dtype, device=self._device)
+        self._chosen = self._actions.view(*turns, width)
+        self._noise = torch.zeros(*turns, distribution.noise, device=self._device)
+        self._log_probs = torch.zeros(turns, device=self._device)
+        if kernels is None:
+            shown = torch.from_numpy(observations)
+            self.passes = make_passes(policy, steps, shown, dtype, self._groups, several=several)
+        else:
+            self.passes = Fused(policy, kernels, self._groups, self._noise, self._chosen, self._log_probs)
+        self._on_host = {name: torch.zeros(turns, dtype=dtype).numpy() for name, dtype in COLUMNS.items()}
+        self._truncated_values = torch.zeros(turns, device=self._device)
+        self._columns = {
+            name: torch.zeros(steps, simulators.count, dtype=dtype, device=self._device)
+            for name, dtype in COLUMNS.items()
+        }
+        if self._device.type == "cpu":
+            self._staging: Staging = OnCpu(self._chosen)
+        else:
+            # A graph for each turn: too many for the long rollouts of those that go over them again.
+            self._staging = OnGpu(self._chosen, graphs=isinstance(self.passes, Tape))
+        self._rollouts, self._within_rollout = 0, False
+        self._observations = self._show_all(observations)
+
+    def forget(self) -> None:
+        """Forget what a policy remembers of its games, as after parameters that were not finite."""
+        self.passes.memory.zero_()
+
+    @property
+    def way(self) -> str:
+        """How gradients are found: by the tape, by recomputation or by fused kernels."""
+        return "fused kernels" if self.kernels else type(self.passes).__name__.lower()
+
+    def state(self) -> dict[str, npt.NDArray[Any]]:
+        """What the next rollout depends on, by names; the simulators' part only if they can be saved."""
+        found = {"actions.stream": self._generator.get_state().numpy()}
+        # After an error in a rollout some simulators are ahead of others, and one may be broken.
+        if not self._within_rollout and (simulators := self._simulators.state()) is not None:
+            found["observations"] = torch.cat(self._observations).cpu().numpy()
+            if self.passes.memory.numel():
+                found["memory"] = self.passes.memory.cpu().numpy()
+            found |= {f"simulators.{name}": values for name, values in simulators.items()}
+        return found
+
+    def restore(self, state: Mapping[str, npt.NDArray[Any]]) -> bool:
+        """Take over what `state` gave; whether the simulators go on too, or stay as they began."""
+        with contextlib.suppress(KeyError, RuntimeError, TypeError):
+            # Another device's streams are of another kind.
+            stream = torch.from_numpy(state["actions.stream"])
+            if self._device.type != "cpu" or _within_its_words(stream):
+                self._generator.set_state(stream)
+        prefix = "simulators."
+        saved = {name.removeprefix(prefix): values for name, values in state.items() if name.startswith(prefix)}
+        shown = state.get("observations")
+        now = torch.cat(self._observations)
+        if shown is None or shown.shape != now.shape or torch.from_numpy(shown).dtype != now.dtype:
+            return False
+        memory = torch.from_numpy(state.get("memory", np.zeros((len(now), 0), np.float32)))
+        remembered = self.passes.memory
+        if memory.shape != remembered.shape or memory.dtype != remembered.dtype:
+            return False
+        if not np.isfinite(shown).all() or not memory.isfinite().all():
+            return False
+        try:
+            self._simulators.restore(saved)
+        except ValueError:
+            return False
+        self._observations = self._show_all(shown)
+        remembered.copy_(memory)
+        return True
+
+    def _upload(self, array: object) -> torch.Tensor:
+        return torch.from_numpy(np.asarray(array)).to(self._device)
+
+    def _show_all(self, observations: npt.NDArray[Any]) -> list[torch.Tensor]:
+        """What each group shows, of the observations of all."""
+        return [self._staging.up(observations[self._simulators.rows(group)], group) for group in range(self._groups)]
+
+    def collect(self) -> Rollout:
+        """Take T steps in every simulator."""
+        self._within_rollout = True
+        self._rollouts += 1
+        number = self._rollouts
+        self.passes.begin()
+        self._policy.inputs.observe(self._observations)
+        self._truncated_values.zero_()
+        episodes: list[Episode] = []
+        lap = self._stopwatch.lap
+        self._policy.distribution.draw(self._noise, self._generator)
+        lap("sampling")
+        for group in range(self._groups):
+            self._act(group)
+        lap("forward")
+        for turn in range(len(self._chosen)):
+            group, following = turn % self._groups, turn + self._groups
+            self.on_progress()
+            actions = self._staging.down(turn)
+            lap("sampling")
+            step = self._simulators.step(actions, group)
+            lap("emulator")
+            for name, column in self._on_host.items():
+                column[turn] = getattr(step, name)
+            if step.final_observations is not None:
+                cut = self._upload(step.truncated)
+                values = self.passes.value(following, cut, self._upload(step.final_observations))
+                self._truncated_values[turn, cut] = values
+                lap("forward")
+            # Chains of layers remember no game.
+            if self._policy.state_size and isinstance(self.passes, Recomputation) and step.over.any():
+                self.passes.restart(following, self._upload(step.over))
+            episodes += step.episodes
+            self._observations[group] = self._staging.up(step.observations, group)
+            lap("transfer")
+            self._act(following)
+            lap("forward")
+            if self.after_step is not None and group == self._groups - 1:
+                self.after_step(following // self._groups)
+        self._within_rollout = False
+        arrays = self.passes.finish() if isinstance(self.passes, Fused) else ()
+        lap("forward")
+        for name, column in self._on_host.items():
+            self._columns[name].copy_(torch.from_numpy(column.reshape(self._steps, -1)))
+        lap("sampling")
+        return Rollout(
+            evaluate=self._evaluate,
+            taken=self._taken,
+            split=self._split,
+            is_last=lambda: self._rollouts == number,
+            **self._columns,
+            truncated_values=self._truncated_values.view(self._steps, -1),
+            last_values=self.passes.last_values,
+            episodes=episodes,
+            dead_units=self.passes.dead_units,
+            layer_inputs=self.passes.layer_inputs if isinstance(self.passes, Tape) else {},
+            kernels=self.kernels,
+            arrays=arrays,
+        )
+
+    def transitions(self, begin: int, end: int) -> Transitions:
+        """Steps that the current rollout has taken, as views. Needs `several`."""
+        assert isinstance(self.passes, Recomputation)
+        observations, states, begins = (tensor[begin : end + 1] for tensor in self.passes.seen)
+        log_probs = self._taken()[0] if self.after_step is None else self._log_probs.view(self._steps, -1)
+        return Transitions(
+            observations,
+            states,
+            begins,
+            self._actions[begin:end],
+            log_probs[begin:end],
+            **{name: self._upload(rows.reshape(self._steps, -1)[begin:end]) for name, rows in self._on_host.items()},
+            truncated_values=self._truncated_values.view(self._steps, -1)[begin:end],
+        )
+
+    def shuffled(self, count: int) -> torch.Tensor:
+        """The numbers below `count` in a random order, from the stream that a checkpoint holds."""
+        return torch.randperm(count, generator=self._generator, device=self._device)
+
+    def _act(self, turn: int) -> None:
+        """Have the policy see what the group of this turn shows, and choose its actions unless the rollout is over."""
+        if isinstance(self.passes, Fused):
+            self.passes.act(turn, self._observations[turn % self._groups])
+        else:
+            self._staging.work(turn, partial(self._choose, turn))
+
+    @torch.no_grad()
+    def _choose(self, turn: int) -> None:
+        outputs, _ = self.passes.forward(turn, self._observations[turn % self._groups])
+        if turn < len(self._chosen):
+            self._policy.distribution.choose(outputs, self._noise[turn], self._chosen[turn])
+            if self.after_step is not None:
+                # Later the distribution's own parameters will have changed.
+                self._log_probs[turn] = self.distribution.evaluate(outputs, self._chosen[turn])[0]
+
+    def _evaluate(self, rows: torch.Tensor | None) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Log-probabilities of the actions, values, and entropies, of the last rollout."""
+        if isinstance(self.passes, Tape):
+            assert rows is None, "a tape serves one whole pass"
+            outputs, values = self.passes.replay()
+        else:
+            outputs, values = self.passes.replay(rows)
+        actions = self._actions if rows is None else self._actions.flatten(0, 1)[rows]
+        log_probs, entropies = self._policy.distribution.evaluate(outputs, actions)
+        return log_probs, values, entropies
+
+    @torch.no_grad()
+    def _taken(self) -> tuple[torch.Tensor, torch.Tensor]:
+        outputs, values = self.passes.taken()
+        if self.kernels is not None:
+            return self._log_probs.view(self._steps, -1), values
+        return self._policy.distribution.evaluate(outputs, self._actions)[0], values
+
+    def _split(self, parts: int) -> Iterator[torch.Tensor]:
+        """Rows (n,); if the policy remembers its games those of whole simulators, (T, n)."""
+        steps, count = self._steps, self._simulators.count
+        together = self._policy.core is not None
+        order = self.shuffled(count if together else steps * count)
+        for part in order.tensor_split(parts):
+            if len(part):
+                yield torch.arange(steps, device=self._device)[:, None] * count + part if together else part

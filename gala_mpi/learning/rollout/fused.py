@@ -1,0 +1,125 @@
+"""The fused path of the built-in dense policy on a CPU: acting, or loss and backward pass, in one call of a C kernel.
+
+On small networks torch spends far longer dispatching operations than computing them. Autograd remains the general path
+and the reference of the tests. All calls are local.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import nn
+
+from gala_mpi import _native
+from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.rollout.recomputation import Recomputation
+
+Array = npt.NDArray[Any]
+TERMS = ("policy_loss", "value_loss", "entropy", "policy_divergence", "clip_fraction")
+# The clip range that selects A2C's loss.
+UNCLIPPED = -1.0
+# Larger networks are bound by matrix products, which torch's BLAS blocks for the caches.
+MOST_PARAMETERS = 300_000
+
+
+def can_fuse(policy: Policy, flat: FlatParameters) -> bool:
+    """Whether the policy is a small pair of multilayer perceptrons on a CPU."""
+    return len(policy.heads) == 2 and flat.data.is_cpu and flat.size <= MOST_PARAMETERS
+
+
+class Kernels:
+    """The kernels on the live parameters and gradient of a policy that `can_fuse`.
+
+    `choices` has the options of each component of an action, and is empty for Gaussian actions.
+    """
+
+    def __init__(self, policy: Policy, flat: FlatParameters, choices: tuple[int, ...]) -> None:
+        layers = [
+            (layer.weight.storage_offset(), layer.bias.storage_offset(), layer.in_features, layer.out_features)
+            for layer in policy.heads.modules()
+            if isinstance(layer, nn.Linear)
+        ]
+        relu = isinstance(policy.chains[0][1], nn.ReLU)
+        log_std = 0 if choices else int(policy.distribution.get_parameter("log_std").storage_offset())
+        table = np.array(layers, np.int64).reshape(2, -1, 4)
+        self.network = flat.data.numpy(), table, relu, np.array(choices, np.int64), log_std
+        self._grad = flat.grad.numpy()
+
+    def values(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Values (...) of float32 inputs (..., features)."""
+        values = np.empty(inputs.shape[:-1], np.float32)
+        _native.dense_values(self.network, inputs.contiguous().numpy(), values)
+        return torch.from_numpy(values)
+
+    def gradient(self, batch: list[Array], rows: Array, loss: tuple[float, float, float, float]) -> dict[str, float]:
+        """Overwrite the flat gradient with that of some `rows`, and return the TERMS.
+
+        batch: inputs, actions, log-probabilities, advantages, returns and validity of all rows. loss: the weight of a
+        row, the clip range, and the weights of value loss and entropy.
+        """
+        return dict(zip(TERMS, _native.dense_gradient(self.network, *batch, rows, self._grad, loss), strict=True))
+
+
+class Fused(Recomputation):
+    """Passes by `kernels`. Keeps the policy's inputs in place of observations, and runs the critic after the rollout.
+
+    `noise`, `actions` and `log_probs` are the collector's, with the rows of each turn: (turns, n, ...).
+    """
+
+    def __init__(
+        self,
+        policy: Policy,
+        kernels: Kernels,
+        groups: int,
+        noise: torch.Tensor,
+        actions: torch.Tensor,
+        log_probs: torch.Tensor,
+    ) -> None:
+        turns, rows = log_probs.shape
+        super().__init__(policy, turns // groups, rows * groups, policy.inputs.shape, torch.float32, groups=groups)
+        self.kernels = kernels
+        self._inputs, self._noise, self._actions, self._log_probs = (
+            tensor.numpy() for tensor in (self._observations, noise, actions, log_probs)
+        )
+        self._images = any(part.sides is not None for part in policy.inputs.parts)
+
+    def act(self, turn: int, observations: torch.Tensor) -> None:
+        """Keep the inputs of a turn and, unless the rollout is over, write its actions and log-probabilities."""
+        inputs = self._inputs[turn]
+        shown = self._policy.inputs.of(observations) if self._images else observations
+        inputs[:] = shown.numpy().reshape(inputs.shape)
+        if turn < len(self._noise):
+            _native.dense_act(
+                self.kernels.network, inputs, self._noise[turn], self._actions[turn], self._log_probs[turn]
+            )
+
+    def finish(self) -> tuple[Array, ...]:
+        """Compute the values of all T + 1 steps; returns inputs, actions and log-probabilities of the first T."""
+        _native.dense_values(self.kernels.network, self._inputs, self._values.numpy())
+        return self._inputs[: len(self._noise)], self._actions, self._log_probs
+
+    def begin(self) -> None:
+        """There is no recurrent state to carry over."""
+
+    def _features(self, observations: torch.Tensor) -> torch.Tensor:
+        return observations
+
+    def value(self, t: int, games: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
+        """Values of the observations (n, ...)."""
+        return self.kernels.values(self._policy.inputs.of(observations))
+
+    @torch.no_grad()
+    def dead_units(self) -> torch.Tensor:
+        """The share of hidden units that ReLU keeps at 0 on the whole rollout; NaN without ReLU."""
+        highest = []
+        for layers in self._policy.chains:
+            rows = self._observations.flatten(0, 1)
+            for linear, activation in zip(layers[:-1:2], layers[1::2], strict=True):
+                if isinstance(activation, nn.ReLU):
+                    rows = activation(linear(rows))
+                    highest.append(rows.amax(0))
+        return (torch.cat(highest) == 0).float().mean() if highest else torch.tensor(torch.nan)

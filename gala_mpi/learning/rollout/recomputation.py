@@ -1,0 +1,154 @@
+"""Recomputation: the general way to a rollout's gradients, for any policy and at any parameters.
+
+Observations of a rollout are kept, and the policy sees them again for the loss, with a graph by autograd: once for A2C,
+in minibatches and several times for PPO. For A2C on chains of layers the `tape` gives the same without a second pass.
+
+A policy with a core goes through the rollout once more step by step, from the state that each game had when the rollout
+began. `_states[t]` is what it remembers before the observations of turn t: written by the pass before, and by `restart`
+where a game begins. No pass reads what it writes itself, so making one twice, as for a CUDA graph, does no harm.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+import torch
+
+from gala_mpi.learning.policies.networks import Policy
+
+# Of a pass without gradients: bounds the memory of its activations.
+ROWS_AT_ONCE = 256
+
+
+class Recomputation:
+    """Passes of a policy over T + 1 batches of N observations (N, *shape) of a type, and again over the first T.
+
+    The body computes in `precision`, float32 or bfloat16. The observations of a step may come in so many `groups`, one
+    turn each.
+    """
+
+    def __init__(
+        self,
+        policy: Policy,
+        steps: int,
+        count: int,
+        shape: tuple[int, ...],
+        dtype: torch.dtype,
+        precision: torch.dtype = torch.float32,
+        groups: int = 1,
+    ) -> None:
+        self._policy, self._steps, self._count, self._precision = policy, steps, count, precision
+        self._device = next(policy.parameters()).device
+        self._groups = groups
+        # A convolution whose weight has channels last would reorder its inputs in each pass, forward and backward.
+        first = next(iter(policy.body), None)
+        self._channels_last = isinstance(first, torch.nn.Conv2d) and not first.weight.is_contiguous()
+        turns, rows = (steps + 1) * groups, count // groups
+        # torch chooses no rows of these. The policy makes float32 of them in any case.
+        dtype = torch.float32 if dtype in (torch.uint16, torch.uint32, torch.uint64) else dtype
+        self._observations = torch.zeros(turns, rows, *shape, dtype=dtype, device=self._device)
+        self._states = torch.zeros(turns + groups, rows, policy.state_size, device=self._device)
+        self._begins = torch.zeros(turns, rows, 1, device=self._device)
+        self._outputs = torch.zeros(turns, rows, policy.distribution.width, device=self._device)
+        self._values = torch.zeros(turns, rows, device=self._device)
+
+    def _by_step(self, turns: torch.Tensor) -> torch.Tensor:
+        """The same memory, with the rows of all groups side by side: (T, N, ...)."""
+        return turns.view(len(turns) // self._groups, self._count, *turns.shape[2:])
+
+    @property
+    def memory(self) -> torch.Tensor:
+        """What the policy remembers of each game (N, state_size) when the next rollout begins; may be written."""
+        return self._by_step(self._states)[self._steps]
+
+    def begin(self) -> None:
+        """Go on where the last rollout ended."""
+        self._by_step(self._states)[0] = self.memory
+        begins = self._by_step(self._begins)
+        begins[0] = begins[self._steps]
+        begins[1:].zero_()
+
+    def _features(self, observations: torch.Tensor) -> torch.Tensor:
+        if self._channels_last:
+            inputs = self._policy.inputs.make(len(observations), torch.float32, self._device)
+            self._policy.inputs.write(observations.contiguous(), inputs)
+        else:
+            inputs = self._policy.inputs.of(observations)
+        with torch.autocast(self._device.type, self._precision, enabled=self._precision != torch.float32):
+            features: torch.Tensor = self._policy.body(inputs)
+        return features.to(torch.float32)
+
+    @torch.no_grad()
+    def forward(self, t: int, observations: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Outputs (n, width) and values (n,) of the observations of turn `t`, without a gradient."""
+        self._observations[t] = observations
+        states, following = self._states[t], t + self._groups
+        features, self._states[following] = self._policy.remember(self._features(observations), states)
+        self._outputs[t], self._values[t] = self._policy.judge(features)
+        return self._outputs[t], self._values[t]
+
+    def restart(self, t: int, games: torch.Tensor) -> None:
+        """Forget all before turn `t` where a game begins with it: `games` is (n,), bool."""
+        self._begins[t, :, 0] = games
+        self._states[t].masked_fill_(games[:, None], 0)
+
+    @torch.no_grad()
+    def value(self, t: int, games: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
+        """Values of what those `games` (n,), bool, show last that end before turn `t`, ahead of any `restart` there."""
+        features, _ = self._policy.remember(self._features(observations), self._states[t, games])
+        return self._policy.judge(features)[1]
+
+    def taken(self) -> tuple[torch.Tensor, torch.Tensor]:
+        """Outputs (T, N, width) and values (T, N) as they were in the rollout."""
+        return self._by_step(self._outputs)[: self._steps], self._by_step(self._values)[: self._steps]
+
+    @property
+    def last_values(self) -> torch.Tensor:
+        """Values (N,) of what follows the last step."""
+        return self._by_step(self._values)[self._steps]
+
+    def dead_units(self) -> torch.Tensor:
+        """Not known: nothing is kept of what hidden layers gave."""
+        return torch.tensor(torch.nan)
+
+    def replay(self, rows: torch.Tensor | None = None) -> tuple[torch.Tensor, torch.Tensor]:
+        """Outputs (..., width) and values (...) of some `rows` (...) of the T * N, with a gradient; None: of all.
+
+        With a core, rows are those of whole simulators side by side: (T, n).
+        """
+        if rows is None:
+            rows = torch.arange(self._steps * self._count, device=self._device).view(self._steps, self._count)
+        return self.evaluate(*self.seen, rows)
+
+    @cached_property
+    def seen(self) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Observations, the recurrent states before them, and where episodes begin: views of T + 1 steps or more."""
+        return self._by_step(self._observations), self._by_step(self._states), self._by_step(self._begins)
+
+    def evaluate(
+        self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor, rows: torch.Tensor
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """As `replay`, on tensors like `seen`. With a core, each column of `rows` (L, n) is consecutive steps."""
+        features = self._features(observations.flatten(0, 1)[rows.flatten()]).view(*rows.shape, -1)
+        if self._policy.core is not None:
+            features = self._remembered(features, states.flatten(0, 1)[rows[0]], begins.flatten(0, 1)[rows])
+        outputs, values = self._policy.judge(features.flatten(0, -2))
+        return outputs.view(*rows.shape, -1), values.view(rows.shape)
+
+    def values_of(self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
+        """Values (S, N) of all rows of tensors like `seen`. A core is unrolled from the first state."""
+        parts = torch.split(observations.flatten(0, 1), ROWS_AT_ONCE)
+        features = torch.cat([self._features(part) for part in parts]).view(*observations.shape[:2], -1)
+        if self._policy.core is not None:
+            features = self._remembered(features, states[0], begins)
+        return self._policy.judge(features.flatten(0, 1))[1].contiguous().view(features.shape[:2])
+
+    def _remembered(self, features: torch.Tensor, state: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
+        """What the core makes of features (T, n, F) of some simulators, step by step."""
+        found = []
+        for t, step in enumerate(features):
+            if t:
+                state = state * (1 - begins[t])
+            step, state = self._policy.remember(step, state)
+            found.append(step)
+        return torch.stack(found)

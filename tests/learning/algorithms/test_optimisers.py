@@ -1,0 +1,84 @@
+"""Each optimiser takes the steps of the one that it is named after, in both of its forms."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+import torch
+
+from gala_mpi.config import LearnerConfig
+from gala_mpi.learning.algorithms.optimisers import OPTIMISERS, Optimiser
+
+CONFIG = LearnerConfig()
+SIZE, STEPS = 100, 40
+Step = Callable[[torch.Tensor, float], None]
+
+
+def of_torch(kind: type[torch.optim.Optimizer], data: torch.Tensor, **numbers: object) -> Step:
+    parameter = torch.nn.Parameter(data)
+    optimizer = kind([parameter], **numbers)
+
+    def step(grad: torch.Tensor, learning_rate: float) -> None:
+        parameter.grad, optimizer.param_groups[0]["lr"] = grad, learning_rate
+        optimizer.step()
+
+    return step
+
+
+def tensorflows_rmsprop(data: torch.Tensor) -> Step:
+    """As its operation ApplyRMSProp is documented, without momentum; its optimiser begins with a mean square of 1."""
+    square = torch.ones_like(data)
+
+    def step(grad: torch.Tensor, learning_rate: float) -> None:
+        square.copy_(CONFIG.rmsprop_alpha * square + (1 - CONFIG.rmsprop_alpha) * grad**2)
+        data.sub_(learning_rate * grad / torch.sqrt(square + CONFIG.rmsprop_epsilon))
+
+    return step
+
+
+def originals(data: torch.Tensor) -> dict[str, Step]:
+    """What each is compared with: functions that change `data`."""
+    betas = CONFIG.adam_beta1, CONFIG.adam_beta2
+    return {
+        "rmsprop": of_torch(torch.optim.RMSprop, data, alpha=CONFIG.rmsprop_alpha, eps=CONFIG.rmsprop_epsilon),
+        "rmsprop-tf": tensorflows_rmsprop(data),
+        "adam": of_torch(torch.optim.Adam, data, betas=betas, eps=CONFIG.adam_epsilon),
+    }
+
+
+def in_graph(optimiser: Optimiser, scale: float, learning_rate: float) -> None:
+    optimiser.step_in_graph(torch.tensor(scale), torch.tensor(learning_rate))
+
+
+@pytest.mark.parametrize("form", [Optimiser.step, in_graph])
+@pytest.mark.parametrize("name", OPTIMISERS)
+def test_steps_are_those_of_the_original(name: str, form: Callable[[Optimiser, float, float], None]) -> None:
+    """To rounding: at a rate that changes, of gradients around epsilon and far from it, and after a reset too."""
+    random_numbers = torch.Generator().manual_seed(1)
+    sizes = torch.logspace(-8, 2, SIZE)
+    optimiser = OPTIMISERS[name](torch.zeros(SIZE), torch.zeros(SIZE), CONFIG)
+    for _ in range(2):
+        optimiser.data.zero_()
+        expected, way = torch.zeros(2, SIZE, dtype=torch.float64)
+        original = originals(expected)[name]
+        for number in range(1, STEPS + 1):
+            optimiser.grad.copy_(sizes * torch.randn(SIZE, generator=random_numbers))
+            form(optimiser, 0.25, 1 / number)
+            before = expected.clone()
+            original(0.25 * optimiser.grad.double(), 1 / number)
+            way += (expected - before).abs()
+            # Where steps go to and fro, little is left of them, but all of their rounding.
+            assert ((optimiser.data - expected).abs() <= 1e-5 * way).all()
+            assert optimiser.steps == number
+        optimiser.reset()
+
+
+def test_how_far_a_first_gradient_moves_a_weight() -> None:
+    """However small it is: ten learning rates, hardly anything, or one."""
+    moved = {}
+    for name, kind in OPTIMISERS.items():
+        optimiser = kind(torch.zeros(1), torch.full((1,), 1e-2), CONFIG)
+        optimiser.step(1.0, 1.0)
+        moved[name] = -float(optimiser.data)
+    assert moved == pytest.approx({"rmsprop": 10, "rmsprop-tf": 0.01, "adam": 1}, rel=0.02)

@@ -1,0 +1,189 @@
+"""PPO: a loss worked out by hand, the parameters of a plain implementation, and epochs that end early."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+
+import numpy as np
+import pytest
+import torch
+from policies import policy_for
+from test_a2c import Remembering, every_edge, small_learner
+from test_rollout import rollout_of
+
+from gala_mpi.config import EnvironmentConfig, LearnerConfig
+from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.learning.algorithms.ppo import ProximalLearner, Taken, proximal_loss
+from gala_mpi.learning.algorithms.returns import returns_of
+from gala_mpi.learning.envs.tasks import make_simulators
+from gala_mpi.learning.rollout.collector import Collector
+
+CONFIG = LearnerConfig(
+    algorithm="ppo", gamma=0.9, gae_lambda=0.8, optimiser="adam", epochs=3, minibatches=4, learning_rate_warmup=0
+)
+
+
+def test_the_loss_worked_out_by_hand() -> None:
+    """Of four rows the last is not valid; the probabilities of the others have doubled, halved, and stayed."""
+    new = torch.log(torch.tensor([0.4, 0.2, 0.5, 0.1])).requires_grad_()
+    seen, entropies = torch.tensor([1.0, 0.0, 2.0, 9.0]), torch.tensor([0.5, 0.6, 0.7, 9.0])
+    rollout = dataclasses.replace(
+        rollout_of([[0.0]], [[False]], [[False]], [[0.0]], [0.0]),
+        evaluate=lambda rows: (new[rows], seen[rows], entropies[rows]),
+    )
+    taken = Taken(
+        log_probs=torch.log(torch.tensor([0.2, 0.4, 0.5, 0.3])),
+        values=torch.zeros(4),
+        returns=torch.tensor([3.0, 0.0, 0.0, 50.0]),
+        valid=torch.tensor([True, True, True, False]),
+    )
+    config = dataclasses.replace(CONFIG, value_weight=0.5)
+    total, terms = proximal_loss(rollout, taken, torch.arange(4), config, 0.2, torch.tensor(0.1))
+    # Advantages 3, 0, 0: mean 1, deviation sqrt(2), so sqrt(2), and twice -1 / sqrt(2).
+    high, low = 2**0.5, -(2**-0.5)
+    # Min of 2 a and 1.2 a; of 0.5 a and 0.8 a, where a is below zero; of a and a.
+    policy = -(1.2 * high + 0.8 * low + low) / 3
+    assert terms["policy_loss"].item() == pytest.approx(policy, rel=1e-5)
+    assert terms["value_loss"].item() == pytest.approx((4 + 0 + 4) / 3)
+    assert terms["entropy"].item() == pytest.approx(0.6)
+    assert terms["clip_fraction"].item() == pytest.approx(2 / 3)
+    assert terms["policy_divergence"].item() == pytest.approx((2 - 1 - np.log(2) + 0.5 - 1 + np.log(2)) / 3)
+    assert total.item() == pytest.approx(policy + 0.5 * 8 / 3 - 0.1 * 0.6, rel=1e-5)
+    total.backward()
+    # What is clipped, and what is not valid, has no gradient.
+    assert [bool(value) for value in new.grad] == [False, False, True, False]
+
+
+def test_minibatches_of_one_row_teach_the_policy() -> None:
+    """As where a rank has one simulator, and rollouts are short."""
+    config = dataclasses.replace(CONFIG, epochs=1, minibatches=10, entropy_weight=0.0, value_weight=0.0)
+    learner, _, collector = small_learner(config)
+    assert learner.update(collector.collect(), 0.0, measure=False).grad_norm > 1e-3
+
+
+def test_returns_with_a_trace_are_those_of_generalised_advantage_estimation() -> None:
+    rng = np.random.default_rng(1)
+    rewards, values, cut_values = (rng.normal(size=(6, 4)) for _ in range(3))
+    last = rng.normal(size=4)
+    terminated = rng.random((6, 4)) < 0.2
+    truncated = (rng.random((6, 4)) < 0.2) & ~terminated
+    arrays = (rewards, terminated, truncated, cut_values, last)
+    found = returns_of(rollout_of(*(array.tolist() for array in arrays)), 0.9, 0.8, torch.from_numpy(values).float())
+    advantage, following = np.zeros(4), last
+    for t in reversed(range(6)):
+        after = np.where(terminated[t], 0, np.where(truncated[t], cut_values[t], following))
+        error = rewards[t] + 0.9 * after - values[t]
+        advantage = error + 0.9 * 0.8 * np.where(terminated[t] | truncated[t], 0, advantage)
+        np.testing.assert_allclose(found[t].numpy() - values[t], advantage, atol=1e-5)
+        following = values[t]
+
+
+@pytest.mark.parametrize("task", ["one group", "two groups", "real actions"])
+def test_updates_give_the_parameters_of_a_plain_implementation(task: str) -> None:
+    """Over lost lives, ends, cuts, and rows that are not valid, which are taken out here; and actions beyond bounds."""
+    torch.set_num_threads(1)
+    steps, rate = 12, 1e-3
+    if task == "real actions":
+        simulators = make_simulators(EnvironmentConfig(env="MountainCarContinuous-v0", max_episode_steps=17), 1)
+    else:
+        simulators = every_edge(1 if task == "one group" else 2)
+    tape, spaces = Remembering(simulators), (simulators.observations.space, simulators.actions.space)
+    policy, plain = (policy_for(*spaces, torch.Generator().manual_seed(4), hidden=(16,)) for _ in range(2))
+    # Half-way the clip range is the default's 0.2.
+    config = dataclasses.replace(CONFIG, clip_range=0.3, clip_range_final=0.1)
+    learner = ProximalLearner(FlatParameters(policy), config, rate)
+    optimizer = torch.optim.Adam(plain.parameters(), lr=rate, eps=CONFIG.adam_epsilon)
+    generator = torch.Generator().manual_seed(5)
+    collector = Collector(tape, policy, steps, 1, generator, several=True)  # type: ignore[arg-type]
+    for _ in range(50):
+        rollout, drawn = collector.collect(), []
+
+        def noting(parts: int, split=rollout.split, drawn=drawn) -> Iterator[torch.Tensor]:  # type: ignore[no-untyped-def]
+            for rows in split(parts):
+                drawn.append(rows)
+                yield rows
+
+        learner.update(dataclasses.replace(rollout, split=noting), 0.5, measure=False)
+        assert len(drawn) == CONFIG.epochs * CONFIG.minibatches
+        assert torch.equal(torch.cat(drawn[:4]).sort().values, torch.arange(steps * tape.count))
+        plain_update(plain, optimizer, tape, steps, drawn)
+    for name, expected in plain.state_dict().items():
+        torch.testing.assert_close(policy.state_dict()[name], expected, rtol=1e-3, atol=1e-4)
+
+
+def plain_distribution(policy: torch.nn.Module, outputs: torch.Tensor) -> torch.distributions.Distribution:
+    if outputs.shape[1] == 1:
+        return torch.distributions.Normal(outputs[:, 0], policy.get_parameter("distribution.log_std").exp())
+    return torch.distributions.Categorical(logits=outputs)
+
+
+def plain_update(
+    policy: torch.nn.Module, optimizer: torch.optim.Optimizer, tape: Remembering, steps: int, drawn: list[torch.Tensor]
+) -> None:
+    """PPO as in a textbook, on the minibatches that were drawn."""
+    observations = torch.from_numpy(np.stack(tape.observations[-steps - 1 :]))
+    actions = torch.from_numpy(np.stack(tape.taken[-steps:])).flatten()
+    taken = tape.steps[-steps:]
+    with torch.no_grad():
+        values = torch.stack([policy(shown)[1] for shown in observations])
+        old = plain_distribution(policy, policy(observations[:-1].flatten(0, 1))[0]).log_prob(actions)
+        advantages, advantage = [], torch.zeros(tape.count)
+        for t in reversed(range(steps)):
+            step, after = taken[t], values[t + 1].clone()
+            if step.truncated.any():
+                after[step.truncated] = policy(torch.from_numpy(step.final_observations))[1]
+            over, ended = (torch.from_numpy(flags).float() for flags in (step.terminated, step.truncated))
+            error = torch.from_numpy(step.rewards) + 0.9 * after * (1 - over) - values[t]
+            advantage = error + 0.9 * 0.8 * (1 - over) * (1 - ended) * advantage
+            advantages.insert(0, advantage)
+    advantages = torch.cat(advantages)
+    returns, valid = advantages + values[:-1].flatten(), torch.from_numpy(np.concatenate([s.valid for s in taken]))
+    for rows in drawn:
+        rows = rows[valid[rows]]
+        outputs, seen = policy(observations[:-1].flatten(0, 1)[rows])
+        distribution = plain_distribution(policy, outputs)
+        ratio = (distribution.log_prob(actions[rows]) - old[rows]).exp()
+        scaled = (advantages[rows] - advantages[rows].mean()) / (advantages[rows].std(unbiased=False) + 1e-8)
+        policy_loss = -torch.min(scaled * ratio, scaled * ratio.clamp(0.8, 1.2)).mean()
+        value_loss = (returns[rows] - seen).square().mean()
+        loss = policy_loss + CONFIG.value_weight * value_loss - CONFIG.entropy_weight * distribution.entropy().mean()
+        optimizer.zero_grad()
+        loss.backward()
+        torch.nn.utils.clip_grad_norm_(policy.parameters(), CONFIG.max_grad_norm)
+        optimizer.step()
+
+
+@pytest.mark.parametrize("who", ["this rank", "another"])
+def test_epochs_end_where_a_rank_has_had_enough(who: str) -> None:
+    """Its own divergence is told to the others, and theirs ends this rank's epochs too, before the step is taken."""
+    told = []
+
+    def average(grad: torch.Tensor, enough: bool) -> bool:
+        told.append(enough)
+        return enough or (who == "another" and len(told) == 5)
+
+    config = dataclasses.replace(CONFIG, target_divergence=1e-5 if who == "this rank" else None)
+    learner, _, collector = small_learner(config, average_gradient=average)
+    learner.update(collector.collect(), 0.0, measure=False)
+    assert 1 < len(told) < 12 and told == [False] * (len(told) - 1) + [who == "this rank"]
+    assert int(learner.optimiser.steps) == len(told) - 1
+
+
+def test_a_run_that_is_to_end_is_heard_between_two_steps() -> None:
+    """The update counts, and has taken a step at least."""
+    asked = []
+    learner, _, collector = small_learner(CONFIG)
+    learner.leaves_off = lambda: asked.append(1) or len(asked) == 4  # type: ignore[func-returns-value]
+    learner.update(collector.collect(), 0.0, measure=False)
+    assert int(learner.optimiser.steps) == 3 and learner.updates == 1
+    learner.leaves_off = lambda: True
+    learner.update(collector.collect(), 0.0, measure=False)
+    assert int(learner.optimiser.steps) == 4 and learner.updates == 2
+
+
+def test_what_an_update_cannot_tell() -> None:
+    learner, _, collector = small_learner(CONFIG)
+    losses = learner.update(collector.collect(), 0.0, measure=True)
+    unknown = {name for name, value in vars(losses).items() if value.isnan()}
+    assert unknown == {"dead_units"}, "ProximalLearner.update gives these fields of Losses no value"

@@ -1,0 +1,78 @@
+"""Collectors and learners obey the rules of CUDA graphs, and the stand-in for a GPU catches code that does not."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import torch
+from meta_gpu import DEVICE, GpuFault, agent, meta_gpu
+
+from gala_mpi.config import LearnerConfig, PolicyConfig
+from gala_mpi.learning.algorithms.a2c import GpuLearner
+from gala_mpi.learning.algorithms.choice import ALGORITHMS
+from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
+from gala_mpi.learning.rollout.cuda_graph import CudaGraph
+
+# Everything that has a schedule changes between two updates.
+SCHEDULES = {"learning_rate_decay": "linear", "entropy_weight_final": 0.5, "clip_range_final": 0.01}
+SMALL = LearnerConfig(rollout_steps=2, epochs=1, minibatches=2, **SCHEDULES)
+AGENTS = {
+    "discrete": {},
+    "continuous, truncated": {"env": "Pendulum-v1", "env_kwargs": ("max_episode_steps=3",)},
+    "recurrent": {"network": PolicyConfig(hidden=(4,), core="lstm"), "env_kwargs": ("max_episode_steps=3",)},
+    "frames": {"env": "ALE/Pong-v5", "simulators": 1},
+}
+
+
+def train(config, **more):
+    """Two updates; the graphs."""
+    with meta_gpu() as gpu:
+        collector, learner = agent(config, **more)
+        for progress in (0.0, 0.5):
+            learner.update(collector.collect(), progress, measure=bool(progress))
+    assert gpu.graphs and all(graph.replays >= 2 and graph.captured.calls for graph in gpu.graphs)
+    return gpu.graphs
+
+
+@pytest.mark.parametrize("kind", AGENTS)
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_every_algorithm_obeys_the_rules_of_a_gpu(algorithm, kind):
+    train(replace(SMALL, algorithm=algorithm), **AGENTS[kind])
+
+
+@pytest.mark.parametrize("optimiser", OPTIMISERS)
+def test_every_optimiser_obeys_the_rules_of_a_gpu(optimiser):
+    train(replace(SMALL, optimiser=optimiser))
+
+
+def test_the_graphs_of_a_rollout_share_one_memory_pool():
+    """The learner's keep their own: their results outlive the next rollout."""
+    *turns, gradient, step = train(SMALL, simulator_groups=2)
+    assert len(turns) == 6 and len({graph.pool for graph in turns}) == 1
+    assert turns[0].pool is not None and gradient.pool is None and step.pool is None
+
+
+def test_a_learning_rate_on_the_host_is_caught(monkeypatch):
+    monkeypatch.setattr(GpuLearner, "_rate", torch.zeros(()))
+    with pytest.raises(GpuFault, match="host tensor"):
+        train(SMALL)
+
+
+@pytest.mark.parametrize(
+    ("work", "fault"),
+    [
+        pytest.param(lambda rows, n: rows[0] * (n + 2), "would repeat", id="changing scalar"),
+        pytest.param(lambda rows, n: rows[n] * 2, "would repeat", id="replaced input"),
+        pytest.param(lambda rows, n: n and rows[0].zero_(), "would repeat", id="branch"),
+        pytest.param(lambda rows, n: float(rows[0].sum()), "reads a value", id="read"),
+        pytest.param(lambda rows, n: rows[0].cpu(), "host tensor", id="download"),
+        pytest.param(lambda rows, n: rows[0] + torch.ones(3), "mixes host and device", id="two devices"),
+    ],
+)
+def test_a_planted_fault_is_caught(work, fault):
+    rows, n = [torch.zeros(3, device=DEVICE) for _ in range(2)], 0
+    with meta_gpu(), pytest.raises(GpuFault, match=fault):
+        graph = CudaGraph(lambda: work(rows, n))
+        n = 1
+        graph.replay()
