@@ -10,11 +10,8 @@ endif()
 set(THREADS_PREFER_PTHREAD_FLAG ON)
 find_package(Threads REQUIRED)
 find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.SABIModule)
-Python_add_library(_native MODULE USE_SABI 3.11 WITH_SOABI
-                   src/module.c src/arguments.c
-                   src/bind_wire.c src/bind_checksum.c src/bind_mix.c src/bind_learn.c src/bind_words.c
-                   src/bind_watch.c src/bind_dense.c src/bind_moments.c
-                   src/wire.c src/checksum.c src/mix.c src/learn.c src/watch.c src/dense.c src/moments.c)
+file(GLOB NATIVE_SOURCES CONFIGURE_DEPENDS src/*.c)
+Python_add_library(_native MODULE USE_SABI 3.11 WITH_SOABI ${NATIVE_SOURCES})
 set_target_properties(_native PROPERTIES C_STANDARD 11 C_STANDARD_REQUIRED ON C_EXTENSIONS OFF
                                          C_VISIBILITY_PRESET hidden)
 target_link_libraries(_native PRIVATE Threads::Threads)
