@@ -33,7 +33,15 @@ ALWAYS_STORED = {
 # For each setting that an old run lacks, the value that gives that run's behaviour. Every new setting needs an entry.
 # TOML cannot store None, so an entry may be None only if the setting's default is.
 ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
-    "environment": {"scale_actions": False, "total_simulators": None},
+    "run": {"eval_every": None, "eval_episodes": 10, "stop_at_return": None, "init_from": None},
+    "environment": {
+        "scale_actions": False,
+        "total_simulators": None,
+        "max_env_restarts": 0,
+        "action_masks": False,
+        "log_info": [],
+        "env_command": None,
+    },
     "policy": {"image_scale": None},
     "learner": {
         "variance_floor": "absolute",

@@ -96,6 +96,17 @@ class EnvironmentConfig:
     simulator_timeout_s: float = 600.0
     """Seconds that a rollout may take, or with --batch-steps one step of it. After that the rank exits with an
     error."""
+    max_env_restarts: int = 0
+    """Times that each rank may rebuild a simulator after an exception, a value that is not finite, a dead worker or a
+    worker's timeout. The broken step is dropped and its episode is truncated. One more failure ends the run."""
+    action_masks: bool = False
+    """Never choose an action that the environment forbids. The mask is info["action_mask"], the observation's key
+    action_mask, or the result of the method action_masks()."""
+    log_info: Repeated = ()
+    """A key of the environment's info, whose last value in each episode is recorded. Repeat the option for each key.
+    is_success is recorded without this option."""
+    env_command: str | None = None
+    """A solver in C, C++ or Fortran, in place of --env: the command that starts it, once for each simulator."""
 
     def __post_init__(self) -> None:
         # The emulators' own spelling: they are imported in any case.
@@ -108,6 +119,13 @@ class EnvironmentConfig:
         _at_least(self, 0, "workers", below=2**16)
         _at_least(self, 1, "max_episode_steps", below=2**31)
         _ = self.keywords
+        _at_least(self, 0, "max_env_restarts", below=2**31)
+        for key in self.log_info:
+            if not key.isprintable() or not 0 < len(key.encode()) <= 48:
+                raise ConfigError("log_info", key, "a key of the environment's info, of 1 to 48 printable bytes")
+        object.__setattr__(self, "log_info", tuple(dict.fromkeys(self.log_info)))
+        if self.env_command is not None and not self.env_command.strip():
+            raise ConfigError("env_command", self.env_command, "the command that starts a solver, such as ./solver")
         _at_least(self, 1, "frame_skip", "max_frames", below=2**31)
         _at_least(self, 0, "noop_max", below=2**31)
         _fraction(self, "sticky_actions")
@@ -136,6 +154,7 @@ class EnvironmentConfig:
     def code(self) -> list[tuple[str, str]]:
         """The options, with their values, that name code to be imported."""
         named = [("--env", self.env)] if ":" in self.env else []
+        named += [("--env-command", self.env_command)] if self.env_command else []
         named += [("--import", module) for module in self.import_]
         return named + [("--wrapper", wrapper) for wrapper in self.wrapper]
 
@@ -394,11 +413,26 @@ class RunConfig:
     profile: bool = False
     """Print at the end how long each part of an update takes, and how gradients are computed. On a GPU this makes the
     run slower, as each part is waited for."""
+    eval_every: int | None = None
+    """Agent steps of all ranks together between two evaluations on separate simulators. Their returns then choose the
+    best checkpoint. None: no evaluation during training."""
+    eval_episodes: int = 10
+    """Episodes of each evaluation during training."""
+    stop_at_return: float | None = None
+    """The run ends once the mean return reaches this: that of an evaluation with --eval-every, else that of the recent
+    training episodes."""
+    init_from: Path | None = None
+    """Folder of a run whose trained policy this new run starts from. The environment may differ, but not its spaces."""
 
     def __post_init__(self) -> None:
         if self.resume is not None:
             object.__setattr__(self, "resume", at_home("resume", self.resume))
-        _at_least(self, 1, "total_steps")
+        if self.init_from is not None:
+            object.__setattr__(self, "init_from", at_home("init_from", self.init_from))
+        _at_least(self, 1, "total_steps", "eval_every")
+        _at_least(self, 1, "eval_episodes", below=2**20)
+        if self.stop_at_return is not None and not abs(self.stop_at_return) < float("inf"):
+            raise ConfigError("stop_at_return", self.stop_at_return, "a finite number")
         _above_zero(self, "time_limit_s")
         if not 0 <= self.seed < 2**63:
             raise ConfigError("seed", self.seed, "an integer from 0 to 2**63 - 1")
@@ -450,7 +484,7 @@ class TrainConfig:
             section: {name.rstrip("_"): value for name, value in values.items()}
             for section, values in dataclasses.asdict(self).items()
         }
-        for section, name in (("record", "out"), ("run", "resume")):
+        for section, name in (("record", "out"), ("run", "resume"), ("run", "init_from")):
             path = plain[section][name]
             plain[section][name] = None if path is None else str(path)
         return plain

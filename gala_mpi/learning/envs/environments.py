@@ -38,6 +38,8 @@ class Episode:
     env_index: int
     episode_return: float
     length: int
+    values: Mapping[str, float] = field(default_factory=dict, hash=False)
+    """The user's metrics: those of `is_success` and the keys of --log-info that the episode gave. All are finite."""
 
 
 @dataclass(frozen=True)
