@@ -19,7 +19,7 @@ import pandas as pd
 
 from gala_analysis.growing_file import AsIfClosed, left_open
 
-SCHEMA_VERSION = 1
+SCHEMA_VERSION = 2
 # What is half written in one moment is whole in another: so often is it read, so far apart.
 TRIES, APART_S = 5, 0.1
 TABLES = ("updates", "profile", "episodes", "sketches", "neighbours")
@@ -78,7 +78,7 @@ def head_of(path: Path) -> dict[str, Any]:
 def _head(path: Path, file: h5py.File) -> dict[str, Any]:
     version = file.attrs.get("schema")
     refuse_newer(path, version, SCHEMA_VERSION)
-    if version != SCHEMA_VERSION:
+    if version not in (1, SCHEMA_VERSION):
         raise RunError(f"{path}: schema {version} is unknown; expected {SCHEMA_VERSION}")
     for name in (*TABLES, *(name for name in LATER_TABLES if name in file)):
         # Only tables of the file itself: a link could point anywhere.

@@ -16,11 +16,11 @@ import numpy as np
 
 from gala_mpi.stopwatch import LEARN, PARTS, ROLLOUT
 
-# Readers refuse another. A new column leaves it; a column that goes, or means something else, raises it.
-SCHEMA_VERSION = 1
+# Readers refuse a newer one. 2 adds the tables episode_info, scalars and evaluations, and the event restart.
+SCHEMA_VERSION = 2
 # A file takes room by chunks, and each table that has a row has one.
 CHUNK_BYTES, SMALL_CHUNK_BYTES = 64 * 1024, 16 * 1024
-TEXT_BYTES = 512
+TEXT_BYTES, NAME_BYTES = 512, 64
 
 
 @dataclass(frozen=True)
@@ -64,6 +64,13 @@ def text(value: str) -> bytes:
     return value.encode("utf-8", "replace")[: TEXT_BYTES - 1].decode("utf-8", "ignore").encode()
 
 
+def stored_name(name: object) -> bytes:
+    """A user's name of a metric for the column `name`. Raises ValueError rather than cut it, which could merge two."""
+    if not isinstance(name, str) or not name.isprintable() or not 0 < len(name.encode()) < NAME_BYTES:
+        raise ValueError(f"{name!r} cannot name a metric; use printable text of 1 to {NAME_BYTES - 1} bytes in UTF-8")
+    return name.encode()
+
+
 _WHEN = (
     Column("time_s", "<f8", "s", "since t0, the same instant on all ranks"),
     Column("update", "<i8", "updates", "updates that this rank has done"),
@@ -75,6 +82,7 @@ EVENTS = {
     "checkpoint": "it has written one",
     "lost": "a rank has not been heard of for --neighbour-timeout-s",
     "back": "that rank is heard again",
+    "restart": "a simulator has failed and is rebuilt (--max-env-restarts)",
     "diverged": "the parameters were not finite",
     "failed": "an error ends this rank",
     "signal": "a signal, or another start of the run, asks for the end",
@@ -131,6 +139,43 @@ TABLES = (
             Column("episode_return", "<f8", "reward", "sum of the rewards of the whole game, not clipped"),
             Column("length", "<i8", "steps", "agent steps of the whole game"),
         ),
+    ),
+    # Names are values, not columns: under SWMR no dataset or column can be added once the run has begun.
+    Table(
+        "episode_info",
+        "one value of a finished episode: is_success, or a key of --log-info",
+        (
+            *_WHEN,
+            _STEPS,
+            Column("episode", "<i8", "1", "the episode's row in the table episodes of this file, from 0"),
+            Column("name", f"S{NAME_BYTES}", "1", "key in the environment's info"),
+            Column("value", "<f8", "1", "its value for the episode"),
+        ),
+        SMALL_CHUNK_BYTES,
+    ),
+    Table(
+        "scalars",
+        "one value that a callback recorded",
+        (
+            *_WHEN,
+            _STEPS,
+            Column("name", f"S{NAME_BYTES}", "1", "the name that it was recorded under"),
+            Column("value", "<f8", "1", "its value"),
+        ),
+        SMALL_CHUNK_BYTES,
+    ),
+    Table(
+        "evaluations",
+        "one evaluation of this rank's policy during training, on separate simulators",
+        (
+            *_WHEN,
+            _STEPS,
+            Column("episodes", "<i8", "1", "episodes that were played"),
+            Column("mean_return", "<f8", "reward", "mean of their returns"),
+            Column("std_return", "<f8", "reward", "standard deviation of their returns"),
+            Column("mean_length", "<f8", "steps", "mean of their lengths"),
+        ),
+        SMALL_CHUNK_BYTES,
     ),
     Table(
         "sketches",
@@ -235,6 +280,10 @@ READING = {
     "message_age_s": "about the time of an update. Bad: that of many. Slightly below 0 where clocks differ",
     "neighbour_distance": "levels off, far below the parameters' norm. Bad: it grows: the ranks drift apart",
     "episode_return": "rises, with noise. Bad: it stays at the level of random play, or falls for good",
+    "value": "as your environment or callback defines it. Bad: not finite: means and curves leave it out",
+    "mean_return": "as `episode_return` of the table `episodes`",
+    "std_return": "small beside the gain in `mean_return`. Bad: larger: evaluate on more episodes",
+    "mean_length": "as `length` of the table `episodes`",
     "norm": "of parameters it changes slowly. Bad: jumps. Of a gradient: as `grad_norm` of the table `updates`",
     "message_update": "near `update` among ranks of equal speed, unless PPO interleaves. Bad: it stands still",
     "weight": "as the topology has it, or less where messages of several rounds meet. Bad: NaN for long: none is mixed",

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import platform
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from importlib.metadata import version
 from typing import Any
 
@@ -23,6 +24,7 @@ from gala_mpi.mpi.window import library_version
 from gala_mpi.stopwatch import LEARN, ROLLOUT, Stopwatch
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.run_folder import RunInfo, rank_file
+from gala_mpi.storage.schema import stored_name
 
 # Of what an exchange counts, these are no sums.
 LEVELS = ("staleness", "message_age_s", "neighbour_distance")
@@ -59,6 +61,15 @@ def open_recorder(config: TrainConfig, info: RunInfo, about: Mapping[str, Any]) 
         raise ConfigError("out", str(info.folder), allowed) from error
 
 
+def _number(name: str, value: Any) -> float:
+    """A Python or NumPy number, or an array or tensor of one element, as a float."""
+    with contextlib.suppress(TypeError, ValueError, RuntimeError, OverflowError):
+        number = value.item() if hasattr(value, "item") else value
+        if not isinstance(number, str | bytes):
+            return float(number)
+    raise TypeError(f"the scalar {name!r} is a {type(value).__name__}, not one real number; record a float")
+
+
 class Metrics:
     """Gives a recorder its rows. Sketches are drawn at the instants after `begin_s` seconds of training."""
 
@@ -79,11 +90,41 @@ class Metrics:
         self._next_instants = {"sketches": first, "gradient_sketches": first}
         self.levels: dict[str, float] = {}
         """Of the last row of `updates` what is no sum."""
+        self.latest: dict[str, float] = {}
+        """The last scalars and evaluation, by their tags in TensorBoard."""
+        self._episodes = 0
 
     def note_episodes(self, time_s: float, update: int, agent_steps: int, episodes: list[Episode]) -> None:
-        """A row for each finished episode."""
-        for episode in episodes:
-            self._recorder.append("episodes", time_s=time_s, update=update, agent_steps=agent_steps, **vars(episode))
+        """A row for each finished episode, and one for each of its info values."""
+        when = {"time_s": time_s, "update": update, "agent_steps": agent_steps}
+        append = self._recorder.append
+        for one in episodes:
+            append("episodes", **when, env_index=one.env_index, episode_return=one.episode_return, length=one.length)
+            for name, value in getattr(one, "info", {}).items():
+                append("episode_info", **when, episode=self._episodes, name=stored_name(name), value=value)
+            self._episodes += 1
+
+    def note_scalar(self, time_s: float, update: int, agent_steps: int, name: str, value: float) -> None:
+        """A row of `scalars`. Raises ValueError for a name that cannot be stored, TypeError for what is no number."""
+        stored, number = stored_name(name), _number(name, value)
+        self._recorder.append(
+            "scalars", time_s=time_s, update=update, agent_steps=agent_steps, name=stored, value=number
+        )
+        self.latest[f"scalars/{name}"] = number
+
+    def note_evaluation(
+        self, time_s: float, update: int, agent_steps: int, returns: Sequence[float], lengths: Sequence[int]
+    ) -> None:
+        """A row of `evaluations`, from the returns and lengths of at least one episode."""
+        found = {
+            "mean_return": float(np.mean(returns)),
+            "std_return": float(np.std(returns)),
+            "mean_length": float(np.mean(lengths)),
+        }
+        self._recorder.append(
+            "evaluations", time_s=time_s, update=update, agent_steps=agent_steps, episodes=len(returns), **found
+        )
+        self.latest |= {f"evaluations/{name}": value for name, value in found.items()}
 
     def note_update(self, time_s: float, update: int, agent_steps: int, losses: Losses) -> None:
         """A row of the update, of the profile and of each rank that is heard.

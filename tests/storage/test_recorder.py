@@ -120,7 +120,7 @@ def test_the_file_follows_the_schema(tmp_path: Path) -> None:
     with h5py.File(path, "r") as file:
         later = {"events", "memory", "devices", "gradient_sketches"}
         assert set(file) == {"updates", "profile", "episodes", "sketches", "neighbours", *later}
-        assert file.attrs["schema"] == 1 and file.attrs["rank"] == 3
+        assert file.attrs["schema"] == 2 and file.attrs["rank"] == 3
         assert json.loads(file.attrs["config"]) == {"a": {"b": 1}}
         for table in TABLES:
             names = [column.name for column in table.columns]
