@@ -86,7 +86,7 @@ check: style
 
 lint: style
 	$(BIN)/shellcheck -x -s bash jobs/*.sbatch jobs/*.pbs jobs/*.lsf jobs/*.sh tests/*.sh containers/bin/gala-mpi .ci/run \
-	  benchmarks/gpu.sh benchmarks/peers/setup.sh
+	  benchmarks/speed/gpu.sh benchmarks/speed/peers/setup.sh
 	$(BIN)/hadolint containers/Dockerfile
 	$(BIN)/cmake -S . -B build/werror -DGALA_MPI_WERROR=ON -DPython_EXECUTABLE=$(CURDIR)/$(BIN)/python \
 	  --log-level=WARNING

@@ -99,7 +99,7 @@ def test_every_option_exists(page: Path) -> None:
     known |= options_in(*(ROOT / "analysis").rglob("*.py"))
     # A benchmark's flag counts only on a page that names the benchmark.
     for script in re.findall(r"(benchmarks/[\w/]+)\.(?:py|sh)", page.read_text("utf-8")):
-        known |= options_in(*ROOT.glob(f"{script}*.py"), ROOT / "benchmarks" / "host.py")
+        known |= options_in(*ROOT.glob(f"{script}*.py"), ROOT / "benchmarks" / "harness" / "host.py")
     unknown = set(re.findall(r"(?<![\w-])--([a-z][a-z-]*[a-z])(?![\w-])", page.read_text("utf-8"))) - known
     assert not unknown, f"{page} names options that no command has; add those of other programs to OTHERS above"
 
@@ -114,7 +114,7 @@ def test_every_command_has_the_options_that_it_is_given() -> None:
         elif program == "gala-mpi-analysis":
             known = analysis_options(first) | {"help"}
         else:
-            known = options_in(ROOT / program, ROOT / "benchmarks" / "host.py")
+            known = options_in(ROOT / program, ROOT / "benchmarks" / "harness" / "host.py")
         unknown = set(re.findall(r"(?<=--)[a-z][a-z-]*", rest)) - known
         assert not unknown, f"{page}: {program} {rest}: no option {unknown}"
 

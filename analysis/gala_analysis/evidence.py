@@ -1,4 +1,4 @@
-"""What experiments say: a table and a figure from a CSV that benchmarks/evidence/gather.py has written.
+"""What experiments say: a table and a figure from a CSV that benchmarks/learning/evidence/gather.py has written.
 
     gala-mpi-analysis evidence benchmarks/results/evidence/why-networks-died.csv --x learning_rate --where ranks=1
     gala-mpi-analysis evidence benchmarks/results/evidence/epsilon-ball.csv --numbers radius --slopes learning_rate gap
@@ -48,7 +48,7 @@ def read(path: Path, where: list[str]) -> tuple[pd.DataFrame, list[str]]:
     """
     data = pd.read_csv(path)
     if absent := [name for name in ("seed", *FACTS, *NUMBERS) if name not in data]:
-        raise RunError(f"{path}: has no column {absent[0]}; expected a table of benchmarks/evidence/gather.py")
+        raise RunError(f"{path}: has no column {absent[0]}; expected a table of benchmarks/learning/evidence/gather.py")
     settings = [name for name in data if name not in (*FACTS, *NUMBERS, *FURTHER)]
     # Or whole numbers would be 1.0 in a column with gaps.
     data[settings] = data[settings].convert_dtypes()

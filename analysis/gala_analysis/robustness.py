@@ -1,4 +1,4 @@
-"""Which method learns most reliably? Tables and a figure from a CSV that benchmarks/evidence/gather.py has written.
+"""Which method learns most reliably? Tables and a figure from a CSV of benchmarks/learning/evidence/gather.py.
 
     gala-mpi-analysis robustness benchmarks/results/evidence/robustness.csv --where all_simulators=256
     gala-mpi-analysis robustness benchmarks/results/evidence/mixing-rules.csv --methods gossip fresh

@@ -15,7 +15,7 @@ from conftest import ROOT
 from made_runs import episode, write_rank
 from warm import analyse
 
-sys.path.insert(0, str(ROOT / "benchmarks"))
+sys.path.insert(0, str(ROOT / "benchmarks" / "soak"))
 import fuzz
 
 from gala_analysis import rank_file as rank_file_module

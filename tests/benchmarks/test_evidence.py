@@ -21,7 +21,7 @@ from warm import analyse
 
 from gala_analysis import evidence
 
-sys.path.insert(0, str(ROOT / "benchmarks" / "evidence"))
+sys.path.insert(0, str(ROOT / "benchmarks" / "learning" / "evidence"))
 import gather
 import grids
 import measures
@@ -173,7 +173,7 @@ def test_a_run_that_was_skipped_gets_its_row_at_the_end(questions: Path, monkeyp
 def test_the_published_tables_are_what_their_commands_print() -> None:
     assert any(pages.RESULT.search(page.read_text("utf-8")) for page in pages.PAGES.glob("*.md"))
     stale = [page.name for page in pages.PAGES.glob("*.md") if pages.current(page) != page.read_text("utf-8")]
-    assert not stale, "run benchmarks/evidence/pages.py, and see whether the text of these pages still holds"
+    assert not stale, "run benchmarks/learning/evidence/pages.py, and see whether the text of these pages still holds"
 
 
 @pytest.mark.parametrize("question", grids.questions())

@@ -1,4 +1,4 @@
-"""benchmarks/gpu.sh, whose steps a GPU is lent for: on a CPU they run too."""
+"""benchmarks/speed/gpu.sh, whose steps a GPU is lent for: on a CPU they run too."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from conftest import ROOT, clean_environment
 def test_its_steps_run_on_a_cpu_and_leave_their_results(tmp_path: Path) -> None:
     steps = {"tests", "agents", "exchange", "groups", "profile", "learning"}
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    command = ["bash", str(ROOT / "benchmarks" / "gpu.sh"), "--dry-run", "--minutes", "50"]
+    command = ["bash", str(ROOT / "benchmarks" / "speed" / "gpu.sh"), "--dry-run", "--minutes", "50"]
     done = subprocess.run(
         [*command, "--out", str(tmp_path)],
         env=clean_environment(PATH=path),
@@ -38,7 +38,7 @@ def test_its_steps_run_on_a_cpu_and_leave_their_results(tmp_path: Path) -> None:
 
 def test_what_is_no_step_is_refused() -> None:
     done = subprocess.run(
-        ["bash", str(ROOT / "benchmarks" / "gpu.sh"), "--only", "tests,all"],
+        ["bash", str(ROOT / "benchmarks" / "speed" / "gpu.sh"), "--only", "tests,all"],
         capture_output=True,
         text=True,
         check=False,

@@ -10,7 +10,7 @@ import pytest
 
 from gala_mpi.gossip.topology import make_topology
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent.parent / "benchmarks"))
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent.parent / "benchmarks" / "speed"))
 from simulation import Checkpoints, Cluster, Network, Outcome, Straggling, allreduce, gossip
 
 

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from conftest import ROOT
 
-sys.path.insert(0, str(ROOT / "benchmarks"))
+sys.path.insert(0, str(ROOT / "benchmarks" / "speed"))
 import mixing
 import scaling
 from simulation import FREE
@@ -24,7 +24,16 @@ from thin import Seen, courier_rest_s
 def lose(kill: str, tmp_path: Path, *more: str) -> dict[str, Any]:
     """What is found of four thin ranks of which some are killed."""
     out = tmp_path / "thin.json"
-    command = [sys.executable, str(ROOT / "benchmarks" / "thin.py"), "--ranks", "4", "--kill", kill, "--out", str(out)]
+    command = [
+        sys.executable,
+        str(ROOT / "benchmarks" / "speed" / "thin.py"),
+        "--ranks",
+        "4",
+        "--kill",
+        kill,
+        "--out",
+        str(out),
+    ]
     command += ["--update-s", "0.02", "--timeout-s", "8", "--settle-s", "2", "--looks", "1", *more]
     done = subprocess.run(command, capture_output=True, text=True, timeout=240)
     assert done.returncode == 0, done.stderr

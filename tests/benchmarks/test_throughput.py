@@ -10,7 +10,7 @@ import pytest
 from conftest import ROOT
 from test_cluster import runs, wait_for
 
-sys.path.insert(0, str(ROOT / "benchmarks"))
+sys.path.insert(0, str(ROOT / "benchmarks" / "speed"))
 import throughput
 
 WITH_A_CHILD = """
@@ -44,7 +44,7 @@ def test_the_warm_up_does_not_count() -> None:
 
 
 def test_plain_torch_makes_updates() -> None:
-    program = str(ROOT / "benchmarks" / "peers" / "plain_a2c.py")
+    program = str(ROOT / "benchmarks" / "speed" / "peers" / "plain_a2c.py")
     options = ["--game=ALE/Pong-v5", "--simulators=1", "--rollout=2", "--network=auto"]
     assert len(throughput.updates_of([sys.executable, program, *options], 0)) == 2
 

@@ -32,8 +32,8 @@ Growth with N ranks on M nodes. A row has 64 bytes, and a node d neighbours, 2 l
                                        its own: 9.6 MB at 1,024 ranks on 16 nodes (d = 7)
     memory of any other rank           154 N
     time of `come_by`                  0.05 ms, and 0.03 us N where all rows are new, with cold caches, less than half
-                                       with warm ones (benchmarks/roster.py). It calls MPI for fences alone, and on an
-                                       heir for its mailboxes
+                                       with warm ones (benchmarks/speed/roster.py). It calls MPI for fences alone, and
+                                       on an heir for its mailboxes
 
 With a short timeout a round is shorter: all neighbours hear of a node four times within the timeout. Calls come on
 top where heirs are gone: see `lifeline`.

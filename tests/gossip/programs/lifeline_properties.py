@@ -1,6 +1,6 @@
 """mpirun -n 1 python tests/gossip/programs/lifeline_properties.py [RANDOM CASES]
 
-All ranks of some nodes, pretended as in benchmarks/roster.py, on a clock of its own. Whoever dies, the others end up
+All ranks of some nodes, as in benchmarks/speed/roster.py, on a clock of its own. Whoever dies, the others end up
 with exactly the dead as lost.
 """
 
@@ -18,7 +18,7 @@ import numpy as np
 
 from gala_mpi.gossip.membership.lifeline import Slot, sealed
 
-sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks"))
+sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks" / "speed"))
 from roster import TIMEOUT_S, Cluster, Roster, heirs_among, module
 
 PER_NODE = 5

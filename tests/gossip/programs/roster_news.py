@@ -1,6 +1,6 @@
 """mpirun -n 1 python tests/gossip/programs/roster_news.py
 
-Leaders of 16 nodes of 64 ranks, pretended as in benchmarks/roster.py, on a clock of its own. However long updates are,
+Leaders of 16 nodes of 64 ranks, as in benchmarks/speed/roster.py, on a clock of its own. However long updates are,
 nobody is lost who lives; a node whose ranks have died is. And of two nodes both may lose their leaders.
 """
 
@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks"))
+sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks" / "speed"))
 from roster import BEAT, PER_NODE, TIMEOUT_S, Cluster, heirs_among, module
 
 NODES, UPDATES, DEAD = 16, 40, 3

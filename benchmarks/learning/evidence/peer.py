@@ -1,0 +1,78 @@
+"""A run of stable-baselines3's A2C with the settings of its zoo, for `gather`. Started again, it goes on.
+
+    python benchmarks/learning/evidence/peer.py FOLDER --env CartPole-v1 --seed 1 --total-steps 100000
+
+At its end it writes GAMES into the folder: time_s, agent_steps and episode_return of each game, in order. Until then
+it saves what it has learned now and then. Simulators begin anew when it goes on.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import math
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+
+from zoo import a2c_settings, make_model
+
+from gala_mpi.files import write_file
+
+GAMES, SAVED = "games.csv", "saved.pt"
+# A mean return is that of so many games.
+EPISODES = 100
+# Of an environment that is normalised.
+STATISTICS = ("obs_rms", "ret_rms")
+
+
+def train(folder: Path, env: str, seed: int, total_steps: int, until_level: float, save_every_s: float) -> None:
+    """Go on with the run in `folder` until it has `total_steps`, or a mean return of `until_level`."""
+    import torch
+
+    folder.mkdir(exist_ok=True)
+    # The file is this script's own.
+    saved: dict[str, Any] = torch.load(folder / SAVED, weights_only=False) if (folder / SAVED).exists() else {}
+    steps, games = saved.get("steps", 0), saved.get("games", [])
+    model = make_model(env, "a2c", a2c_settings(env), seed + steps)
+    normalised = model.get_vec_normalize_env()
+    if saved:
+        model.set_parameters(saved["parameters"])
+        model.num_timesteps = steps
+        for name, statistics in saved["statistics"].items():
+            setattr(normalised, name, statistics)
+    saved_s = saved.get("time_s", 0.0)
+    zero_s = time.monotonic() - saved_s
+
+    def after_step(seen: dict[str, Any], _globals: object) -> bool:
+        nonlocal saved_s
+        time_s, steps = time.monotonic() - zero_s, model.num_timesteps
+        for game in (info["episode"] for info in seen["infos"] if "episode" in info):
+            games.append((time_s, steps, float(game["r"])))
+            if len(games) >= EPISODES and sum(score for *_, score in games[-EPISODES:]) / EPISODES >= until_level:
+                return False
+        if time_s - saved_s >= save_every_s:
+            state = {"time_s": time_s, "steps": steps, "games": games, "parameters": model.get_parameters()}
+            state["statistics"] = {name: getattr(normalised, name) for name in STATISTICS if normalised}
+            torch.save(state, data := io.BytesIO())
+            write_file(folder / SAVED, data.getvalue())
+            saved_s = time_s
+        return True
+
+    model.learn(total_steps - steps, after_step, log_interval=10**9, reset_num_timesteps=False)
+    lines = ["time_s,agent_steps,episode_return", *(",".join(map(str, game)) for game in games)]
+    write_file(folder / GAMES, "\n".join([*lines, ""]).encode())
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--env", required=True)
+    parser.add_argument("--seed", type=int, required=True)
+    parser.add_argument("--total-steps", type=int, required=True)
+    parser.add_argument("--until-level", type=float, default=math.inf, help="end at this mean return of 100 games")
+    parser.add_argument("--save-every-s", type=float, default=120.0)
+    train(**vars(parser.parse_args()))
