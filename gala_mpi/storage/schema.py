@@ -16,7 +16,7 @@ import numpy as np
 
 from gala_mpi.stopwatch import LEARN, PARTS, ROLLOUT
 
-# Readers refuse a newer one. 2 adds the tables episode_info, scalars and evaluations, and the event restart.
+# Readers refuse a newer one. 2 adds the tables episode_info, scalars and evaluations, and the event env_restart.
 SCHEMA_VERSION = 2
 # A file takes room by chunks, and each table that has a row has one.
 CHUNK_BYTES, SMALL_CHUNK_BYTES = 64 * 1024, 16 * 1024
@@ -82,7 +82,7 @@ EVENTS = {
     "checkpoint": "it has written one",
     "lost": "a rank has not been heard of for --neighbour-timeout-s",
     "back": "that rank is heard again",
-    "restart": "a simulator has failed and is rebuilt (--max-env-restarts)",
+    "env_restart": "a simulator has failed and is rebuilt (--max-env-restarts)",
     "diverged": "the parameters were not finite",
     "failed": "an error ends this rank",
     "signal": "a signal, or another start of the run, asks for the end",
@@ -147,7 +147,7 @@ TABLES = (
         (
             *_WHEN,
             _STEPS,
-            Column("episode", "<i8", "1", "the episode's row in the table episodes of this file, from 0"),
+            Column("episode", "<i8", "1", "counts this file's episodes from 0, in the order of the table episodes"),
             Column("name", f"S{NAME_BYTES}", "1", "key in the environment's info"),
             Column("value", "<f8", "1", "its value for the episode"),
         ),
@@ -281,6 +281,7 @@ READING = {
     "neighbour_distance": "levels off, far below the parameters' norm. Bad: it grows: the ranks drift apart",
     "episode_return": "rises, with noise. Bad: it stays at the level of random play, or falls for good",
     "value": "as your environment or callback defines it. Bad: not finite: means and curves leave it out",
+    "episodes": "`--eval-episodes`. Bad: so few that `mean_return` is mostly noise",
     "mean_return": "as `episode_return` of the table `episodes`",
     "std_return": "small beside the gain in `mean_return`. Bad: larger: evaluate on more episodes",
     "mean_length": "as `length` of the table `episodes`",

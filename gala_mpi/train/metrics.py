@@ -100,7 +100,7 @@ class Metrics:
         append = self._recorder.append
         for one in episodes:
             append("episodes", **when, env_index=one.env_index, episode_return=one.episode_return, length=one.length)
-            for name, value in getattr(one, "info", {}).items():
+            for name, value in one.values.items():
                 append("episode_info", **when, episode=self._episodes, name=stored_name(name), value=value)
             self._episodes += 1
 

@@ -118,7 +118,7 @@ def test_the_file_follows_the_schema(tmp_path: Path) -> None:
     recorder.close()
     assert path.name == "rank-00003.h5"
     with h5py.File(path, "r") as file:
-        later = {"events", "memory", "devices", "gradient_sketches"}
+        later = {"events", "memory", "devices", "gradient_sketches", "episode_info", "scalars", "evaluations"}
         assert set(file) == {"updates", "profile", "episodes", "sketches", "neighbours", *later}
         assert file.attrs["schema"] == 2 and file.attrs["rank"] == 3
         assert json.loads(file.attrs["config"]) == {"a": {"b": 1}}
