@@ -1,25 +1,26 @@
-"""The file spaces.json of a run: what its policy assumes of the environment's spaces beyond their sizes. Local.
+"""The file spaces.json of a run: the environment's spaces, and what the policy assumes of their layout. Local.
 
-Only runs with observations of several parts, or with scaled continuous actions, have it.
+Format 1 holds only the layout, and exists only where that is not empty. Format 2 adds the spaces themselves, so that a
+policy loads without its environment.
 """
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 from gala_mpi.config.migration import check_format
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line, read_file, write_file
 
 SPACES_FILE = "spaces.json"
-FORMAT = 1
-LARGEST_BYTES = 2**24
+FORMAT = 2
+LARGEST_BYTES = 2**28
 KEYS = ("parts", "flattened", "action_bounds")
 
 
-def read_spaces(run: Path) -> dict[str, list[str]] | None:
-    """The stored layout (see `learning.layout`), or None if the run has none. Raises UsageError."""
+def _read(run: Path) -> dict[str, Any]:
     path = run / SPACES_FILE
     try:
         found = json.loads(read_file(path, LARGEST_BYTES))
@@ -28,13 +29,23 @@ def read_spaces(run: Path) -> dict[str, list[str]] | None:
             if not isinstance(found.get(key), list) or not all(isinstance(text, str) for text in found[key]):
                 raise ValueError(f"{key} is not a list of strings")
     except FileNotFoundError:
-        return None
+        return {}
     except (OSError, ValueError, RecursionError) as error:
         raise UsageError(f"{path} cannot be read: {first_line(error)}") from error
-    return {key: found[key] for key in KEYS}
+    return dict(found)
 
 
-def write_spaces(run: Path, layout: dict[str, list[str]]) -> None:
-    """Store the layout, unless it is empty. Raises OSError."""
-    if any(layout.values()):
-        write_file(run / SPACES_FILE, json.dumps({"format": FORMAT, **layout}, indent=1).encode())
+def read_spaces(run: Path) -> dict[str, list[str]] | None:
+    """The stored layout (see `learning.envs.layout`), or None if it is empty. Raises UsageError."""
+    found = _read(run)
+    return {key: found[key] for key in KEYS} if any(map(found.get, KEYS)) else None
+
+
+def read_description(run: Path) -> Any:
+    """The stored spaces (see `learning.envs.space_json`), unchecked; None without any. Raises UsageError."""
+    return _read(run).get("spaces")
+
+
+def write_spaces(run: Path, layout: dict[str, list[str]], description: dict[str, Any] | None = None) -> None:
+    """Store the layout and the description of the spaces. Raises OSError."""
+    write_file(run / SPACES_FILE, json.dumps({"format": FORMAT, **layout, "spaces": description}, indent=1).encode())

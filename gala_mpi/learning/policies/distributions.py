@@ -60,7 +60,8 @@ class Categorical(Distribution):
 
     def draw(self, noise: torch.Tensor, generator: torch.Generator) -> None:
         """Logarithms of draws from Exp(1)."""
-        noise.exponential_(generator=generator).log_()
+        # A draw of 0 would pick its action whatever the logit, even a forbidden one.
+        noise.exponential_(generator=generator).log_().clamp_(min=-200.0)
 
     def choose(self, outputs: torch.Tensor, noise: torch.Tensor, out: torch.Tensor) -> None:
         """The largest of the logits, each less the logarithm of a draw from Exp(1), is distributed as their softmax."""

@@ -24,6 +24,9 @@ from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.recurrence import Core
 from gala_mpi.learning.policies.user_module import is_user_module, make_user_module
 
+# The logit of a forbidden action. Its probability is exactly 0; with -inf, the entropy would be 0 * inf.
+FORBIDDEN = -1e30
+
 
 def drawn_by(seed: int) -> torch.Generator:
     """The stream that a run's parameters are drawn from: the same on all ranks, and when its policy is made again."""
@@ -53,6 +56,8 @@ class Policy(nn.Module):
         self.distribution = distribution
         self.state_size = 0 if core is None else core.state_size
         """Numbers that it remembers of a game."""
+        self.masked = False
+        """Whether observations are flat rows that end with an action mask."""
 
     @property
     def chains(self) -> list[list[nn.Module]]:
@@ -67,8 +72,19 @@ class Policy(nn.Module):
 
     def step(self, observations: torch.Tensor, state: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Outputs, values and new states, of observations (N, ...) and of states (N, state_size) of their games."""
-        features, state = self.remember(self.body(self.inputs.of(observations)), state)
-        return (*self.judge(features), state)
+        features, state = self.remember(self.body(self.inputs.of(self.without_masks(observations))), state)
+        outputs, values = self.judge(features)
+        return self.allowed(outputs, observations), values, state
+
+    def without_masks(self, observations: torch.Tensor) -> torch.Tensor:
+        """What `inputs` takes of observations (N, ...)."""
+        return observations[:, : -self.distribution.width] if self.masked else observations
+
+    def allowed(self, outputs: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
+        """The outputs (N, width), with FORBIDDEN where the masks of the observations are 0."""
+        if not self.masked:
+            return outputs
+        return outputs.masked_fill(observations[:, -self.distribution.width :] == 0, FORBIDDEN)
 
     def remember(self, features: torch.Tensor, state: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """What the core makes of features (N, F) and of states (N, state_size) of games; without one, the same."""

@@ -69,6 +69,7 @@ class Recomputation:
         begins[1:].zero_()
 
     def _features(self, observations: torch.Tensor) -> torch.Tensor:
+        observations = self._policy.without_masks(observations)
         if self._channels_last:
             inputs = self._policy.inputs.make(len(observations), torch.float32, self._device)
             self._policy.inputs.write(observations.contiguous(), inputs)
@@ -84,7 +85,8 @@ class Recomputation:
         self._observations[t] = observations
         states, following = self._states[t], t + self._groups
         features, self._states[following] = self._policy.remember(self._features(observations), states)
-        self._outputs[t], self._values[t] = self._policy.judge(features)
+        outputs, self._values[t] = self._policy.judge(features)
+        self._outputs[t] = self._policy.allowed(outputs, observations)
         return self._outputs[t], self._values[t]
 
     def restart(self, t: int, games: torch.Tensor) -> None:
@@ -129,11 +131,12 @@ class Recomputation:
         self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor, rows: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """As `replay`, on tensors like `seen`. With a core, each column of `rows` (L, n) is consecutive steps."""
-        features = self._features(observations.flatten(0, 1)[rows.flatten()]).view(*rows.shape, -1)
+        chosen = observations.flatten(0, 1)[rows.flatten()]
+        features = self._features(chosen).view(*rows.shape, -1)
         if self._policy.core is not None:
             features = self._remembered(features, states.flatten(0, 1)[rows[0]], begins.flatten(0, 1)[rows])
         outputs, values = self._policy.judge(features.flatten(0, -2))
-        return outputs.view(*rows.shape, -1), values.view(rows.shape)
+        return self._policy.allowed(outputs, chosen).view(*rows.shape, -1), values.view(rows.shape)
 
     def values_of(self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
         """Values (S, N) of all rows of tensors like `seen`. A core is unrolled from the first state."""
