@@ -21,15 +21,15 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from itertools import chain
 from pathlib import Path
 from typing import IO, Any
 
+import costs
 import pytest
 from cluster import Cluster, ClusterUnavailable
+from costs import descendants
 from forked import Forks, program_of
 from hypothesis import settings
 from tiers import mark_extended
@@ -187,7 +187,7 @@ def told(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
 
 def kill(process: subprocess.Popen[str]) -> None:
     """Kill a started job, launcher and all."""
-    for pid in (*_descendants(process.pid), process.pid):
+    for pid in (*descendants(process.pid), process.pid):
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
             # The server would kill a fork only a while after its client.
             for one in dict.fromkeys((pid, program_of(pid))):
@@ -197,22 +197,13 @@ def kill(process: subprocess.Popen[str]) -> None:
 def rank_process(launcher: int, rank: int) -> int:
     """The process of a rank below the launcher, found by the launcher's variables in its environment."""
     names = {f"{name}={rank}".encode() for name in ("PMI_RANK", "OMPI_COMM_WORLD_RANK")}
-    for pid in _descendants(launcher):
+    for pid in descendants(launcher):
         with contextlib.suppress(OSError):  # it has ended meanwhile
             # A shell that starts a rank has its variables too.
             is_shell = Path(f"/proc/{pid}/cmdline").read_bytes().startswith(b"sh\0")
             if not is_shell and names & set(Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")):
                 return program_of(pid)
     pytest.fail(f"no process of rank {rank}")
-
-
-def _descendants(pid: int) -> list[int]:
-    """The processes that `pid` started, and theirs in turn."""
-    children: list[int] = []
-    for path in Path("/proc").glob(f"{pid}/task/*/children"):
-        with contextlib.suppress(OSError):  # it has ended meanwhile
-            children += map(int, path.read_text().split())
-    return children + [below for child in children for below in _descendants(child)]
 
 
 # Open MPI's launcher wants to be told so; that of Open MPI 4 before it tells its version.
@@ -248,6 +239,10 @@ MPIS = _mpis()
 STARTS_RANKS = {"mpi", "mpis", "one_mpi", "mpich", "cluster"}
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(costs)
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark what starts ranks: `make check` leaves it out, but for one test of each kind. What is slow comes first.
 
@@ -266,14 +261,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: Any, exitstatus: int) -> None:
-    """Show where the time went, beside the slowest tests, and what jobs have printed on a real Slurm."""
-    if terminalreporter.config.option.durations:
-        seconds: Counter[str] = Counter()
-        for report in chain.from_iterable(terminalreporter.stats.values()):
-            seconds[getattr(report, "nodeid", "").partition("::")[0]] += getattr(report, "duration", 0.0)
-        terminalreporter.write_sep("=", "slowest 15 files")
-        for name, spent_s in seconds.most_common(15):
-            terminalreporter.write_line(f"{spent_s:8.0f}s {spent_s / (seconds.total() or 1):4.0%} {name}")
+    """Show what jobs have printed on a real Slurm."""
     if exitstatus == 0 and os.environ.get("GALA_MPI_REQUIRE_SLURM"):
         for report in terminalreporter.getreports("passed"):
             if "/test_slurm.py" in report.nodeid and report.when == "call" and report.capstdout:

@@ -38,7 +38,8 @@ import fork_client
 from fork_client import FORK, NUMBER
 
 IMPORTED = ("torch", "gymnasium", "h5py", "tyro", "rich.console")
-PACKAGES = ("cli", "gossip", "learning", "mpi", "status", "storage", "train")
+# These need extras, which take long to import and which some tests hide.
+NOT_IMPORTED = ("__main__", "commands.export", "commands.graphs", "commands.watch", "pettingzoo")
 LONGEST = 200_000  # bytes of a request, which is one message
 MOST_DESCRIPTORS = 250  # Linux takes 253 with one
 PR_SET_PDEATHSIG = 1  # of prctl
@@ -142,7 +143,7 @@ def _import_package() -> None:
     import gala_mpi
 
     for module in pkgutil.walk_packages(gala_mpi.__path__, "gala_mpi."):
-        if module.name.split(".")[1] in PACKAGES:
+        if not any(part in module.name for part in NOT_IMPORTED):
             with contextlib.suppress(ImportError):
                 importlib.import_module(module.name)
     from gala_mpi.commands.train import parse
