@@ -74,6 +74,7 @@ class Appendix:
 
     def __init__(self, moments: Moments, begin: int) -> None:
         self._moments, self._begin, self.end = moments, begin, begin + moments.nbytes
+        self._bytes = moments.reshape(-1).view(np.uint8)
 
     def without(self, payloads: list[Bytes]) -> list[Bytes]:
         """The parameters in payloads."""
@@ -83,10 +84,10 @@ class Appendix:
         """Add the statistics, as they are now."""
         if self._moments.size:
             for payload in payloads:
-                payload[self._begin :] = self._moments.reshape(-1).view(np.uint8)
+                payload[self._begin :] = self._bytes
 
     def _read(self, payload: Bytes) -> Moments:
-        return payload[self._begin :].view(np.float64).reshape(self._moments.shape)
+        return np.ndarray(self._moments.shape, np.float64, payload[self._begin :])
 
     def merge(self, payloads: Sequence[Bytes], weights: Sequence[float], accepted: Sequence[bool]) -> None:
         """Merge the statistics of accepted messages, as parameters were mixed: what is left of 1 is this rank's own."""

@@ -8,6 +8,7 @@ optimiser that holds them already goes on as before.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from functools import cached_property
 
 import numpy as np
 import numpy.typing as npt
@@ -116,10 +117,14 @@ class FlatParameters:
             trained = [(name, p) for name, p in module.named_parameters() if p.requires_grad]
             _refuse([name for name, p in trained if p.data_ptr() not in self._places])
 
+    @cached_property
+    def _live(self) -> npt.NDArray[np.float32]:
+        return self.data.numpy()
+
     def host(self) -> npt.NDArray[np.float32]:
         """The parameters in host memory: the live buffer itself on a CPU, else a fresh page-locked copy."""
         if self._host is None:
-            return self.data.numpy()
+            return self._live
         self._host.copy_(self.data)
         return self._host.numpy()
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -47,12 +47,22 @@ class ExchangeCounters:
     exchange_s: float = 0.0
     wait_s: float = 0.0
 
-    @contextmanager
-    def timed(self) -> Iterator[None]:
+    def timed(self) -> AbstractContextManager[None]:
         """Add the time of the block to `exchange_s`."""
-        begin = time.perf_counter()
-        yield
-        self.exchange_s += time.perf_counter() - begin
+        return _Timer(self)
+
+
+class _Timer:
+    """A class, as a generator's context would cost as much as mixing a small network."""
+
+    def __init__(self, counters: ExchangeCounters) -> None:
+        self._counters = counters
+
+    def __enter__(self) -> None:
+        self._begin = time.perf_counter()
+
+    def __exit__(self, *error: object) -> None:
+        self._counters.exchange_s += time.perf_counter() - self._begin
 
 
 class Traffic:

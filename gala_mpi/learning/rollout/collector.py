@@ -153,10 +153,8 @@ class Collector:
             self.passes = Fused(policy, kernels, self._groups, self._noise, self._chosen, self._log_probs)
         self._on_host = {name: torch.zeros(turns, dtype=dtype).numpy() for name, dtype in COLUMNS.items()}
         self._truncated_values = torch.zeros(turns, device=self._device)
-        self._columns = {
-            name: torch.zeros(steps, simulators.count, dtype=dtype, device=self._device)
-            for name, dtype in COLUMNS.items()
-        }
+        # On a CPU these are the very same memory.
+        self._columns = {name: self._upload(column.reshape(steps, -1)) for name, column in self._on_host.items()}
         if self._device.type == "cpu":
             self._staging: Staging = OnCpu(self._chosen)
         else:
@@ -261,8 +259,9 @@ class Collector:
         self._within_rollout = False
         arrays = self.passes.finish() if isinstance(self.passes, Fused) else ()
         lap("forward")
-        for name, column in self._on_host.items():
-            self._columns[name].copy_(torch.from_numpy(column.reshape(self._steps, -1)))
+        if self._device.type != "cpu":
+            for name, column in self._on_host.items():
+                self._columns[name].copy_(torch.from_numpy(column.reshape(self._steps, -1)))
         lap("sampling")
         return Rollout(
             evaluate=self._evaluate,
