@@ -27,8 +27,8 @@ MOST_PARAMETERS = 300_000
 
 
 def can_fuse(policy: Policy, flat: FlatParameters) -> bool:
-    """Whether the policy is a small pair of multilayer perceptrons on a CPU."""
-    return len(policy.heads) == 2 and flat.data.is_cpu and flat.size <= MOST_PARAMETERS
+    """Whether the policy is a small pair of multilayer perceptrons on a CPU, without action masks."""
+    return len(policy.heads) == 2 and flat.data.is_cpu and flat.size <= MOST_PARAMETERS and not policy.masked
 
 
 class Kernels:
