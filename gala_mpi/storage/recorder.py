@@ -100,6 +100,12 @@ class Recorder:
             raise ValueError(f"a row of {table}: columns without values: {missing}; values without columns: {unknown}")
         self._rows[table].append(tuple([row[name] for name in names]))
 
+    def append_in_order(self, table: str, *row: Any) -> None:
+        """The same for frequent rows, with the values in the order of the table's columns."""
+        if len(row) != len(self._columns[table]):
+            raise ValueError(f"a row of {table} has {len(row)} values for the columns {list(self._columns[table])}")
+        self._rows[table].append(row)
+
     def flush_if_due(self) -> None:
         """Flush if the flush interval has passed."""
         if time.monotonic() - self._flushed_at_s >= self._flush_every_s:

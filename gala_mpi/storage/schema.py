@@ -16,7 +16,7 @@ import numpy as np
 
 from gala_mpi.stopwatch import LEARN, PARTS, ROLLOUT
 
-# Readers refuse a newer one. 2 adds the tables episode_info, scalars and evaluations, and the event env_restart.
+# Readers refuse a newer one. 2 adds the tables episode_info, scalars, evaluations and evaluation_info.
 SCHEMA_VERSION = 2
 # A file takes room by chunks, and each table that has a row has one.
 CHUNK_BYTES, SMALL_CHUNK_BYTES = 64 * 1024, 16 * 1024
@@ -76,6 +76,7 @@ _WHEN = (
     Column("update", "<i8", "updates", "updates that this rank has done"),
 )
 _STEPS = Column("agent_steps", "<i8", "steps", "steps of this rank's simulators")
+_TOTAL_STEPS = Column("total_steps", "<i8", "steps", "steps of all ranks, as far as this rank knew them")
 
 EVENTS = {
     "resumed": "this rank goes on with a run",
@@ -86,6 +87,7 @@ EVENTS = {
     "diverged": "the parameters were not finite",
     "failed": "an error ends this rank",
     "signal": "a signal, or another start of the run, asks for the end",
+    "stopped": "a callback or --stop-at-return ends the run before its budget is spent",
     "warning": "anything else that was said to standard error",
     "ended": "the file is closed; with the exit code, as far as this rank knows it by then",
 }
@@ -166,14 +168,25 @@ TABLES = (
     ),
     Table(
         "evaluations",
-        "one evaluation of this rank's policy during training, on separate simulators",
+        "one evaluation of this rank's policy during training, on separate simulators, dated when the policy was copied",
         (
             *_WHEN,
-            _STEPS,
+            _TOTAL_STEPS,
             Column("episodes", "<i8", "1", "episodes that were played"),
             Column("mean_return", "<f8", "reward", "mean of their returns"),
             Column("std_return", "<f8", "reward", "standard deviation of their returns"),
             Column("mean_length", "<f8", "steps", "mean of their lengths"),
+        ),
+        SMALL_CHUNK_BYTES,
+    ),
+    Table(
+        "evaluation_info",
+        "one info key of an evaluation: is_success, or a key of --log-info",
+        (
+            *_WHEN,
+            _TOTAL_STEPS,
+            Column("name", f"S{NAME_BYTES}", "1", "key in the environment's info"),
+            Column("value", "<f8", "1", "its mean over the episodes that gave it"),
         ),
         SMALL_CHUNK_BYTES,
     ),
@@ -281,6 +294,7 @@ READING = {
     "neighbour_distance": "levels off, far below the parameters' norm. Bad: it grows: the ranks drift apart",
     "episode_return": "rises, with noise. Bad: it stays at the level of random play, or falls for good",
     "value": "as your environment or callback defines it. Bad: not finite: means and curves leave it out",
+    "total_steps": "about `--eval-every` apart. Bad: much further: evaluations take longer than that interval",
     "episodes": "`--eval-episodes`. Bad: so few that `mean_return` is mostly noise",
     "mean_return": "as `episode_return` of the table `episodes`",
     "std_return": "small beside the gain in `mean_return`. Bad: larger: evaluate on more episodes",

@@ -21,7 +21,7 @@ from gala_mpi.learning.algorithms.a2c import Losses
 from gala_mpi.learning.algorithms.stalls import StallWatch
 from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.mpi.window import library_version
-from gala_mpi.stopwatch import LEARN, ROLLOUT, Stopwatch
+from gala_mpi.stopwatch import LEARN, PARTS, ROLLOUT, Stopwatch
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.run_folder import RunInfo, rank_file
 from gala_mpi.storage.schema import stored_name
@@ -90,18 +90,16 @@ class Metrics:
         self._next_instants = {"sketches": first, "gradient_sketches": first}
         self.levels: dict[str, float] = {}
         """Of the last row of `updates` what is no sum."""
-        self.latest: dict[str, float] = {}
-        """The last scalars and evaluation, by their tags in TensorBoard."""
+        self._latest: dict[str, float] = {}
         self._episodes = 0
 
     def note_episodes(self, time_s: float, update: int, agent_steps: int, episodes: list[Episode]) -> None:
         """A row for each finished episode, and one for each of its info values."""
-        when = {"time_s": time_s, "update": update, "agent_steps": agent_steps}
-        append = self._recorder.append
+        add = self._recorder.append_in_order
         for one in episodes:
-            append("episodes", **when, env_index=one.env_index, episode_return=one.episode_return, length=one.length)
+            add("episodes", time_s, update, agent_steps, one.env_index, one.episode_return, one.length)
             for name, value in one.values.items():
-                append("episode_info", **when, episode=self._episodes, name=stored_name(name), value=value)
+                add("episode_info", time_s, update, agent_steps, self._episodes, stored_name(name), value)
             self._episodes += 1
 
     def note_scalar(self, time_s: float, update: int, agent_steps: int, name: str, value: float) -> None:
@@ -110,21 +108,34 @@ class Metrics:
         self._recorder.append(
             "scalars", time_s=time_s, update=update, agent_steps=agent_steps, name=stored, value=number
         )
-        self.latest[f"scalars/{name}"] = number
+        self._latest[f"scalars/{name}"] = number
 
     def note_evaluation(
-        self, time_s: float, update: int, agent_steps: int, returns: Sequence[float], lengths: Sequence[int]
+        self,
+        time_s: float,
+        update: int,
+        total_steps: int,
+        returns: Sequence[float],
+        lengths: Sequence[int],
+        values: Mapping[str, float] | None = None,
     ) -> None:
-        """A row of `evaluations`, from the returns and lengths of at least one episode."""
+        """A row of `evaluations`, from at least one episode, and one for the mean of each info key in `values`."""
+        when = {"time_s": time_s, "update": update, "total_steps": total_steps}
         found = {
             "mean_return": float(np.mean(returns)),
             "std_return": float(np.std(returns)),
             "mean_length": float(np.mean(lengths)),
         }
-        self._recorder.append(
-            "evaluations", time_s=time_s, update=update, agent_steps=agent_steps, episodes=len(returns), **found
-        )
-        self.latest |= {f"evaluations/{name}": value for name, value in found.items()}
+        self._recorder.append("evaluations", **when, episodes=len(returns), **found)
+        self._latest |= {f"evaluations/{name}": value for name, value in found.items()}
+        for name, value in (values or {}).items():
+            self._recorder.append("evaluation_info", **when, name=stored_name(name), value=value)
+            self._latest[f"evaluation_info/{name}"] = value
+
+    def take_latest(self) -> dict[str, float]:
+        """The newest scalars and evaluation since the last call, by their tags in TensorBoard."""
+        latest, self._latest = self._latest, {}
+        return latest
 
     def note_update(self, time_s: float, update: int, agent_steps: int, losses: Losses) -> None:
         """A row of the update, of the profile and of each rank that is heard.
@@ -147,7 +158,7 @@ class Metrics:
             **learned,
             **exchanged,
         )
-        self._recorder.append("profile", **when, **{f"{part}_s": s for part, s in self._stopwatch.seconds.items()})
+        self._recorder.append_in_order("profile", time_s, update, *map(self._stopwatch.seconds.__getitem__, PARTS))
         for n in self._exchange.heard:
             self._recorder.append(
                 "neighbours",
