@@ -45,7 +45,7 @@ from gala_mpi.storage.lease import Lease
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.resume import Resumption, find_checkpoints
 from gala_mpi.storage.run_folder import RunInfo, complete_config
-from gala_mpi.train.board import Board
+from gala_mpi.train.board import Board, row_type
 from gala_mpi.train.checkpointer import Checkpointer, Identity, Parts, expect, largest_bytes, restore_moments
 from gala_mpi.train.defaults import for_spaces
 from gala_mpi.train.gauges import Device, Gauges, gpus, processors, uuid_of
@@ -256,13 +256,15 @@ def _open_windows(
     moments: Moments,
 ) -> tuple[Courier, Board, Exchange]:
     """Make all that sends and receives. Collective."""
-    nbytes = window_bytes(config.exchange, flat, comm, moments) + roster_bytes(comm.rank, node_leaders(comm))
+    keys = config.environment.log_info
+    nbytes = window_bytes(config.exchange, flat, comm, moments)
+    nbytes += roster_bytes(comm.rank, node_leaders(comm), row_type(keys).itemsize)
     look_ahead(comm, nbytes, info.folder)
     courier = Courier(comm, config.exchange.delivery)
     here = courier.leaders.count(courier.leaders[comm.rank])
     if courier.node_rank(comm.rank) in heirs_among(here)[:HOLDERS_OF_A_NODE]:
         lease.hold()
-    board = Board(comm, courier, config.exchange.neighbour_timeout_s)
+    board = Board(comm, courier, config.exchange.neighbour_timeout_s, keys, config.run.total_steps)
     attend, roster = board.come_by, board.roster
     settings = config.exchange
     if settings.max_staleness and config.interleaves(comm.size):

@@ -8,9 +8,10 @@ how all of it grows. No call in the training loop is collective, and none waits.
 from __future__ import annotations
 
 import math
+import time
 from collections import deque
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -31,20 +32,24 @@ STOP, DIVERGED, FAILED, UNWRITTEN = 2, 4, 8, 16
 ERROR_AT = 16
 assert FINISHED not in (STOP, DIVERGED, FAILED, UNWRITTEN)
 
-ROW = np.dtype(
-    [
-        ("beat", "<i8"),
-        ("flags", "<i8"),
-        ("agent_steps", "<i8"),
-        ("update", "<i8"),
-        ("staleness", "<i8"),
-        ("episodes", "<i8"),
-        # Sum of the returns of this rank's last episodes, and how many those are.
-        ("recent_return", "<f8"),
-        ("recent", "<i8"),
-    ]
-)
-assert ROW.itemsize == ROW_BYTES
+# Short updates read the others' rows this often, and whenever they have spent this share of the remaining budget.
+POLL_EVERY_S, POLL_SHARE = 0.02, 1 / 32
+COUNTERS = ("beat", "flags", "agent_steps", "episodes")
+
+
+def _info_keys(log_info: Sequence[str]) -> list[str]:
+    return list(dict.fromkeys(["is_success", *log_info]))
+
+
+def row_type(log_info: Sequence[str]) -> np.dtype[np.void]:
+    """A rank's row, in whole cache lines: one without --log-info, two for up to six keys.
+
+    `sums` and `counts` are of the rank's last episodes: their returns, then their values of each info key.
+    """
+    means = (1 + len(_info_keys(log_info)),)
+    fields = [*((name, "<i8", ()) for name in COUNTERS), ("sums", "<f8", means)]
+    fields += [*((name, "<u4", ()) for name in ("update", "staleness", "busy")), ("counts", "<i2", means)]
+    return np.dtype([*fields, ("padding", "u1", (-np.dtype(fields).itemsize % ROW_BYTES,))])
 
 
 @dataclass(frozen=True)
@@ -56,31 +61,53 @@ class Overview:
     mean_return: float
     averaged: int
     staleness: int
+    values: Mapping[str, float] = field(default_factory=dict)
+    """The mean of each info key, over each rank's last episodes that gave it."""
 
 
 class Board:
     """This rank's view. Making and freeing it are collective; all else is local.
 
     A rank is lost when its row has not changed for `timeout_s` seconds, and back when it does. One that is done may
-    fall silent, but not before it meets the others.
+    fall silent, but not before it meets the others. `log_info` and `budget` are the run's --log-info and --total-steps.
     """
 
-    def __init__(self, comm: Intracomm, courier: Courier, timeout_s: float) -> None:
-        self.roster = Roster(comm, courier, timeout_s)
+    def __init__(
+        self, comm: Intracomm, courier: Courier, timeout_s: float, log_info: Sequence[str] = (), budget: int = 0
+    ) -> None:
+        row = row_type(log_info)
+        self.roster = Roster(comm, courier, timeout_s, row.itemsize)
         """By which this rank comes with each `report` and `come_by`."""
-        self._rows = self.roster.rows.view(ROW)[:, 0]
+        self._rows = self.roster.rows.view(row)[:, 0]
         self._mine = self._rows[comm.rank : comm.rank + 1]
-        self._recent: deque[float] = deque(maxlen=math.ceil(RECENT_EPISODES / comm.size))
+        self._rank, self._size, self._budget = comm.rank, comm.size, budget
+        # Views that each update uses: making one costs more than the store.
+        self._steps, self._flags = self._rows["agent_steps"], self._rows["flags"]
+        self.busy = self._rows["busy"]
+        """A word of each rank for its long steps; a rank may write its own."""
+        self._own = {name: self._mine[name].reshape(-1) for name in row.names or ()}
+        self._places = {key: place for place, key in enumerate(_info_keys(log_info), 1)}
+        self._recent = [deque[float](maxlen=math.ceil(RECENT_EPISODES / comm.size)) for _ in self._own["sums"]]
+        self._others_steps, self._stop, self._speaker = 0, False, 0
+        self._poll_at_s, self._poll_at_steps = 0.0, 0.0
+
+    def _sum_up(self) -> None:
+        """Compute what the loop asks for several times an update. To be called whenever rows were read."""
+        total, own = int(self._steps.sum()), self._steps.item(self._rank)
+        self._others_steps, self._speaker = total - own, int(self.roster.lost.argmin())
+        self._stop = bool(int(np.bitwise_or.reduce(self._flags)) & STOP)
+        self._poll_at_s = time.monotonic() + POLL_EVERY_S
+        self._poll_at_steps = own + POLL_SHARE * (self._budget - total) / self._size
 
     @property
     def total_steps(self) -> int:
         """Agent steps of all ranks, as far as this rank knows; exact after `finish`, if no rank is lost."""
-        return int(self._rows["agent_steps"].sum())
+        return self._others_steps + int(self._steps.item(self._rank))
 
     @property
     def stop_requested(self) -> bool:
         """Whether some rank asked all to stop."""
-        return bool((self._rows["flags"] & STOP).any())
+        return self._stop
 
     @property
     def lost(self) -> list[int]:
@@ -108,21 +135,23 @@ class Board:
     @property
     def speaker(self) -> int:
         """The rank that speaks for the run: the lowest that is not lost."""
-        return int(np.argmin(self.roster.lost))
+        return self._speaker
 
     def go_on_from(self, agent_steps: Sequence[int], update: int, episodes: int) -> None:
         """Begin with the steps that each rank had taken, and this rank's updates and episodes."""
         self._rows["agent_steps"] = agent_steps
-        self._mine["update"], self._mine["episodes"] = update, episodes
+        self._mine["update"], self._mine["episodes"] = update % 2**32, episodes
+        self._sum_up()
 
     def ask_all_to_stop(self, *, failed: bool = False) -> None:
         """Let every rank see, within a few beats, that the run is to end, and whether by an error of this rank."""
         self._mine["flags"] |= STOP | failed * FAILED
+        self._sum_up()
 
     def end_by(self, error: int) -> None:
         """Let every rank see which error, by a number of 32 bits above 0, ends this one."""
         self._mine["flags"] |= error << ERROR_AT
-        self.roster.tell()
+        self.tell()
 
     def first_ended_by(self, error: int) -> int:
         """The lowest rank that the same error has ended, this one included."""
@@ -130,39 +159,56 @@ class Board:
 
     def note_episodes(self, episodes: list[Episode]) -> None:
         """Add finished episodes to this rank's last ones."""
-        self._mine["episodes"] += len(episodes)
-        self._recent.extend(episode.episode_return for episode in episodes)
-        self._mine["recent_return"], self._mine["recent"] = sum(self._recent), len(self._recent)
+        if not episodes:
+            return
+        own = self._own
+        own["episodes"][0] += len(episodes)
+        for episode in episodes:
+            self._recent[0].append(episode.episode_return)
+            for key, value in episode.values.items():
+                self._recent[self._places[key]].append(value)
+        for place, recent in enumerate(self._recent):
+            if recent:
+                own["sums"][place], own["counts"][place] = sum(recent), len(recent)
 
     def report(self, agent_steps: int, update: int, staleness: int) -> None:
-        """Write this rank's row, then come by."""
-        self._mine["agent_steps"], self._mine["update"], self._mine["staleness"] = agent_steps, update, staleness
-        self.come_by()
+        """Publish this rank's row, and read the others' if that is due: near the end of the budget it always is."""
+        own = self._own
+        own["agent_steps"][0] = agent_steps
+        own["update"][0], own["staleness"][0] = update % 2**32, min(staleness, 2**32 - 1)
+        if agent_steps >= self._poll_at_steps or time.monotonic() >= self._poll_at_s:
+            self.come_by()
+        else:
+            self.roster.publish()
 
     def come_by(self) -> None:
         """Read what others have written, and pass it on if that is due. To be called while waiting too."""
         self.roster.come_by()
+        self._sum_up()
 
     def tell(self) -> None:
         """Pass on what is known, at once."""
         self.roster.tell()
+        self._sum_up()
 
     def overview(self) -> Overview:
         """The run as this rank knows it."""
         heard = self._rows[~self.roster.lost]
-        averaged = int(heard["recent"].sum())
+        sums, counts = heard["sums"].sum(axis=0).tolist(), heard["counts"].sum(axis=0).tolist()
         return Overview(
             agent_steps=self.total_steps,
             episodes=int(self._rows["episodes"].sum()),
-            mean_return=float(heard["recent_return"].sum() / averaged) if averaged else math.nan,
-            averaged=averaged,
+            mean_return=sums[0] / counts[0] if counts[0] else math.nan,
+            averaged=counts[0],
             staleness=int(heard["staleness"].max(initial=0)),
+            values={key: sums[place] / counts[place] for key, place in self._places.items() if counts[place]},
         )
 
     def finish(self, *, diverged: bool = False, failed: bool = False, unwritten: bool = False) -> None:
         """Say that this rank is done, and how."""
         self._mine["flags"] |= diverged * DIVERGED | failed * FAILED | unwritten * UNWRITTEN
         self.roster.finish()
+        self._sum_up()
 
     @property
     def all_done(self) -> bool:
@@ -172,6 +218,7 @@ class Board:
     def meet(self) -> None:
         """From now on ranks that are done must be heard too: they come by until all have met."""
         self.roster.meet()
+        self._sum_up()
 
     def free(self) -> None:
         """Free the windows. Collective, once all have met."""

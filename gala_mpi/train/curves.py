@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 
 class Curves:
-    """Writes a point every `every_s` seconds: return and speed of all ranks, and the last record of this one.
+    """Writes a point every `every_s` seconds: return, info keys and speed of all ranks, and this one's records.
 
     The run has taken `agent_steps` until now. If the file cannot be written the run goes on without, with a warning.
     """
@@ -48,6 +48,8 @@ class Curves:
         values = {f"updates/{name}": value for name, value in self._metrics.levels.items()}
         values["updates/agent_steps_per_s"] = (overview.agent_steps - self._steps) / (now - self._at_s)
         values["episodes/mean_return"] = overview.mean_return
+        values |= {f"episode_info/{key}": value for key, value in overview.values.items()}
+        values |= self._metrics.take_latest()
         known = [Summary.Value(tag=tag, simple_value=value) for tag, value in values.items() if not math.isnan(value)]
         self._next_s = now + self._every_s
         try:

@@ -88,7 +88,8 @@ def _on_a_screen() -> bool:
 
 
 def returns_line(overview: Overview) -> str:
-    """The mean return in words."""
+    """The mean return and the means of the info keys, in words."""
     if not overview.averaged:
         return "no episode yet"
-    return f"mean return {overview.mean_return:.2f} over {overview.averaged} episodes"
+    values = "".join(f", {key} {value:.4g}" for key, value in overview.values.items())
+    return f"mean return {overview.mean_return:.2f} over {overview.averaged} episodes{values}"

@@ -12,12 +12,12 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from gala_mpi.train.curves import Curves
 
-METRICS: Any = SimpleNamespace(levels={"entropy": 0.5, "clip_fraction": math.nan})
+METRICS: Any = SimpleNamespace(levels={"entropy": 0.5, "clip_fraction": math.nan}, take_latest=dict)
 
 
 def overview(agent_steps: int, mean_return: float = 1.0) -> SimpleNamespace:
     """As a board gives it; that one starts MPI."""
-    return SimpleNamespace(agent_steps=agent_steps, episodes=1, mean_return=mean_return, averaged=1, staleness=0)
+    return SimpleNamespace(agent_steps=agent_steps, mean_return=mean_return, values={"drag": 0.25})
 
 
 def test_each_point_is_read_at_once_and_a_resumed_run_replaces_what_was_lost(
@@ -36,6 +36,7 @@ def test_each_point_is_read_at_once_and_a_resumed_run_replaces_what_was_lost(
     found = [(event.step, event.value) for event in events.Reload().Scalars("episodes/mean_return")]
     assert found == [(100, 1), (300, 2), (400, 2), (500, 2), (550, 2)]
     assert {event.value for event in events.Scalars("updates/entropy")} == {0.5}
+    assert {event.value for event in events.Scalars("episode_info/drag")} == {0.25}
     assert "updates/clip_fraction" not in events.Tags()["scalars"]
 
 

@@ -27,7 +27,6 @@ from collections.abc import Sequence
 import numpy as np
 
 from gala_mpi import _native
-from gala_mpi.gossip.membership.news import ROW_WORDS
 from gala_mpi.gossip.membership.shared_rows import Rows, merge
 from gala_mpi.gossip.transport.background import End
 from gala_mpi.gossip.transport.courier import Courier
@@ -56,7 +55,7 @@ class Slot:
         if _native.checked_copy(self.memory[WORD_BYTES:], found, 0) != checksum:
             return False
         self._taken = checksum
-        return merge(rows, found.view(np.int64).reshape(-1, ROW_WORDS))
+        return merge(rows, found.view(np.int64).reshape(rows.shape))
 
 
 class Call(End):

@@ -19,15 +19,15 @@ SHORTEST_ROUND_S = 0.05
 BYTES_PER_S = 2**18
 
 
-def round_s(size: int, neighbours: int, timeout_s: float) -> float:
+def round_s(size: int, neighbours: int, timeout_s: float, row_bytes: int = ROW_BYTES) -> float:
     """Seconds between two messages of a node of `size` ranks in all, see `roster`."""
-    frugal_s, prompt_s = size * ROW_BYTES / BYTES_PER_S, timeout_s / (4 * max(neighbours, 1))
+    frugal_s, prompt_s = size * row_bytes / BYTES_PER_S, timeout_s / (4 * max(neighbours, 1))
     return max(SHORTEST_ROUND_S, min(frugal_s, prompt_s))
 
 
-def call_bytes(size: int) -> int:
+def call_bytes(size: int, row_bytes: int = ROW_BYTES) -> int:
     """Of a call (`lifeline`): a checksum, and the rows of `size` ranks."""
-    return 8 + ROW_BYTES * size
+    return 8 + row_bytes * size
 
 
 def heirs_among(ranks_here: int) -> list[int]:

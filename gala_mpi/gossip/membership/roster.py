@@ -50,14 +50,14 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi.gossip.membership.lifeline import Lifeline
-from gala_mpi.gossip.membership.news import ROW_BYTES, ROW_WORDS, Callees, Heirs, call_bytes, heirs_among, round_s
+from gala_mpi.gossip.membership.news import ROW_BYTES, Callees, Heirs, call_bytes, heirs_among, round_s
 from gala_mpi.gossip.membership.patience import Patience
 from gala_mpi.gossip.membership.shared_rows import BEAT, FLAGS, Rows, SharedRows, merge, shared_bytes
 from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.gossip.transport.mailbox import lay_out
 from gala_mpi.gossip.transport.mailboxes import Mailboxes
 from gala_mpi.mpi.room import NoRoomError, ask_for_room
-from gala_mpi.mpi.window import PAGE_BYTES, Window, may_hang_on_the_dead
+from gala_mpi.mpi.window import PAGE_BYTES, WORD_BYTES, Window, may_hang_on_the_dead
 from gala_mpi.output import event
 from gala_mpi.units import spans
 
@@ -72,13 +72,14 @@ class Roster:
     """This rank's view of all ranks. Making and freeing it are collective; all else is local, and never waits.
 
     timeout_s: silence after which a rank is lost. Whoever is to be heard must come by, while waiting too.
+    row_bytes: a multiple of 64, the same on all ranks, for a layer above that needs more than six words.
     Raises NoRoomError, on all ranks, if the shared memory of some node has no room for it.
     """
 
-    def __init__(self, comm: Intracomm, courier: Courier, timeout_s: float) -> None:
+    def __init__(self, comm: Intracomm, courier: Courier, timeout_s: float, row_bytes: int = ROW_BYTES) -> None:
         heirs = Heirs(courier.leaders)
         here, self._neighbours = heirs.node_of(comm.rank), heirs.neighbours_of(comm.rank)
-        self.rows: Rows = np.zeros((comm.size, ROW_WORDS), np.int64)
+        self.rows: Rows = np.zeros((comm.size, row_bytes // WORD_BYTES), np.int64)
         """What this rank knows of each: beat, flags and six words of the layer above, which may change its own."""
         self.mine = self.rows[comm.rank]
         self.gone = np.zeros(comm.size, np.bool_)
@@ -90,18 +91,18 @@ class Roster:
         self._patience = Patience(comm.size, timeout_s)
         number = here.index(comm.rank)
         heirs_here = heirs_among(len(here))
-        nbytes = shared_bytes(number, len(here), comm.size, heirs_here)
+        nbytes = shared_bytes(number, len(here), comm.size, heirs_here, row_bytes)
         # A window has a page more than it is asked for.
-        for_calls = call_bytes(comm.size) + PAGE_BYTES if self._neighbours else 0
+        for_calls = call_bytes(comm.size, row_bytes) + PAGE_BYTES if self._neighbours else 0
         ask_for_room(comm, courier.leaders, nbytes + PAGE_BYTES + for_calls)
         node = cast("Intracomm", comm.Split(courier.leaders[comm.rank], comm.rank))
         self._window = Window(node, nbytes, shared=True)
         node.Free()
-        self._shared = SharedRows(self._window, here, comm.size, heirs_here)
+        self._shared = SharedRows(self._window, here, comm.size, heirs_here, row_bytes)
         self._mailboxes: Mailboxes | None = None
         self._lifeline: Lifeline | None = None
         if self._neighbours:
-            self._lifeline = Lifeline(Window(comm, call_bytes(comm.size)), self._shared.slot, courier)
+            self._lifeline = Lifeline(Window(comm, call_bytes(comm.size, row_bytes)), self._shared.slot, courier)
             try:
                 self._mailboxes = Mailboxes(comm, courier, heirs, self.rows.nbytes)
             except NoRoomError:
@@ -110,7 +111,7 @@ class Roster:
         line = heirs.line_of(comm.rank)
         self._is_heir, self._before = number in heirs_here, line[: line.index(comm.rank)]
         self._callees = Callees(heirs, comm.rank, self._patience, may_hang=may_hang_on_the_dead())
-        self._round_s = round_s(comm.size, len(self._neighbours), timeout_s)
+        self._round_s = round_s(comm.size, len(self._neighbours), timeout_s, row_bytes)
         self._next, self._sent_at_s, self._told_at_s = 0, 0.0, 0.0
         # Sums of all flags now, when `gone` was found, and when they were told: as flags only rise, so do sums of them.
         self._flags = self._settled = self._told = 0
@@ -121,13 +122,17 @@ class Roster:
         """For each rank whether it counts as lost."""
         return self._lost
 
-    def come_by(self) -> None:
-        """Write this rank's row, read what others have written, and pass it on if that is due."""
+    def publish(self) -> None:
+        """Write this rank's row for its node."""
         if self._courier.stuck_s <= self._patience.timeout_s / 4:
             self._shared.write(self.mine)
         else:
             # Nobody elsewhere hears of it, nor of its node if it leads: others are to take it for silent, which it is.
             self.mine[BEAT] += 1
+
+    def come_by(self) -> None:
+        """Write this rank's row, read what others have written, and pass it on if that is due."""
+        self.publish()
         self._shared.read(self.rows)
         if self._lifeline is not None:
             self._lifeline.read(self.rows)
@@ -166,7 +171,7 @@ class Roster:
         news = False
         for inbox in self._mailboxes.inboxes.values():
             if message := inbox.take():
-                news |= merge(self.rows, message.payload.view(np.int64).reshape(-1, ROW_WORDS))
+                news |= merge(self.rows, message.payload.view(np.int64).reshape(self.rows.shape))
         if news:
             self._shared.leave(self.rows)
 
@@ -237,13 +242,13 @@ class Roster:
                 part.free()
 
 
-def roster_bytes(rank: int, leaders: Sequence[int]) -> int:
+def roster_bytes(rank: int, leaders: Sequence[int], row_bytes: int = ROW_BYTES) -> int:
     """Size of the windows that a rank's roster needs, in bytes; with a courier those of mailboxes are a third of it.
 
     `leaders` has the lowest rank of each rank's node.
     """
     heirs, size = Heirs(leaders), len(leaders)
     here, sources = heirs.node_of(rank), heirs.in_neighbours(rank)
-    mailboxes = lay_out([size * ROW_BYTES] * len(sources))[1] if sources else 0
-    calls = call_bytes(size) if len(here) < size else 0
-    return shared_bytes(here.index(rank), len(here), size, heirs_among(len(here))) + mailboxes + calls
+    mailboxes = lay_out([size * row_bytes] * len(sources))[1] if sources else 0
+    calls = call_bytes(size, row_bytes) if len(here) < size else 0
+    return shared_bytes(here.index(rank), len(here), size, heirs_among(len(here)), row_bytes) + mailboxes + calls

@@ -34,31 +34,31 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi.gossip.membership.news import ROW_BYTES, ROW_WORDS, call_bytes
+from gala_mpi.gossip.membership.news import ROW_BYTES, call_bytes
 from gala_mpi.mpi.window import Bytes, Window
 
 BEAT, FLAGS = 0, 1
-WHOLE_ROW = np.dtype((np.void, ROW_BYTES))
 
 Rows = npt.NDArray[np.int64]
 
 
-def shared_bytes(number: int, ranks_here: int, size: int, heirs: Sequence[int]) -> int:
+def shared_bytes(number: int, ranks_here: int, size: int, heirs: Sequence[int], row_bytes: int = ROW_BYTES) -> int:
     """What a rank's part of the window needs: it is the rank of that number on its node, of `ranks_here`.
 
     `heirs` are the numbers of those that have a copy.
     """
-    rows = ROW_BYTES * ranks_here
+    rows = row_bytes * ranks_here
     if ranks_here == size or number not in heirs:
         return rows if number == 0 else 0
-    return rows + ROW_BYTES + ROW_BYTES * size + (call_bytes(size) if number == 0 else 0)
+    return rows + ROW_BYTES + row_bytes * size + (call_bytes(size, row_bytes) if number == 0 else 0)
 
 
 def merge(rows: Rows, found: Rows) -> bool:
     """Take over the rows that are newer; whether there were any."""
     newer = found[:, BEAT] > rows[:, BEAT]
     # Rows as single items: to pick them by their numbers takes several times as long.
-    np.copyto(rows.view(WHOLE_ROW)[:, 0], found.view(WHOLE_ROW)[:, 0], where=newer)
+    whole = np.dtype((np.void, rows.strides[0]))
+    np.copyto(rows.view(whole)[:, 0], found.view(whole)[:, 0], where=newer)
     return bool(np.count_nonzero(newer))
 
 
@@ -68,26 +68,29 @@ class SharedRows:
     Local, all of it. The window stays the caller's; nothing is to be called once it is freed.
     """
 
-    def __init__(self, window: Window, here: Sequence[int], size: int, heirs: Sequence[int]) -> None:
+    def __init__(
+        self, window: Window, here: Sequence[int], size: int, heirs: Sequence[int], row_bytes: int = ROW_BYTES
+    ) -> None:
         self._window, self._here = window, np.array(here)
-        self._local = _rows(window, 0, 0, len(here))
+        self._local = _rows(window, 0, 0, len(here), row_bytes)
         # Here lies the version of a copy; the copy begins a cache line further on.
-        self._version_at = ROW_BYTES * len(here)
+        self._version_at = row_bytes * len(here)
         with_copies = heirs if len(here) < size else ()
-        self._copies = {h: _rows(window, h, self._version_at + ROW_BYTES, size) for h in with_copies}
+        self._copies = {h: _rows(window, h, self._version_at + ROW_BYTES, size, row_bytes) for h in with_copies}
         self._seen = dict.fromkeys(self._copies, 0)
 
     @property
     def slot(self) -> Bytes:
         """The node's slot for calls, if there are other nodes."""
         first = self._copies[0]
-        memory = self._window.shared_memory(0, self._version_at + ROW_BYTES + first.nbytes, call_bytes(len(first)))
+        nbytes = call_bytes(len(first), first[0].nbytes)
+        memory = self._window.shared_memory(0, self._version_at + ROW_BYTES + first.nbytes, nbytes)
         assert memory is not None, "the window is shared"
         return memory
 
     def write(self, row: Rows) -> None:
         """Store this rank's row (8,), and raise its beat."""
-        place, beat = ROW_BYTES * self._window.rank, int(row[BEAT])
+        place, beat = row.nbytes * self._window.rank, int(row[BEAT])
         self._window.swap(0, place, -1 - beat)
         self._window.sync()
         self._local[self._window.rank, 1:] = row[1:]
@@ -131,7 +134,7 @@ class SharedRows:
             self._seen[heir] = version
 
 
-def _rows(window: Window, target: int, offset: int, count: int) -> Rows:
-    memory = window.shared_memory(target, offset, ROW_BYTES * count)
+def _rows(window: Window, target: int, offset: int, count: int, row_bytes: int) -> Rows:
+    memory = window.shared_memory(target, offset, row_bytes * count)
     assert memory is not None, "the window is shared"
-    return memory.view(np.int64).reshape(count, ROW_WORDS)
+    return memory.view(np.int64).reshape(count, -1)

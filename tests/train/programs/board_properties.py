@@ -15,6 +15,7 @@ from mpi4py import MPI
 from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.mpi.waiting import wait_until
+from gala_mpi.train import board as module
 from gala_mpi.train.board import RECENT_EPISODES, Board
 
 DEADLINE_S = 240
@@ -23,6 +24,8 @@ UPDATES = 200
 world = MPI.COMM_WORLD
 size = world.size
 per_node = int(sys.argv[1])
+# With and without rows of several cache lines.
+KEYS = [f"key {number}" for number in range(0 if per_node == 1 else 9)]
 
 
 def steps_of(rank: int) -> int:
@@ -50,6 +53,9 @@ def check_the_end(board: Board) -> None:
     assert overview.episodes == sum(len(returns_of(rank)) for rank in range(size))
     assert overview.averaged == sum(map(len, kept))
     assert math.isclose(overview.mean_return, sum(map(sum, kept)) / overview.averaged)
+    means = {"is_success": len(kept[0]) / overview.averaged} | {key: 1e100 * n for n, key in enumerate(KEYS) if n}
+    assert overview.values.keys() == means.keys()
+    assert all(math.isclose(overview.values[key], mean) for key, mean in means.items())
     assert overview.staleness == size - 1
     assert (board.diverged, board.failed, board.unwritten) == ([1], [2, 3], [3])
     assert board.lost == [] and board.speaker == 0
@@ -57,13 +63,14 @@ def check_the_end(board: Board) -> None:
 
 courier = Courier(world, "inline")
 courier.leaders = [rank - rank % per_node for rank in range(size)]
-board = Board(world, courier, 60.0)
+board = Board(world, courier, 60.0, KEYS, budget=10**9)
 rank = world.rank
 assert math.isnan(board.overview().mean_return) and board.overview().averaged == 0
 board.go_on_from([BEFORE] * size, 7, 0)
 assert board.total_steps == BEFORE * size
 for update in range(1, UPDATES + 1):
-    board.note_episodes([Episode(0, value, 1) for value in returns_of(rank)[update - 1 : update]])
+    values = {"is_success": float(rank == 0)} | {key: 1e100 * n for n, key in enumerate(KEYS) if n and rank == size - 1}
+    board.note_episodes([Episode(0, value, 1, values) for value in returns_of(rank)[update - 1 : update]])
     board.report(BEFORE + update * (rank + 1), update, rank)
 assert not (rank == 4 and board.stop_requested)
 if rank == 4:
@@ -76,6 +83,19 @@ check_the_end(board)
 board.meet()
 come_by_until(board, world.Ibarrier().Test)
 check_the_end(board)
+if per_node == size:
+    # However short the updates, each is published, and near the end of the budget each reads the others' steps.
+    module.POLL_EVERY_S = math.inf
+    for budget, known in ((10**9, 10), (20 * size, 10 * size)):
+        other = Board(world, courier, 60.0, budget=budget)
+        other.go_on_from([0] * size, 0, 0)
+        for turn in [*range(size), 0]:
+            if turn == rank:
+                other.report(9 + (rank > 0 or other.total_steps > 0), 1, 0)
+            world.Barrier()
+        assert rank or other.total_steps == known
+        come_by_until(other, lambda other=other: other.total_steps == 10 * size)
+        other.free()
 courier.free()
 board.free()
 if rank == 0:
