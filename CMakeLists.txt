@@ -21,7 +21,7 @@ target_compile_options(_native PRIVATE -falign-functions=64)
 # set errno is no vector code.
 target_compile_options(_native PRIVATE -Wall -Wextra -ffp-contract=off -fno-math-errno $<$<BOOL:${GALA_MPI_WERROR}>:-Werror>)
 # Nor is a comparison that may trap.
-set_source_files_properties(src/dense.c PROPERTIES COMPILE_OPTIONS -fno-trapping-math)
+set_source_files_properties(src/dense.c src/delta.c src/sparse.c PROPERTIES COMPILE_OPTIONS -fno-trapping-math)
 
 include(CheckCCompilerFlag)
 check_c_compiler_flag(-fopenmp-simd HAS_OPENMP_SIMD)
