@@ -6,6 +6,7 @@ import importlib
 import signal
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from gala_mpi import __version__, output
@@ -39,6 +40,8 @@ commands, each with a --help of its own:
              mpirun -n 2 gala-mpi bench
 
   --version  print the version
+  --solver-dir
+             print the folder of the library for solvers in C, C++ and Fortran
   --help     print this; `gala-mpi train --help` lists all settings of a run
 """
 WATCH_ENDS_WITHIN_S = 1.0
@@ -50,6 +53,8 @@ def main() -> NoReturn:
     args = sys.argv[1:]
     if "--version" in args:
         sys.exit(_print_once(f"gala-mpi {__version__}"))
+    if args == ["--solver-dir"]:
+        sys.exit(_print_once(str(Path(__file__).absolute().parent.parent / "solver")))
     if args and all(arg in ("--help", "-h") for arg in args):
         sys.exit(_print_once(HELP_OF_ALL))
     # The default command may be left out; others stand first.
@@ -79,7 +84,7 @@ def train(args: list[str]) -> int:
     stop = StopRequest()
     at_end: list[Callable[[int], None]] = []
 
-    def run(comm: MPI.Intracomm) -> int:
+    def run(args: list[str], comm: MPI.Intracomm) -> int:
         from gala_mpi.commands import train as train_command
 
         return train_command.run(args, comm, stop, at_end)
@@ -87,7 +92,21 @@ def train(args: list[str]) -> int:
     # Before all that takes long: a job may be preempted while it loads its libraries, and others wait in MPI's start
     # for a rank that an exception ends there.
     with heard_by(stop):
-        return under_mpi("train", run, at_end)
+        return _beside_solvers("train", args, run, at_end)
+
+
+def _beside_solvers(
+    command: str, args: list[str], run: Callable[[list[str], MPI.Intracomm], int], at_end: list[Callable[[int], None]]
+) -> int:
+    """`under_mpi` for a command whose job may include the ranks of a solver."""
+
+    def start(world: MPI.Intracomm) -> int:
+        # Only now: that import needs MPI.
+        from gala_mpi.commands.solvers import on_learners
+
+        return on_learners(command, args, world, at_end, run)
+
+    return under_mpi(command, start, at_end)
 
 
 def topology(args: list[str]) -> int:
@@ -136,7 +155,7 @@ def evaluate(args: list[str]) -> int:
 
     # Whoever has seen enough ends it at once: there is nothing to save.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    return under_mpi("eval", lambda comm: evaluation.run(args, comm))
+    return _beside_solvers("eval", args, evaluation.run, [])
 
 
 def export(args: list[str]) -> int:

@@ -1,0 +1,53 @@
+"""What `train` and `eval` do if an MPI solver was launched beside them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from gala_mpi import output
+from gala_mpi.commands.job import refuse
+from gala_mpi.config import TrainConfig, arguments
+from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.learning.envs.solver_protocol import SOLVER
+from gala_mpi.train.solver_launch import Launch
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+SET_SIMULATORS = {"--simulators", "--total-simulators", "--preset", "--resume"}
+
+
+def on_learners(
+    command: str,
+    args: list[str],
+    world: Intracomm,
+    at_end: list[Callable[[int], None]],
+    run: Callable[[list[str], Intracomm], int],
+) -> int:
+    """The exit code of `run` on the ranks that belong to no solver. Collective. `at_end` will close the solver."""
+    launch = Launch(world)
+    if launch.pool is None:
+        return run(args, world)
+    at_end.append(launch.end)
+    output.log_as(launch.comm.rank, launch.comm.size)
+    try:
+        return run(_for_solver(command, args), launch.comm)
+    except UsageError as error:
+        # World rank 0 may belong to the solver.
+        return refuse(error) if launch.comm.rank == 0 else error.exit_code
+
+
+def _for_solver(command: str, args: list[str]) -> list[str]:
+    """The arguments with the solver as the environment, and by default one instance of it for each rank."""
+    if command == "train":
+        args = arguments.canonical(TrainConfig, args)
+    given = {}
+    for arg, following in zip(args, [*args[1:], ""], strict=False):
+        option, equals, value = arg.partition("=")
+        given[option.replace("_", "-")] = value if equals else following
+    if "--env-command" in given or given.get("--env", SOLVER) != SOLVER:
+        reason = "the MPI solver in this job is the environment; leave out either this option or the solver's ranks"
+        raise ConfigError.because("env_command" if "--env-command" in given else "env", reason)
+    simulators = ["--simulators", "1"] if command == "train" and SET_SIMULATORS.isdisjoint(given) else []
+    return [*([] if "--env" in given else ["--env", SOLVER]), *simulators, *args]

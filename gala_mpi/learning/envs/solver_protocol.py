@@ -1,0 +1,126 @@
+"""The messages between a learner and a solver. gala_mpi/solver/protocol.h is the other end.
+
+A message is a header (`GALA`, version u16, kind u16, bytes of the body u64) and a body, in the machine's byte order.
+
+| kind | from | body |
+| --- | --- | --- |
+| WELCOME | learner | i32 each: index, seed, the instance's first solver rank, its ranks; the folder's path |
+| SPACES | solver | i32 each: observations, actions, choices (0: continuous), 0; f64: lower bounds, upper bounds |
+| RESET | learner | i32 seed |
+| STEP | learner | f64 actions |
+| RESULT | solver | f64 reward, i64 state of the episode; f32 observations |
+| FAILURE | solver | text |
+| CLOSE | learner | none: leave the main loop |
+| CLOSED | solver | none; MPI only |
+| RELEASE | learner | none; MPI only: all ranks have closed, and may finalize |
+"""
+
+from __future__ import annotations
+
+import struct
+from enum import IntEnum
+from typing import Protocol
+
+from gala_mpi.user_code import SimulatorError
+
+SOLVER = "solver"
+"""The value of `--env` for both forms of launch."""
+MAGIC, VERSION = b"GALA", 1
+HEADER = struct.Struct("=4sHHQ")
+WELCOME = SPACES = struct.Struct("=4i")
+RESET = struct.Struct("=i")
+RESULT = struct.Struct("=dq")
+RUNNING, TERMINATED, TRUNCATED = range(3)
+MOST_OBSERVATIONS, MOST_ACTIONS = 2**24, 2**20
+LONGEST_BODY = RESULT.size + 4 * MOST_OBSERVATIONS
+LONGEST_TEXT = 300
+
+
+class Kind(IntEnum):
+    """What a message is."""
+
+    WELCOME = 1
+    SPACES = 2
+    RESET = 3
+    STEP = 4
+    RESULT = 5
+    FAILURE = 6
+    CLOSE = 7
+    CLOSED = 8
+    RELEASE = 9
+
+
+class SolverError(SimulatorError):
+    """A solver has failed. The text begins with the verb: the environment adds which solver it is."""
+
+
+class Channel(Protocol):
+    """The learner's connection to one instance of a solver. Its methods are local."""
+
+    name: str
+
+    def greet(self, index: int, seed: int, folder: bytes) -> bytes:
+        """Tell the instance which it is; returns the body of its SPACES. Raises SolverError."""
+
+    def send(self, message: bytes) -> None:
+        """Send a request. If that fails, `receive` raises."""
+
+    def receive(self, kind: Kind) -> bytes:
+        """The body of the answer, which must be of this kind. Raises SolverError, at the latest at the deadline."""
+
+    def close(self) -> None:
+        """Give the instance up."""
+
+
+class Pool(Protocol):
+    """The MPI ranks of a solver that serve one learner."""
+
+    def take(self, number: int, instances: int, timeout_s: float) -> Channel:
+        """One of so many instances of equal size, until it is closed. Local. Raises SolverError."""
+
+
+def message(kind: Kind, body: bytes = b"") -> bytes:
+    """A message with its header."""
+    return HEADER.pack(MAGIC, VERSION, kind, len(body)) + body
+
+
+def other_version(version: int) -> str:
+    """What to say of a solver that was built for another protocol."""
+    return (
+        f"uses protocol version {version}, and this gala-mpi version {VERSION}; rebuild it with the library in "
+        "`gala-mpi --solver-dir`"
+    )
+
+
+def length_of(received: bytes | bytearray) -> int:
+    """The bytes of the whole message that begins with `received`. Raises SolverError if that has no valid header."""
+    if len(received) < HEADER.size:
+        raise SolverError(f"sent a short message: {len(received)} bytes, less than a header")
+    magic, version, _, length = HEADER.unpack_from(received)
+    if magic != MAGIC:
+        raise SolverError(f"sent {bytes(received[:8])!r}, which begins no message; use only the calls of gala_solver.h")
+    if version != VERSION:
+        raise SolverError(other_version(version))
+    if length > LONGEST_BODY:
+        raise SolverError(f"announced a message of {length:,} bytes; the limit is {LONGEST_BODY:,}")
+    return int(HEADER.size + length)
+
+
+def body_of(received: bytes | bytearray, expected: Kind) -> bytes:
+    """The body of one whole message. Raises SolverError if it is malformed, of another kind, or reports a failure."""
+    if len(received) != (length := length_of(received)):
+        what = "a short message" if len(received) < length else "more than one message"
+        raise SolverError(f"sent {what}: {len(received):,} bytes instead of {length:,}")
+    kind, body = HEADER.unpack_from(received)[2], bytes(received[HEADER.size :])
+    if kind == expected:
+        return body
+    if kind == Kind.FAILURE:
+        text = body[:LONGEST_TEXT].decode(errors="replace")
+        raise SolverError("failed: " + "".join(letter if letter.isprintable() else " " for letter in text))
+    raise SolverError(f"sent a message of kind {kind} instead of {expected.name}")
+
+
+def silence(expected: Kind, timeout_s: float) -> str:
+    """What to say of a solver whose answer has not come."""
+    calls = "gala_connect and gala_declare" if expected == Kind.SPACES else "gala_send"
+    return f"has not called {calls} within {timeout_s:g} s; if it needs longer, raise --simulator-timeout-s"
