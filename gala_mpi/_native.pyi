@@ -66,6 +66,40 @@ def lambda_returns(
 def dense_values(network: tuple[Any, ...], observations: npt.NDArray[Any], values: npt.NDArray[Any], /) -> None: ...
 def dense_act(network: tuple[Any, ...], /, *arrays: npt.NDArray[Any]) -> None: ...
 def dense_gradient(network: tuple[Any, ...], /, *more: npt.NDArray[Any] | tuple[float, ...]) -> tuple[float, ...]: ...
+def delta_chain(
+    steps: int, simulators: int, height: int, width: int, layers: tuple[tuple[int, int, int], ...], /
+) -> object: ...
+def delta_forward(
+    chain: object,
+    first: int,
+    parameters: Sequence[npt.NDArray[np.float32]],
+    mean: npt.NDArray[np.float32],
+    factor: npt.NDArray[np.float32],
+    farthest: float,
+    stacks: npt.NDArray[np.uint8],
+    out: npt.NDArray[np.float32],
+    /,
+) -> None: ...
+def delta_backward(
+    chain: object, above: npt.NDArray[np.float32], gradients: Sequence[npt.NDArray[np.float32]], /
+) -> None: ...
+def delta_means(chain: object, out: npt.NDArray[np.float32], /) -> None: ...
+def delta_active(chain: object, out: npt.NDArray[np.float32], /) -> None: ...
+def linear_forward(
+    x: npt.NDArray[np.float32],
+    weight: npt.NDArray[np.float32],
+    bias: npt.NDArray[np.float32],
+    out: npt.NDArray[np.float32],
+    /,
+) -> None: ...
+def linear_backward(
+    x: npt.NDArray[np.float32],
+    weight: npt.NDArray[np.float32],
+    above: npt.NDArray[np.float32],
+    by_weight: npt.NDArray[np.float32],
+    below: npt.NDArray[np.float32],
+    /,
+) -> None: ...
 def update_moments(
     rows: npt.NDArray[Any], count: npt.NDArray[Any], mean: npt.NDArray[Any], squares: npt.NDArray[Any], /
 ) -> None: ...

@@ -39,7 +39,9 @@ def means_of(config: LearnerConfig, policy: Policy) -> int:
     if not config.centre_gradients:
         return 0
     if config.algorithm != "a2c" or not serves(policy):
-        allowed = "A2C, no core, and a built-in network other than impala, on one image or on numbers"
+        allowed = (
+            "A2C, no core, no --action-masks, and a built-in network other than impala, on one image or on numbers"
+        )
         raise ConfigError("centre_gradients", True, f"{allowed}; else begin a run with --no-centre-gradients")
     return sum(layer.weight.shape[1] for layer in _layers(policy))
 

@@ -9,6 +9,7 @@ The statistics are columns of the `moments` that go with the parameters (see `no
 from __future__ import annotations
 
 import math
+from functools import cached_property
 
 import numpy as np
 import numpy.typing as npt
@@ -18,7 +19,7 @@ from gala_mpi import _native
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.learning.envs.atari import is_atari
 from gala_mpi.learning.envs.spaces import Observations
-from gala_mpi.learning.policies.inputs import Inputs, as_buffer
+from gala_mpi.learning.policies.inputs import Inputs, PixelScaling, as_buffer
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.normalisation import RunningStatistics
 
@@ -49,6 +50,11 @@ class NormalisedFrames(Inputs):
         # They stay where they are, as a CUDA graph needs it.
         self._mean, self._factor = (torch.zeros(observations.shape[1:], device=device) for _ in range(2))
         self._refresh()
+
+    @cached_property
+    def pixel_scaling(self) -> PixelScaling | None:
+        """Views of the statistics, on a CPU."""
+        return None if self._as_numbers else (self._mean.numpy(), self._factor.numpy(), FARTHEST)
 
     def observe(self, observations: list[torch.Tensor]) -> None:
         """Take in the newest frame of each stack, and go by the statistics as they are now until the next call."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any
 
+import numpy as np
 import numpy.typing as npt
 import torch
 
@@ -11,6 +13,8 @@ from gala_mpi import _native
 from gala_mpi.learning.envs.spaces import Observations
 
 BYTES = 255.0
+STACKED = 4
+PixelScaling = tuple[npt.NDArray[np.float32], npt.NDArray[np.float32], float]
 
 
 def as_buffer(images: torch.Tensor) -> npt.NDArray[Any]:
@@ -33,6 +37,16 @@ class Inputs:
             self.shape: tuple[int, ...] = (sum(part.size for part in self.parts),)
         else:
             self.shape = self._image.channels_first
+
+    @cached_property
+    def pixel_scaling(self) -> PixelScaling | None:
+        """For stacks of 4 frames on a CPU: each pixel's mean and factor (H, W), and the bound on inputs. Else None."""
+        image = self._image
+        if image is None or self._as_numbers or not image.is_channels_first:
+            return None
+        if self.shape[0] != STACKED or image.scale != BYTES:
+            return None
+        return np.zeros(self.shape[1:], np.float32), np.full(self.shape[1:], 1 / BYTES, np.float32), 1.0
 
     def make(self, rows: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         """Room for the inputs of so many observations, in float32 or bfloat16. It is not cleared."""

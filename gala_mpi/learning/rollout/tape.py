@@ -8,6 +8,8 @@ into rows of one block, made once, and is differentiated once, over all T * N ro
 The layers below the heads may compute in bfloat16, with copies of their parameters that are made anew for each rollout.
 The heads, the parameters themselves and their gradients stay float32.
 
+On stacks of frames that change little, `sparse` computes the layers below the heads. Each rollout chooses anew.
+
 What a tape cannot serve (`serves`) goes the general way, `recomputation`, which has the same methods.
 """
 
@@ -20,6 +22,7 @@ import torch
 from torch import nn
 
 from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.rollout.sparse import SparseBody, has_sparse_body
 
 WEIGHTED = (nn.Conv2d, nn.Linear)
 ACTIVATIONS = (nn.ReLU, nn.Tanh)
@@ -53,7 +56,7 @@ class _Layer:
         if outputs is None:
             last = torch.channels_last if isinstance(following, nn.Conv2d) else torch.contiguous_format
             shape = self._product(self.inputs[:1]).shape[1:]
-            outputs = torch.empty(len(inputs), *shape, dtype=type_after, device=inputs.device).to(memory_format=last)
+            outputs = torch.empty(len(inputs), *shape, dtype=type_after, device=inputs.device, memory_format=last)
         self.outputs = outputs
         self.turns = list(zip(torch.split(self.inputs, count), torch.split(outputs, count), strict=True))
 
@@ -130,11 +133,11 @@ class _Layer:
 def serves(policy: Policy) -> bool:
     """Whether a tape can serve a policy.
 
-    It has no core, and each of its chains is of nn.Conv2d and nn.Linear layers with a bias, each followed by nn.ReLU,
+    It has no core or masks. Each of its chains is of nn.Conv2d and nn.Linear layers with a bias, each followed by nn.ReLU,
     nn.Tanh or nothing, and nn.Flatten between; the last is linear. None begins with nn.Flatten, as a user's may:
     images do not lie in memory in its order.
     """
-    if policy.core is not None:
+    if policy.core is not None or policy.masked:
         return False
     for layers in policy.chains:
         kinds = [type(layer) for layer in layers if not isinstance(layer, nn.Flatten)]
@@ -161,7 +164,7 @@ class Tape:
         rows, chains, device = (steps + 1) * count, policy.chains, next(policy.parameters()).device
         if any(sum(isinstance(layer, WEIGHTED) for layer in layers) == 1 for layers in chains):
             dtype = torch.float32
-        self._inputs = policy.inputs.make(rows, dtype, device).zero_()
+        self._inputs = policy.inputs.make(rows, dtype, device)
         self._outputs = torch.zeros(rows, policy.distribution.width + 1, device=device)
         self.memory = torch.zeros(count, 0)
         """What the policy remembers of each game: nothing."""
@@ -171,12 +174,25 @@ class Tape:
             list(_layers(layers, self._inputs, outputs, turn))
             for layers, outputs in zip(chains, torch.split(self._outputs, self._widths, 1), strict=True)
         ]
-        self.layer_inputs: dict[nn.Module, torch.Tensor] = {
+        self._layer_inputs: dict[nn.Module, torch.Tensor] = {
             layer.module: layer.inputs[:count] for network in self._networks for layer in network
         }
-        """What each layer was given in the first step."""
+        self._sparse_body: SparseBody | None = None
+        if device.type == "cpu" and dtype == torch.float32 and has_sparse_body(policy):
+            linear = self._networks[0][-2]
+            self._sparse_body = SparseBody(policy, steps, count, linear.inputs, linear.outputs)
+        else:
+            # Otherwise its pages stay untouched until a rollout needs them.
+            self._inputs.zero_()
+        self.sparse: SparseBody | None = None
+        """What computes the body in the current rollout, unless torch does."""
         self._passes = 0
         self._turns = list(zip(torch.split(self._inputs, turn), torch.split(self._outputs, turn), strict=True))
+
+    @property
+    def layer_inputs(self) -> dict[nn.Module, torch.Tensor]:
+        """What each layer was given in the first step, or its mean as a single row."""
+        return self._layer_inputs | (self.sparse.mean_inputs if self.sparse else {})
 
     def begin(self) -> None:
         """Note that passes follow, also such as a CUDA graph makes: those before are over."""
@@ -186,13 +202,18 @@ class Tape:
     def forward(self, t: int, observations: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Outputs (n, width) and values (n,) of the observations of turn `t`; views, without a gradient.
 
-        Turn 0 comes first: from it to the next, the parameters stay as they are.
+        Turns come in order. From turn 0 to the next turn 0, the parameters stay as they are.
         """
         self._passes += 1
         outputs = self._turns[t][1]
-        self._policy.inputs.write(observations, self._turns[t][0])
+        if t == 0 and self._sparse_body:
+            self.sparse = self._sparse_body if self._sparse_body.suits(observations) else None
+        if self.sparse:
+            self.sparse.forward(t, observations)
+        else:
+            self._policy.inputs.write(observations, self._turns[t][0])
         for network in self._networks:
-            for layer in network:
+            for layer in network[-1:] if self.sparse else network:
                 if t == 0:
                     layer.refresh()
                 layer.forward(t)
@@ -202,8 +223,9 @@ class Tape:
     def dead_units(self) -> torch.Tensor:
         """The share of hidden units, and of filters, that ReLU has kept at 0 in all passes; NaN without ReLU."""
         layers = [layer for network in self._networks for layer in network if isinstance(layer.activation, nn.ReLU)]
+        highest = self.sparse.active_filters() if self.sparse else []
         # With channels last, as they lie in memory.
-        highest = [layer.outputs.movedim(1, -1).flatten(0, -2).amax(0).float() for layer in layers]
+        highest += [layer.outputs.movedim(1, -1).flatten(0, -2).amax(0).float() for layer in layers[len(highest) :]]
         return (torch.cat(highest) == 0).float().mean() if highest else torch.tensor(torch.nan)
 
     @torch.no_grad()
@@ -245,9 +267,12 @@ class Tape:
         assert outputs.grad is not None
         grad: torch.Tensor | None
         for network, grad in zip(self._networks, torch.split(outputs.grad, self._widths, 1), strict=True):
-            for layer in reversed(network):
+            for layer in reversed(network[-1:] if self.sparse else network):
                 assert grad is not None
                 grad = layer.backward(grad, first=layer is network[0])
+            if self.sparse:
+                assert grad is not None
+                self.sparse.backward(grad)
 
 
 def _layers(network: Sequence[nn.Module], inputs: torch.Tensor, outputs: torch.Tensor, count: int) -> Iterator[_Layer]:

@@ -1,0 +1,116 @@
+"""The tape's fast path for stacks of frames: a convolutional body that skips what did not change, and ReLU's zeros.
+
+The parameters stand still during a rollout, so a convolution's output follows from that of the step before and the
+inputs that differ (`src/delta.c`). Outputs and gradients are autograd's, up to rounding. Nothing is carried from one
+rollout to the next, and the choice of this path depends on no clock, so runs stay reproducible. All is local.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import nn
+
+from gala_mpi import _native
+from gala_mpi.learning.policies.bodies import CHAINS
+from gala_mpi.learning.policies.networks import Policy
+
+BODIES = (CHAINS["gala-cnn"], CHAINS["nature-cnn"])
+KINDS = [*[nn.Conv2d, nn.ReLU] * 3, nn.Flatten, nn.Linear, nn.ReLU, nn.Linear]
+# The time of this path over that of torch on one thread, as measured: a fixed part, and one by the share of pixels
+# that change. This path has one thread, and torch's time falls about with the square root of its number of threads.
+FIXED_COST, COST_OF_CHANGE = 0.3, 2.0
+# Stacks from which that share is estimated.
+SAMPLE = 8
+
+
+def _in_memory_order(parameter: torch.Tensor | None) -> npt.NDArray[np.float32]:
+    """A view of a parameter or gradient, which is contiguous in the memory formats of the built-in networks."""
+    assert parameter is not None
+    values = parameter.detach()
+    return (values.permute(0, 2, 3, 1) if values.ndim == 4 else values.t()).numpy()
+
+
+def _geometry(convolutions: Sequence[nn.Conv2d]) -> tuple[tuple[int, int, int], ...]:
+    return tuple((one.out_channels, one.kernel_size[0], one.stride[0]) for one in convolutions)
+
+
+def has_sparse_body(policy: Policy) -> bool:
+    """Whether a policy on a CPU is gala-cnn or nature-cnn on stacks of 4 frames."""
+    if [type(layer) for layers in policy.chains for layer in layers] != KINDS or policy.inputs.pixel_scaling is None:
+        return False
+    convolutions = [layer for layer in policy.body if isinstance(layer, nn.Conv2d)]
+    plain = all(
+        (one.padding, one.dilation, one.groups) == ((0, 0), (1, 1), 1)
+        and len(set(one.kernel_size)) == len(set(one.stride)) == 1
+        for one in convolutions
+    )
+    ordered = all(_in_memory_order(parameter).flags.c_contiguous for parameter in policy.body.parameters())
+    return plain and ordered and (_geometry(convolutions), policy.body[-2].out_features) in BODIES
+
+
+def changed_share(stacks: npt.NDArray[np.uint8], steps: int) -> float:
+    """An estimate of the share of pixels that change in a rollout, from its first stacks (n, 4, H, W)."""
+    stacks = stacks[:SAMPLE]
+    in_time, between = stacks[:, -1] != stacks[:, -2], stacks[:, -1] != stacks[0, -1]
+    return float(steps * np.count_nonzero(in_time) + np.count_nonzero(between)) / ((steps + 1) * in_time.size)
+
+
+class SparseBody:
+    """The body of a policy that `has_sparse_body`, over `steps` + 1 batches of `count` observations.
+
+    It writes the last convolution's outputs into `features` (rows, F), and the linear layer's into `hidden` (rows, U).
+    """
+
+    def __init__(self, policy: Policy, steps: int, count: int, features: torch.Tensor, hidden: torch.Tensor) -> None:
+        convolutions = [layer for layer in policy.body if isinstance(layer, nn.Conv2d)]
+        self._inputs, self._steps, self._count = policy.inputs, steps, count
+        _, height, width = policy.inputs.shape
+        self._chain = _native.delta_chain(steps, count, height, width, _geometry(convolutions))
+        self._parameters = list(policy.body.parameters())
+        self._values = [_in_memory_order(parameter) for parameter in self._parameters]
+        self._features, self._hidden = features.numpy(), hidden.numpy()
+        self._by_features = np.empty_like(self._features[: steps * count])
+        self._channels = [layer.in_channels for layer in convolutions]
+        self._means = np.zeros(sum(self._channels), np.float32)
+        means = torch.split(torch.from_numpy(self._means)[None], self._channels, 1)
+        self.mean_inputs: dict[nn.Module, torch.Tensor] = dict(zip(convolutions, means, strict=True))
+        """Of each convolution, the mean input (1, channels) in the first step."""
+
+    def suits(self, observations: torch.Tensor) -> bool:
+        """Whether a rollout that begins with these observations (n, ...) should take this path."""
+        if observations.dtype != torch.uint8:
+            return False
+        share = changed_share(observations.numpy().reshape(-1, *self._inputs.shape), self._steps)
+        if (FIXED_COST + COST_OF_CHANGE * share) ** 2 * torch.get_num_threads() > 1:
+            return False
+        # Skipping a zero would hide a weight that is not finite.
+        return all(_native.all_finite(weight) for weight in self._values[::2])
+
+    def forward(self, turn: int, observations: torch.Tensor) -> None:
+        """Compute the rows of a turn. Raises ValueError unless turns come in order, from 0 on."""
+        rows, scaling = slice(turn * len(observations), (turn + 1) * len(observations)), self._inputs.pixel_scaling
+        assert scaling is not None
+        *convolutions, weight, bias = self._values
+        features = self._features[rows]
+        _native.delta_forward(self._chain, rows.start, convolutions, *scaling, observations.numpy(), features)
+        _native.linear_forward(features, weight, bias, self._hidden[rows])
+        if rows.stop == self._count:
+            _native.delta_means(self._chain, self._means)
+
+    def backward(self, grad: torch.Tensor) -> None:
+        """Add to the parameters' gradients, from that of the first `steps` * `count` rows of `hidden`."""
+        *convolutions, weight, bias = (_in_memory_order(parameter.grad) for parameter in self._parameters)
+        above = torch.ops.aten.threshold_backward(grad, torch.from_numpy(self._hidden[: len(grad)]), 0)
+        torch.from_numpy(bias).add_(above.sum(0))
+        _native.linear_backward(self._features[: len(grad)], self._values[-2], above.numpy(), weight, self._by_features)
+        _native.delta_backward(self._chain, self._by_features, convolutions)
+
+    def active_filters(self) -> list[torch.Tensor]:
+        """For each convolution but the last, (channels,): 0 for a filter that ReLU has kept at 0, else 1."""
+        active = torch.empty(sum(self._channels))
+        _native.delta_active(self._chain, active.numpy())
+        return list(torch.split(active, self._channels)[1:])

@@ -1,0 +1,53 @@
+/* The weight is the one array here that no cache near the core holds. It is read in order, once for a block of rows. */
+#include "sparse.h"
+
+#include <string.h>
+
+/* The nonzero values of an input in the block of rows from `first` on, and their rows. Returns their number. */
+INLINE size_t column_of(struct linear layer, size_t first, size_t input, struct term *terms, size_t *rows)
+{
+    size_t count = 0;
+    for (size_t r = first; r < layer.rows && r < first + MOST_TERMS; r++) {
+        float value = layer.x[r * layer.inputs + input];
+        terms[count] = (struct term){(uint32_t)((r - first) * layer.outputs), value};
+        rows[count] = r;
+        count += is_active(value);
+    }
+    return count;
+}
+
+MULTIVERSION void linear_forward(struct linear layer, const float *bias, float *restrict y)
+{
+    struct term terms[MOST_TERMS];
+    size_t rows[MOST_TERMS], width = layer.outputs;
+    for (size_t r = 0; r < layer.rows; r++)
+        memcpy(y + r * width, bias, width * sizeof *y);
+    for (size_t first = 0; first < layer.rows; first += MOST_TERMS)
+        for (size_t i = 0; i < layer.inputs; i++) {
+            size_t count = column_of(layer, first, i, terms, rows);
+            if (count)
+                scatter_rows(width, count, terms, layer.weight + i * width, y + first * width);
+        }
+    for (size_t i = 0; i < layer.rows * width; i++)
+        y[i] = relu(y[i]);
+}
+
+MULTIVERSION void linear_backward(struct linear layer, const float *above, float *restrict by_weight,
+                                  float *restrict below)
+{
+    struct term terms[MOST_TERMS];
+    _Alignas(64) lanes dots[MOST_TERMS];
+    size_t rows[MOST_TERMS], width = layer.outputs;
+    memset(below, 0, layer.rows * layer.inputs * sizeof *below);
+    for (size_t first = 0; first < layer.rows; first += MOST_TERMS)
+        for (size_t i = 0; i < layer.inputs; i++) {
+            size_t count = column_of(layer, first, i, terms, rows);
+            if (count == 0)
+                continue;
+            memset(dots, 0, count * sizeof *dots);
+            gather_rows(width, count, terms, above + first * width, by_weight + i * width);
+            dot_rows(width, count, terms, layer.weight + i * width, above + first * width, dots);
+            for (size_t k = 0; k < count; k++)
+                below[rows[k] * layer.inputs + i] = sum_of(dots + k);
+        }
+}
