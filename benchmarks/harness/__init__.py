@@ -1,1 +1,4 @@
-"""What the benchmarks run on. Scripts put benchmarks/ on the module path to import it."""
+"""What benchmarks and tests run on: MPI launchers, virtual hosts, a local Slurm and synthetic runs.
+
+Scripts put benchmarks/ on the module path to import it; pytest does so by pyproject.toml.
+"""

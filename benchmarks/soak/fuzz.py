@@ -35,32 +35,29 @@ from typing import Any, cast
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / part) for part in ("tests", "tests/learning", "tests/storage")]
 
-import h5py  # noqa: E402
-import numpy as np  # noqa: E402
-import torch  # noqa: E402
-from harness.host import machine  # noqa: E402
-from test_checkpoint import FACTS, TENSORS, WHOLE  # noqa: E402
+import h5py
+import numpy as np
+import torch
+from harness.host import machine
 
-from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RecordConfig  # noqa: E402
-from gala_mpi.config.files import load_preset, read_config  # noqa: E402
-from gala_mpi.errors import ConfigError  # noqa: E402
-from gala_mpi.gossip.moments import NONE  # noqa: E402
-from gala_mpi.gossip.parameters import FlatParameters  # noqa: E402
-from gala_mpi.learning.algorithms.a2c import Learner  # noqa: E402
-from gala_mpi.learning.envs.environments import Episode  # noqa: E402
-from gala_mpi.learning.envs.tasks import make_simulators  # noqa: E402
-from gala_mpi.learning.policies.networks import make_policy  # noqa: E402
-from gala_mpi.learning.rollout.collector import Collector  # noqa: E402
-from gala_mpi.stopwatch import Stopwatch  # noqa: E402
-from gala_mpi.storage import lease  # noqa: E402
-from gala_mpi.storage.checkpoint import Checkpoint, CheckpointError, Facts, decode, encode  # noqa: E402
-from gala_mpi.storage.lease import LEASE_FILE, LeaseError, check_free  # noqa: E402
-from gala_mpi.storage.resume import Resumption  # noqa: E402
-from gala_mpi.storage.run_folder import as_toml, run_id_of, segments  # noqa: E402
-from gala_mpi.train.checkpointer import Checkpointer, Identity, expect  # noqa: E402
+from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RecordConfig
+from gala_mpi.config.files import load_preset, read_config
+from gala_mpi.errors import ConfigError
+from gala_mpi.gossip.moments import NONE
+from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.learning.algorithms.a2c import Learner
+from gala_mpi.learning.envs.environments import Episode
+from gala_mpi.learning.envs.tasks import make_simulators
+from gala_mpi.learning.policies.networks import make_policy
+from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.stopwatch import Stopwatch
+from gala_mpi.storage import lease
+from gala_mpi.storage.checkpoint import Checkpoint, CheckpointError, Facts, Tensors, decode, encode
+from gala_mpi.storage.lease import LEASE_FILE, LeaseError, check_free
+from gala_mpi.storage.resume import Resumption
+from gala_mpi.storage.run_folder import as_toml, run_id_of, segments
+from gala_mpi.train.checkpointer import Checkpointer, Identity, expect
 
 MEMORY_BYTES = 8 * 2**30
 EXTREME = (
@@ -82,6 +79,32 @@ EXTREME = (
 )
 # Of HDF5: inputs a process reads, and seconds that it may take for one of them, its own start included.
 BATCH, FILE_S = 50, 120
+# The valid checkpoint that inputs are derived from.
+FACTS = Facts(
+    run_id="f" * 32,
+    segment=0,
+    rank=1,
+    size=2,
+    update=7,
+    agent_steps=280,
+    total_steps=560,
+    episodes=3,
+    time_s=1.5,
+    best_return=-math.inf,
+    recent=[[0.5, 20.0], [1.0, 21.5]],
+    counters={"messages_sent": 7, "message_age_s": math.nan},
+    seconds={"forward": 0.25},
+    neighbours={"0": 6},
+    config={"run": {"seed": 1}},
+)
+TENSORS: Tensors = {
+    "parameters.w": np.arange(12, dtype=np.float32).reshape(3, 4).T,
+    "parameters.b": np.float32(3.0).reshape(()),
+    "actions.stream": np.arange(50, dtype=np.uint8),
+    "flags": np.array([True, False]),
+    "empty": np.zeros((0, 3)),
+}
+WHOLE = encode(TENSORS, FACTS)
 
 
 def damaged(data: bytes, chance: random.Random) -> bytes:

@@ -3,7 +3,7 @@
     python benchmarks/soak/memory_growth.py --minutes 10 --ranks 2 --out benchmarks/results/memory-growth.json
 
 Runs CartPole for `--minutes` on one MPI library; with `--cluster`, one rank on each host of the virtual cluster (see
-tests/cluster.py), where messages go in the background. Growth is the mean of the last fifth of the samples over the
+harness/cluster.py), where messages go in the background. Growth is the mean of the last fifth of the samples over the
 mean of the second fifth (the first is start-up), for each rank. Resident memory is taken as a whole, and apart from
 what is shared (windows, libraries).
 """
@@ -24,12 +24,9 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests"))
-
-from cluster import RANK_VARIABLES, Cluster  # noqa: E402
-from conftest import MPIS, finish  # noqa: E402
-from harness.host import machine  # noqa: E402
+from harness.cluster import RANK_VARIABLES, Cluster
+from harness.host import machine
+from harness.launch import MPIS, ROOT, finish
 
 FLAT = 0.02
 MEASURES = ("VmRSS", "RssAnon", "RssFile", "RssShmem")

@@ -2,7 +2,7 @@
 
     python benchmarks/soak/soak_jobs.py --minutes 60 --seed 1 --out benchmarks/results/soak-jobs.json
 
-Two jobs at a time train on a Slurm of two nodes (tests/slurm.sh; needs root), with MPICH and Open MPI. Every half
+Two jobs at a time train on a Slurm of two nodes (harness/slurm.sh; needs root), with MPICH and Open MPI. Every half
 minute or so something befalls one of them, by chance: it is told of its limit, queued again by the administrator,
 preempted, cancelled; a rank of it, the Slurm daemon of its node, or all that runs on its node is killed. When a job has
 ended, another is submitted. After that time all that are left run to their end. What must hold:
@@ -29,15 +29,13 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests"))
 
-from conftest import MPIS, SECOND_ENV  # noqa: E402
-from harness.host import machine  # noqa: E402
-from slurm import ENDED, ONE_NODE, TWO_NODES, Site, Slurm, wait_for  # noqa: E402
+from harness.host import machine
+from harness.launch import MPIS, SECOND_ENV
+from harness.slurm import ENDED, ONE_NODE, TWO_NODES, Site, Slurm, wait_for
 
-from gala_mpi.commands.status import status_of  # noqa: E402
-from gala_mpi.errors import UsageError  # noqa: E402
+from gala_mpi.commands.status import status_of
+from gala_mpi.errors import UsageError
 
 AT_ONCE = 2
 PATIENCE_S = 600

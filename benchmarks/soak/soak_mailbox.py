@@ -5,7 +5,7 @@
 Runs tests/gossip/programs/stress_mailbox.py over and over: round by round, one piece on each transport, until each has
 its share. An exchange is a message taken and verified whole, in order, and no older than announced. The result is
 written anew after each piece, so what a cut leaves is valid; the same command goes on from there. Needs both MPI
-libraries and, for the virtual cluster of three hosts, root (see tests/conftest.py and tests/cluster.py).
+libraries and, for the virtual cluster of three hosts, root (see harness/launch.py and harness/cluster.py).
 
 Every fifth round has payloads up to 64 KiB, uneven paces and three ranks; the others have up to 1 KiB through many
 mailboxes at once, which makes an exchange cheap where each step waits for the other rank.
@@ -27,13 +27,9 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests"))
-
-import pytest  # noqa: E402
-from cluster import Cluster  # noqa: E402
-from conftest import MPIS, Mpi, finish  # noqa: E402
-from harness.host import machine  # noqa: E402
+from harness.cluster import Cluster
+from harness.host import machine
+from harness.launch import MPIS, ROOT, Mpi, finish
 
 PROGRAM = str(ROOT / "tests" / "gossip" / "programs" / "stress_mailbox.py")
 OVER_TCP = {"MPIR_CVAR_NOLOCAL": "1", "MPIR_CVAR_CH4_NETMOD": "ofi", "FI_PROVIDER": "tcp"}
@@ -86,7 +82,7 @@ def run_piece(transport: Transport, mpi: Mpi, settings: dict[str, Any], exchange
     begin = time.monotonic()
     try:
         done = finish(mpi.start(settings["ranks"], PROGRAM, *options, "--deadline-s", "900", env=env), 960)
-    except pytest.fail.Exception as hang:
+    except TimeoutError as hang:
         return {**piece, "wall_s": time.monotonic() - begin, "failure": str(hang)[-2000:]}
     piece["wall_s"] = round(time.monotonic() - begin, 2)
     if done.returncode:

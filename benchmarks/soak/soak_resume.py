@@ -28,17 +28,13 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests"))
+import numpy as np
+from harness.host import machine
+from harness.launch import MPIS, ROOT, Mpi, finish, kill, rank_process
 
-import numpy as np  # noqa: E402
-import pytest  # noqa: E402
-from conftest import MPIS, Mpi, finish, kill, rank_process  # noqa: E402
-from harness.host import machine  # noqa: E402
-
-from gala_analysis.learning_curves import curve  # noqa: E402
-from gala_analysis.runs import RunError, read_run  # noqa: E402
-from gala_mpi.storage.checkpoint import BEST, CheckpointError, CheckpointFolder, ranks_with_checkpoints, read  # noqa: E402
+from gala_analysis.learning_curves import curve
+from gala_analysis.runs import RunError, read_run
+from gala_mpi.storage.checkpoint import BEST, CheckpointError, CheckpointFolder, ranks_with_checkpoints, read
 
 RANKS = 4
 FLUSH_S, CHECKPOINT_S = 0.5, 1.0
@@ -66,7 +62,7 @@ def end_by(how: str, process: subprocess.Popen[str], size: int, chance: random.R
             number = signal.SIGKILL if how == "kill one" else signal.Signals[how]
             os.kill(rank_process(process.pid, chance.randrange(size)), number)
     # There is no rank yet, or none any more.
-    except (pytest.fail.Exception, ProcessLookupError):
+    except ProcessLookupError:
         pass
 
 
@@ -130,7 +126,7 @@ def one_run(library: str, seed: int, chance: random.Random, note: Any) -> dict[s
             try:
                 done = finish(process, DEADLINE_S)
                 code, said = done.returncode, done.stdout + done.stderr
-            except pytest.fail.Exception as hang:
+            except TimeoutError as hang:
                 code, said = None, f"hang: {hang}"
             found = examine(run) if run.exists() else {"wrong": [], "lost_s": 0.0, "return": math.nan}
             over = code == 0 and "finished" in said

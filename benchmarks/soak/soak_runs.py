@@ -5,7 +5,7 @@
 A run is `mpirun -n 4 gala-mpi train --preset cartpole --total-steps 2_000`. Counted are exit codes, hangs (no end
 within the deadline), tracebacks, and after each run the files in /dev/shm and the processes that it left. The
 result is written anew after each run, so what a cut leaves is valid; the same command goes on from there. Needs both
-MPI libraries (see tests/conftest.py).
+MPI libraries (see harness/launch.py).
 """
 
 from __future__ import annotations
@@ -26,12 +26,8 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests"))
-
-import pytest  # noqa: E402
-from conftest import MPIS, Mpi, finish  # noqa: E402
-from harness.host import machine  # noqa: E402
+from harness.host import machine
+from harness.launch import MPIS, ROOT, Mpi, finish
 
 SHARED_MEMORY = Path("/dev/shm")
 RANKS = 4
@@ -87,7 +83,7 @@ def run_once(mpi: Mpi, steps: int, seed: int, deadline_s: float) -> dict[str, An
         last_resort.start()
         try:
             done = finish(process, deadline_s)
-        except pytest.fail.Exception as hang:
+        except TimeoutError as hang:
             result: dict[str, Any] = {"exit_code": None, "hang": True, "tail": str(hang)[-2000:]}
         else:
             result = {

@@ -6,14 +6,13 @@ In each round every rank changes its parameters; then one after the other makes 
 share the GPU meanwhile. Two times are taken, in rounds of their own: until the step returns, which is what the learner
 pays; and for how long the step holds up the stream of the training. Figures are medians over the rounds, and means over
 the ranks. NCCL takes one rank on each GPU, and is left out where there are more; its ranks take their step together.
-`--dry-run` takes the stand-in of the tests for a GPU.
+`--dry-run` is for gpu.sh's rehearsal, which supplies a stand-in for the GPU.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import os
 import socket
 import statistics
 import sys
@@ -27,15 +26,13 @@ from mpi4py import MPI
 from torch import nn
 
 import gala_mpi
+from gala_mpi.doctor.devices import gpu_of
 from gala_mpi.gossip import connections
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.mpi.waiting import wait_until
 
 if TYPE_CHECKING:
     from gala_mpi.gossip.cuda.driver import Device
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "gossip" / "programs"))
-from on_device import own_device
 
 COMM = MPI.COMM_WORLD
 TIMEOUT_S = 60.0
@@ -120,9 +117,9 @@ def main() -> None:
     args = parser.parse_args()
     if not (torch.cuda.is_available() or args.dry_run):
         sys.exit("device_exchange.py: error: torch can use no GPU here")
-    os.environ["ON_GPU"] = "" if args.dry_run else "1"
-    device = own_device()
-    assert device is not None
+    device = gpu_of(COMM.rank)
+    if device is None:
+        sys.exit("device_exchange.py: error: no NVIDIA GPU; rehearse with gpu.sh --dry-run --only exchange")
     if not args.dry_run:
         torch.cuda.set_device(device.place)
     results: dict[str, dict[str, object]] = {}

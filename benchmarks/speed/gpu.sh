@@ -75,10 +75,10 @@ step() {
 
 if ((${#dry[@]})); then
     all=(2) alone=(32) grouped=(2) profiled=(1) seconds=3 sizes=(--parameters 1000 --rounds 5) ranks=2
-    learns=(--env CartPole-v1 --device cpu) learning_s=3
+    learns=(--env CartPole-v1 --device cpu) learning_s=3 stand_in=(tests/gossip/programs/on_device.py)
 else
     all=(16 8 4 2 1) alone=(256 128 64 32) grouped=(16 1) profiled=(1 8) seconds=7 sizes=() ranks=32
-    learns=(--env ALE/Pong-v5 --device cuda)
+    learns=(--env ALE/Pong-v5 --device cuda) stand_in=()
 fi
 run=$(mktemp -d)
 trap 'rm -rf "$run"' EXIT
@@ -98,7 +98,7 @@ PYTHON
 echo "== parameters go by --delivery $delivery" | tee -a "$out/log"
 agents=("$python" benchmarks/speed/device.py --seconds "$seconds" --delivery "$delivery" "${dry[@]}")
 step agents 20 290 "${agents[@]}" --agents "${all[@]}" --alone "${alone[@]}" --out "$out/agents.json"
-step exchange 20 35 "$mpirun" -n 2 "$python" benchmarks/speed/device_exchange.py "${sizes[@]}" "${dry[@]}" \
+step exchange 20 35 "$mpirun" -n 2 "$python" "${stand_in[@]}" benchmarks/speed/device_exchange.py "${sizes[@]}" "${dry[@]}" \
     --out "$out/exchange.json"
 agents+=(--no-emulators --alone)
 step groups 20 70 "${agents[@]}" --agents "${grouped[@]}" --groups 2 --out "$out/groups.json"

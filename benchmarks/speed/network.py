@@ -3,14 +3,14 @@
     python benchmarks/speed/network.py --hosts 2 --rate 1gbit --out benchmarks/results/network-mpich.json
 
 Trains with gossip, as it is and with half the bytes (float16), without an exchange and with all-reduce, in turn (A B
-C D A B C D), on hosts that are network namespaces (tests/cluster.py) with links of `--rate`. Printed are the agent
+C D A B C D), on hosts that are network namespaces (harness/cluster.py) with links of `--rate`. Printed are the agent
 steps a second of all ranks together; for the exchanges the ratio to the run without one of the same turn; the megabits
 a second that each host sends, headers included; the share of updates that mixed a message; and that of the time spent
 in the exchange. The time of a run's first and last second is left out.
 
 Without an exchange a rank still counts the run's steps, over the same links, and its communication thread runs: the
 ratio tells what the messages cost, not the thread. Each rank has a core of its own if there are as many as hosts.
-Needs root and iproute2, and the MPI library that `--mpi` names (see tests/conftest.py).
+Needs root and iproute2, and the MPI library that `--mpi` names (see harness/launch.py).
 """
 
 from __future__ import annotations
@@ -30,13 +30,9 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import h5py
+from harness.cluster import Cluster, ClusterUnavailable
 from harness.host import cpu_name
-
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests"))
-
-from cluster import Cluster, ClusterUnavailable  # noqa: E402
-from conftest import MPIS, Mpi, finish, kill  # noqa: E402
+from harness.launch import MPIS, ROOT, Mpi, finish, kill
 
 EXCHANGES = {
     "gossip": ("--exchange", "gossip"),

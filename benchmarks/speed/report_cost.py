@@ -4,7 +4,7 @@
     python benchmarks/speed/report_cost.py --rows --out benchmarks/results/report-cost.json
     python benchmarks/speed/report_cost.py --rows 1_000_000 --ranks 3
 
-The runs are made up (tests/analysis/stories.py). Reports are on a day of 32 ranks and an hour of 256, with a record of
+The runs are made up (harness/stories.py). Reports are on a day of 32 ranks and an hour of 256, with a record of
 an update each second, and an episode each two. One rank is slow, and one was killed.
 
 With --rows `learning-curves` and `health` read a run instead whose ranks have 10 million rows each in the tables of
@@ -29,13 +29,9 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from harness.host import machine
+from harness.stories import Story, make
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "tests"), str(ROOT / "tests" / "analysis")]
-
-from stories import Story, make  # noqa: E402
-
-from gala_mpi.storage.run_folder import rank_file  # noqa: E402
+from gala_mpi.storage.run_folder import rank_file
 
 # Ranks, and hours.
 RUNS = ((32, 24), (256, 1))

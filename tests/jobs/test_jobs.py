@@ -17,9 +17,11 @@ from typing import Any
 
 import pytest
 from conftest import ROOT, Mpi, clean_environment, finish, kill
-from slurm import MPS, wait_for
+from harness.slurm import wait_for
 from test_cli import SLOW, assert_closed, start_long_run
 
+# A stand-in for NVIDIA's.
+MPS = Path(__file__).parent / "programs" / "nvidia-cuda-mps-control"
 ENVIRONMENT = Path(sys.executable).parent.parent
 SLURM = MappingProxyType(
     {"SLURM_JOB_NAME": "test", "SLURM_JOB_ID": "7", "SLURM_NTASKS": "2", "SLURM_CPUS_PER_TASK": "1"}
@@ -97,7 +99,7 @@ def stand_ins(folder: Path, library: str = "MPICH Version: 5.0.2") -> Path:
             name,
             f'[ "$1" = --mpi=list ] && echo "pmi2 pmix" || echo {name} "$@" with $OMP_NUM_THREADS threads',
         )
-    command(environment, "python", f"""[ "$1" != -m ] || exec {sys.executable} "$@"\necho '{library}'""")
+    command(environment, "python", f"""[ "$1" = -c ] || exec {sys.executable} "$@"\necho '{library}'""")
     command(environment, "gala-mpi", "exit 2")
     (environment / "bin" / "activate").write_text(f'PATH="{environment}/bin:$PATH"\n')
     return environment

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 from conftest import finish
-from slurm import wait_for
+from harness.slurm import wait_for
 from test_jobs import LSF, SLURM, command, pbs, stand_ins, start
 
 PRINTS_ARGUMENTS = "printf '<%s>' \"$@\"; echo"

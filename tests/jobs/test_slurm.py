@@ -17,10 +17,12 @@ from pathlib import Path
 
 import pytest
 from conftest import ROOT, SECOND_ENV, Mpi, forks
-from slurm import MPS, ONE_NODE, TWO_NODES, Site, Slurm, SlurmUnavailable, wait_for
+from harness.slurm import ONE_NODE, TWO_NODES, Site, Slurm, SlurmUnavailable, wait_for
 
 from gala_mpi.commands.status import status_of
 
+# A stand-in for NVIDIA's.
+MPS = Path(__file__).parent / "programs" / "nvidia-cuda-mps-control"
 ENVIRONMENT = Path(sys.executable).parent.parent
 REAL = {"GALA_MPI_ENV": str(ENVIRONMENT)}
 QUICK = ("--preset", "cartpole", "--total-steps", "2_000")

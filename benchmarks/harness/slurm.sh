@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # A Slurm of two nodes on one machine, to try job scripts on: munged, slurmctld and two slurmds, in this host alone.
 #
-#   sudo bash tests/slurm.sh start      # installs what is missing, writes the configuration, starts the daemons
+#   sudo bash slurm.sh start      # installs what is missing, writes the configuration, starts the daemons
 #   export SLURM_CONF=/tmp/slurm-one-machine/slurm.conf     # then sbatch, srun, squeue, scancel, scontrol as usual
-#   sudo bash tests/slurm.sh status    # what runs
-#   sudo bash tests/slurm.sh stop      # cancels all jobs, and ends the daemons that it started, by process id
-#   sudo bash tests/slurm.sh clean     # the same, and removes $BASE: job numbers begin at 1 again
-#   sudo bash tests/slurm.sh kill-node n2     # SIGKILL to one slurmd: its jobs' processes live on
-#   sudo bash tests/slurm.sh start-node n2    # and back
+#   sudo bash slurm.sh status    # what runs
+#   sudo bash slurm.sh stop      # cancels all jobs, and ends the daemons that it started, by process id
+#   sudo bash slurm.sh clean     # the same, and removes $BASE: job numbers begin at 1 again
+#   sudo bash slurm.sh kill-node n2     # SIGKILL to one slurmd: its jobs' processes live on
+#   sudo bash slurm.sh start-node n2    # and back
 #
 # 'start' may be given again and again; begin it with "nice -n 10" and all jobs are nice. Tried as root on Debian 12 (Slurm
 # 22.05.8, munge 0.5.15), in a container without systemd. All of it lies in $BASE.

@@ -1,6 +1,6 @@
 """A Slurm of two nodes on one machine, for as long as a `with` block, and a user's folder on it.
 
-tests/slurm.sh starts it and ends it.
+slurm.sh starts it and ends it.
 """
 
 from __future__ import annotations
@@ -17,12 +17,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import MappingProxyType
 
-from conftest import MPICH_SLEEPS, clean_environment
-from forked import program_of
+from harness.launch import MPICH_SLEEPS, ROOT, clean_environment, program_of
 
 SCRIPT = Path(__file__).with_name("slurm.sh")
-# A stand-in for NVIDIA's.
-MPS = Path(__file__).parent / "jobs" / "programs" / "nvidia-cuda-mps-control"
 NONE: Mapping[str, str] = MappingProxyType({})
 BASES = Path("/tmp")  # munge's own user reads a part of it, which it may not in a folder of pytest's
 WAIT_S = 400
@@ -64,7 +61,7 @@ class Slurm:
         self.script("clean")
 
     def script(self, *args: str) -> None:
-        """Do something with the daemons: what tests/slurm.sh can be told."""
+        """Do something with the daemons: what slurm.sh can be told."""
         self.run("bash", str(SCRIPT), *args)
 
     def run(self, *command: str, env: Mapping[str, str] = NONE, cwd: Path | None = None, check: bool = True) -> str:
@@ -147,7 +144,7 @@ class Site:
 
     def __init__(self, slurm: Slurm, folder: Path) -> None:
         self.slurm, self.folder = slurm, folder
-        shutil.copytree(SCRIPT.parent.parent / "jobs", folder / "jobs")
+        shutil.copytree(ROOT / "jobs", folder / "jobs")
         (folder / "logs").mkdir()
         self._jobs: list[int] = []
 
