@@ -1,5 +1,5 @@
 #!/bin/sh
-# pbs-rsh.sh HOST COMMAND...: a remote shell through PBS, for MPICH's launcher (see job.sh).
+# pbs-rsh.sh HOST COMMAND...: a remote shell through PBS, for MPICH's launcher (see pbs.sh).
 # The launcher quotes its command for a shell, and pbs_tmrsh starts none.
 host=$1
 shift

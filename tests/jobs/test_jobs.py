@@ -99,7 +99,10 @@ def stand_ins(folder: Path, library: str = "MPICH Version: 5.0.2") -> Path:
             name,
             f'[ "$1" = --mpi=list ] && echo "pmi2 pmix" || echo {name} "$@" with $OMP_NUM_THREADS threads',
         )
-    command(environment, "python", f"""[ "$1" = -c ] || exec {sys.executable} "$@"\necho '{library}'""")
+    # As in a container: a banner, none of the job's variables, and another folder. -S starts sooner.
+    python = f'echo welcome >&2; cd /; exec env -i PYTHONPATH={ROOT} {sys.executable} -S "$@"'
+    command(environment, "python", f"""[ "$1" = -c ] && echo '{library}' && exit\n{python}""")
+    command(environment, "gala-mpi-analysis", "exit 2")
     command(environment, "gala-mpi", "exit 2")
     (environment / "bin" / "activate").write_text(f'PATH="{environment}/bin:$PATH"\n')
     return environment
@@ -300,9 +303,9 @@ def test_starts_are_not_used_up_on_a_dead_node(dead: bool, tmp_path: Path) -> No
     """A launcher may say 1 where it cannot reach a node, as gala-mpi does of an error. Slurm finds it minutes later."""
     environment = stand_ins(tmp_path)
     command(environment, "srun", f"exit {int(dead)}")
-    command(environment, "mpirun", f"echo mpirun\n[ -e {tmp_path}/slept ]")
+    command(environment, "mpirun", f"echo mpirun\n[ -e {tmp_path}/slept ] && touch trained")
     command(tmp_path, "sleep", f'[ "$1" != 330 ] || touch {tmp_path}/slept')
-    command(environment, "gala-mpi", f"if [ -e {tmp_path}/slept ]; then echo 0 0 4000 ended; fi")
+    command(environment, "gala-mpi", "if [ -e trained ]; then echo 0 0 4000 ended; fi")
     ended = finish(start(tmp_path, environment=environment), 60)
     assert ended.returncode == (0 if dead else 1) and ended.stdout.count("\nmpirun\n") == (2 if dead else 1), ended
     assert ("a node may be dead: waiting for slurm to find it" in ended.stdout) == dead

@@ -1,0 +1,158 @@
+# shellcheck shell=bash disable=SC2034,SC2154  # variables are shared with job.sh, which reads this file
+# Ask the scheduler about this job, and requeue or resubmit it.
+
+# Ask Slurm about this job as it is now. Member 3 of array 7 is 7_3: 7 is all of it.
+ask() {
+    local tries
+    for ((tries = 0; tries < 3; ++tries)); do
+        about_job=$(scontrol show job "$job" 2> /dev/null) && break
+        pause 1
+    done
+}
+
+# What it said when it was last asked, such as the JobState; nothing if it said nothing.
+fact() {
+    [[ " $about_job" =~ [[:space:]]"$1"=([^[:space:]]*) ]] || return 0
+    case "${BASH_REMATCH[1]}" in "(null)" | None | N/A | Unknown) ;; *) printf '%s' "${BASH_REMATCH[1]}" ;; esac
+}
+
+# Which scheduler, job and start this is, and how many ranks on which nodes.
+find_the_ranks() {
+    restarts=0 hosts="" member=""
+    if [[ -n "${SLURM_JOB_ID:-}" ]]; then
+        scheduler=slurm job=$SLURM_JOB_ID name="$SLURM_JOB_NAME" nodes="${SLURM_JOB_NODELIST:-}"
+        restarts="${SLURM_RESTART_COUNT:-0}" cores="${SLURM_CPUS_PER_TASK:-$cores}"
+        if [[ -n "${SLURM_ARRAY_TASK_ID:-}" ]]; then
+            job="${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"
+            [[ -n "$array" ]] || refuse "--array: all members would be the same run; use jobs/array.sbatch"
+        fi
+        # With --ntasks-per-node alone, some versions of Slurm set no number of tasks.
+        ranks="${SLURM_NTASKS:-$((${SLURM_NNODES:-0} * ${SLURM_NTASKS_PER_NODE:-0}))}"
+        [[ "$ranks" != 0 ]] ||
+            refuse "SLURM_NTASKS: is not set, nor SLURM_NNODES and SLURM_NTASKS_PER_NODE; add #SBATCH --ntasks=<ranks>"
+    elif [[ -n "${PBS_JOBID:-}" ]]; then
+        scheduler=pbs job=$PBS_JOBID name="$PBS_JOBNAME" hosts=$PBS_NODEFILE member=${PBS_ARRAY_INDEX:-}
+        ranks=$(wc -l < "$PBS_NODEFILE") nodes=$(sort -u "$PBS_NODEFILE" | paste -sd, -)
+    elif [[ -n "${LSB_JOBID:-}" ]]; then
+        scheduler=lsf job=$LSB_JOBID name="$LSB_JOBNAME" hosts=${LSB_DJOB_HOSTFILE:-} ranks=$LSB_DJOB_NUMPROC
+        nodes="${LSB_MCPU_HOSTS:-}"
+        if [[ "${LSB_JOBINDEX:-0}" != 0 ]]; then member=$LSB_JOBINDEX job+="[$member]"; fi
+    else
+        refuse "not running in a Slurm, PBS or LSF job: submit it with sbatch, qsub or bsub"
+    fi
+    number=${job//[^0-9A-Za-z]/-}
+    # LSF does not tell how often it has begun a job.
+    if [[ $scheduler == lsf && -s "$runs/.job-$number" ]]; then read -r _ _ _ restarts < "$runs/.job-$number"; fi
+}
+
+# Whether the job's nodes do; yes, if there is no way to ask them.
+all_nodes_answer() {
+    [[ $scheduler == slurm ]] || return 0
+    # It is a step like any other.
+    taken=$((taken + 1))
+    timeout 60 srun --mpi=none --overlap --nodes="${SLURM_NNODES:-1}" --ntasks="${SLURM_NNODES:-1}" --ntasks-per-node=1 \
+        --cpus-per-task=1 true > /dev/null 2>&1
+}
+
+# Ends the job; returns if it cannot go on later.
+go_again() {
+    local tries said="" silent=0 still=(incomplete)
+    write_notes
+    case "$again-$scheduler" in
+        no-*) ;;
+        auto-slurm)
+            say "resumes later: requeued. Slurm calls that CANCELLED ... DUE TO JOB REQUEUE"
+            # It ends this script by SIGTERM.
+            trap '' TERM
+            begins_again=1
+            # A job that is in the queue again can reach its nodes no more.
+            leave
+            # A user may cancel the job at this moment: Slurm is to queue it only if it still runs, or its limit has ended it.
+            if [[ "$(fact Reason)" == TimeLimit || "$(fact JobState)" != @(RUNNING|) ]]; then still=(); fi
+            # As long as Slurm's daemon is not there this job has little else to do.
+            for ((tries = 0; tries < 5 || (tries < 60 && silent); ++tries)); do
+                said=$(scontrol requeue ${still[@]+"${still[@]}"} "$job" 2>&1) && exit 75
+                # Slurm has done so.
+                if [[ "$said" == *pending* ]]; then exit 75; fi
+                silent=0
+                if [[ "$said" == *@(contact|"timed out")* ]]; then silent=1; fi
+                pause 2
+            done
+            begins_again=""
+            say "could not be requeued (${said:-no reason was given}); set GALA_MPI_AGAIN=resubmit"
+            ;;
+        auto-lsf)
+            begins_again=1
+            say "resumes later: LSF requeues it on exit code $lsf_again (#BSUB -Q)"
+            exit "$lsf_again"
+            ;;
+        *)
+            say "resumes later: resubmitting"
+            if resubmit; then exit 75; fi
+            say "could not be resubmitted"
+            ;;
+    esac
+    say "to resume, submit it again with GALA_MPI_OUT=${folder:-$out}${array:+ and --array=$SLURM_ARRAY_TASK_ID}"
+}
+
+# Submit the job again, with the environment of this one. What sbatch was given in place of the script's own header is given
+# again as far as it is here. PBS and LSF run a copy of the script, $0, with its header: that is submitted.
+resubmit() {
+    local options=() field value script
+    # An array has a folder for all of its members.
+    export GALA_MPI_OUT="${folder:-$out}" GALA_MPI_IDLE="$idle" GALA_MPI_HELD="$held" GALA_MPI_OLDER="$older"
+    export GALA_MPI_IDLE_AT="$idle_at"
+    case "$scheduler" in
+        slurm)
+            ask
+            for field in Account Partition QOS TimeLimit:time NumNodes:nodes NumTasks:ntasks CPUs/Task:cpus-per-task; do
+                value=$(fact "${field%%:*}")
+                # A number of nodes may be a span.
+                if [[ $field == NumNodes* ]]; then value=${value%%-*}; fi
+                field=${field##*:}
+                if [[ -n "$value" ]]; then options+=("--${field,,}=$value"); fi
+            done
+            if [[ -n "${SLURM_NTASKS_PER_NODE:-}" ]]; then options+=(--ntasks-per-node="$SLURM_NTASKS_PER_NODE"); fi
+            # Slurm tells the script with its arguments.
+            script=$(sed -n 's/^ *Command=//p' <<< "$about_job")
+            script=${script%" ${submitted[*]-}"}
+            if [[ -n "$array" ]]; then options+=(--array="$SLURM_ARRAY_TASK_ID"); fi
+            # This job's own variables would count as options of the next one.
+            (
+                for field in "${!SLURM_@}"; do [[ "$field" == SLURM_CONF ]] || unset "$field"; done
+                # The script's header may say NONE.
+                sbatch --export=ALL "${options[@]}" --job-name="$name" --dependency="afterany:$job" \
+                    "$script" ${submitted[@]+"${submitted[@]}"}
+            )
+            ;;
+        pbs) pbs_submit "$0" ;;
+        lsf) bsub < "$0" ;;
+    esac
+}
+
+# Refuse a time limit that leaves no time to train. PBS warns of none: there this job tells itself.
+watch_the_limit() {
+    local limit="" days limit_s
+    case "$scheduler" in
+        slurm)
+            ask
+            limit=$(fact TimeLimit)
+            ;;
+        pbs) limit=$(qstat -f "$job" 2> /dev/null | sed -n 's/^ *Resource_List.walltime = //p') || : ;;
+        lsf) return 0 ;;
+    esac
+    if ! [[ "$limit" =~ ^([0-9]+-)?([0-9]+):([0-9]+):([0-9]+)$ ]]; then
+        if [[ $scheduler == pbs ]]; then say "qstat reports no walltime: this job cannot checkpoint and resubmit before its limit"; fi
+        return 0
+    fi
+    days=${BASH_REMATCH[1]%-}
+    limit_s=$((10#${days:-0} * 86400 + 10#${BASH_REMATCH[2]} * 3600 + 10#${BASH_REMATCH[3]} * 60 + 10#${BASH_REMATCH[4]}))
+    if ((limit_s < 2 * warned_s)); then
+        refuse "time limit: $limit is too short; request at least $((2 * warned_s / 60)) minutes, as training stops" \
+            "$warned_s s before the limit"
+    fi
+    if [[ $scheduler == pbs && -z "$timer" ]]; then
+        timer=1
+        later $((limit_s - warned_s - SECONDS)) kill -USR1 $$
+    fi
+}
