@@ -70,7 +70,7 @@ def test_these_files_are_enough_to_build_the_package_without_git(tmp_path: Path)
     """The source archive first, and the wheel from that."""
     source = tmp_path / "src"
     source.mkdir()
-    for name in built_from() - {"jobs"}:
+    for name in built_from():
         copy = shutil.copytree if (ROOT / name).is_dir() else shutil.copy
         copy(ROOT / name, source / name)
     args = ["-m", "build", "--outdir", str(tmp_path), str(source)]

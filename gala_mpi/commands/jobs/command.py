@@ -1,0 +1,86 @@
+"""Write the job templates: gala-mpi jobs init DIR. Local, without MPI."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from pathlib import Path
+
+from gala_mpi.errors import ConfigError, UsageError, at_home
+from gala_mpi.files import write_new_file
+
+USAGE = "usage: gala-mpi jobs init DIR"
+HELP = f"""{USAGE}
+
+Write the job templates for Slurm, PBS and LSF into DIR/jobs, and create DIR/logs. Submit from DIR, which all nodes must
+see. A DIR that is itself named jobs receives the templates, and you submit from its parent.
+
+jobs/env.sh is set to the virtual environment that runs this command. Existing files are never overwritten: to update
+one, move it away and run the command again."""
+PACKAGE = Path(__file__).resolve().parents[2]
+SUFFIXES = (".sh", ".sbatch", ".pbs", ".lsf")
+# MPICH's launcher executes it. Installers need not keep file modes.
+EXECUTABLE = "pbs-rsh.sh"
+DEFAULT_ENVIRONMENT = b'"${GALA_MPI_ENV-$HOME/gala-mpi/.venv}"'
+
+
+def help_text(_args: list[str]) -> str:
+    """What `gala-mpi jobs --help` prints."""
+    return HELP
+
+
+def report(args: list[str]) -> str:
+    """Write the templates; returns what `gala-mpi jobs` prints. Raises UsageError."""
+    if len(args) != 2 or args[0] != "init" or not args[1] or args[1].startswith("-"):
+        raise UsageError(f"jobs: expected init and one folder, such as '.'; {USAGE}")
+    given = at_home("DIR", Path(args[1]))
+    folder = given if given.name == "jobs" else given / "jobs"
+    files = templates()
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        # Without it Slurm fails a job, and leaves no message.
+        (folder.parent / "logs").mkdir(exist_ok=True)
+        missing = [name for name in files if not os.path.lexists(folder / name)]
+        for name in missing:
+            _write(folder / name, files[name])
+        kept = [name for name in files if not (folder / name).is_file() or (folder / name).read_bytes() != files[name]]
+    except OSError as error:
+        reason = f"{error.filename or folder}: {error.strerror}"
+        raise ConfigError("DIR", args[1], f"a folder that can be written ({reason})") from error
+    lines = [f"{folder}: wrote {len(missing)} of {len(files)} files"]
+    if kept:
+        lines.append(f"kept, but different from this version's (to update, move them away): {', '.join(kept)}")
+    return "\n".join(
+        [
+            *lines,
+            "next, under Slurm (for PBS and LSF, read jobs/train.pbs or jobs/train.lsf):",
+            f"  cd {shlex.quote(str(folder.parent.absolute()))}",
+            "  $EDITOR jobs/env.sh jobs/train.sbatch    # the lines marked <...>",
+            "  sbatch jobs/doctor.sbatch",
+            "  sbatch jobs/train.sbatch --preset cartpole",
+        ]
+    )
+
+
+def templates() -> dict[str, bytes]:
+    """The files by name, from the wheel or from the checkout of an editable installation. Raises UsageError."""
+    for folder in (PACKAGE / "templates" / "jobs", PACKAGE.parent / "jobs"):
+        if (folder / "env.sh").is_file():
+            files = {path.name: path.read_bytes() for path in sorted(folder.iterdir()) if path.suffix in SUFFIXES}
+            own = os.fsencode(f"${{GALA_MPI_ENV-{shlex.quote(_environment())}}}")
+            return files | {"env.sh": files["env.sh"].replace(DEFAULT_ENVIRONMENT, own)}
+    raise UsageError(f"{PACKAGE} has no job templates; reinstall gala-mpi from a complete source or wheel")
+
+
+def _environment() -> str:
+    """The virtual environment that a job activates; none for conda, a module, or an image that the host cannot see."""
+    in_image = "APPTAINER_CONTAINER" in os.environ or "SINGULARITY_CONTAINER" in os.environ
+    return "" if in_image or sys.prefix == sys.base_prefix else sys.prefix
+
+
+def _write(path: Path, content: bytes) -> None:
+    write_new_file(path, content)
+    if path.name == EXECUTABLE:
+        mode = path.stat().st_mode
+        path.chmod(mode | (mode & 0o444) >> 2)
