@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import itertools
 import os
+import pickle
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+import types
+from collections.abc import Callable, Iterable
 from typing import Any, NoReturn
 
 from gala_mpi import _native, output
@@ -21,6 +24,9 @@ from gala_mpi.errors import ConfigError
 
 END_OF_PROCESS = os._exit
 """The real one, for our own watchdogs: a user's code finds another in its place, see `user_code`."""
+PROVIDED: dict[str, Callable[..., Any]] = {}
+PROGRESS = types.SimpleNamespace(calls=0)
+"""`calls` grows with each call of a simulator, and while we wait for one under a deadline of its own."""
 _inside = False
 _watched_process = 0
 
@@ -33,30 +39,81 @@ class EndedProgramError(SimulatorError):
     """A user's code would have ended the program."""
 
 
-@contextlib.contextmanager
-def user_code(name: Callable[[], str]) -> Iterator[None]:
+class UserCode:
     """Run a user's code. `name()` is the part of it that runs; it stands beside what is raised.
 
     What would end the program (SystemExit, KeyboardInterrupt and the like, os._exit) becomes an EndedProgramError. An
     exit within C cannot be undone: the process ends with its stack, and exit code 1. So does one by os._exit(0) in a
     thread of the user's, from here on until `let_go`. Local; the main thread alone calls it. Does not nest.
     """
-    global _inside, _watched_process
-    os._exit = _end_of_process  # type: ignore[assignment]
-    _inside, _watched_process = True, os.getpid()
-    _native.guard_exit(True)
-    try:
-        yield
-    except SimulatorError:
-        raise
-    except Exception as error:
-        error.add_note(f"({name()})")
-        raise
-    except BaseException as error:
-        raise EndedProgramError(f"{name()} would have ended the program ({kind_and_text(error)})") from error
-    finally:
+
+    def __init__(self, name: Callable[[], str]) -> None:
+        self.name = name
+
+    def __enter__(self) -> None:
+        global _inside, _watched_process
+        os._exit = _end_of_process  # type: ignore[assignment]
+        _inside, _watched_process = True, os.getpid()
+        _native.guard_exit(True)
+
+    def __exit__(self, kind: object, error: BaseException | None, stack: object) -> None:
+        global _inside
         _native.guard_exit(False)
         _inside = False
+        if error is not None:
+            self.translate(error)
+
+    def translate(self, error: BaseException) -> None:
+        """Raise what stands in the place of `error`, if anything does."""
+        if not isinstance(error, Exception):
+            raise EndedProgramError(f"{self.name()} would have ended the program ({kind_and_text(error)})") from error
+        if not isinstance(error, SimulatorError):
+            error.add_note(f"({self.name()})")
+
+
+user_code = UserCode
+
+
+def within_user_code() -> bool:
+    """Whether we have called the code that runs."""
+    return _inside
+
+
+def provide(found: Callable[..., Any]) -> str:
+    """A name, module:qualname, by which settings refer to any callable until `withdraw`. Namesakes are numbered."""
+    named = found if hasattr(found, "__qualname__") else type(found)
+    name = plain = f"{named.__module__}:{named.__qualname__}"
+    for number in itertools.count(2):
+        if PROVIDED.setdefault(name, found) is found:
+            break
+        name = f"{plain}#{number}"
+    return name
+
+
+def provided(name: str) -> Callable[..., Any] | None:
+    """The callable that `provide` has given this name, if any."""
+    return PROVIDED.get(name)
+
+
+def pack_provided(names: Iterable[str]) -> bytes:
+    """Those of these names that are provided, for `unpack_provided` in a child process. Raises ConfigError."""
+    import cloudpickle
+
+    try:
+        return bytes(cloudpickle.dumps({name: PROVIDED[name] for name in names if name in PROVIDED}))
+    except Exception as error:
+        reason = f"the function cannot be sent to another process ({kind_and_text(error)})"
+        raise ConfigError.because("env", f"{reason}; let it create what it needs instead of capturing it") from error
+
+
+def unpack_provided(packed: bytes) -> None:
+    """Provide what the parent process has packed."""
+    PROVIDED.update(pickle.loads(packed))
+
+
+def withdraw(name: str) -> None:
+    """Forget a name of `provide`."""
+    PROVIDED.pop(name, None)
 
 
 def import_named(setting: str, value: str, module: str) -> Any:
@@ -113,6 +170,13 @@ def summary(error: BaseException) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     place = f", {frames[-1].filename}:{frames[-1].lineno}" if frames else ""
     return f"{kind_and_text(error)}{place}"
+
+
+def one_line(error: Exception) -> str:
+    """What a simulator has raised, with its name."""
+    if isinstance(error, SimulatorError):
+        return " ".join(str(error).split())
+    return " ".join([summary(error), *getattr(error, "__notes__", [])])
 
 
 def tell(error: BaseException, rank: int, size: int) -> None:

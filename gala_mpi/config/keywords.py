@@ -7,7 +7,8 @@ import contextlib
 import json
 import re
 import warnings
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Protocol
 
 from gala_mpi.errors import ConfigError
 
@@ -16,6 +17,61 @@ JSON_WORDS = {"true": True, "false": False, "null": None}
 LABEL = re.compile(r"[-+]?(?!\d{1,3}(?:_\d{3})+$)\d\w*")
 # Text that only begins with brackets: [a-z]+, {id}.xml.
 PATTERN = re.compile(r"[(\[{][^,:]*[)\]}].*[^)\]}]")
+PLACEHOLDER = re.compile(r"\{(?:folder|(?P<number>index|seed)(?P<offset>\+[0-9]{1,18})?)\}")
+ESCAPED_OR_NOT = re.compile(rf"(?P<escaped>\{{)?{PLACEHOLDER.pattern}(?(escaped)\}})")
+# Stands for the folder while a value is parsed: a path may have quotes and backslashes.
+FOLDER_MARK = "__folder_of_the_instance__"
+
+
+class Identity(Protocol):
+    """What placeholders stand for."""
+
+    @property
+    def index(self) -> int:
+        """For {index}."""
+
+    @property
+    def seed(self) -> int:
+        """For {seed}."""
+
+    @property
+    def folder(self) -> object:
+        """For {folder}. It is read only if that is used."""
+
+
+@dataclass(frozen=True)
+class _Marked:
+    index: int = 0
+    seed: int = 0
+    folder: str = FOLDER_MARK
+
+
+def filled(text: str, identity: Identity) -> str:
+    """`text` with its placeholders replaced. One in double braces loses a pair, and stays."""
+
+    def replacement(found: re.Match[str]) -> str:
+        if found["escaped"]:
+            return found[0][1:-1]
+        if found["number"]:
+            return str(getattr(identity, found["number"]) + int(found["offset"] or 0))
+        return str(identity.folder)
+
+    return ESCAPED_OR_NOT.sub(replacement, text)
+
+
+def has_placeholder(text: str) -> bool:
+    """Whether `text` differs from simulator to simulator."""
+    return any(not found["escaped"] for found in ESCAPED_OR_NOT.finditer(text))
+
+
+def _with_folder(value: Any, identity: Identity) -> Any:
+    if isinstance(value, str) and FOLDER_MARK in value:
+        return value.replace(FOLDER_MARK, str(identity.folder))
+    if isinstance(value, dict):
+        return dict(_with_folder(list(value.items()), identity))
+    if isinstance(value, list | tuple | set):
+        return type(value)(_with_folder(part, identity) for part in value)
+    return value
 
 
 class _JsonWords(ast.NodeTransformer):
@@ -44,13 +100,21 @@ def value_of(text: str) -> Any:
     return text
 
 
-def keyword(text: str) -> tuple[str, Any]:
-    """Name and value of key=value. Raises ConfigError."""
+def keyword(text: str, identity: Identity | None = None) -> tuple[str, Any]:
+    """Name and value of key=value, for the simulator of this `identity`, else for none in particular. Raises ConfigError."""
     name, equals, value = text.partition("=")
     if not equals or not name.isidentifier():
         raise ConfigError("env_kwargs", text, "key=value, such as gravity=-5")
+    identity = identity or _Marked(folder="{folder}")
     try:
-        return name, value_of(value)
+        found = value_of(filled(value, _Marked(identity.index, identity.seed)))
+        return name, _with_folder(found, identity) if "{folder}" in value else found
     except ValueError as error:
         remedy = f"check its brackets and quotes, or pass a string as '{name}=\"...\"'"
         raise ConfigError.because("env_kwargs", f"{name}: {value!r:.80} is {error}; {remedy}") from error
+
+
+def as_text(value: object) -> str:
+    """A value of a table as `--env-kwargs` spells it. A string that is only {index} or {seed} stands for the number."""
+    alone = rf'(?<!\\)"({PLACEHOLDER.pattern})"'
+    return re.sub(alone, lambda found: found[1] if found["number"] else found[0], json.dumps(value, default=str))

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from gala_mpi.config.keywords import value_of
+from gala_mpi.config.keywords import PLACEHOLDER, value_of
 
 T = TypeVar("T")
 
@@ -155,6 +155,11 @@ def _keep_meaning(sections: dict[str, Any]) -> None:
 
 
 def _keep_text(keyword: str) -> str:
+    """Format 1 had no placeholders, so what looks like one is escaped."""
+    return PLACEHOLDER.sub(r"{\g<0>}", _quoted(keyword))
+
+
+def _quoted(keyword: str) -> str:
     """In format 1 a value that is not JSON was text. Quote it if it would now be read as a Python literal."""
     name, _, value = keyword.partition("=")
     with contextlib.suppress(ValueError, RecursionError):

@@ -49,11 +49,13 @@ class EnvironmentConfig:
     env: str = "ALE/Pong-v5"
     """Gymnasium id: an Atari game (ALE/Pong-v5), a MinAtar game (MinAtar/Breakout-v1), or any other that is registered
     (CartPole-v1); module:Id-v0 imports the module first, which registers it; module:Class and module:function need
-    no registration. The module may be in the current directory. Without a --wrapper, older Atari ids such as
-    PongNoFrameskip-v4 stand for ALE/Pong-v5."""
+    no registration, and may give a PettingZoo environment (module:parallel_env). The module may be in the current
+    directory. Without a --wrapper, older Atari ids such as PongNoFrameskip-v4 stand for ALE/Pong-v5. solver stands
+    for a program in C or Fortran, started by --env-command or launched beside gala-mpi."""
     env_kwargs: Repeated = ()
     """An argument for the environment, as key=value. The value is JSON, a Python literal such as (128,64), or else
-    text. Repeat the option for each argument; in a preset write a table."""
+    text. Repeat the option for each argument; in a preset write a table. {index}, {seed} and {folder} stand for each
+    simulator's index in the job, its seed and its working folder; {index+5000} adds a number."""
     import_: Annotated[Repeated, tyro.conf.arg(name="import")] = ()
     """A module to import first, such as one that registers environments. Repeat the option for each."""
     wrapper: Repeated = ()
@@ -94,8 +96,8 @@ class EnvironmentConfig:
     max_frames: int = 108_000
     """Atari: emulator frames after which an episode is truncated."""
     simulator_timeout_s: float = 600.0
-    """Seconds that a rollout may take, or with --batch-steps one step of it. After that the rank exits with an
-    error."""
+    """Seconds that one step or reset of one simulator may take. After that the rank exits with an error, unless
+    --max-env-restarts lets it replace a worker."""
     max_env_restarts: int = 0
     """Times that each rank may rebuild a simulator after an exception, a value that is not finite, a dead worker or a
     worker's timeout. The broken step is dropped and its episode is truncated. One more failure ends the run."""
@@ -112,6 +114,8 @@ class EnvironmentConfig:
         # The emulators' own spelling: they are imported in any case.
         if self.env.startswith("ale_py:ALE/"):
             object.__setattr__(self, "env", self.env.removeprefix("ale_py:"))
+        if self.env_command:
+            object.__setattr__(self, "env", "solver")
         _above_zero(self, "simulator_timeout_s")
         _at_least(self, 1, "simulators", "total_simulators", "simulator_groups", "ranks_per_simulator", below=2**20)
         if self.total_simulators is None and self.simulators % self.simulator_groups:

@@ -35,8 +35,10 @@ from gala_mpi import output
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.doctor.libraries import thread_level
 from gala_mpi.errors import UsageError
+from gala_mpi.learning.envs.instance import current_instance, making
 from gala_mpi.learning.envs.seeding import seed_globals
 from gala_mpi.learning.envs.tasks import MakeEnv, check_environment, make_one
+from gala_mpi.learning.envs.teams import Team
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.groups import part
 from gala_mpi.mpi.waiting import Watchdog, wait_until
@@ -101,7 +103,8 @@ class Copies:
         if call.method != MAKE:
             return getattr(self._envs[call.simulator], call.method)(*call.args, **call.options)
         # The communicator is freed with MPI's end: a solver may hold on to it.
-        env = self._envs[call.simulator] = make_one(*call.args, comm=SolverComm(self._comm.Dup()))
+        with making(call.options["instance"]):
+            env = self._envs[call.simulator] = make_one(*call.args, comm=SolverComm(self._comm.Dup()))
         return env
 
 
@@ -110,7 +113,7 @@ class Leader:
 
     def __init__(self, comm: MPI.Intracomm, timeout_s: float) -> None:
         self._comm, self._copies, self._timeout_s = comm, Copies(comm), timeout_s
-        self._made = 0
+        self._numbers: dict[tuple[bool, int], int] = {}
         self.in_step = True
         """Whether all ranks have made the same calls, as far as is known. After an error none is made any more."""
         self._todo: SimpleQueue[tuple[Call | int, Future[Any]]] = SimpleQueue()
@@ -118,9 +121,12 @@ class Leader:
 
     def make(self, config: EnvironmentConfig) -> gymnasium.Env[Any, Any]:
         """An environment on all ranks of the group, which is given a communicator of theirs as `comm`."""
-        number = self._made
-        self._made += 1
-        return OnAllRanks(self.call(Call(number, MAKE, (config,))), self, number)
+        if not self.in_step:
+            raise SimulatorError("a simulator cannot be rebuilt after an error on one of the ranks that share it")
+        instance = current_instance()
+        number = self._numbers.setdefault((instance.evaluation, instance.index), len(self._numbers))
+        env = self.call(Call(number, MAKE, (config,), {"instance": instance}))
+        return (TeamOnAllRanks if isinstance(env, Team) else OnAllRanks)(env, self, number)
 
     def call(self, call: Call) -> Any:
         """What a call gives on this rank. Raises what it raises here; SimulatorError if it has failed elsewhere.
@@ -214,6 +220,33 @@ class OnAllRanks(gymnasium.Wrapper[Any, Any, Any, Any]):
         """Close it; after an error there is no saying which ranks would come to that."""
         if self._leader.in_step:
             self._leader.call(Call(self._number, "close"))
+
+
+class TeamOnAllRanks(Team):
+    """The same for agents that share a policy."""
+
+    def __init__(self, team: Team, leader: Leader, number: int) -> None:
+        self._team, self._leader, self._number = team, leader, number
+        self.env, self.names, self.metadata = team.env, team.names, team.metadata
+        self.observation_space, self.action_space = team.observation_space, team.action_space
+
+    def _call(self, method: str, **options: Any) -> Any:
+        found = self._leader.call(Call(self._number, method, (), options))
+        self.present = self._team.present
+        return found
+
+    def begin(self, seed: int | None) -> Any:
+        """Begin an episode."""
+        return self._call("begin", seed=seed)
+
+    def play(self, actions: Any) -> Any:
+        """Take the agents' actions."""
+        return self._call("play", actions=actions)
+
+    def close(self) -> None:
+        """Close it, if the ranks are in step."""
+        if self._leader.in_step:
+            self._call("close")
 
 
 def follow(comm: MPI.Intracomm, watchdog: Watchdog, timeout_s: float) -> int:

@@ -18,6 +18,7 @@ from gala_mpi.files import first_line
 from gala_mpi.learning.envs.atari import is_atari
 from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.envs.layout import adopt, layout_of
+from gala_mpi.learning.envs.space_json import describe_spaces
 from gala_mpi.learning.envs.spaces import PLACEHOLDER, UNBOUNDED, Actions, Array, Observations
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import Policy
@@ -40,6 +41,8 @@ def match_simulators(config: TrainConfig, comm: Intracomm, info: RunInfo, simula
     stored = on_all_ranks(comm, lambda: read_spaces(info.folder) if comm.rank == 0 and info.segment else None)
     layout, whose = comm.bcast((stored, "the run") if stored else (layout_of(simulators, config.environment), "rank 0"))
 
+    simulators.hints = comm.rank == 0 and not config.environment.action_masks
+
     def match() -> list[str]:
         chain = simulators.chain
         if chain.normalising and not info.segment:
@@ -55,8 +58,9 @@ def keep_layout(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators:
     """Store the simulators' layout in the run's folder. Collective. Raises UsageError."""
 
     def write() -> None:
+        spaces = describe_spaces(simulators.observations.unmasked.space, simulators.actions.space)
         try:
-            write_spaces(info.folder, layout_of(simulators, config.environment))
+            write_spaces(info.folder, layout_of(simulators, config.environment), spaces)
         except OSError as error:
             raise UsageError(f"{info.folder / SPACES_FILE} cannot be written: {first_line(error)}") from error
 

@@ -22,7 +22,7 @@ Layout = dict[str, list[str]]
 
 def layout_of(simulators: Simulators, config: EnvironmentConfig) -> Layout:
     """The layout that these simulators have."""
-    shown, taken = simulators.observations.space, simulators.actions.space
+    shown, taken = simulators.observations.unmasked.space, simulators.actions.space
     bounds = []
     if config.scale_actions and isinstance(taken, spaces.Box):
         bounds = [f"{low:g} to {high:g}" for low, high in zip(taken.low.flat, taken.high.flat, strict=True)]

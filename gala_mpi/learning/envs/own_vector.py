@@ -6,6 +6,7 @@ write the next step over it.
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import gymnasium
@@ -13,8 +14,10 @@ import numpy as np
 from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import iterate
 
+from gala_mpi.learning.envs.info_values import InfoValues
+from gala_mpi.learning.envs.masks import offers_mask
+from gala_mpi.learning.envs.rows import FLAGS, NUMBERS, RESET, STEP, MisfitError, Playing, RowVectorEnv, parts
 from gala_mpi.learning.envs.spaces import Array, Observations, SpaceError, fitted
-from gala_mpi.learning.envs.vector_env import FLAGS, NUMBERS, RESET, STEP, MisfitError, RowVectorEnv, parts, playing
 from gala_mpi.learning.envs.wrapper_chain import Chain
 from gala_mpi.user_code import SimulatorError, summary
 
@@ -31,7 +34,8 @@ class OwnVectorEnv(RowVectorEnv):
     Raises SimulatorError if it resets otherwise, or gives what it should not; SpaceError if there are no rows for it.
     """
 
-    def __init__(self, env: VectorEnv[Any, Any, Any]) -> None:
+    def __init__(self, env: VectorEnv[Any, Any, Any], keys: Sequence[str] = ()) -> None:
+        self._values, self._all = InfoValues(keys), np.ones(env.num_envs, np.bool_)
         self._env, self.num_envs, self.spec = env, env.num_envs, env.spec
         self.single_observation_space, self.single_action_space = env.single_observation_space, env.single_action_space
         self.observations, self.chain = Observations.of(self.single_observation_space), Chain.of(env)
@@ -41,13 +45,13 @@ class OwnVectorEnv(RowVectorEnv):
         self.metadata = {"autoreset_mode": mode}
 
     @classmethod
-    def make(cls, env: str, count: int, options: dict[str, Any]) -> OwnVectorEnv:
+    def make(cls, env: str, count: int, options: dict[str, Any], keys: Sequence[str] = ()) -> OwnVectorEnv:
         """The vector entry point of a Gymnasium id. Raises SimulatorError if it cannot be made."""
         try:
-            with playing(_name):
+            with Playing(_name):
                 made = gymnasium.make_vec(env, count, **{"vectorization_mode": "vector_entry_point"} | options)
                 try:
-                    return cls(made)
+                    return cls(made, keys)
                 except BaseException:
                     made.close()
                     raise
@@ -58,25 +62,41 @@ class OwnVectorEnv(RowVectorEnv):
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Array, dict[str, Any]]:
         """Begin an episode in every simulator."""
-        with playing(_name):
-            observations, _ = parts(self._env.reset(seed=seed, options=options), "reset", RESET)
-            return self._encode(observations, "reset"), {}
+        with Playing(_name):
+            observations, told = parts(self._env.reset(seed=seed, options=options), "reset", RESET)
+            self._values.take(range(self.num_envs))
+            self._values.note_vector(told, self._all)
+            return self._encode(observations, "reset"), {"masks": offers_mask(self._env, observations, told)}
 
     def step(self, actions: Array) -> tuple[Array, Array, Array, Array, dict[str, Any]]:
         """Take `actions` (N, ...)."""
-        with playing(_name):
+        with Playing(_name):
             found = parts(self._env.step(actions), "step", STEP)
             observations, rewards = self._encode(found[0], "step"), self._column("rewards", found[1], NUMBERS)
             terminated = self._column("terminated", found[2], FLAGS).astype(np.bool_)
             truncated = self._column("truncated", found[3], FLAGS).astype(np.bool_)
             cut = truncated & ~terminated
-            if not cut.any() or self.metadata["autoreset_mode"] is AutoresetMode.NEXT_STEP:
-                return observations, rewards, terminated, truncated, {}
-            return observations, rewards, terminated, truncated, {"final_obs": self._finals(found[4], cut)}
+            info: dict[str, Any] = {"ended": self._ended(found[4], terminated | truncated)}
+            if self.metadata["autoreset_mode"] is AutoresetMode.SAME_STEP and cut.any():
+                info["final_obs"] = self._finals(found[4], cut)
+            return observations, rewards, terminated, truncated, info
+
+    def _ended(self, told: object, over: Array) -> dict[int, dict[str, float]]:
+        """The user's metrics of the episodes that are `over`. Beside a final_info, the info is of the next ones."""
+        final = told.get("final_info") if isinstance(told, Mapping) else None
+        self._values.note_vector(*((told, self._all) if final is None else (final, over)))
+        ended = {row: self._values.take(range(row, row + 1)) for row in over.nonzero()[0].tolist()}
+        if final is not None:
+            self._values.note_vector(told, self._all)
+        return ended
+
+    def values_so_far(self) -> list[dict[str, float]]:
+        """The user's metrics of each simulator's current episode."""
+        return [self._values.take(range(row, row + 1), keep=True) for row in range(self.num_envs)]
 
     def close_extras(self, **_: Any) -> None:
         """Close the simulators."""
-        with playing(_name):
+        with Playing(_name):
             self._env.close()
 
     def _encode(self, observations: Any, method: str) -> Array:

@@ -16,13 +16,14 @@ from gymnasium.envs.registration import EnvSpec
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
-from gala_mpi.user_code import import_named
+from gala_mpi.learning.envs.teams import is_parallel
+from gala_mpi.user_code import import_named, provided
 
 # Families whose simulators come with an extra: where Gymnasium has them, the module that they need, and the extra.
 EXTRAS = {"gymnasium.envs.box2d": ("Box2D", "box2d"), "gymnasium.envs.mujoco": ("mujoco", "mujoco")}
 VERSION = re.compile(r"-v\d+$")
 OWN = "name your own as module:Id-v0 (the module calls gymnasium.register), module:Class or module:function"
-PETTINGZOO = "PettingZoo's multi-agent environments are not supported; wrap one agent's view in a gymnasium.Env"
+PETTINGZOO = "name a PettingZoo environment by its module, such as mpe2.simple_spread_v3:parallel_env"
 
 
 def check_name(env: str) -> None:
@@ -32,13 +33,11 @@ def check_name(env: str) -> None:
         stem = PurePath(name).stem
         remedy = f"from its folder, give {stem}:Id-v0 (a registered id), {stem}:Class or {stem}:function"
         raise ConfigError.because("env", f"{env!r} is a file; {remedy}")
-    if re.match(r"pettingzoo[.:/]", env):
-        raise ConfigError.because("env", PETTINGZOO)
-    if colon:
+    if re.match(r"pettingzoo[.:/]", env) and importlib.util.find_spec("pettingzoo") is None:
+        raise ConfigError.because("env", f"{env} requires PettingZoo: pip install 'gala-mpi[pettingzoo]'")
+    if colon and provided(env) is None:
         import_named("env", env, module)
-    if (factory := _factory(env)) is not None:
-        if inspect.isclass(factory) and _of_pettingzoo(factory):
-            raise ConfigError.because("env", PETTINGZOO)
+    if _factory(env) is not None:
         return
     try:
         entry = str(gymnasium.spec(name).entry_point)
@@ -53,8 +52,8 @@ def _unknown(env: str, error: Exception) -> ConfigError:
     module, colon, name = env.rpartition(":")
     if like := _like(name):
         return ConfigError("env", env, like)
-    if "pettingzoo" in sys.modules:
-        return ConfigError.because("env", f"{name!r} is not a Gymnasium id, and {PETTINGZOO}")
+    if re.match(r"(pettingzoo|mpe2)\b", env) or hasattr(sys.modules.get(module), "parallel_env"):
+        return ConfigError.because("env", f"{name!r} is not a Gymnasium id; {PETTINGZOO}")
     if not colon:
         return ConfigError(
             "env", env, f"a Gymnasium id such as ALE/Pong-v5 or CartPole-v1 ({first_line(error)}); {OWN}"
@@ -73,6 +72,8 @@ def _like(name: str) -> str:
 
 def _factory(env: str) -> Any:
     """The class or function that `env` names, if it is no registered id; else None."""
+    if (given := provided(env)) is not None:
+        return given
     module, _, name = env.rpartition(":")
     if name in gymnasium.registry or module not in sys.modules or not all(map(str.isidentifier, name.split("."))):
         return None
@@ -83,12 +84,10 @@ def _factory(env: str) -> Any:
     return found if callable(found) else None
 
 
-def _of_pettingzoo(kind: type) -> bool:
-    return any(base.__module__.startswith("pettingzoo.") for base in kind.__mro__)
-
-
 def spec_of(env: str) -> EnvSpec:
     """Gymnasium's record of `env`, after `check_name`. That of a class or function holds only the entry point."""
+    if env == "solver":
+        return EnvSpec(env)
     factory = _factory(env)
     return gymnasium.spec(env.rpartition(":")[2]) if factory is None else EnvSpec("Unregistered", factory)
 
@@ -102,8 +101,11 @@ def reward_threshold(env: str) -> float | None:
     return None if threshold is None else float(threshold)
 
 
-def make_named(env: str, options: dict[str, Any]) -> gymnasium.Env[Any, Any]:
-    """One instance of `env` with these keyword arguments, after `check_name`. Raises what its constructor raises."""
+def make_named(env: str, options: dict[str, Any]) -> Any:
+    """One instance of `env` with these keyword arguments, after `check_name`. Raises what its constructor raises.
+
+    It is Gymnasium's, or PettingZoo's without a limit on its steps.
+    """
     if (factory := _factory(env)) is None:
         # What Gymnasium's checker warns of does no harm here, or is checked with the simulator's number.
         return gymnasium.make(env, **{"disable_env_checker": True} | options)
@@ -112,8 +114,8 @@ def make_named(env: str, options: dict[str, Any]) -> gymnasium.Env[Any, Any]:
     if inspect.isfunction(made):
         # A make_env that was written for a vector environment returns the function that makes one.
         made = made()
-    if _of_pettingzoo(type(made)):
-        raise TypeError(PETTINGZOO)
+    if is_parallel(made):
+        return made
     if not isinstance(made, gymnasium.Env):
-        raise TypeError(f"{env} gave {type(made).__name__}; it must give a single gymnasium.Env")
+        raise TypeError(f"{env} gave {type(made).__name__}; it must give a single gymnasium.Env or a ParallelEnv")
     return made if limit is None else gymnasium.wrappers.TimeLimit(made, limit)

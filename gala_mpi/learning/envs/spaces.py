@@ -21,6 +21,8 @@ import numpy as np
 import numpy.typing as npt
 from gymnasium import spaces
 
+from gala_mpi.learning.envs.masks import Masked
+
 if TYPE_CHECKING:
     # Workers have no use for it, and it takes seconds to load.
     import torch
@@ -91,10 +93,15 @@ class Observations:
     shape: tuple[int, ...]
     dtype: np.dtype[Any]
     parts: tuple[Part, ...]
+    inner: Observations | None = None
+    """Under --action-masks: the observations themselves. Rows are then flat and end with the mask, which is no part."""
 
     @classmethod
     def of(cls, space: Space) -> Observations:
         """Raises SpaceError if the space cannot be served."""
+        if isinstance(space, Masked):
+            inner = cls.of(space[0])
+            return cls(space, (math.prod(inner.shape) + space.width,), inner.dtype, inner.parts, inner)
         boxes = [box for _, box in _leaves(space)]
         starts = np.cumsum([0, *(_size(box) for box in boxes)])
         parts = tuple(_part(int(start), box) for start, box in zip(starts, boxes, strict=False))
@@ -107,6 +114,11 @@ class Observations:
         if scale is None:
             return self
         return replace(self, parts=tuple(replace(part, scale=scale) if part.sides else part for part in self.parts))
+
+    @property
+    def unmasked(self) -> Observations:
+        """The same without action masks."""
+        return self.inner or self
 
     @property
     def plain(self) -> bool:
@@ -149,10 +161,12 @@ class Observations:
             column -= _size(box)
         raise IndexError(column)
 
-    def encode(self, observation: object) -> Array:
+    def encode(self, observation: Any) -> Array:
         """One row of an observation. Raises ValueError, which says what was given and expected, if it does not fit."""
         if self.plain:
             return fitted(observation, self.shape, self.dtype)
+        if isinstance(self.space, Masked):
+            return np.concatenate((self.unmasked.encode(observation[0]).ravel(), self.space.checked(observation[1])))
         # What float32 cannot hold becomes infinite, and is told with all that is.
         with np.errstate(over="ignore"):
             return np.concatenate([part.astype(np.float32) for part in _rows(self.space, observation)])
@@ -189,10 +203,12 @@ class Actions:
     def decode(self, actions: Array) -> Array:
         """What the environment takes, (N, ...) of its space's shape and type, of rows (N, k)."""
         space = self.space
+        if type(space) is spaces.Discrete and not space.start:
+            return actions.reshape(len(actions)).astype(space.dtype)
         rows = actions.reshape(len(actions), *(space.shape or ()))
         if isinstance(space, spaces.Box):
             # A policy that has diverged gives NaN. Its simulators must outlive that: a neighbour's may take its place.
-            if not np.isfinite(rows).all():
+            if np.count_nonzero(np.isfinite(rows)) < rows.size:
                 rows = np.nan_to_num(rows)
             if self.scaling is not None:
                 centre, half_range = self.scaling
@@ -200,6 +216,13 @@ class Actions:
             allowed: Array = np.minimum(np.maximum(rows, space.low), space.high)
             return allowed.astype(space.dtype, copy=False)
         return (rows + getattr(space, "start", 0)).astype(space.dtype, copy=False)
+
+
+def masked_space(observations: Space, actions: Space) -> Masked:
+    """The observation space under --action-masks. Raises SpaceError unless the actions are discrete."""
+    if not (choices := Actions.of(actions).choices):
+        raise SpaceError("--action-masks requires discrete actions, but the action space is a Box; leave the flag out")
+    return Masked(observations, choices)
 
 
 def _scaling(box: spaces.Box) -> tuple[Array, Array] | None:
@@ -243,6 +266,8 @@ def _inner(space: Space) -> dict[Any, Space] | None:
 
 def part_names(space: Space, name: str = "observation") -> list[str]:
     """The names of a space's parts in the order of a row: observation['arm'][0], observation['goal']."""
+    if isinstance(space, Masked):
+        return part_names(space[0], name)
     if (inner := _inner(space)) is None:
         return [name]
     return [found for key, part in inner.items() for found in part_names(part, f"{name}[{key!r}]")]
@@ -250,6 +275,8 @@ def part_names(space: Space, name: str = "observation") -> list[str]:
 
 def arranged(space: Space, names: Sequence[str]) -> Space:
     """The space with the keys of every Dict in the order of `names`, a permutation of its `part_names`."""
+    if isinstance(space, Masked):
+        return Masked(arranged(space[0], names), space.choices)
     places = {name: place for place, name in enumerate(names)}
 
     def arrange(space: Space, name: str) -> Space:
@@ -294,7 +321,10 @@ def _size(box: spaces.Box) -> int:
 
 def _leaves(space: Space, name: str = "observation") -> Iterator[tuple[str, spaces.Box]]:
     """The Boxes that a row is made of, in its order, with their names; choices as Boxes of zeros and ones."""
-    if (inner := _inner(space)) is not None:
+    if isinstance(space, Masked):
+        yield from _leaves(space[0], name)
+        yield from _leaves(space[1], "action_mask")
+    elif (inner := _inner(space)) is not None:
         for key, part in inner.items():
             yield from _leaves(part, f"{name}[{key!r}]")
     elif isinstance(space, spaces.Box) and space.dtype.kind in KINDS and _size(space):

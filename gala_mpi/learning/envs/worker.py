@@ -15,23 +15,38 @@ import pickle
 import signal
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
 from typing import Any
 
 import numpy as np
 
+from gala_mpi.learning.envs.rows import Info
 from gala_mpi.learning.envs.seeding import seed_globals
 from gala_mpi.learning.envs.spaces import Array, Observations, Space
 from gala_mpi.learning.envs.vector_env import SerialVectorEnv
 from gala_mpi.learning.envs.wrapper_chain import Chain
-from gala_mpi.user_code import EndedProgramError, SimulatorError, summary
+from gala_mpi.user_code import EndedProgramError, SimulatorError, one_line
 
 # Launchers and terminals send these to all processes: the rank alone ends a run in order, and its workers with it.
 HEARD = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
 DIE_WITH_PARENT = 1
 
-Maker = Callable[[range], SerialVectorEnv]
+Maker = Callable[[range, Sequence[int], Any], SerialVectorEnv]
+Made = tuple[Space, Space, int, Chain]
+Packed = tuple[type[SimulatorError], str, str]
+
+
+class Progress(ctypes.Structure):
+    """The calls that a worker has made of its simulators, in memory that its rank reads: each has its own deadline."""
+
+    _fields_ = (("calls", ctypes.c_uint64),)
+
+    @classmethod
+    def of(cls, fd: int) -> Progress:
+        """The counter in this file."""
+        os.ftruncate(fd, ctypes.sizeof(cls))
+        return cls.from_buffer(mmap.mmap(fd, ctypes.sizeof(cls)))
 
 
 def row_of(observations: Observations) -> np.dtype[Any]:
@@ -43,7 +58,7 @@ def row_of(observations: Observations) -> np.dtype[Any]:
 
 def serve() -> None:
     """Answer requests until the rank closes the pipe: `(method, *arguments)` of Requests, pickled."""
-    pipe_fd, memory_fd, parent = map(int, sys.argv[1:4])
+    pipe_fd, memory_fd, progress_fd, parent = map(int, sys.argv[1:5])
     ctypes.CDLL(None).prctl(DIE_WITH_PARENT, signal.SIGKILL)
     if os.getppid() != parent:
         return
@@ -52,7 +67,7 @@ def serve() -> None:
         # Not ignored: programs that a simulator starts would ignore them too.
         signal.signal(number, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
-    pipe, requests = Connection(pipe_fd), Requests(memory_fd)
+    pipe, requests = Connection(pipe_fd), Requests(memory_fd, Progress.of(progress_fd))
     with contextlib.suppress(EOFError, BrokenPipeError, ConnectionResetError):
         while True:
             method, *arguments = pickle.loads(pipe.recv_bytes())
@@ -65,27 +80,26 @@ def _answer(method: Callable[..., Any], arguments: list[Any]) -> tuple[Any, Any]
     try:
         return method(*arguments), None
     except Exception as error:
-        # The note says which simulator.
-        text = str(error) if isinstance(error, SimulatorError) else " ".join([summary(error), *_notes(error)])
-        kind = EndedProgramError if isinstance(error, EndedProgramError) else SimulatorError
-        return None, (kind, text, "".join(traceback.format_exception(error.__cause__ or error)))
+        return None, _packed(error)
 
 
-def _notes(error: Exception) -> list[str]:
-    return getattr(error, "__notes__", [])
+def _packed(error: Exception) -> Packed:
+    kind = EndedProgramError if isinstance(error, EndedProgramError) else SimulatorError
+    return kind, one_line(error), "".join(traceback.format_exception(error.__cause__ or error))
 
 
 class Requests:
     """What a rank may ask of its worker. What simulators give goes into their rows of the memory that both share."""
 
-    def __init__(self, memory_fd: int) -> None:
-        self._memory_fd = memory_fd
+    def __init__(self, memory_fd: int, progress: Progress) -> None:
+        self._memory_fd, self._progress = memory_fd, progress
         self._env: SerialVectorEnv | None = None
 
-    def make(self, make: Maker, numbers: range) -> tuple[Space, Space, Chain]:
-        """Make the simulators of these numbers; their spaces, to see and to act, and their wrappers."""
-        self._env, self._numbers = make(numbers), numbers
-        return self._env.single_observation_space, self._env.single_action_space, self._env.chain
+    def make(self, make: Maker, numbers: range, restarts: Sequence[int]) -> Made:
+        """Make the simulators of these numbers; their spaces, to see and to act, their agents and their wrappers."""
+        env = self._env = make(numbers, restarts, self._progress)
+        self._numbers = numbers
+        return env.single_observation_space, env.single_action_space, env.agents, env.chain
 
     def arrange(self, space: Space) -> None:
         """Make rows in the key order of `space`."""
@@ -97,25 +111,43 @@ class Requests:
         assert self._env is not None
         return self._env.picture()
 
-    def reset(self, seeds: list[int | None] | None, options: dict[str, Any] | None) -> None:
-        """Begin an episode in each."""
+    def values_so_far(self) -> list[dict[str, float]]:
+        """The user's metrics of each simulator's current episode."""
+        assert self._env is not None
+        return self._env.values_so_far()
+
+    def rebuild(self, indices: range, restarts: Sequence[int]) -> Info:
+        """Close a simulator and make it anew."""
+        assert self._env is not None
+        return self._sent({"failures": self._env.rebuild(indices, restarts)})
+
+    def begin(self, indices: range, seeds: Sequence[int | None]) -> Info:
+        """Begin an episode in these simulators."""
         assert self._env is not None
         # The rank has made room for the rows by now.
-        row = row_of(self._env.observations)
-        rows = np.ndarray(self._numbers.stop, row, mmap.mmap(self._memory_fd, self._numbers.stop * row.itemsize))
-        self._rows = rows[self._numbers.start :]
-        if seeds and seeds[0] is not None:
+        row, own = row_of(self._env.observations), self._env.rows_of(self._numbers)
+        self._rows = np.ndarray(own.stop, row, mmap.mmap(self._memory_fd, own.stop * row.itemsize))[own]
+        if len(indices) == len(seeds) and seeds[0] is not None:
             seed_globals(seeds[0])
-        self._rows["shown"] = self._env.reset(seed=seeds, options=options)[0]
+        self._rows["shown"], info = self._env.begin(indices, seeds)
+        return self._sent(info)
 
-    def step(self, actions: Array) -> None:
+    def step(self, actions: Array) -> Info:
         """Take `actions` (n, ...), and begin a new episode where one ends."""
         assert self._env is not None
         rows = self._rows
         rows["shown"], rows["reward"], rows["terminated"], rows["truncated"], info = self._env.step(actions)
-        for index, final in enumerate(info.get("final_obs", ())):
+        for index, final in enumerate(info.pop("final_obs", ())):
             if final is not None:
                 rows["final"][index] = final
+        return self._sent(info)
+
+    @staticmethod
+    def _sent(info: Info) -> Info:
+        """The info for the pipe: a user's exception may not survive pickling."""
+        if "failures" in info:
+            info["failures"] = [(one.indices.start, _packed(one.error), one.in_step) for one in info["failures"]]
+        return info
 
     def close(self) -> None:
         """Close the simulators, if they were made."""

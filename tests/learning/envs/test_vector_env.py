@@ -95,7 +95,7 @@ def test_infos_are_nobodys_concern(infos: list[object]) -> None:
     env = vector(2, gives=lambda number, step, given: (*given[:-1], {"lives": infos[(number + step) % 2]}))
     env.reset(seed=1)
     for _ in range(5):
-        assert env.step(np.zeros(2, np.int64))[4].keys() <= {"final_obs"}
+        assert env.step(np.zeros(2, np.int64))[4].keys() <= {"final_obs", "ended"}
 
 
 @pytest.mark.parametrize("reward", [1, True, np.float32(1), np.array([1.0]), np.array(1), np.array([[1]]), [1.0]])

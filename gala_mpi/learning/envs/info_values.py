@@ -1,0 +1,69 @@
+"""The user's metrics: the last number that each episode gives for some keys of the environment's info. Local."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+SUCCESS = "is_success"
+
+
+class InfoValues:
+    """The values of `is_success` and of `keys` in the current episode of each row. A dot in a key enters a dict."""
+
+    def __init__(self, keys: Sequence[str] = ()) -> None:
+        self._keys = tuple(dict.fromkeys((SUCCESS, *keys)))
+        self._rows: dict[int, dict[str, float]] = {}
+
+    def note(self, row: int, info: object) -> None:
+        """Take in the info of one environment."""
+        for key in self._keys:
+            holder, name = _holder(info, key)
+            if name in holder:
+                self._rows.setdefault(row, {})[key] = _number(holder[name])
+
+    def note_vector(self, info: object, rows: npt.NDArray[np.bool_]) -> None:
+        """Take in these `rows` of a vector's info: a column for each key, and under `_key` which rows have it."""
+        if isinstance(info, list | tuple | np.ndarray):
+            for row in np.flatnonzero(rows[: len(info)]).tolist():
+                self.note(row, info[row])
+            return
+        for key in self._keys:
+            holder, name = _holder(info, key)
+            if name in holder and np.shape(column := holder[name])[:1] == rows.shape:
+                for row in np.flatnonzero(rows & holder.get(f"_{name}", True)).tolist():
+                    self._rows.setdefault(row, {})[key] = _number(column[row])
+
+    def take(self, rows: range, *, keep: bool = False) -> dict[str, float]:
+        """An episode's finite values, as means over its agents' `rows`. Unless they are to `keep`, it ends."""
+        if not self._rows:
+            return {}
+        found: dict[str, list[float]] = {}
+        for row in rows:
+            for key, value in (self._rows.get if keep else self._rows.pop)(row, {}).items():
+                if math.isfinite(value):
+                    found.setdefault(key, []).append(value)
+        return {key: math.fsum(value / len(values) for value in values) for key, values in found.items()}
+
+
+def _holder(info: object, key: str) -> tuple[Mapping[str, Any], str]:
+    """The mapping within `info` that would hold `key`, and the name there."""
+    if not isinstance(info, (dict, Mapping)):
+        return {}, key
+    if key in info or "." not in key:
+        return info, key
+    outer, _, inner = key.partition(".")
+    return _holder(info.get(outer), inner)
+
+
+def _number(value: object) -> float:
+    """NaN for what is not one real number."""
+    try:
+        found = np.asarray(value)
+    except (TypeError, ValueError, RuntimeError):
+        return math.nan
+    return float(found.item()) if found.size == 1 and found.dtype.kind in "biuf" else math.nan

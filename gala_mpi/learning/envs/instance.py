@@ -1,0 +1,90 @@
+"""The identity of a simulator: its index in the job, its seed and its working folder. Local."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass
+from pathlib import Path
+
+from gala_mpi.config.keywords import filled
+from gala_mpi.user_code import within_user_code
+
+FOLDER = "simulators"
+
+
+@dataclass(frozen=True)
+class Instance:
+    """Which simulator of the job an environment is.
+
+    Attributes:
+        index: Counts the simulators of all ranks from 0. Those for evaluation follow those for training.
+        seed: Below 2**31, and fixed by the run's seed. Each simulator has its own, and a new one after a restart.
+        evaluation: Whether it serves evaluation or export, and not training.
+        restarts: How often this simulator has been rebuilt since the job began.
+        root: The folder of the run, or a temporary one.
+    """
+
+    index: int = 0
+    seed: int = 0
+    evaluation: bool = False
+    restarts: int = 0
+    root: Path = Path()
+
+    @property
+    def folder(self) -> Path:
+        """A working folder of its own, as an absolute path. It is made at first use, and kept over restarts."""
+        path = self.root.absolute() / FOLDER / f"{'eval-' * self.evaluation}{self.index:05d}"
+        path.mkdir(parents=True, exist_ok=True)
+        return path
+
+    def fill(self, text: str) -> str:
+        """`text` with {index}, {seed} and {folder} replaced. {index+5000} adds a number; {{index}} stays {index}."""
+        return filled(text, self)
+
+
+@dataclass(frozen=True)
+class Site:
+    """Where a rank's simulators stand in the job: index and seed of the first. Without `root` folders are temporary."""
+
+    first: int = 0
+    seed: int = 0
+    root: Path | None = None
+    evaluation: bool = False
+
+    def instance(self, number: int, restarts: int = 0) -> Instance:
+        """The rank's simulator of this number, after so many restarts."""
+        seed = self.seed + number
+        if restarts:
+            # With its old seed it would run into the same failure.
+            seed = int.from_bytes(hashlib.blake2b(f"{seed} {restarts}".encode(), digest_size=4).digest())
+        return Instance(self.first + number, seed % 2**31, self.evaluation, restarts, self.root or Path())
+
+
+_current: ContextVar[Instance] = ContextVar("instance")
+
+
+def current_instance() -> Instance:
+    """The simulator that is being made. Call it in an environment's factory, constructor or wrapper. Local.
+
+    Outside gala-mpi, such as in a unit test of the environment, it is instance 0, with a folder
+    below the current directory.
+
+    Raises:
+        RuntimeError: If it is called during the import of the environment, or in `reset` or `step`.
+    """
+    if (found := _current.get(None)) is None and within_user_code():
+        raise RuntimeError("call current_instance() in the environment's constructor or factory, and keep the result")
+    return found or Instance()
+
+
+@contextlib.contextmanager
+def making(instance: Instance) -> Iterator[None]:
+    """Let `current_instance` give this one."""
+    token = _current.set(instance)
+    try:
+        yield
+    finally:
+        _current.reset(token)
