@@ -101,7 +101,7 @@ def value_of(text: str) -> Any:
 
 
 def keyword(text: str, identity: Identity | None = None) -> tuple[str, Any]:
-    """Name and value of key=value, for the simulator of this `identity`, else for none in particular. Raises ConfigError."""
+    """Name and value of key=value, for the simulator of this `identity` if one is given. Raises ConfigError."""
     name, equals, value = text.partition("=")
     if not equals or not name.isidentifier():
         raise ConfigError("env_kwargs", text, "key=value, such as gravity=-5")

@@ -36,6 +36,7 @@ from gala_mpi.learning.envs.registry import check_name, make_named, spec_of
 from gala_mpi.learning.envs.restarts import Restarts
 from gala_mpi.learning.envs.seeding import seed_at_start
 from gala_mpi.learning.envs.simulator_state import SAVABLE
+from gala_mpi.learning.envs.solver_env import SOLVER, SolverVectorEnv, check_solver, make_solver
 from gala_mpi.learning.envs.spaces import SpaceError, masked_space
 from gala_mpi.learning.envs.teams import Team, is_parallel
 from gala_mpi.learning.envs.vector_env import SerialVectorEnv
@@ -59,6 +60,9 @@ def check_environment(config: EnvironmentConfig) -> None:
         import_named("import", module, module)
     for wrapper in config.wrapper:
         _wrapper(wrapper)
+    if config.env == SOLVER:
+        check_solver(config)
+        return
     if is_atari(config.env):
         check_atari(config)
         for name in ("action_masks", "log_info", "max_env_restarts"):
@@ -144,7 +148,7 @@ def make_one(config: EnvironmentConfig, **given: Any) -> Env:
     limit = step_limit(config)
     if limit is not None:
         options["max_episode_steps"] = limit
-    env = make_named(config.env, options)
+    env = make_solver(config) if config.env == SOLVER else make_named(config.env, options)
     try:
         return _wrapped(env, config, options.get("max_episode_steps"))
     except Exception:
@@ -268,7 +272,8 @@ def _one_after_the_other(
     if rendered and numbers.start == 0:
         makers[0] = partial(make_one, config, render_mode="rgb_array")
     tolerant = config.max_env_restarts > 0
-    return SerialVectorEnv(makers, numbers.start, site=site, keys=config.log_info, tolerant=tolerant, **options)
+    kind = SolverVectorEnv if config.env == SOLVER else SerialVectorEnv
+    return kind(makers, numbers.start, site=site, keys=config.log_info, tolerant=tolerant, **options)
 
 
 def _in_worker(
