@@ -56,7 +56,7 @@ def main() -> NoReturn:
         gc.freeze()
         gc.enable()
     # An OSError of our own making says enough too.
-    from gala_analysis.rank_file import RunError
+    from gala_mpi.storage.reader import RunError
 
     try:
         command.main(arguments)

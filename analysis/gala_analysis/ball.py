@@ -23,9 +23,9 @@ import numpy as np
 import pandas as pd
 from scipy import sparse
 
-from gala_analysis.rank_file import read_file
 from gala_analysis.runs import Run
-from gala_analysis.segments import Segment
+from gala_mpi.storage.reader import read_file
+from gala_mpi.storage.segments import Segment
 
 COLUMNS = ["bound", "expected"]
 # Of a long run so many records of each rank are read. Where records are only samples, norms are means of so many.

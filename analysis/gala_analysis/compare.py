@@ -32,8 +32,8 @@ from scipy import stats
 
 from gala_analysis.command_line import Given, count, options, outputs, read_runs, say, write
 from gala_analysis.learning_curves import curve
-from gala_analysis.rank_file import RunError
 from gala_analysis.style import GREY, drawing, look, plain
+from gala_mpi.storage.reader import RunError
 
 RESAMPLES, SEED = 2000, 1
 Scores = list[np.ndarray]

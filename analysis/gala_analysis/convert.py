@@ -11,7 +11,8 @@ wandb        curves of all ranks together, as an offline run of Weights & Biases
 mlflow       curves of all ranks together, in a database of MLflow
 
 A curve has the name of a table and a column, and up to 500 points over the agent steps of all ranks. A point is the
-mean of the rows in an interval; for a cumulative column, the mean increase per update.
+mean of the rows in an interval; for a cumulative column, the mean increase per update. Your own metrics are
+episode_info/KEY, evaluations/mean_return, evaluation_info/KEY and scalars/NAME.
 
 No network is needed. Files of an earlier call are replaced; wandb and mlflow get one more run. A run that is still
 training is converted up to its latest row.
@@ -24,8 +25,8 @@ from pathlib import Path
 
 from gala_analysis import table_files, trackers
 from gala_analysis.command_line import given_path, parser_of, say
-from gala_analysis.rank_file import RunError
 from gala_analysis.runs import Run, read_run
+from gala_mpi.storage.reader import RunError
 
 # Each has the name of an extra, if it needs more than the analysis does.
 WAYS: dict[str, Callable[[Run, Path], list[str]]] = {

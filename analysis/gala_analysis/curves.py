@@ -2,7 +2,7 @@
 
 The run's time is cut into equal intervals, the same for all ranks. A curve is a column of a table, by the name
 `table/column`; a point of it is the mean of its rows in an interval. Of a column that is a sum, the growth in an
-update is taken: the seconds of a rollout, say.
+update is taken: the seconds of a rollout, say. In a table of names and values, each name is a curve `table/name`.
 """
 
 from __future__ import annotations
@@ -14,18 +14,19 @@ import numpy as np
 import pandas as pd
 
 from gala_analysis.learning_curves import total
-from gala_analysis.rank_file import RunError
 from gala_analysis.runs import Run
 from gala_analysis.step_counts import step_counts
 from gala_analysis.tables import Table, tables_of
 from gala_analysis.throughput import speeds, until_the_next_start
+from gala_analysis.user_metrics import MEANINGS, finite
+from gala_mpi.storage.reader import RunError
 
 POINTS = 500
 ALL = "all-ranks"
 SPEED = "updates/agent_steps_per_s"
-TABLES = ("episodes", "updates", "profile", "sketches", "memory")
+TABLES = ("episodes", "updates", "profile", "sketches", "memory", *MEANINGS)
 # Columns that are no curves.
-OTHERS = ["rank", "segment", "time_s", "update", "agent_steps", "env_index", "sketch"]
+OTHERS = ["rank", "segment", "time_s", "update", "agent_steps", "total_steps", "env_index", "sketch"]
 
 
 def curves(run: Run) -> Iterator[tuple[str, pd.DataFrame]]:
@@ -55,6 +56,12 @@ def _intervals(table: Table, width_s: float) -> pd.DataFrame:
     """Sum and count of the rows of each curve, by rank and interval. Of SPEED it is the seconds that a step takes."""
     meanings, parts = json.loads(table.attributes["meaning"]), []
     for rows in table.pieces():
+        interval = (rows["time_s"] // width_s).clip(0, POINTS - 1).astype(int).rename("interval")
+        if "name" in rows:
+            named = finite(rows.assign(interval=interval, name=f"{table.name}/" + rows["name"]))
+            both = named.groupby(["rank", "interval", "name"])["value"].agg(["sum", "count"])
+            parts.append(both.unstack().swaplevel(axis=1))
+            continue
         sums = [name for name in rows if meanings.get(name, "").startswith("sum:")]
         grown = rows[[name for name in rows if name != "sketch"]].diff()
         drawn = rows.drop(columns=OTHERS, errors="ignore").astype(float)
@@ -64,7 +71,6 @@ def _intervals(table: Table, width_s: float) -> pd.DataFrame:
         drawn, counts = drawn.add_prefix(f"{table.name}/"), counts.add_prefix(f"{table.name}/")
         if table.name == "updates":
             drawn[SPEED], counts[SPEED] = grown["time_s"], grown["agent_steps"]
-        interval = (rows["time_s"] // width_s).clip(0, POINTS - 1).astype(int).rename("interval")
         both = pd.concat({"sum": drawn, "count": counts}, axis=1).swaplevel(axis=1)
         parts.append(both.groupby([rows["rank"], interval]).sum())
     return pd.concat(parts).groupby(level=["rank", "interval"]).sum()

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 import numpy as np
 import pandas as pd
 
-from gala_analysis.growing_file import left_open
 from gala_analysis.runs import Run
+from gala_mpi.storage.growing_file import left_open
 
 COLUMNS = ["begin_s", "end_s", "rank", "kind", "what"]
 # Of the table `updates`.
@@ -29,7 +29,8 @@ ROOM_BYTES = 2**30
 # The exit code of a rank that has not ended in order.
 FAILED = 1
 # Of the table `events`: what no other table tells.
-NOTED = ("failed", "signal", "warning")
+NOTED = ("failed", "signal", "stopped", "warning")
+RESTART = "env_restart"
 # Stretches of one kind are told apart if more than such a part of the run's time is between them.
 MOMENTS = 1000
 Event = tuple[float, float, int, str, str]
@@ -146,13 +147,15 @@ def silent(run: Run, alive: pd.DataFrame, notes: pd.DataFrame) -> Iterator[Event
 
     One that was killed has left its file open, and has not touched it for a while. One that was cut off is told by its
     rows, which end long before the last ones; but not where each rank has a budget of its own, and ends when that is
-    spent.
+    spent. A rank inside a long step goes on writing rows of `memory`.
     """
     in_order = notes[(notes["kind"] == "ended") & ~notes["text"].astype(str).str.startswith(f"exit code {FAILED}")]
     ended = set(zip(in_order["writer"], in_order["segment"], strict=True))
     # By the clock of the file system: that of this machine may be another, and files may have been copied.
     own = [run.lease, *(path for segment in run.segments for path in segment.files.values())]
     newest_s = max(path.stat().st_mtime for path in own if path.exists())
+    looks = run.table("memory", ["time_s", "update"], void=True, most=1)
+    looked_s = {(row.rank, row.segment): row.time_s for row in looks.itertuples()}
     for segment in run.segments:
         alike = run.setting("budget", segment.number) != "per-rank"
         rows = alive[alive["segment"] == segment.number].set_index("rank")
@@ -162,6 +165,10 @@ def silent(run: Run, alive: pd.DataFrame, notes: pd.DataFrame) -> Iterator[Event
         left = {rank for rank, path in segment.files.items() if left_open(path)}
         for rank, path in segment.files.items():
             begin_s = rows["to"].get(rank, segment.resumed["time_s"] if segment.resumed else 0.0)
+            if (look_s := looked_s.get((rank, segment.number), 0.0)) > begin_s + usual_s:
+                begin_s = look_s
+                if end_s - look_s <= usual_s + run.number("machine_every_s", segment.number):
+                    continue
             since_s = max(end_s - begin_s, newest_s - path.stat().st_mtime)
             killed = rank in left and len(left) < len(segment.files) and end_s > begin_s and since_s > usual_s
             if killed or (alike and end_s - begin_s > usual_s and (rank, segment.number) not in ended):
@@ -207,6 +214,8 @@ def of_hosts(run: Run, apart_s: float) -> Iterator[Event]:
 
 
 def noted(notes: pd.DataFrame) -> Iterator[Event]:
-    """What the ranks themselves noted, each text of a rank once."""
+    """What the ranks themselves noted, each text of a rank once, but every restart of a simulator."""
+    for row in notes[notes["kind"] == RESTART].itertuples():
+        yield row.time_s, row.time_s, row.writer, RESTART, row.text
     for (rank, kind, text), times in notes[notes["kind"].isin(NOTED)].groupby(["writer", "kind", "text"])["time_s"]:
         yield times.min(), times.max(), rank, kind, text

@@ -27,8 +27,8 @@ import pandas as pd
 from scipy import stats
 
 from gala_analysis.command_line import given_path, output, parser_of, say
-from gala_analysis.rank_file import RunError
 from gala_analysis.style import COLOURS, drawing, plain
+from gala_mpi.storage.reader import RunError
 
 # All other columns are settings.
 FACTS = ["run", "commit", "machine", "exit_code", "starts", "steps"]

@@ -17,6 +17,8 @@ dead units   90 % of the ReLU units were inactive for hundreds of updates
 low memory   the host had less than 1 GiB free; reported for its first rank
 swapping     the host swapped out more than 1 GiB since the start; reported for its first rank
 failed       the rank exited with an error
+env_restart  a simulator failed and was rebuilt (--max-env-restarts)
+stopped      a callback or --stop-at-return ended the run
 signal       a signal, or another job resuming this run, requested a stop
 warning      the rank logged a warning
 resumed      the rank resumed from a checkpoint
@@ -24,14 +26,14 @@ resumed      the rank resumed from a checkpoint
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 import pandas as pd
 from matplotlib.axes import Axes
 
 from gala_analysis.command_line import Given, options, outputs, read_runs, say, write
-from gala_analysis.events import COLUMNS, events
+from gala_analysis.events import COLUMNS, RESTART, events
 from gala_analysis.style import BLUE, GREEN, GREY, ORANGE, PINK, SKY, YELLOW, clock, drawing, plain
 
 # The colour and the mark of each kind.
@@ -47,6 +49,8 @@ LOOKS = {
     "low memory": (PINK, "d"),
     "swapping": (PINK, "*"),
     "failed": (ORANGE, "X"),
+    "env_restart": (YELLOW, "o"),
+    "stopped": (GREEN, "s"),
     "signal": (GREY, "|"),
     "warning": (GREY, "."),
     "resumed": (GREEN, "^"),
@@ -55,6 +59,7 @@ LOOKS = {
 TOLD, NAMED = 30, 10
 # What comes over several ranks within so many seconds is told as one.
 SAME_S = 1.0
+Line = tuple[float, float, str, str, str]
 
 
 def draw_run(axes: Axes, name: str, found: pd.DataFrame, alive: pd.DataFrame) -> None:
@@ -92,20 +97,25 @@ def tell(name: str, found: pd.DataFrame) -> None:
         return
     say(f"{name}: {', '.join(f'{number} {kind}' for kind, number in found['kind'].value_counts().items())}")
     lines = list(told(found))
-    for begin_s, end_s, who, kind, what in lines[:TOLD]:
+    for begin_s, end_s, who, kind, what in foremost(lines):
         until = f" to {end_s:,.0f} s" if end_s > begin_s + SAME_S else " s"
         say(f"  {begin_s:,.0f}{until}, {who}, {kind}: {what}")
     if len(lines) > TOLD:
         say(f"  and {len(lines) - TOLD:,} more, which are in the table")
 
 
-def told(found: pd.DataFrame) -> Iterator[tuple[float, float, str, str, str]]:
+def foremost(lines: Iterable[Line]) -> list[Line]:
+    """The first TOLD lines, in the order of time. Restarts may be thousands, and displace no other event."""
+    return sorted(sorted(lines, key=lambda line: line[3] == RESTART)[:TOLD], key=lambda line: line[0])
+
+
+def told(found: pd.DataFrame) -> Iterator[Line]:
     """Begin, end, ranks, kind and what of the events; what came over many ranks at once is one."""
     rows = found.sort_values(["kind", "what", "begin_s"], kind="stable")
     words, times = rows[["kind", "what"]], rows[["begin_s", "end_s"]]
     new = (words != words.shift()).any(axis=1) | (times.diff().abs() > SAME_S).any(axis=1)
     first = {column: (column, "first") for column in COLUMNS}
-    alike = rows.groupby(new.cumsum()).agg(**first, ranks=("rank", sorted))
+    alike = rows.groupby(new.cumsum()).agg(**first, ranks=("rank", lambda ranks: sorted(set(ranks))))
     for row in alike.sort_values("begin_s", kind="stable").itertuples():
         more = f" and {len(row.ranks) - NAMED} more" if len(row.ranks) > NAMED else ""
         who = f"rank{'s'[: len(row.ranks) > 1]} {', '.join(map(str, row.ranks[:NAMED]))}{more}"

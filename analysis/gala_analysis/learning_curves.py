@@ -13,6 +13,9 @@ episodes_in_window (fewer at the start).
 
 With --by, a line is the mean of a group's runs, and its band spans their minimum and maximum. Both end with the group's
 shortest run. They are in learning-curve-groups.csv: group, runs, the column of --x, mean_return, low, high.
+
+Info keys (is_success, --log-info), evaluations and the scalars of callbacks go to learning-curve-metrics.png (the first
+36) and learning-curve-metrics.csv: run, group, table, name, time_s, agent_steps, updates, value.
 """
 
 from __future__ import annotations
@@ -25,7 +28,8 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 
-from gala_analysis.command_line import Given, count, options, outputs, read_runs, say, write
+from gala_analysis import user_metrics
+from gala_analysis.command_line import Given, count, options, output, outputs, read_runs, say, write
 from gala_analysis.runs import Run
 from gala_analysis.style import clock, drawing, look, plain, scale
 
@@ -112,6 +116,15 @@ def curve(run: Run, window: int, name: str = "", points: int = POINTS) -> pd.Dat
     )
 
 
+def metric_curves(run: Run, window: int) -> pd.DataFrame:
+    """The points of the user's metrics; columns as in the module's docstring, but for the run and the group."""
+    found = user_metrics.points(run, window)
+    time_s, known = found["time_s"].to_numpy(float), found["total_steps"].to_numpy(float)
+    steps = np.where(np.isnan(known), total(run, "agent_steps", time_s), known).round().astype(np.int64)
+    found = found.assign(agent_steps=steps, updates=total(run, "update", time_s, mean=True))
+    return found[["table", "name", "time_s", "agent_steps", "updates", "value"]]
+
+
 def seams(run: Run) -> pd.DataFrame:
     """Where the run was resumed: time_s, agent_steps and updates, as in `curve`, one row a segment that went on."""
     time_s = np.array([segment.resumed["time_s"] for segment in run.segments if segment.resumed], float)
@@ -155,13 +168,31 @@ def draw_groups(axes: Axes, runs: Collection[Given], bands: dict[str, pd.DataFra
         axes.fill_between(data[along] / unit, data["low"], data["high"], color=style["color"], alpha=0.2, linewidth=0)
 
 
-def draw(curves: dict[Given, pd.DataFrame], bands: dict[str, pd.DataFrame], x: str, window: int, path: Path) -> None:
-    """The runs, or the groups if there are some."""
-    along, runs = COLUMNS[x], [given.run for given in curves]
-    greatest = max((data[along].max() for data in curves.values() if len(data)), default=0.0)
+def x_axis(curves: Iterable[pd.DataFrame], x: str) -> tuple[float, str]:
+    """By what to divide the column of --x, and its label."""
+    greatest = max((data[COLUMNS[x]].max() for data in curves if len(data)), default=0.0)
     unit, label = clock(greatest) if x == "time" else scale(greatest)
     if x != "time":
         label = {"steps": "agent steps of all ranks", "updates": "updates of a rank"}[x] + label
+    return unit, label
+
+
+def write_metrics(runs: Iterable[Given], x: str, window: int, beside: Path) -> list[Path]:
+    """Write the table and the figure of the user's metrics, if there are any; their paths."""
+    found = {given: metric_curves(given.run, window) for given in runs}
+    if all(data.empty for data in found.values()):
+        return []
+    table, picture = (output(beside.parent, f"{beside.stem}-metrics{end}") for end in (".csv", beside.suffix))
+    write(table, [given.mark(data) for given, data in found.items()])
+    lines = [(given.group or given.name, data) for given, data in found.items()]
+    user_metrics.draw(lines, COLUMNS[x], *x_axis(found.values(), x), window, picture)
+    return [table, picture]
+
+
+def draw(curves: dict[Given, pd.DataFrame], bands: dict[str, pd.DataFrame], x: str, window: int, path: Path) -> None:
+    """The runs, or the groups if there are some."""
+    along, runs = COLUMNS[x], [given.run for given in curves]
+    unit, label = x_axis(curves.values(), x)
     with drawing(path) as (_, ((axes,),)):
         if bands:
             draw_groups(axes, curves, bands, along, unit)
@@ -197,6 +228,7 @@ def main(arguments: Sequence[str]) -> None:
         write(of_groups, [data.assign(group=group)[["group", *data]] for group, data in bands.items()])
         results.insert(1, of_groups)
     draw(curves, bands, args.x, args.window, picture)
+    results += write_metrics(curves, args.x, args.window, picture)
     for given, data in curves.items():
         if data.empty:
             say(f"{given}: no episode has ended yet")

@@ -19,8 +19,8 @@ import numpy as np
 import pandas as pd
 
 from gala_analysis.ball import interleaved
-from gala_analysis.rank_file import RunError
 from gala_analysis.runs import Run
+from gala_mpi.storage.reader import RunError
 
 # Of all ranks: rows of `neighbours` or of `updates`, and those rows times sketches. Either takes some seconds.
 MOST_ROWS, MOST_WORK = 200_000, 2e9

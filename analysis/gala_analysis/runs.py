@@ -21,8 +21,10 @@ import numpy as np
 import pandas as pd
 
 from gala_analysis.progress import Progress, warn
-from gala_analysis.rank_file import DamagedError, RunError, lengths_of, piece_of, read_file
-from gala_analysis.segments import NAMED, OLD_METRICS, Segment, segments_of
+from gala_analysis.rank_file import piece_of
+from gala_mpi.formats import OLD_METRICS
+from gala_mpi.storage.reader import DamagedError, RunError, lengths_of, read_file
+from gala_mpi.storage.segments import NAMED, Segment, segments_of
 
 # What the frames that a reader holds take together, and each of them at least.
 HELD_BYTES, LEAST_BYTES = 2**25, 2**16
@@ -223,7 +225,7 @@ class Run:
 
 
 def _sections(config: dict[str, Any]) -> Iterator[Any]:
-    """The stored sections; then, if `gala_mpi` is installed, those with the settings that an old run lacks."""
+    """The stored sections; then, if tyro is installed, those with the settings that an old run lacks."""
     yield from config.values()
     with contextlib.suppress(ImportError):
         from gala_mpi.config.migration import upgrade_settings
@@ -231,9 +233,10 @@ def _sections(config: dict[str, Any]) -> Iterator[Any]:
         yield from upgrade_settings(config, 1).values()
 
 
-def read_run(folder: Path) -> Run:
+def read_run(folder: Path | str) -> Run:
     """The run in `folder`. Raises RunError if there is none, or one that cannot be read."""
-    run = Run(folder, segments_of(folder))
+    folder = Path(folder)
+    run = Run(folder, segments_of(folder, warn))
     if names := list(itertools.islice(run.missing, NAMED + 1)):
         more = " and others" if len(names) > NAMED else ""
         warn(f"{folder}: no file {', '.join(names[:NAMED])}{more}")

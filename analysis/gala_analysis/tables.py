@@ -15,8 +15,8 @@ import numpy as np
 import pandas as pd
 
 from gala_analysis.progress import warn
-from gala_analysis.rank_file import LATER_TABLES, TABLES, DamagedError, dataset_of, read_file
 from gala_analysis.runs import WRITERS, Run
+from gala_mpi.storage.reader import TYPES, DamagedError, dataset_of, predates, read_file
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ def tables_of(run: Run) -> Iterator[Table]:
     """The tables that the run has. Files that cannot be read are warned of."""
     ranks = sorted({rank for segment in run.segments for rank in segment.files})
     files = [(rank, index) for rank in ranks for index, one in enumerate(run.segments) if rank in one.files]
-    for name in (*TABLES, *LATER_TABLES):
+    for name in TYPES:
         parts = []
         for rank, index in files:
             try:
@@ -88,7 +88,7 @@ def tables_of(run: Run) -> Iterator[Table]:
 
 def _part(run: Run, name: str, rank: int, index: int, file: h5py.File) -> list[Part]:
     """The part of a table that is in a file; none of one that came after it was written."""
-    if name in LATER_TABLES and name not in file:
+    if predates(file, name):
         return []
     rows, last = dataset_of(file, name), run.last_update(rank, index)
     valid = len(rows)

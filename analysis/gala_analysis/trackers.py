@@ -7,6 +7,7 @@ returns the command that shows or sends it.
 from __future__ import annotations
 
 import os
+import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,8 +15,8 @@ from pathlib import Path
 import pandas as pd
 
 from gala_analysis.curves import curves
-from gala_analysis.rank_file import read_file
 from gala_analysis.runs import Run
+from gala_mpi.storage.reader import read_file
 
 PROJECT = "gala-mpi"
 # The most that MLflow takes at once.
@@ -72,7 +73,7 @@ def to_mlflow(run: Run, folder: Path) -> list[str]:
 
     began_s, (_, table) = _began_s(run), next(curves(run))
     metrics = [
-        Metric(tag, value, round(1000 * (began_s + time_s)), steps)
+        Metric(mlflow_name(tag), value, round(1000 * (began_s + time_s)), steps)
         for time_s, steps, values in _points(table)
         for tag, value in values.items()
     ]
@@ -93,6 +94,11 @@ def to_mlflow(run: Run, folder: Path) -> list[str]:
         client.log_batch(log, metrics=metrics[begin : begin + METRICS])
     client.set_terminated(log, end_time=metrics[-1].timestamp)
     return [f"mlflow ui --backend-store-uri {shlex.quote(place)}"]
+
+
+def mlflow_name(tag: str) -> str:
+    """The tag with `_HEX_` for each character that MLflow refuses: it takes plain relative paths only."""
+    return re.sub(r"[^\w ./-]|(?<=/)[./]|/$", lambda found: f"_{ord(found[0]):x}_", tag)
 
 
 def _name(run: Run) -> str:

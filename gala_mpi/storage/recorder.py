@@ -106,9 +106,14 @@ class Recorder:
             raise ValueError(f"a row of {table} has {len(row)} values for the columns {list(self._columns[table])}")
         self._rows[table].append(row)
 
+    @property
+    def due(self) -> bool:
+        """Whether the flush interval has passed."""
+        return time.monotonic() - self._flushed_at_s >= self._flush_every_s
+
     def flush_if_due(self) -> None:
         """Flush if the flush interval has passed."""
-        if time.monotonic() - self._flushed_at_s >= self._flush_every_s:
+        if self.due:
             self.flush()
 
     def flush(self) -> bool:

@@ -168,7 +168,7 @@ TABLES = (
     ),
     Table(
         "evaluations",
-        "one evaluation of this rank's policy during training, on separate simulators, dated when the policy was copied",
+        "one evaluation of this rank's policy during training, dated when the policy was copied",
         (
             *_WHEN,
             _TOTAL_STEPS,
@@ -266,6 +266,9 @@ TABLES = (
         SMALL_CHUNK_BYTES,
     ),
 )
+# What files of earlier versions may lack: all other tables, and these columns.
+FIRST_TABLES = ("updates", "profile", "episodes", "sketches", "neighbours")
+LATER_COLUMNS = {"policy_divergence", "clip_fraction", "dead_units", "message_update", "weight"}
 
 READING = {
     "policy_loss": "near 0, of either sign, and noisy. Bad: its size grows from update to update",

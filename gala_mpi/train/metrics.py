@@ -7,7 +7,7 @@ import math
 import platform
 from collections.abc import Callable, Mapping, Sequence
 from importlib.metadata import version
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -15,16 +15,17 @@ import numpy.typing as npt
 from gala_mpi import __version__, _native
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError
-from gala_mpi.gossip.exchange import Exchange
-from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c import Losses
-from gala_mpi.learning.algorithms.stalls import StallWatch
-from gala_mpi.learning.envs.environments import Episode
-from gala_mpi.mpi.window import library_version
 from gala_mpi.stopwatch import LEARN, PARTS, ROLLOUT, Stopwatch
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.run_folder import RunInfo, rank_file
 from gala_mpi.storage.schema import stored_name
+
+if TYPE_CHECKING:
+    from gala_mpi.gossip.exchange import Exchange
+    from gala_mpi.gossip.parameters import FlatParameters
+    from gala_mpi.learning.algorithms.a2c import Losses
+    from gala_mpi.learning.algorithms.stalls import StallWatch
+    from gala_mpi.learning.envs.environments import Episode
 
 # Of what an exchange counts, these are no sums.
 LEVELS = ("staleness", "message_age_s", "neighbour_distance")
@@ -36,6 +37,9 @@ def open_recorder(config: TrainConfig, info: RunInfo, about: Mapping[str, Any]) 
 
     Raises ConfigError if the file cannot be made.
     """
+    # Importing it starts MPI, which `Metrics` does without.
+    from gala_mpi.mpi.window import library_version
+
     attributes = {
         **about,
         "run_id": info.run_id,

@@ -148,7 +148,7 @@ def broken(tmp_path: Path, kind: str) -> Path:
         ("no folder", "is no folder"),
         ("empty", "no file rank-00000.h5"),
         ("not HDF5", "rank-00000.h5: cannot be read"),
-        ("other schema", "newer gala-mpi (format 99; this version reads up to 1)"),
+        ("other schema", "newer gala-mpi (format 99; this version reads up to 2)"),
         ("two runs", "expected one run"),
         ("linked table", "table episodes is missing"),
     ],
@@ -307,10 +307,13 @@ def test_neither_torch_nor_mpi_is_imported() -> None:
     code = (
         "import importlib, sys; from gala_analysis.__main__ import COMMANDS\n"
         "for name in COMMANDS: importlib.import_module('gala_analysis.' + name.replace('-', '_'))\n"
-        "bad = {name for name in sys.modules if name.split('.')[0] in ('torch', 'mpi4py', 'gala_mpi')}\n"
+        "bad = {'torch', 'mpi4py', 'tyro', 'rich', 'gymnasium', 'gala_mpi._native'} & set(sys.modules)\n"
         "assert not bad, bad"
     )
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=240)
+    # As in a clone that is not installed: without `site`, an editable installation is not found.
+    paths = [str(Path(__file__).parents[2] / "analysis"), str(Path(np.__file__).parents[1])]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
+    subprocess.run([sys.executable, "-S", "-P", "-c", code], env=environment, check=True, timeout=240)
 
 
 def test_rows_are_void_only_where_a_rank_went_on_from_before_them(tmp_path: Path) -> None:

@@ -18,9 +18,8 @@ from warm import analyse
 sys.path.insert(0, str(ROOT / "benchmarks" / "soak"))
 import fuzz
 
-from gala_analysis import rank_file as rank_file_module
 from gala_analysis.runs import read_run
-from gala_mpi.storage import lease
+from gala_mpi.storage import lease, reader
 from gala_mpi.storage.run_folder import rank_file
 
 
@@ -236,7 +235,7 @@ def test_damaged_times_are_refused(time_s: float, tmp_path: Path) -> None:
     recorder = write_rank(tmp_path, 0, size=1)
     episode(recorder, time_s, 100, 10.0)
     recorder.close()
-    with pytest.raises(rank_file_module.RunError, match="episodes has damaged times"):
+    with pytest.raises(reader.RunError, match="episodes has damaged times"):
         read_run(tmp_path).table("episodes")
 
 
@@ -283,5 +282,5 @@ def test_a_damaged_file_of_a_killed_rank_is_named_and_the_others_are_read(
 def test_what_is_half_written_is_read_once_it_is_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     whole, path = left_by_killed_ranks(tmp_path, ranks=1), rank_file(tmp_path, 0)
     path.write_bytes(damaged_head(whole))
-    monkeypatch.setattr(rank_file_module.time, "sleep", lambda _: path.write_bytes(whole))
+    monkeypatch.setattr(reader.time, "sleep", lambda _: path.write_bytes(whole))
     assert read_run(tmp_path).rows("episodes") == 3000

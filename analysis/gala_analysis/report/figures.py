@@ -18,6 +18,7 @@ from gala_analysis.report.findings import SIGNALS, Findings
 from gala_analysis.report.series import Figure, lines, numbers, places, thinned
 from gala_analysis.report.single import of_run
 from gala_analysis.style import clock
+from gala_analysis.user_metrics import PANELS
 
 # By the end of a column's name.
 UNITS = {"_bytes": " (GB)", "_w": " (W)"}
@@ -36,16 +37,17 @@ def figures(all_found: Sequence[Findings]) -> dict[str, Figure]:
     time = {"axis": "time", "x": label, "from": 0, "to": last_s / unit_s}
     most = max((found.curve["agent_steps"].max() for found in all_found if len(found.curve)), default=0)
     steps, count = (1e6, "millions") if most > 2e6 else (1e3, "thousands")
+    along = {"x": f"agent steps of all ranks ({count})", "from": 0}
     made = {
-        "learning-steps": learning(
-            all_found, "agent_steps", steps, {"x": f"agent steps of all ranks ({count})", "from": 0}
-        ),
+        "learning-steps": learning(all_found, "agent_steps", steps, along),
         "learning-time": learning(all_found, "time_s", unit_s, {**time, "height": SMALL}),
         "speed": speed(all_found, unit_s, time),
         "radius": radius(all_found, unit_s, time),
         "diversity": diversity(all_found, unit_s, time),
         "ages": ages(all_found, unit_s, time),
     }
+    for number, key in enumerate(metric_keys(all_found)[:PANELS]):
+        made[f"metric-{number}"] = metric(all_found, key, steps, along)
     for table in SIGNALS:
         for name in dict.fromkeys(name for found in all_found for name in found.signals.get(table, {})):
             made[f"{table}-{name}"] = signal(all_found, table, name, unit_s, time)
@@ -79,6 +81,22 @@ def learning(all_found: Sequence[Findings], along: str, unit: float, axis: Figur
         )
     unit_of = all_found[0].run.attributes("episodes")["units"].get("episode_return", "")
     return lines(series, axis, f"episode return ({unit_of})", height=axis.get("height", 320))
+
+
+def metric_keys(all_found: Sequence[Findings]) -> list[tuple[str, str]]:
+    """Table and name of each metric of the user's. Figures go by their place here, as a name may be any text."""
+    return list(dict.fromkeys(key for found in all_found for key in found.metrics))
+
+
+def metric(all_found: Sequence[Findings], key: tuple[str, str], unit: float, axis: Figure) -> Figure | None:
+    """One of them, with a line for each run that has it."""
+    series = []
+    for number, found in enumerate(all_found):
+        if key in found.metrics:
+            data = thinned(found.metrics[key].sort_values("agent_steps", kind="stable"))
+            x, y = places(data["agent_steps"] / unit), numbers(data["value"])
+            series.append({**_of_run(all_found, number, "mean"), "x": x, "y": y})
+    return lines(series, axis, key[1], height=SMALL)
 
 
 def of_groups(all_found: Sequence[Findings], along: str, unit: float) -> list[dict[str, Any]]:

@@ -18,9 +18,10 @@ import numpy as np
 import pandas as pd
 
 from gala_analysis import consensus, efficiency, gradients, health, learning_curves, staleness, throughput
-from gala_analysis.growing_file import left_open
-from gala_analysis.rank_file import read_file
 from gala_analysis.runs import Run
+from gala_analysis.user_metrics import by_metric
+from gala_mpi.storage.growing_file import left_open
+from gala_mpi.storage.reader import read_file
 
 WHEN = ("time_s", "update")
 INTERVALS = 120
@@ -76,6 +77,8 @@ class Findings:
     """`health.events`."""
     alive: pd.DataFrame
     """When a rank wrote its first and its last row of a segment: rank, segment, from, to."""
+    metrics: dict[tuple[str, str], pd.DataFrame]
+    """`learning_curves.metric_curves`, by table and name."""
 
     @property
     def settings(self) -> dict[str, dict[str, Any]]:
@@ -140,6 +143,7 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         signals=learned,
         events=events,
         alive=alive,
+        metrics=by_metric(learning_curves.metric_curves(run, WINDOW)),
     )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import re
 from collections.abc import Iterator, Sequence
@@ -16,15 +15,17 @@ from markupsafe import Markup
 
 from gala_analysis.command_line import rounded
 from gala_analysis.efficiency import frames_per_step
-from gala_analysis.health import TOLD, told
+from gala_analysis.events import RESTART
+from gala_analysis.health import foremost, told
 from gala_analysis.learning_curves import unseen
-from gala_analysis.rank_file import RunError
 from gala_analysis.report import verdicts
-from gala_analysis.report.figures import figures, label, looks
+from gala_analysis.report.figures import figures, label, looks, metric_keys
 from gala_analysis.report.findings import INTERVALS, SIGNALS, WINDOW, Findings
 from gala_analysis.report.machines import machines
 from gala_analysis.style import clock
 from gala_analysis.throughput import STRAGGLES, speed
+from gala_analysis.user_metrics import MEANINGS, PANELS
+from gala_mpi.storage.reader import RunError
 
 HERE = files(__package__)
 LIBRARIES = ("d3.min.js", "plot.umd.min.js")
@@ -56,6 +57,8 @@ def page(all_found: Sequence[Findings]) -> str:
         glance=list(glance(all_found)),
         differing=differing(all_found),
         signals=signals(all_found),
+        metrics=[(name, MEANINGS[table].format(window=WINDOW)) for table, name in metric_keys(all_found)],
+        panels=PANELS,
         label=label,
         machines=[machines(found.run) for found in all_found],
         told=[happened(found, unit_s) for found in all_found],
@@ -108,11 +111,24 @@ def _measures(found: Findings) -> Iterator[tuple[str, str]]:
         yield "best mean return", rounded(full["mean_return"].max())
     if found.threshold is not None:
         yield "reward threshold", f"{found.threshold:,g}"
+    yield from _user_measures(found)
     if len(found.consensus):
         yield "final consensus distance", f"{verdicts.late(found.consensus)['relative_distance'].max():.2%} of the norm"
     age_ms = 1e3 * float(found.edges["age_median_s"].median()) if len(found.edges) else np.nan
     if np.isfinite(age_ms):
         yield "age of mixed messages, median", f"{rounded(age_ms)} ms"
+
+
+def _user_measures(found: Findings) -> Iterator[tuple[str, str]]:
+    for (table, name), data in found.metrics.items():
+        last = rounded(data["value"].iat[-1])
+        if table == "evaluations":
+            yield "evaluation return, last", last
+            yield "evaluation return, best", rounded(data["value"].max())
+        elif table != "scalars":
+            yield f"{name}, {'last training episodes' if table == 'episode_info' else 'last evaluation'}", last
+    if restarts := (found.events["kind"] == RESTART).sum():
+        yield "simulator restarts", f"{restarts:,}"
 
 
 def signals(all_found: Sequence[Findings]) -> dict[str, dict[str, str]]:
@@ -128,7 +144,7 @@ def signals(all_found: Sequence[Findings]) -> dict[str, dict[str, str]]:
 def happened(found: Findings, unit_s: float) -> list[tuple[str, str, str, str]]:
     """The first events in words: when, who, kind and what."""
     rows = []
-    for begin_s, end_s, who, kind, what in itertools.islice(told(found.events), TOLD):
+    for begin_s, end_s, who, kind, what in foremost(told(found.events)):
         until = f" to {end_s / unit_s:,.1f}" if end_s > begin_s else ""
         rows.append((f"{begin_s / unit_s:,.1f}{until}", who, kind, what))
     return rows

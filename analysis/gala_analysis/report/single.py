@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 
 from gala_analysis.consensus import by_instant, kind_of_bound
+from gala_analysis.events import RESTART
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.series import Figure, lines, numbers, places, thinned
 from gala_analysis.staleness import FATES, unit_of
@@ -30,6 +31,8 @@ MARKS = {
     "low memory": ("c3", "diamond"),
     "swapping": ("c3", "star"),
     "failed": ("c1", "times"),
+    "env_restart": ("c4", "circle"),
+    "stopped": ("c2", "square"),
     "signal": ("c6", "diamond"),
     "warning": ("c6", "circle"),
     "resumed": ("c2", "triangle"),
@@ -230,7 +233,9 @@ def events(found: Findings, unit_s: float, time: Figure) -> Figure:
                 **{"rank": int(row.rank), "kind": row.kind, "words": f"rank {row.rank}, {row.kind}: {row.what}"},
                 **{"from": row.begin_s / unit_s, "to": row.end_s / unit_s},
             }
-            for row in found.events.head(EVENTS).itertuples()
+            for row in found.events.sort_values("kind", key=lambda kind: kind == RESTART, kind="stable")
+            .head(EVENTS)
+            .itertuples()
         ],
         "kinds": {
             # What others tell of a silent rank is to be seen on its line.

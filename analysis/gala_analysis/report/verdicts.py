@@ -12,9 +12,9 @@ import numpy as np
 import pandas as pd
 
 from gala_analysis.command_line import rounded
-from gala_analysis.rank_file import RunError
 from gala_analysis.report.findings import WINDOW, Findings
 from gala_analysis.throughput import OWN, PARTS, profiled, speed, stragglers, where
+from gala_mpi.storage.reader import RunError
 
 # Fewer episodes than this say nothing of learning.
 FEWEST_EPISODES = 20
@@ -257,6 +257,8 @@ def ended(found: Findings) -> Verdict:
         more = f"{last} It was probably killed; gala-mpi status checks that."
         return Verdict("bad", "It did not exit cleanly", more)
     code = end.get("code")
+    if code == 0 and end.get("early") is True:
+        return Verdict("good", "It finished early", f"A callback or --stop-at-return ended it. {last}")
     tone, head = (
         ENDS.get(code, ("look", f"It ended with exit code {code}")) if code is not None else ("good", "It ended")
     )
@@ -276,6 +278,7 @@ WRONG = {
     "lost": "{} {were} out of contact with the others from {} on",
     "rejected": "{} got messages that were not finite, from {} on",
     "unwritten": "{} could not write all records, from {} on",
+    "env_restart": "{} had {count:,} simulator restart{s}, from {} on",
 }
 
 
@@ -287,6 +290,7 @@ def wrong(found: Findings) -> Verdict:
         if len(events):
             ranks = sorted(set(events["rank"]))
             verbs = {"have": "has", "were": "was"} if len(ranks) == 1 else {"have": "have", "were": "were"}
+            verbs |= {"count": len(events), "s": "s"[: len(events) > 1]}
             said.append(text.format(listed(ranks), clock_time(events["begin_s"].min()), **verbs))
     if not said:
         warnings = found.events[found.events["kind"] == "warning"]

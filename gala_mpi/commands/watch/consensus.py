@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from gala_mpi.commands.watch.rank_file import Rows
+from gala_mpi.storage.reader import Rows
 
 
 def distances(sketches: Mapping[int, Rows], interval_s: float) -> dict[int, float]:

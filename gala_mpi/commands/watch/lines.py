@@ -35,6 +35,7 @@ def summary(view: View) -> str:
         f"{view.steps:,} of {view.total_steps:,} steps",
         *([] if view.over else [f"{number(view.steps_per_s)} steps/s", f"{clock(view.left_s)} left"]),
         games,
+        *([view.metrics_text] if view.metrics else []),
         *([] if view.over else [f"{sum(rank.state == RUNNING for rank in view.ranks)} of {len(view.ranks)} ranks run"]),
     ]
     return "  |  ".join(parts)

@@ -21,13 +21,13 @@ from gala_mpi.commands.watch.consensus import distances
 from gala_mpi.commands.watch.course import Course
 from gala_mpi.commands.watch.happenings import Happenings
 from gala_mpi.commands.watch.known_rank import GAMES, KnownRank
-from gala_mpi.commands.watch.rank_file import Rows
 from gala_mpi.commands.watch.view import LOOKING, LOST, RUNNING, SILENT, UNREADABLE, View
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.exit_codes import MEANING
 from gala_mpi.storage.lease import LEASE_FILE, WAIT_S, End, LeaseError, Pulse
 from gala_mpi.storage.outcome import ENDED, completed
+from gala_mpi.storage.reader import Rows
 from gala_mpi.storage.run_folder import config_file, ranks_with_metrics, run_id_of, saved_config, stored_rank_file
 
 RUN, KILLED = "RUN", "killed"
@@ -155,7 +155,8 @@ class Observer:
             touched = about.st_size, about.st_mtime_ns
             if touched == known.touched and not known.failures:
                 return
-            found = reading.look(path, max(GAMES, math.ceil(GAMES_OF_ALL / len(self._ranks))))
+            games = max(GAMES, math.ceil(GAMES_OF_ALL / len(self._ranks)))
+            found = reading.look(path, games, 1 + len(self._config.environment.log_info))
         except FileNotFoundError:
             return
         except reading.UNREADABLE:
@@ -236,7 +237,18 @@ class Observer:
             events=self._happenings.newest_last(),
             returns=self._returns.points(),
             speeds=self._speeds.points(),
+            metrics=tuple(self._metrics()),
         )
+
+    def _metrics(self) -> Iterator[tuple[str, float]]:
+        """The mean of each info key over the ranks' last episodes, and the return of their last evaluations."""
+        all_found = [known.found for known in self._ranks.values() if known.found is not None]
+        for key in dict.fromkeys(["is_success", *self._config.environment.log_info]):
+            each = [found.info.get(key, [])[-math.ceil(GAMES_OF_ALL / len(self._ranks)) :] for found in all_found]
+            if count := sum(map(len, each)):
+                yield key, sum(map(sum, each)) / count
+        if returns := [float(value) for found in all_found for value in found.evaluations["mean_return"]]:
+            yield "evaluation return", sum(returns) / len(returns)
 
     def _stalest(self) -> tuple[int, int, int] | None:
         """The edge with the oldest message, among ranks that run."""

@@ -2,39 +2,29 @@
 
 from __future__ import annotations
 
-import json
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import h5py
 import numpy as np
-import numpy.typing as npt
-from h5py import h5d, h5s
 
-from gala_mpi.config.migration import NewerFormatError, check_format
 from gala_mpi.errors import ConfigError
+from gala_mpi.storage import reader
 from gala_mpi.storage.growing_file import growing_file
+from gala_mpi.storage.reader import NewerRunError, Rows, dataset_of, head_of, last_rows, rows_of
 from gala_mpi.storage.run_folder import stored_rank_file
-from gala_mpi.storage.schema import SCHEMA_VERSION
 
-Rows = npt.NDArray[Any]
-# What a file that is damaged, or half written, makes h5py raise.
-UNREADABLE = (OSError, ValueError, RuntimeError, KeyError, TypeError, AttributeError, RecursionError, OverflowError)
+UNREADABLE = (*reader.UNREADABLE, reader.RunError)
 # Rows of `updates` that the speed goes by, of `neighbours` that are looked through for the last ones, and of `events`.
 TAIL, EDGES, EVENTS_AT_ONCE = 128, 512, 32
 # Files are read one after another, and some ranks have drawn a sketch more than others by then.
 SKETCHES = 4
 # Places in a long table from which the past is read, and games at each.
 PLACES, AT_EACH = 64, 8
-# The columns that are read, with our own types: HDF5 finds them by their names.
-UPDATES = np.dtype(
-    [("time_s", "f8"), ("update", "i8"), ("agent_steps", "i8"), ("divergences", "i8"), ("staleness", "i8")]
-)
-EPISODES = np.dtype([("time_s", "f8"), ("update", "i8"), ("episode_return", "f8")])
-NEIGHBOURS = np.dtype([("time_s", "f8"), ("update", "i8"), ("rank", "i8"), ("staleness", "i8"), ("lost", "?")])
+WHEN = ("time_s", "update")
 
 
 @dataclass(frozen=True)
@@ -55,28 +45,33 @@ class Found:
     sketches: Rows
     events: Rows
     events_in_all: int
+    info: dict[str, list[float]]
+    evaluations: Rows
 
 
-def look(path: Path, games: int) -> Found:
-    """What the file says, with at most so many games. Raises one of UNREADABLE."""
+def look(path: Path, games: int, info_keys: int) -> Found:
+    """What the file says, with at most so many games, and their values of so many keys. Raises one of UNREADABLE."""
     with growing_file(path) as (file, closed):
-        size, (begin_s, begin_steps) = _size(file), _begin(file)
-        neighbours = tail(file, "neighbours", NEIGHBOURS, EDGES)
-        sketch = ("sketch", "f4", file["sketches"].dtype["sketch"].shape)
-        # Files of older versions have none. Its texts are of a type that HDF5 does not make NumPy's by itself.
-        events = file.get("events", ())
+        head = head_of(path, file)
+        neighbours = _tail(file, "neighbours", ("rank", "staleness", "lost"), EDGES)
+        events, events_in_all = last_rows(file, "events", (*WHEN, "kind", "rank", "text"), EVENTS_AT_ONCE)
+        info: dict[str, list[float]] = {}
+        for *_, name, value in _tail(file, "episode_info", ("name", "value"), games * info_keys).tolist():
+            info.setdefault(name.decode(errors="replace"), []).append(value)
         return Found(
-            size=size,
-            node=str(file.attrs["node"]),
-            begin_s=begin_s,
-            begin_steps=begin_steps,
+            size=head["size"],
+            node=head["node"],
+            begin_s=_before(head, "time_s"),
+            begin_steps=int(_before(head, "agent_steps")),
             closed=closed,
-            updates=tail(file, "updates", UPDATES, TAIL),
-            episodes=tail(file, "episodes", EPISODES, games),
+            updates=_tail(file, "updates", ("agent_steps", "staleness"), TAIL),
+            episodes=_tail(file, "episodes", ("episode_return",), games),
             neighbours=neighbours[neighbours["update"] == neighbours["update"].max(initial=0)],
-            sketches=tail(file, "sketches", np.dtype([("time_s", "f8"), ("update", "i8"), sketch]), SKETCHES),
-            events=np.array(events[max(len(events) - EVENTS_AT_ONCE, 0) :]),
-            events_in_all=len(events),
+            sketches=_tail(file, "sketches", ("sketch",), SKETCHES),
+            events=events,
+            events_in_all=events_in_all,
+            info=info,
+            evaluations=last_rows(file, "evaluations", ("mean_return",), 1)[0],
         )
 
 
@@ -84,9 +79,9 @@ def refuse_newer(path: Path) -> None:
     """Raise ConfigError if the file has a newer format. Damage is left for `look` to report."""
     try:
         with growing_file(path) as (file, _):
-            _size(file)
-    except NewerFormatError as error:
-        raise ConfigError.because("RUN", f"{path}: {error}") from error
+            head_of(path, file)
+    except NewerRunError as error:
+        raise ConfigError.because("RUN", str(error)) from error
     except UNREADABLE:
         return
 
@@ -100,53 +95,36 @@ def past(folder: Path, rank: int, segment: int) -> Iterator[tuple[Rows, Rows, in
     until_s = math.inf
     for number in range(segment, -1, -1):
         try:
-            with growing_file(stored_rank_file(folder, rank, number)) as (file, _):
-                found = [_spread(file, "updates", UPDATES, 1), _spread(file, "episodes", EPISODES, AT_EACH)]
-                size, (begin_s, _) = _size(file), _begin(file)
+            with growing_file(path := stored_rank_file(folder, rank, number)) as (file, _):
+                found = [
+                    _spread(file, "updates", "agent_steps", 1),
+                    _spread(file, "episodes", "episode_return", AT_EACH),
+                ]
+                head = head_of(path, file)
         except UNREADABLE:
             continue
         updates, episodes = (rows[rows["time_s"] <= until_s] for rows in found)
-        yield updates, episodes, size
-        until_s = min(until_s, begin_s)
+        yield updates, episodes, head["size"]
+        until_s = min(until_s, _before(head, "time_s"))
 
 
-def _size(file: h5py.File) -> int:
-    """The number of ranks. Raises ValueError if it is none, or if the file has a newer format."""
-    check_format(int(file.attrs["schema"]), SCHEMA_VERSION)
-    size = int(file.attrs["size"])
-    if not 0 < size < 10**6:
-        raise ValueError(f"its attribute size is {size}")
-    return size
+def _before(head: dict[str, Any], counter: str) -> float:
+    """Seconds of training, or agent steps of the rank, before this start."""
+    return float(head["resumed"][counter]) if head["resumed"] else 0.0
 
 
-def _begin(file: h5py.File) -> tuple[float, int]:
-    """Seconds of training, and agent steps of the rank, before this start."""
-    if "resumed" not in file.attrs:
-        return 0.0, 0
-    resumed = json.loads(file.attrs["resumed"])
-    return float(resumed["time_s"]), int(resumed["agent_steps"])
+def _tail(file: h5py.File, name: str, columns: Sequence[str], count: int) -> Rows:
+    return _written(last_rows(file, name, (*WHEN, *columns), count)[0])
 
 
-def tail(file: h5py.File, name: str, columns: np.dtype[Any], count: int) -> Rows:
-    """The last `count` rows of a table, or all of a shorter one."""
-    table = h5d.open(file.id, name.encode())
-    length = table.shape[0]
-    return _read(table, columns, max(length - count, 0), length)
-
-
-def _spread(file: h5py.File, name: str, columns: np.dtype[Any], at_each: int) -> Rows:
+def _spread(file: h5py.File, name: str, column: str, at_each: int) -> Rows:
     """Rows from PLACES places all through a table, and its last ones."""
-    table = h5d.open(file.id, name.encode())
-    length = table.shape[0]
-    begins = {*range(0, length, max(length // PLACES, at_each)), max(length - at_each, 0)}
-    return np.concatenate([_read(table, columns, at, min(at + at_each, length)) for at in sorted(begins)])
+    table = dataset_of(file, name)
+    length = len(table)
+    begins = sorted({*range(0, length, max(length // PLACES, at_each)), max(length - at_each, 0)})
+    return _written(np.concatenate([rows_of(table, (*WHEN, column), slice(at, at + at_each)) for at in begins]))
 
 
-def _read(table: h5d.DatasetID, columns: np.dtype[Any], begin: int, end: int) -> Rows:
-    rows = np.zeros(end - begin, columns)
-    if len(rows):
-        chosen = table.get_space()
-        chosen.select_hyperslab((begin,), rows.shape)
-        table.read(h5s.create_simple(rows.shape), chosen, rows)
-    # Of a file that is being written the length may be known a little before the rows.
+def _written(rows: Rows) -> Rows:
+    """Of a file that is being written the length may be known a little before the rows."""
     return rows[rows["update"] > 0]

@@ -46,6 +46,7 @@ COLOURS = {
     "diverged": VIOLET,
     "failed": RED,
     "warning": YELLOW,
+    "env_restart": YELLOW,
     "signal": YELLOW,
     "back": GREEN,
 }
@@ -270,6 +271,7 @@ class WatchApp(App[None]):
     ]
     CSS = """
     * { scrollbar-background: $background; scrollbar-color: $surface-lighten-2; }
+    #metrics { display: none; max-height: 3; padding: 0 1; }
     Head { height: 3; padding: 0 1; }
     Curve, Events, Ranks { border: round $surface-lighten-2; border-title-color: $text-muted; background: $background; }
     Curve, Events { width: 1fr; padding: 0 1; border-subtitle-color: $text; }
@@ -298,6 +300,7 @@ class WatchApp(App[None]):
         self.VERTICAL_BREAKPOINTS = [(0, "-low"), (20, "-middle"), (30, "-high")]
         self._look, self._every_s, self._answered_s = look, every_s, time.monotonic()
         self._head, self._ranks, self._events = Head(), Ranks(), Events()
+        self._metrics = Static(id="metrics")
         self._ranks.border_title, self._events.border_title = "ranks", "events"
         self._returns = Curve("mean return", CYAN, 1, from_zero=False)
         self._speeds = Curve("steps/s", BLUE, 0, from_zero=True)
@@ -307,6 +310,7 @@ class WatchApp(App[None]):
     def compose(self) -> ComposeResult:
         """From top to bottom."""
         yield self._head
+        yield self._metrics
         yield Horizontal(self._returns, self._speeds, id="curves")
         yield Container(self._ranks, self._events, id="body")
         yield Footer()
@@ -342,6 +346,9 @@ class WatchApp(App[None]):
         )
         self._returns.show(view.returns, games)
         self._speeds.show(view.speeds, f"{number(view.steps_per_s)} now" if view.steps_per_s > 0 else "")
+        self._metrics.display = bool(view.metrics)
+        if view.metrics:
+            self._metrics.update(Text(view.metrics_text, CYAN))
         self._ranks.show(view.ranks)
         self._events.show(view.events)
 

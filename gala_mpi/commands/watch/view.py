@@ -71,6 +71,13 @@ class View:
     """The newest last."""
     returns: Numbers
     speeds: Numbers
+    metrics: tuple[tuple[str, float], ...] = ()
+    """Names and recent means of the user's own metrics."""
+
+    @property
+    def metrics_text(self) -> str:
+        """Those in words; empty without any."""
+        return ", ".join(f"{name} {value:.4g}" for name, value in self.metrics)
 
     @property
     def known(self) -> bool:

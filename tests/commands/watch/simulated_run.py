@@ -30,9 +30,11 @@ UPDATES_PER_S, STEPS_OF_AN_UPDATE = 10, 80
 class SimulatedRun:
     """A ring of `size` ranks, an even number of which are the same distance from their mean."""
 
-    def __init__(self, folder: Path, size: int, total_steps: int = 10_000_000) -> None:
+    def __init__(self, folder: Path, size: int, total_steps: int = 10_000_000, log_info: tuple[str, ...] = ()) -> None:
         record = RecordConfig(out=folder, sketch_dimension=2)
-        self.config = TrainConfig(RunConfig(total_steps=total_steps), EnvironmentConfig("ALE/Pong-v5"), record=record)
+        self.config = TrainConfig(
+            RunConfig(total_steps=total_steps), EnvironmentConfig("ALE/Pong-v5", log_info=log_info), record=record
+        )
         self.folder, self.size = folder, size
         self.info = create_run(self.config, ALONE)
         self.random = np.random.default_rng(1)
@@ -45,6 +47,8 @@ class SimulatedRun:
             path.parent.mkdir(exist_ok=True)
             attributes = {
                 "run_id": self.info.run_id,
+                "env_id": self.config.environment.env,
+                "config": {},
                 "rank": rank,
                 "size": self.size,
                 "node": f"node-{rank // 8 + 1:02d}",
@@ -96,11 +100,11 @@ class SimulatedRun:
         }
         due = {"updates": True, "episodes": (second + rank) % 20 == 0, "sketches": second % 10 == 0}
         for name in (name for name, now in due.items() if now):
-            self._append(rank, name, row)
+            self.append(rank, name, row)
         neighbour = (rank - 1) % self.size
-        self._append(rank, "neighbours", {**row, "rank": neighbour, "lost": neighbour in lost})
+        self.append(rank, "neighbours", {**row, "rank": neighbour, "lost": neighbour in lost})
 
-    def _append(self, rank: int, table: str, row: Mapping[str, Any]) -> None:
+    def append(self, rank: int, table: str, row: Mapping[str, Any]) -> None:
         self.files[rank].append(table, **{name: row.get(name, 0) for name in COLUMNS[table]})
 
     def end(self, code: int | None = 0, killed: Iterable[int] = ()) -> None:

@@ -175,6 +175,17 @@ def test_a_curve_covers_the_whole_run_however_many_points_there_were() -> None:
     assert points[0, 0] == 0 and np.diff(points[:, 0]).max() < 20 * MOST_POINTS / 100
 
 
+def test_info_keys_are_means_of_the_last_episodes_of_all_ranks(tmp_path, capsys):
+    run = SimulatedRun(tmp_path / "run", 2, log_info=("[b]drag", "never given"))
+    for rank, episode in np.ndindex(2, 200):
+        for name, value in (("is_success", rank), ("[b]drag", episode)):
+            run.append(rank, "episode_info", {"update": 1, "name": name, "value": value})
+        run.append(0, "evaluations", {"update": 1, "mean_return": episode})
+    run.end(0)
+    assert command.run([str(run.folder), "--once"]) == 0
+    assert "|  is_success 0.5, [b]drag 174.5, evaluation return 199\n" in capsys.readouterr().out
+
+
 def test_plain_text_for_logs_and_pipes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run = SimulatedRun(tmp_path / "run", 2, total_steps=100_000)
     run.tell(60, "ended", 0, 1, text="exit code 0")

@@ -25,7 +25,8 @@ PATIENCE_S = 120
 
 @pytest.mark.parametrize("size", [(120, 40), (40, 12)])
 def test_keys_sort_explain_and_quit(size: tuple[int, int], tmp_path: Path) -> None:
-    run = SimulatedRun(tmp_path / "run", 12)
+    run = SimulatedRun(tmp_path / "run", 12, log_info=("[/b]drag",))
+    run.append(0, "episode_info", {"update": 1, "name": "[/b]drag", "value": 2.5})
     run.tell(60, "lost", 7)
     run.write(0, 60, without=[7], lost=[7])
     eyes = Observer(tmp_path / "run")
@@ -61,6 +62,7 @@ def test_keys_sort_explain_and_quit(size: tuple[int, int], tmp_path: Path) -> No
             assert "steps/s↓" in str(ranks.ordered_columns[2].label)
             assert "running" in str(app.query_one(Head).render())
             assert all(curve.display and curve.region.height for curve in app.query(Curve)) == (size[1] > 20)
+            assert "[/b]drag 2.5" in app.query_one("#metrics").render_line(0).text
             assert "lost: rank 7" in str(app.query_one(Events).content)
             await pilot.press("question_mark")
             assert isinstance(app.screen, Help) and "running" in str(app.screen.query_one(Static).content)

@@ -5,16 +5,15 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gala_analysis.progress import warn
-from gala_analysis.rank_file import DamagedError, RunError, head_of, refuse_newer
+from gala_mpi.formats import LEASE_FORMAT, OLD_METRICS, RUN_FORMAT
+from gala_mpi.storage.reader import DamagedError, RunError, head_of, read_file, refuse_newer
 
-# As in `gala_mpi.config.migration`: this package must work without that one.
-RUN_FORMAT = LEASE_FORMAT = 1
-OLD_METRICS = re.compile(r"rank-(?P<rank>\d{5,9})\.(?P<segment>[1-9]\d{0,8})\.h5")
 # In a rank's list of updates: of a rank whose checkpoints were gone.
 NOT_ITS_OWN = 2**43
 # Files that are missing or damaged are named up to so many.
@@ -58,7 +57,7 @@ class Segment:
         return updates[rank] if rank < len(updates) and updates[rank] < NOT_ITS_OWN else None
 
 
-def segments_of(folder: Path) -> list[Segment]:
+def segments_of(folder: Path, warn: Callable[[str], None]) -> list[Segment]:
     """The starts of the run in `folder`, in order, at least one. Raises RunError if there is none that can be read.
 
     Files that are left out since they are damaged are warned of.
@@ -130,7 +129,7 @@ def _heads(files: dict[int, Path]) -> tuple[dict[int, dict[str, Any]], dict[int,
     heads, errors = {}, {}
     for rank, path in sorted(files.items()):
         try:
-            heads[rank] = head_of(path)
+            heads[rank] = read_file(path, partial(head_of, path))
         except DamagedError as error:
             errors[rank] = error
     return heads, errors

@@ -1,0 +1,105 @@
+"""Curves of what a user records: info keys of episodes, evaluations during training, and the scalars of callbacks.
+
+A metric is identified by its table and its name, which may be any text. Values that are not finite are left out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+
+from gala_analysis.runs import Run
+from gala_analysis.style import drawing, look, plain
+
+# What a point of each table's curves is.
+MEANINGS = {
+    "evaluations": "evaluation during training",
+    "episode_info": "mean of the last {window} training episodes",
+    "evaluation_info": "mean of an evaluation's episodes",
+    "scalars": "from a callback, mean over ranks",
+}
+COLUMNS = ["table", "name", "time_s", "total_steps", "value"]
+NAMED = ["time_s", "update", "name", "value"]
+# Points of a curve, and panels of a figure or a page.
+POINTS, PANELS = 200, 36
+
+
+def points(run: Run, window: int) -> pd.DataFrame:
+    """COLUMNS of all metrics, each in the order of time. Only evaluations know their `total_steps`."""
+    frames = []
+    for table in filter(run.rows, MEANINGS):
+        if table == "episode_info":
+            found = list(_moving_means(run, window))
+        elif table == "scalars":
+            found = list(_interval_means(run))
+        elif table == "evaluations":
+            found = [run.table(table).rename(columns={"mean_return": "value"}).assign(name="mean_return")]
+        else:
+            found = [run.table(table)]
+        for rows in filter(len, map(finite, found)):
+            frames.append(rows.sort_values(["name", "time_s"]).assign(table=table).reindex(columns=COLUMNS))
+    return pd.concat(frames, ignore_index=True) if frames else pd.DataFrame(columns=COLUMNS)
+
+
+def finite(rows: pd.DataFrame) -> pd.DataFrame:
+    """The rows whose `value` is finite."""
+    return rows[np.isfinite(rows["value"].astype(float))]
+
+
+def _interval_s(run: Run, table: str) -> float:
+    last_s = run.table(table, ["time_s", "update"], void=True, most=1)["time_s"].max()
+    return float(last_s) / POINTS if last_s > 0 else 1.0
+
+
+def _moving_means(run: Run, window: int) -> Iterator[pd.DataFrame]:
+    """For each key the mean of the last `window` episodes of all ranks that gave it, at the end of each interval."""
+    width_s, before, kept = _interval_s(run, "episode_info"), dict[str, np.ndarray](), []
+    for piece in run.by_time("episode_info", NAMED):
+        for name, rows in finite(piece).groupby("name"):
+            values = np.concatenate([before.get(name, []), rows["value"]])
+            before[name] = values[-window:].copy()
+            means = pd.Series(values).rolling(window, min_periods=1).mean().to_numpy()[-len(rows) :]
+            marked = rows.assign(value=means, interval=rows["time_s"] // width_s)
+            kept.append(marked.drop_duplicates("interval", keep="last"))
+    if kept:
+        yield pd.concat(kept).drop_duplicates(["name", "interval"], keep="last")
+
+
+def _interval_means(run: Run) -> Iterator[pd.DataFrame]:
+    """For each scalar the mean of the values that any rank recorded in an interval."""
+    width_s, keys = _interval_s(run, "scalars"), ["name", "interval"]
+    sums = [
+        rows.assign(interval=rows["time_s"] // width_s, count=1).groupby(keys)[["time_s", "value", "count"]].sum()
+        for rows in filter(len, map(finite, run.pieces("scalars", NAMED)))
+    ]
+    if sums:
+        summed = pd.concat(sums).groupby(level=keys).sum()
+        yield summed.div(summed["count"], axis=0).reset_index()
+
+
+def by_metric(found: pd.DataFrame) -> dict[tuple[str, str], pd.DataFrame]:
+    """The points by table and name."""
+    return dict(iter(found.groupby(["table", "name"], sort=False)))
+
+
+def draw(runs: list[tuple[str, pd.DataFrame]], along: str, unit: float, label: str, window: int, path: Path) -> None:
+    """A panel for each of the first PANELS metrics, with a line for each run. Runs of one label look alike."""
+    curves, labels = [(name, by_metric(found)) for name, found in runs], list(dict(runs))
+    keys = list(dict.fromkeys(key for _, metrics in curves for key in metrics))[:PANELS]
+    columns = min(len(keys), 2)
+    rows = -(-len(keys) // columns)
+    with drawing(path, rows, columns, (7.5, 0.5 + 2.4 * rows)) as (figure, panels):
+        lines = {}
+        for axes, key in zip(panels.flat, keys, strict=False):
+            for name, metrics in curves:
+                if (data := metrics.get(key)) is not None:
+                    style = {"marker": "." if len(data) < POINTS / 4 else "", **look(labels.index(name))}
+                    (lines[plain(name)],) = axes.plot(data[along] / unit, data["value"], **style)
+            axes.set_title(f"{key[1]}\n{MEANINGS[key[0]].format(window=window)}", parse_math=False)
+            axes.set_xlabel(label)
+        for axes in panels.flat[len(keys) :]:
+            axes.remove()
+        figure.legend(lines.values(), lines, loc="outside lower center", ncols=3)
