@@ -34,6 +34,8 @@ commands, each with a --help of its own:
              gala-mpi eval runs/pong --video pong.mp4
   export     write a run's policy for programs without this package
              gala-mpi export runs/pong --out policy.onnx
+  jobs       write job templates for Slurm, PBS and LSF
+             gala-mpi jobs init .
   topology   describe and draw a communication graph
              gala-mpi topology hierarchical --size 16 --ranks-per-node 4 --draw graph.png
   bench      measure what an exchange costs, beside memcpy and all-reduce
@@ -162,10 +164,22 @@ def export(args: list[str]) -> int:
     """Write a run's policy to a file; returns the exit code. Local: without MPI."""
     from gala_mpi.commands.export import command as exporter
 
+    return _report_once(exporter.report, args)
+
+
+def jobs(args: list[str]) -> int:
+    """Write the job templates; returns the exit code. Local: without MPI."""
+    from gala_mpi.commands.jobs import command as templates
+
+    return _report_once(templates.report, args)
+
+
+def _report_once(report: Callable[[list[str]], str], args: list[str]) -> int:
+    """Run a command that writes files on one process only; returns the exit code."""
     if not speaks_for_launcher():
         return EXIT_OK
     try:
-        return _print_once(exporter.report(args))
+        return _print_once(report(args))
     except UsageError as error:
         return refuse(error)
 
@@ -192,12 +206,14 @@ COMMANDS: dict[str, Callable[[list[str]], int]] = {
     "watch": watch,
     "eval": evaluate,
     "export": export,
+    "jobs": jobs,
     "topology": topology,
     "doctor": doctor,
     "bench": bench,
 }
 # The module with the `help_text` of a command, where it has another name.
-MODULES = {name: f"{name}.command" for name in ("watch", "eval", "export", "bench")} | {"topology": "graphs.command"}
+MODULES = {name: f"{name}.command" for name in ("watch", "eval", "export", "jobs", "bench")}
+MODULES |= {"topology": "graphs.command"}
 
 
 def _print_once(text: str) -> int:
