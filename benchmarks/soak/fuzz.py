@@ -344,7 +344,6 @@ def heap_sizes(whole: bytes) -> list[int]:
 
 def _read_files(seed: int, count: int, whole: bytes, folder: str, said: Any) -> None:
     """Read damaged HDF5 files; tells what became of each."""
-    from gala_analysis import rank_file
     from gala_analysis.consensus import distances
     from gala_analysis.efficiency import cost
     from gala_analysis.gradients import correlations
@@ -355,6 +354,7 @@ def _read_files(seed: int, count: int, whole: bytes, folder: str, said: Any) -> 
     from gala_analysis.runs import RunError, read_run
     from gala_analysis.staleness import neighbours
     from gala_analysis.throughput import intervals
+    from gala_mpi.storage.reader import TYPES
 
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
     chance = random.Random(seed)
@@ -364,7 +364,7 @@ def _read_files(seed: int, count: int, whole: bytes, folder: str, said: Any) -> 
         (run / "rank-00000.h5").write_bytes(damaged_metrics(whole, chance))
         try:
             found = read_run(run)
-            for table in (*rank_file.TABLES, *rank_file.LATER_TABLES):
+            for table in TYPES:
                 found.table(table)
             curve(found, 10)
             distances(found)

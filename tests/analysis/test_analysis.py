@@ -15,9 +15,9 @@ import matplotlib.font_manager
 import numpy as np
 import pandas as pd
 import pytest
+from harness.stories import Story, make
 from made_runs import episode, make_older, write_rank
 from matplotlib.figure import Figure
-from stories import Story, make
 from warm import analyse
 
 from gala_analysis.__main__ import COMMANDS, main

@@ -17,9 +17,9 @@ import numpy as np
 import pandas as pd
 import pytest
 from conftest import PATIENCE
+from harness.stories import Story, make
 from made_runs import episode, make_older, row, write_rank
 from playwright.sync_api import Page, sync_playwright
-from stories import Story, make
 from warm import analyse
 
 from gala_analysis.learning_curves import curve

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from harness.stories import Story, make
 from made_runs import CONFIG, episode, row, write_rank
-from stories import Story, make
 
 from gala_analysis import compare, convert, curves, learning_curves, replay
 from gala_analysis.consensus import distances
