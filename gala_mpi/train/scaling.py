@@ -20,14 +20,17 @@ def _sharing(config: TrainConfig, ranks: int) -> int:
     return 1 if config.exchange.exchange == "none" else ranks
 
 
-def for_ranks(config: TrainConfig, ranks: int) -> TrainConfig:
-    """The configuration of each of `ranks` learning ranks. Raises ConfigError if a derived value is out of range."""
+def for_ranks(config: TrainConfig, ranks: int, agents: int = 1) -> TrainConfig:
+    """The configuration of each of `ranks` learning ranks, whose simulators have so many `agents`.
+
+    Raises ConfigError if a derived value is out of range.
+    """
     environment, learner, sharing = config.environment, config.learner, _sharing(config, ranks)
     if environment.total_simulators is not None:
         unit = environment.simulator_groups * max(environment.workers, 1)
         environment = replace(environment, simulators=unit * math.ceil(environment.total_simulators / sharing / unit))
     if learner.batch_steps is not None:
-        steps = math.ceil(learner.batch_steps / sharing / environment.simulators)
+        steps = math.ceil(learner.batch_steps / sharing / environment.simulators / agents)
         learner = replace(learner, rollout_steps=max(steps, SHORTEST_ROLLOUT[learner.algorithm]))
     derived = replace(config, environment=environment, learner=learner)
     derived.check_minibatches()
@@ -45,33 +48,36 @@ def overridden(config: TrainConfig, derived: TrainConfig) -> Iterator[str]:
             yield f"the preset's {name} = {given} becomes {found}, as it also sets {by}; delete that to keep {given}"
 
 
-def _job_steps(config: TrainConfig, ranks: int) -> int:
-    return ranks * config.environment.simulators * config.learner.rollout_steps
+def _job_steps(config: TrainConfig, ranks: int, agents: int) -> int:
+    return ranks * agents * config.environment.simulators * config.learner.rollout_steps
 
 
-def describe(config: TrainConfig, ranks: int, counted: float) -> list[str]:
+def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1) -> list[str]:
     """Lines on what each rank does. `counted` is the number of ranks that the learning rate goes by."""
     learner, sharing = config.learner, _sharing(config, ranks)
-    sizes = f"{sharing} x {config.environment.simulators} x {learner.rollout_steps}"
-    updates = math.ceil(config.run.total_steps / _job_steps(config, ranks))
+    sizes = f"{sharing} x {config.environment.simulators} x {learner.rollout_steps}" + f" x {agents} agents" * (
+        agents > 1
+    )
+    updates = math.ceil(config.run.total_steps / _job_steps(config, ranks, agents))
+    batch = _job_steps(config, sharing, agents)
     how = [learner.algorithm.upper(), f"learning rate {learning_rate(config, counted):.3g}"]
     if learner.algorithm == "ppo":
-        rows = max(_job_steps(config, 1) // learner.minibatches, 1)
+        rows = max(_job_steps(config, 1, agents) // learner.minibatches, 1)
         how += [f"clip range {learner.clip_range * clip_factor(config, ranks):.2g}"]
         how += [f"{learner.epochs} epochs", f"minibatches of {rows:,} per rank"]
     how += ["interleaved with gossip"] * config.interleaves(ranks)
     how += [f"entropy weight {learner.entropy_weight:g}"]
     how += ["normalised observations"] * learner.normalise_observations
     return [
-        f"batch: {_job_steps(config, sharing):,} steps (ranks x simulators x rollout = {sizes}), {updates:,} updates",
+        f"batch: {batch:,} steps (ranks x simulators x rollout = {sizes}), {updates:,} updates",
         f"learner: {', '.join(how)}",
     ]
 
 
-def budget_warning(config: TrainConfig, ranks: int) -> str | None:
+def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | None:
     """What to change if the budget leaves too few updates to learn; None if it leaves enough."""
     learner = config.learner
-    steps, fewest = _job_steps(config, ranks), FEWEST_UPDATES[learner.algorithm]
+    steps, fewest = _job_steps(config, ranks, agents), FEWEST_UPDATES[learner.algorithm]
     if (updates := math.ceil(config.run.total_steps / steps)) >= fewest:
         return None
     smaller = "lower --simulators or --rollout-steps"

@@ -43,6 +43,7 @@ class Epoch:
     values: torch.Tensor
     returns: torch.Tensor
     advantages: torch.Tensor
+    valid_share: float
 
     @cached_property
     def columns(self) -> list[torch.Tensor]:
@@ -145,10 +146,11 @@ class InterleavedLearner(Learner):
             values = kernels.values(window.observations)
         returns = lambda_returns(window, config.gamma, config.gae_lambda, values)
         advantages = (returns - values[:-1]) * window.valid
-        self._scale[:] *= 1 - min(advantages.numel() / SCALE_ROWS, 1) / config.epochs
-        self._scale[:] += float(advantages.double().square().sum()), advantages.numel()
-        advantages /= math.sqrt(self._scale[0] / self._scale[1]) + 1e-8
-        self._epoch = Epoch(window, values[:-1], returns, advantages)
+        counted = int(window.valid.sum())
+        self._scale[:] *= 1 - min(counted / SCALE_ROWS, 1) / config.epochs
+        self._scale[:] += float(advantages.double().square().sum()), counted
+        advantages /= math.sqrt(self._scale[0] / max(self._scale[1], 1)) + 1e-8
+        self._epoch = Epoch(window, values[:-1], returns, advantages, max(counted, 1) / advantages.numel())
         self._lap("loss")
 
     def _minibatches(self) -> list[torch.Tensor]:
@@ -179,7 +181,7 @@ class InterleavedLearner(Learner):
 
     def _minibatch_gradient(self, rows: torch.Tensor) -> Terms:
         assert self._epoch is not None
-        epoch, config, weight = self._epoch, self._config, 1 / rows.numel()
+        epoch, config, weight = self._epoch, self._config, 1 / (rows.numel() * self._epoch.valid_share)
         if (kernels := self._collector.kernels) is not None:
             loss = weight, self._clip_range, config.value_weight, float(self._entropy_weight)
             return dict(kernels.gradient(epoch.arrays, rows.numpy(), loss))
