@@ -17,6 +17,7 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.envs import solver_protocol as protocol
 from gala_mpi.learning.envs.instance import current_instance
+from gala_mpi.learning.envs.rows import Info, Stepped
 from gala_mpi.learning.envs.solver_process import SolverProcess
 from gala_mpi.learning.envs.solver_protocol import SOLVER as SOLVER
 from gala_mpi.learning.envs.solver_protocol import Channel, Kind, Pool, SolverError, message
@@ -192,21 +193,29 @@ class SolverVectorEnv(SerialVectorEnv):
     Behind a wrapper that may change actions they step one after the other.
     """
 
-    def reset(
-        self, *, seed: int | list[int | None] | None = None, options: dict[str, Any] | None = None
-    ) -> tuple[Array, dict[str, Any]]:
-        """Begin an episode in every solver, seeded by `seed` and its successors."""
-        if isinstance(seed, int):
-            _reset_together([(solver, seed + index) for index, solver in self._solvers()])
-        return super().reset(seed=seed, options=options)
+    def begin(self, indices: range, seeds: Sequence[int | None]) -> tuple[Array, Info]:
+        """Begin an episode in these simulators."""
+        self._reset_together([(solver, seeds[index]) for index, solver in self._solvers() if index in indices])
+        return super().begin(indices, seeds)
 
-    def step(self, actions: Array) -> tuple[Array, Array, Array, Array, dict[str, Any]]:
+    def step(self, actions: Array) -> Stepped:
         """Take `actions` (N, ...), and begin a new episode where one ends."""
         solvers = self._solvers()
         for index, solver in solvers:
             solver.begin_step(actions[index])
-        _reset_together([(solver, None) for _, solver in solvers if solver.finish()])
+        self._reset_together([(solver, None) for _, solver in solvers if self._finish(solver)])
         return super().step(actions)
+
+    def _reset_together(self, seeded: Sequence[tuple[SolverEnv, int | None]]) -> None:
+        for solver, seed in seeded:
+            solver.begin_reset(seed)
+        for solver, _ in seeded:
+            self._finish(solver)
+
+    def _finish(self, solver: SolverEnv) -> bool:
+        # Renews the rank's deadline.
+        self._progress.calls += 1
+        return solver.finish()
 
     def _solvers(self) -> list[tuple[int, SolverEnv]]:
         found = []
@@ -216,10 +225,3 @@ class SolverVectorEnv(SerialVectorEnv):
             if isinstance(env, SolverEnv):
                 found.append((index, env))
         return found
-
-
-def _reset_together(seeded: Sequence[tuple[SolverEnv, int | None]]) -> None:
-    for solver, seed in seeded:
-        solver.begin_reset(seed)
-    for solver, _ in seeded:
-        solver.finish()

@@ -1,0 +1,149 @@
+"""A program behind --env-command: values arrive intact, each fault gives one line, and no process stays."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+from gymnasium import spaces
+from solver_programs import assert_all_ended, built_probe, noted, probe_of_the_next_version
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.errors import ConfigError
+from gala_mpi.learning.envs.instance import Site
+from gala_mpi.learning.envs.tasks import make_simulators
+from gala_mpi.user_code import SimulatorError
+
+STILL = np.zeros((2, 2), np.float32)
+
+
+@pytest.fixture
+def probe(once):
+    return built_probe(once)
+
+
+def started(command, root, first=0, **settings):
+    config = EnvironmentConfig(env_command=command, **{"simulators": 2, "simulator_timeout_s": 60} | settings)
+    return contextlib.closing(make_simulators(config, 2, site=Site(first=first, seed=40, root=root)))
+
+
+@pytest.mark.parametrize("settings", [{}, {"workers": 1}, {"wrapper": ("gymnasium.wrappers:ClipAction",)}])
+def test_values_and_ends_of_episodes_arrive(probe, tmp_path, settings):
+    with started(probe, tmp_path, first=6, scale_actions=False, **settings) as simulators:
+        first = simulators.reset(1)
+        steps = [simulators.step(np.array([[0.25, 0.5], [2, 1]], np.float32)) for _ in range(5)]
+        assert simulators.reset(1)[:, 5].tolist() == first[:, 5].tolist()
+    assert steps[0].observations[:, :5].tolist() == [[6, 1, 1, 0.25, 0.5], [7, 1, 0, 2, 1]]
+    assert all(step.rewards.tolist() == [0.25, 2] and step.terminated.tolist() == [False, True] for step in steps)
+    assert [step.truncated[0] for step in steps] == [False] * 4 + [True]
+    assert steps[4].final_observations[0, 2] == 5 and steps[4].observations[0, 2] == 0
+    assert len({*first[:, 5], *(step.observations[1, 5] for step in steps)}) == 7, "each episode has its own seed"
+    assert noted(tmp_path, "closed") == [[40], [41]]
+    assert_all_ended(tmp_path)
+
+
+def test_discrete_actions_and_a_step_limit(probe, tmp_path):
+    with started(f"{probe} discrete", tmp_path, max_episode_steps=2) as simulators:
+        assert simulators.actions.space == spaces.Discrete(3)
+        simulators.reset(0)
+        steps = [simulators.step(np.array([[0], [1]])) for _ in range(4)]
+    assert [step.truncated.all() for step in steps] == [False, True, False, True]
+    assert [episode.episode_return for episode in steps[3].episodes] == [0, 2]
+
+
+def test_instances_compute_at_the_same_time(probe, tmp_path):
+    """Neither answers a request before the other has got its own."""
+    with started(f"{probe} meet", tmp_path) as simulators:
+        simulators.reset(0)
+        assert sum(len(simulators.step(STILL).episodes) for _ in range(6)) == 2
+
+
+@pytest.mark.parametrize(
+    ("command", "said"),
+    [
+        ("{} size", "gala_send was given 7 observations, but 6 were declared"),
+        ("{} room", "room for 3 actions, but 2 were declared"),
+        ("{} empty", "was given 0 observations"),
+        ("{} bounds", "the bounds 0 to -1 for action 1"),
+        ("{} state", "sent the state 9"),
+        ("{} undeclared", "before gala_declare"),
+        ("{} unanswered", "gala_wait was called twice"),
+        ("{} twice", "without a request"),
+        ("{} early", "gala_close was called early"),
+        ("{} exit", "exited with code 3 before it got GALA_STOP"),
+        ("{} kill", "killed by signal 9"),
+        ("{} nan", "not finite"),
+        ("true", "exited with code 0 before it called gala_connect"),
+        ("sh -c 'sleep 1000 & exit 4'", "exited with code 4"),
+        ("bash -c 'printf GALA >&$GALA_MPI_SOLVER_FD'", "short message of 4 bytes, and then exited"),
+        ("./no-such-solver", "not an executable file"),
+        ("'{}", "No closing quotation"),
+    ],
+)
+def test_a_fault_gives_one_line(probe, tmp_path, command, said):
+    open_files = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
+    refusal = pytest.raises((SimulatorError, ConfigError), match=said)
+    with refusal as caught, started(command.format(probe), tmp_path) as simulators:
+        simulators.reset(0)
+        simulators.step(STILL)
+        simulators.step(STILL)
+    assert "\n" not in str(caught.value)
+    assert len(os.listdir("/proc/self/fd")) <= open_files  # noqa: PTH208
+
+
+def test_a_program_that_never_connects_is_refused_at_the_deadline(tmp_path):
+    with pytest.raises(ConfigError, match=r"not called gala_connect .* --simulator-timeout-s"):
+        started("sleep 1000", tmp_path, simulator_timeout_s=0.2)
+
+
+def test_another_protocol_version_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match=r"protocol version 2, .* rebuild"):
+        started(probe_of_the_next_version(tmp_path), tmp_path)
+
+
+def test_a_solver_that_is_run_by_hand_says_how_to_start_it(probe):
+    done = subprocess.run([probe], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 1 and "--env-command" in done.stderr and done.stderr.count("\n") == 1
+
+
+def test_the_wait_of_the_solver_has_a_deadline(probe, tmp_path, monkeypatch, capfd):
+    monkeypatch.setenv("GALA_MPI_SOLVER_IDLE_S", "2")
+    with started(probe, tmp_path):
+        assert_all_ended(tmp_path)
+    assert "no request from gala-mpi within 2 s" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("fault", ["kill", "nan", "hang"])
+def test_only_the_failed_instance_is_restarted(probe, tmp_path, fault):
+    # Instance 0 fails at step 03, and instance 1 would at step 13.
+    with started(f"{probe} {fault} {{index}}3", tmp_path, max_env_restarts=1, simulator_timeout_s=4) as simulators:
+        simulators.reset(0)
+        steps = [simulators.step(STILL) for _ in range(4)]
+        assert [restart.env_index for restart in simulators.take_restarts()] == [0]
+    assert steps[2].valid.tolist() == [False, True] and steps[3].observations[:, 2].tolist() == [1, 4]
+    assert list(map(len, noted(tmp_path, "pids"))) == [2, 1]
+    assert_all_ended(tmp_path)
+
+
+def test_a_solver_outlives_the_signals_of_a_scheduler(probe, tmp_path):
+    with started(probe, tmp_path) as simulators:
+        for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT):
+            os.kill(noted(tmp_path, "pids")[0][0], number)
+        assert simulators.reset(0)[:, 0].tolist() == [0, 1]
+
+
+def test_a_killed_rank_takes_along_what_its_solver_has_started(probe, tmp_path):
+    code = (
+        "import os, sys\n"
+        "from gala_mpi.config import EnvironmentConfig\n"
+        "from gala_mpi.learning.envs.solver_env import make_solver\n"
+        "env = make_solver(EnvironmentConfig(env_command=sys.argv[1]))\n"
+        "os.kill(os.getpid(), 9)"
+    )
+    command = f"sh -c 'sleep 1000 & echo $! > {{folder}}/pids; {probe}; wait'"
+    assert subprocess.run([sys.executable, "-c", code, command], cwd=tmp_path, timeout=240).returncode == -9
+    assert len(noted(tmp_path, "pids")[0]) == 2
+    assert_all_ended(tmp_path)
