@@ -14,6 +14,7 @@ import os
 import pickle
 import sys
 import threading
+import time
 import traceback
 import types
 from collections.abc import Callable, Iterable
@@ -25,10 +26,12 @@ from gala_mpi.errors import ConfigError
 END_OF_PROCESS = os._exit
 """The real one, for our own watchdogs: a user's code finds another in its place, see `user_code`."""
 PROVIDED: dict[str, Callable[..., Any]] = {}
-PROGRESS = types.SimpleNamespace(calls=0)
+PROGRESS: Any = types.SimpleNamespace(calls=0)
 """`calls` grows with each call of a simulator, and while we wait for one under a deadline of its own."""
 _inside = False
 _watched_process = 0
+LONG_CALL_S, TURN_OF_THREADS_S = 2.0, 0.02
+_progress_s = float("inf")
 
 
 class SimulatorError(RuntimeError):
@@ -72,6 +75,16 @@ class UserCode:
 
 
 user_code = UserCode
+
+
+def note_progress() -> None:
+    """Count a call of a simulator. After a long one, which may have held the GIL, heartbeat and watchdog get a turn."""
+    global _progress_s
+    PROGRESS.calls += 1
+    now_s = time.monotonic()
+    if now_s - _progress_s > LONG_CALL_S:
+        time.sleep(TURN_OF_THREADS_S)
+    _progress_s = now_s
 
 
 def within_user_code() -> bool:

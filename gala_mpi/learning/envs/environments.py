@@ -24,7 +24,7 @@ from gala_mpi.learning.envs.rows import RowVectorEnv, Stepped
 from gala_mpi.learning.envs.seeding import seed_globals
 from gala_mpi.learning.envs.spaces import Actions, Observations, SpaceError, arranged, part_names
 from gala_mpi.learning.envs.wrapper_chain import FIX_THE_ORDER, Chain
-from gala_mpi.user_code import PROGRESS, SimulatorError, summary
+from gala_mpi.user_code import SimulatorError, note_progress, summary
 
 Bools = npt.NDArray[np.bool_]
 Integers = npt.NDArray[np.int64]
@@ -191,7 +191,7 @@ class Simulators:
 
     def step(self, actions: npt.NDArray[Any], group: int = 0) -> Step:
         """Take the rows `actions` (n, k) of a policy in the simulators of a group, of which alone the Step tells."""
-        PROGRESS.calls += 1
+        note_progress()
         env, taken = self.groups[group], self.actions.decode(actions)
         if self._fire_after_life and np.count_nonzero(fire_next := self._fire_next[self.rows(group)]):
             taken = np.where(fire_next, FIRE, taken)

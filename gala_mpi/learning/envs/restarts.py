@@ -16,7 +16,7 @@ from gala_mpi.learning.envs.finite import flaws
 from gala_mpi.learning.envs.instance import Site
 from gala_mpi.learning.envs.rows import Failure, Info, RowVectorEnv, Stepped
 from gala_mpi.learning.envs.spaces import Array
-from gala_mpi.user_code import PROGRESS, SimulatorError, one_line
+from gala_mpi.user_code import SimulatorError, note_progress, one_line
 
 # Before each attempt to rebuild a simulator: a port or a licence may take a moment to come free.
 PAUSES_S = (0, 0, 0.1, 0.2, 0.5, 1, 2, 4, 8, 15)
@@ -88,7 +88,7 @@ class Restarts:
 
     def _pause(self, pause_s: float) -> None:
         for _ in range(round(10 * pause_s)):
-            PROGRESS.calls += 1
+            note_progress()
             time.sleep(0.1)
 
     def _attempt(self, env: RowVectorEnv, first: int, indices: range, observations: Array, info: Info) -> list[Failure]:

@@ -266,14 +266,14 @@ def _own_vector(config: EnvironmentConfig, numbers: range, site: Site) -> OwnVec
 
 
 def _one_after_the_other(
-    config: EnvironmentConfig, numbers: range, rendered: bool, site: Site, **options: Any
+    config: EnvironmentConfig, numbers: range, rendered: bool, site: Site, restarts: Sequence[int] = ()
 ) -> SerialVectorEnv:
     makers = [partial(make_one, config)] * len(numbers)
     if rendered and numbers.start == 0:
         makers[0] = partial(make_one, config, render_mode="rgb_array")
     tolerant = config.max_env_restarts > 0
     kind = SolverVectorEnv if config.env == SOLVER else SerialVectorEnv
-    return kind(makers, numbers.start, site=site, keys=config.log_info, tolerant=tolerant, **options)
+    return kind(makers, numbers.start, site=site, keys=config.log_info, tolerant=tolerant, restarts=restarts)
 
 
 def _in_worker(
@@ -284,7 +284,6 @@ def _in_worker(
     site: Site,
     numbers: range,
     restarts: Sequence[int],
-    progress: Any,
 ) -> SerialVectorEnv:
     """The simulators of a rank that one of its workers steps, in the worker's process."""
     own = (*stream, numbers.start, *restarts[:1]) if stream else ()
@@ -293,4 +292,4 @@ def _in_worker(
     check_environment(config)
     # The user's modules may have loaded torch.
     seed_at_start(*own)
-    return _one_after_the_other(config, numbers, rendered, site, restarts=restarts, progress=progress)
+    return _one_after_the_other(config, numbers, rendered, site, restarts=restarts)

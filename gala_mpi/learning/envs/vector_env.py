@@ -36,7 +36,7 @@ from gala_mpi.learning.envs.rows import (
 from gala_mpi.learning.envs.spaces import Array, Observations, SpaceError
 from gala_mpi.learning.envs.teams import Team
 from gala_mpi.learning.envs.wrapper_chain import Chain
-from gala_mpi.user_code import PROGRESS, SimulatorError, summary, user_code
+from gala_mpi.user_code import SimulatorError, note_progress, summary, user_code
 
 Env = gymnasium.Env[Any, Any]
 # In the place of a simulator that was closed, and could not be made again.
@@ -48,7 +48,6 @@ class SerialVectorEnv(RowVectorEnv):
 
     `step` gives observations (N, ...), rewards (N,) float64, flags (N,), and the info of a RowVectorEnv. Observations
     are rows as `spaces` makes them. `keys` are those of the user's metrics. `restarts` counts those of each so far.
-    `progress.calls` counts the calls of environments.
 
     Raises SimulatorError if an environment cannot be made or reset, gives something else, or has other spaces;
     SpaceError if there are no rows for what it shows. Once it is made, a `tolerant` one reports failures instead.
@@ -63,9 +62,7 @@ class SerialVectorEnv(RowVectorEnv):
         keys: Sequence[str] = (),
         tolerant: bool = False,
         restarts: Sequence[int] = (),
-        progress: Any = PROGRESS,
     ) -> None:
-        self._progress = progress
         self.envs = [CLOSED] * len(makers)
         self._makers, self._first, self._site, self._tolerant = makers, first, site or Site(), tolerant
         self._values = InfoValues(keys)
@@ -93,7 +90,7 @@ class SerialVectorEnv(RowVectorEnv):
 
     def _make(self, index: int, restarts: int) -> None:
         name = self._name(index)
-        self._progress.calls += 1
+        note_progress()
         try:
             with making(self._site.instance(self._first + index, restarts)), user_code(lambda: f"making {name}"):
                 env = self.envs[index] = self._makers[index]()
@@ -156,7 +153,7 @@ class SerialVectorEnv(RowVectorEnv):
 
     def _begin(self, index: int, observations: Array, info: Info, **given: Any) -> None:
         env = self.envs[index]
-        self._progress.calls += 1
+        note_progress()
         found = env.begin(given.get("seed")) if isinstance(env, Team) else {0: env.reset(**given)}
         for place, begun in found.items():
             seen, told = parts(begun, "reset", RESET)
@@ -182,12 +179,12 @@ class SerialVectorEnv(RowVectorEnv):
                 info.setdefault("failures", []).append(failure)
 
     def _step_each(self, pending: Iterator[tuple[int, Any]], actions: Array, stepped: Stepped) -> None:
-        """The usual case calls nothing but the environment, which may take only microseconds."""
+        """The usual case calls little but the environment, which may take only microseconds."""
         observations, rewards, terminated, truncated, info = stepped
-        shape, dtype, progress = self._shape, self._dtype, self._progress
+        shape, dtype = self._shape, self._dtype
         for index, env in pending:
             self._index = index
-            progress.calls += 1
+            note_progress()
             found = env.step(actions[index])
             if type(found) is not tuple or len(found) != 5:
                 found = parts(found, "step", STEP)
@@ -209,7 +206,7 @@ class SerialVectorEnv(RowVectorEnv):
         observations, rewards, terminated, truncated, info = stepped
         for index, team in pending:
             self._index, first = index, index * self.agents
-            self._progress.calls += 1
+            note_progress()
             for place, found in team.play(actions[first : first + self.agents]).items():
                 row = first + place
                 seen, rewards[row], terminated[row], truncated[row], told = found
@@ -268,7 +265,7 @@ class SerialVectorEnv(RowVectorEnv):
             raise errors[0]
 
     def _close(self, index: int) -> None:
-        self._progress.calls += 1
+        note_progress()
         with user_code(lambda: f"closing {self._name(index)}"):
             self.envs[index].close()
 

@@ -21,6 +21,7 @@ from typing import Any
 
 import numpy as np
 
+from gala_mpi import user_code
 from gala_mpi.learning.envs.rows import Info
 from gala_mpi.learning.envs.seeding import seed_globals
 from gala_mpi.learning.envs.spaces import Array, Observations, Space
@@ -32,7 +33,7 @@ from gala_mpi.user_code import EndedProgramError, SimulatorError, one_line
 HEARD = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
 DIE_WITH_PARENT = 1
 
-Maker = Callable[[range, Sequence[int], Any], SerialVectorEnv]
+Maker = Callable[[range, Sequence[int]], SerialVectorEnv]
 Made = tuple[Space, Space, int, Chain]
 Packed = tuple[type[SimulatorError], str, str]
 
@@ -67,7 +68,8 @@ def serve() -> None:
         # Not ignored: programs that a simulator starts would ignore them too.
         signal.signal(number, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
-    pipe, requests = Connection(pipe_fd), Requests(memory_fd, Progress.of(progress_fd))
+    pipe, requests = Connection(pipe_fd), Requests(memory_fd)
+    user_code.PROGRESS = Progress.of(progress_fd)
     with contextlib.suppress(EOFError, BrokenPipeError, ConnectionResetError):
         while True:
             method, *arguments = pickle.loads(pipe.recv_bytes())
@@ -91,13 +93,13 @@ def _packed(error: Exception) -> Packed:
 class Requests:
     """What a rank may ask of its worker. What simulators give goes into their rows of the memory that both share."""
 
-    def __init__(self, memory_fd: int, progress: Progress) -> None:
-        self._memory_fd, self._progress = memory_fd, progress
+    def __init__(self, memory_fd: int) -> None:
+        self._memory_fd = memory_fd
         self._env: SerialVectorEnv | None = None
 
     def make(self, make: Maker, numbers: range, restarts: Sequence[int]) -> Made:
         """Make the simulators of these numbers; their spaces, to see and to act, their agents and their wrappers."""
-        env = self._env = make(numbers, restarts, self._progress)
+        env = self._env = make(numbers, restarts)
         self._numbers = numbers
         return env.single_observation_space, env.single_action_space, env.agents, env.chain
 

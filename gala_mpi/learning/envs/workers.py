@@ -34,7 +34,7 @@ from gala_mpi.learning.envs.rows import Failure, Info, RowVectorEnv, Stepped, su
 from gala_mpi.learning.envs.spaces import Array, Space
 from gala_mpi.learning.envs.worker import HEARD, Made, Maker, Packed, Progress, row_of
 from gala_mpi.learning.envs.wrapper_chain import FIX_THE_ORDER
-from gala_mpi.user_code import PROGRESS, SimulatorError
+from gala_mpi.user_code import SimulatorError, note_progress
 
 # By these a program would take itself for a rank, should the user's code begin MPI in it.
 LAUNCHERS = ("PMI", "OMPI_", "PRTE_", "HYD")
@@ -103,10 +103,10 @@ class Worker:
         Each call of a simulator may take `timeout_s`. Time for which the job was stopped does not count.
         """
         calls, deadline_s = self._progress.calls, _native.running_s() + timeout_s
-        PROGRESS.calls += 1
+        note_progress()
         try:
             while not self._pipe.poll(min(timeout_s / 10, LOOK_EVERY_S)):
-                PROGRESS.calls += 1
+                note_progress()
                 if calls != (calls := self._progress.calls):
                     deadline_s = _native.running_s() + timeout_s
                 # A child of its own may hold the pipe open.

@@ -254,7 +254,7 @@ def test_older_atari_ids_keep_their_limit_and_own_wrappers():
 
 
 def test_a_class_or_function_is_found_in_the_current_directory(tmp_path, monkeypatch):
-    multi = "class Multi:\n    __module__ = 'pettingzoo.utils'\ndef multi():\n    return Multi()\n"
+    multi = "from pettingzoo import AECEnv as Multi\ndef multi():\n    return Multi()\n"
     (tmp_path / "nearby_env.py").write_text(f"from pitfalls import Probe, thunk\n{multi}")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [path for path in sys.path if path not in ("", ".")])
