@@ -6,6 +6,7 @@ slurm.sh starts it and ends it.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import re
 import shutil
@@ -25,6 +26,7 @@ BASES = Path("/tmp")  # munge's own user reads a part of it, which it may not in
 WAIT_S = 400
 # Each question to Slurm starts a program.
 LOOK_EVERY_S = 0.5
+LOOKS_PER_QUESTION = 10
 ONE_NODE = ("--nodes=1", "--ntasks-per-node=2", "--mem-per-cpu=1G", "--time=20")
 TWO_NODES = ("--nodes=2", "--ntasks-per-node=1", "--mem-per-cpu=1G", "--time=20")
 
@@ -165,12 +167,13 @@ class Site:
     def says(self, job: int, text: str, times: int = 1) -> None:
         """Wait until the job has said it so often, while it is neither over nor gone."""
         over: list[str] = []
+        looks = itertools.count(1)
 
         def said() -> bool:
             if self.log(job).count(text) >= times:
                 return True
             assert not over, f"job {job} is {over[0]}, and has not said {text!r}:\n{self.log(job)}"
-            if (state := self.slurm.fact(job, "JobState")) in ENDED:
+            if next(looks) % LOOKS_PER_QUESTION == 0 and (state := self.slurm.fact(job, "JobState")) in ENDED:
                 over.append(state)
             return False
 

@@ -11,7 +11,8 @@ from pathlib import Path
 from zipfile import ZipFile
 
 import pytest
-from conftest import ROOT
+import wheels
+from conftest import ROOT, Once
 
 CONTAINERS = ROOT / "containers"
 DEFINITION = (CONTAINERS / "gala-mpi.def").read_text("utf-8")
@@ -66,17 +67,10 @@ def test_both_images_are_built_from_the_same_files_which_are_there() -> None:
 
 
 @pytest.mark.slow
-def test_these_files_are_enough_to_build_the_package_without_git(tmp_path: Path) -> None:
-    """The source archive first, and the wheel from that."""
-    source = tmp_path / "src"
-    source.mkdir()
-    for name in built_from():
-        copy = shutil.copytree if (ROOT / name).is_dir() else shutil.copy
-        copy(ROOT / name, source / name)
-    args = ["-m", "build", "--outdir", str(tmp_path), str(source)]
-    done = subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=600, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    [wheel], [_] = tmp_path.glob("gala_mpi-*.whl"), tmp_path.glob("gala_mpi-*.tar.gz")
+def test_these_files_are_enough_to_build_the_package_without_git(once: Once) -> None:
+    built = once("wheel", wheels.build)
+    [wheel], [_] = built.glob("gala_mpi-*.whl"), built.glob("gala_mpi-*.tar.gz")
+    assert {f"gala_mpi/templates/jobs/{path.name}" for path in ROOT.glob("jobs/*")} < set(ZipFile(wheel).namelist())
     # What the report's page is made of.
     report = ROOT / "analysis" / "gala_analysis" / "report"
     parts = [path for kind in ("html", "css", "js", "txt") for path in report.rglob(f"*.{kind}")]

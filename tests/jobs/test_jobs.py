@@ -16,7 +16,7 @@ from types import MappingProxyType
 from typing import Any
 
 import pytest
-from conftest import ROOT, Mpi, clean_environment, finish, kill
+from conftest import ROOT, Mpi, clean_environment, finish, forks, kill
 from harness.slurm import wait_for
 from test_cli import SLOW, assert_closed, start_long_run
 
@@ -110,7 +110,7 @@ def stand_ins(folder: Path, library: str = "MPICH Version: 5.0.2") -> Path:
 
 @pytest.mark.check
 def test_a_job_that_is_told_of_its_limit_queues_itself_and_goes_on(mpi: Mpi, tmp_path: Path) -> None:
-    where: dict[str, Any] = {"environment": Path(mpi.python).parent.parent, "given": {**SLURM, **dict(mpi.environment)}}
+    where: dict[str, Any] = {"environment": forks(mpi.python).environment, "given": {**SLURM, **dict(mpi.environment)}}
     first = start(tmp_path, *CARTPOLE, "--total-steps", "100_000_000", **where)
     begun(tmp_path)
     first.send_signal(signal.SIGUSR1)
@@ -127,7 +127,12 @@ def test_a_job_that_is_told_of_its_limit_queues_itself_and_goes_on(mpi: Mpi, tmp
 @pytest.mark.job
 @pytest.mark.skipif(not (ENVIRONMENT / "bin" / "mpirun").exists(), reason="the environment brings no mpirun")
 def test_a_job_that_fails_is_not_queued_again(tmp_path: Path) -> None:
-    ended = finish(start(tmp_path, *CARTPOLE, "--simulators", "0"), 60)
+    ended = finish(
+        start(
+            tmp_path, *CARTPOLE, "--simulators", "0", environment=forks(str(ENVIRONMENT / "bin" / "python")).environment
+        ),
+        60,
+    )
     assert ended.returncode == 2 and "--simulators: invalid value 0" in ended.stderr
     assert not (tmp_path / "queue").exists()
 

@@ -80,3 +80,26 @@ def test_a_member_without_arguments_is_refused(content, tmp_path):
     ended = run_member(tmp_path, content, 1)
     assert ended.returncode == 2 and "<train>" not in ended.stdout
     assert ended.stderr.startswith("GALA_MPI_MEMBERS: members") and ended.stderr.count("\n") == 1
+
+
+@pytest.mark.parametrize("signalled", ["$(cat job)", "0"], ids=["the script", "all processes"])
+def test_a_signal_during_a_decision_is_not_lost(signalled, tmp_path):
+    environment = stand_ins(tmp_path)
+    with (environment / "bin" / "activate").open("a") as activate:
+        activate.write("echo $$ > job\n")
+    python = (environment / "bin" / "python").read_text()
+    command(environment, "python", f'[ "$1" = -c ] || kill -USR1 {signalled}\n{python}')
+    ended = finish(start(tmp_path, script="train.lsf", environment=environment, given=LSF), 60)
+    assert ended.returncode == 85 and "gala-mpi train" not in ended.stdout, ended
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_a_policy_that_cannot_run_is_tried_again_and_then_reported(recovers, tmp_path):
+    environment = stand_ins(tmp_path)
+    python = (environment / "bin" / "python").read_text()
+    command(environment, "python", f'[[ "$1" == -c || -e back ]] || {{ echo no image >&2; exit 255; }}\n{python}')
+    command(environment, "mpirun", "exit 127")
+    command(tmp_path, "sleep", "touch back" if recovers else "")
+    ended = finish(start(tmp_path, environment=environment), 60)
+    assert ended.returncode == (127 if recovers else 2), ended
+    assert ended.stderr.startswith("the retry policy cannot run (no image)") != recovers

@@ -16,7 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from conftest import ROOT, SECOND_ENV, Mpi, forks
+import wheels
+from conftest import ROOT, SECOND_ENV, Mpi, Once, forks
 from harness.slurm import ONE_NODE, TWO_NODES, Site, Slurm, SlurmUnavailable, wait_for
 
 from gala_mpi.commands.status import status_of
@@ -80,8 +81,17 @@ def forked_by(mpi: Mpi) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
-def test_a_run_over_two_nodes_ends(site: Site, launcher: str) -> None:
-    job = site.train(*QUICK, GALA_MPI_LAUNCHER=launcher, **REAL)
+def test_a_template_from_an_installed_wheel_trains_over_two_nodes(
+    site: Site, launcher: str, once: Once, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """From an empty folder, with no edit and no variable that names the environment."""
+    [wheel] = once("wheel", wheels.build).glob("*.whl")
+    environment = once("installed", lambda folder: wheels.install(wheel, folder))
+    for name in ("GALA_MPI_ENV", "PYTHONPATH"):
+        monkeypatch.delitem(site.slurm.environment, name)
+    site.folder /= "empty"
+    site.slurm.run(str(environment / "bin" / "gala-mpi"), "jobs", "init", str(site.folder))
+    job = site.train(*QUICK, GALA_MPI_LAUNCHER=launcher)
     assert site.ends(job) == 0
     log = site.log(job)
     assert f", gala-mpi {job}, restart 0\n" in log and "job: 2 ranks of 1 core(s) on n[1-2]\n" in log
@@ -354,18 +364,14 @@ def test_a_comparison_that_is_told_goes_on_where_it_was(site: Site) -> None:
     assert "gossip: has ended already" in site.log(job)
     found = {exchange: status_of(folder / exchange) for exchange in ("gossip", "allreduce", "none")}
     assert {one.code for one in found.values()} == {0} and found["allreduce"].segment == 1
+    assert (folder / "learning-curve.png").stat().st_size
 
 
-def test_the_doctor_and_a_comparison_end(site: Site) -> None:
+def test_the_doctor_ends(site: Site) -> None:
     doctor = site.submit(*ONE_NODE, "jobs/doctor.sbatch", "--out", ".")
-    compare = site.submit(*ONE_NODE, "jobs/compare.sbatch", *QUICK)
     # More ranks than cores, here, is one that fails.
     assert site.ends(doctor) in (0, 1)
     assert "gala-mpi doctor: 2 rank(s)" in site.log(doctor)
-    assert site.ends(compare) == 0
-    folder = site.folder / "runs" / f"compare-{compare}"
-    assert [status_of(folder / exchange).code for exchange in ("gossip", "allreduce", "none")] == [0, 0, 0]
-    assert (folder / "learning-curve.png").stat().st_size
 
 
 def test_what_cannot_be_is_told_in_a_line_with_exit_code_2(site: Site) -> None:
