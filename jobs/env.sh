@@ -39,6 +39,9 @@ warned_s=300
 # Seconds that a job waits for another that goes on with its run.
 held_s="${GALA_MPI_HELD_S:-900}"
 
+# Starts in a row without progress, and behind another job, until a job gives up; seconds until a dead node is noticed.
+# most_idle=3 most_held=20 dead_node_s=330
+
 # <How srun binds ranks to cores, where your site leaves it to you; `gala-mpi doctor` tells whether ranks share cores.>
 # export SLURM_CPU_BIND=cores
 

@@ -73,9 +73,10 @@ call_policy() {
     trap '' USR1 TERM INT
     for key in "${!retry_state[@]}"; do known+=("$key=${retry_state[$key]}"); done
     for key in idle idle_at held older out scheduler restarts warned ended launched nodes_answer \
-        run_code run_segment run_steps run_state held_s most_idle most_held dead_node_s; do
+        run_code run_segment run_steps run_state; do
         known+=("$key=${!key:-}")
     done
+    known+=("held_s=$held_s" "most_idle=${most_idle:-}" "most_held=${most_held:-}" "dead_node_s=${dead_node_s:-}")
     if may_be_ours; then known+=(ours=1); fi
     if by_open_mpi; then known+=(open_mpi=1); fi
     python -P -m gala_mpi.commands.jobs.decide 1 "${known[@]}" "job_state=$(fact JobState)" "job_reason=$(fact Reason)" \

@@ -108,6 +108,10 @@ class Slurm:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
 
+    def mark_down(self, node: str) -> None:
+        """Do at once what Slurm does after a node has been silent for a while."""
+        self.run("scontrol", "update", f"NodeName={node}", "State=DOWN", "Reason=Not responding")
+
     def _started_on(self, node: str) -> set[int]:
         """The processes that a node has started, and the step daemons above them."""
         found = set()

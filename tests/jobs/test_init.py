@@ -32,7 +32,7 @@ def test_all_templates_and_a_log_folder_are_written(given, tmp_path):
 
 def test_edits_and_links_are_kept_and_named(tmp_path):
     jobs = tmp_path / "jobs"
-    assert "kept" not in report(["init", str(tmp_path)])
+    assert "different" not in report(["init", str(tmp_path)])
     (jobs / "env.sh").write_text("mine")
     (jobs / "job.sh").unlink()
     (jobs / "train.pbs").unlink()

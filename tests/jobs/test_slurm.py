@@ -165,10 +165,10 @@ def test_a_job_that_a_user_tells_to_end_ends_in_order(site: Site, launcher: str,
 
 
 @pytest.mark.parametrize("started_by", ["srun", "mpirun", "mpirun of Open MPI"])
-def test_a_job_that_is_preempted_goes_on_later(site: Site, mpis: dict[str, Mpi], started_by: str) -> None:
+def test_a_job_that_is_preempted_goes_on_later(site: Site, request: pytest.FixtureRequest, started_by: str) -> None:
     slurm, env = site.slurm, {"GALA_MPI_LAUNCHER": started_by.partition(" ")[0]}
     if "Open MPI" in started_by:
-        env |= forked_by(mpis["openmpi"])
+        env |= forked_by(request.getfixturevalue("mpis")["openmpi"])
     elif started_by == "srun":
         env |= REAL
     job = site.train(*ENDLESS, "--wrapper", "slow:slow_to_stop", **env)
@@ -237,6 +237,7 @@ def test_ranks_that_outlive_their_nodes_daemon_keep_the_run_until_they_end(site:
     slurm.script("kill-node", "n2")
     try:
         # The node is down, and the job begins again on the other, if it is let.
+        slurm.mark_down("n2")
         wait_for(lambda: slurm.fact(job, "JobState") == "PENDING", "the job is in the queue again")
         slurm.run("scontrol", "update", f"JobId={job}", "ReqNodeList=n1")
         site.says(job, "another job is still using")
@@ -270,6 +271,7 @@ def test_a_job_whose_node_dies_goes_on_on_another(site: Site) -> None:
     site.says(job, "steps/s", 2)
     slurm.kill_node("n2", whole=True)
     try:
+        slurm.mark_down("n2")
         wait_for(lambda: slurm.fact(job, "JobState") == "PENDING", "the job is in the queue again")
         slurm.run("scontrol", "update", f"JobId={job}", "ReqNodeList=n1")
         site.says(job, "checkpoints of updates")
