@@ -23,7 +23,7 @@ from gala_mpi.learning.envs.solver_protocol import SOLVER as SOLVER
 from gala_mpi.learning.envs.solver_protocol import Channel, Kind, Pool, SolverError, message
 from gala_mpi.learning.envs.spaces import Array
 from gala_mpi.learning.envs.vector_env import SerialVectorEnv
-from gala_mpi.user_code import SimulatorError
+from gala_mpi.user_code import SimulatorError, note_progress
 
 # Of --simulator-timeout-s: this deadline comes before those of a worker and of the rank, which cannot name the solver.
 SHARE = 0.8
@@ -213,8 +213,7 @@ class SolverVectorEnv(SerialVectorEnv):
             self._finish(solver)
 
     def _finish(self, solver: SolverEnv) -> bool:
-        # Renews the rank's deadline.
-        self._progress.calls += 1
+        note_progress()
         return solver.finish()
 
     def _solvers(self) -> list[tuple[int, SolverEnv]]:
