@@ -100,6 +100,20 @@ def linear_backward(
     below: npt.NDArray[np.float32],
     /,
 ) -> None: ...
+def to_grey(
+    screen: npt.NDArray[np.uint8],
+    palette: npt.NDArray[np.int16],
+    kept: npt.NDArray[np.uint8],
+    grey: npt.NDArray[np.uint8],
+    /,
+) -> bool: ...
+def push_frame(
+    screen: npt.NDArray[np.uint8],
+    other: npt.NDArray[np.uint8],
+    pooled: npt.NDArray[np.uint8],
+    stack: npt.NDArray[np.uint8],
+    /,
+) -> None: ...
 def update_moments(
     rows: npt.NDArray[Any], count: npt.NDArray[Any], mean: npt.NDArray[Any], squares: npt.NDArray[Any], /
 ) -> None: ...

@@ -11,6 +11,7 @@ int add_mix(PyObject *module);
 int add_learn(PyObject *module);
 int add_dense(PyObject *module);
 int add_sparse(PyObject *module);
+int add_screens(PyObject *module);
 int add_moments(PyObject *module);
 int add_words(PyObject *module);
 int add_watch(PyObject *module);

@@ -1,4 +1,4 @@
-"""Atari games: ALE's own vector of emulators, whose preprocessing is in C++."""
+"""Atari games: ALE's own vector of emulators, or on one thread `serial_atari`, which returns the same sooner."""
 
 from __future__ import annotations
 
@@ -71,11 +71,18 @@ def make_emulators(config: EnvironmentConfig, threads: int, **frames: Any) -> An
 
 def make_atari(config: EnvironmentConfig, threads: int) -> Simulators:
     """The emulators of one rank. Raises ConfigError if the game is not known."""
+    from gala_mpi.learning.envs.serial_atari import SerialAtari, matches_ale
+
+    # A single ALE holds the interpreter's lock while it emulates: only ALE's vector can use several threads.
+    serial = min(threads, len(config.groups[0])) == 1 and matches_ale()
     try:
-        groups = [make_emulators(config, threads) for _ in config.groups]
+        groups: list[Any] = [
+            SerialAtari(_game(config.env), config) if serial else make_emulators(config, threads) for _ in config.groups
+        ]
     except MemoryError as error:
         raise ConfigError.because("simulators", "the emulators do not fit into memory; use fewer") from error
-    fires = any(action.name == "FIRE" for action in groups[0].ale.get_action_set()[FIRE : FIRE + 1])
+    actions = groups[0].action_set if serial else groups[0].ale.get_action_set()
+    fires = any(action.name == "FIRE" for action in actions[FIRE : FIRE + 1])
     return Simulators(
         *groups,
         clip_rewards=config.clip_rewards,

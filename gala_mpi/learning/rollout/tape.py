@@ -133,7 +133,7 @@ class _Layer:
 def serves(policy: Policy) -> bool:
     """Whether a tape can serve a policy.
 
-    It has no core or masks. Each of its chains is of nn.Conv2d and nn.Linear layers with a bias, each followed by nn.ReLU,
+    It has no core or masks. Each chain is of nn.Conv2d and nn.Linear layers with a bias, each followed by nn.ReLU,
     nn.Tanh or nothing, and nn.Flatten between; the last is linear. None begins with nn.Flatten, as a user's may:
     images do not lie in memory in its order.
     """

@@ -1,0 +1,145 @@
+"""Atari emulators stepped in the calling thread, through ALE's public interface to a single game.
+
+ALE's vector environment converts and resizes every pixel of every screen. This one redoes only those that changed
+(`src/screens.c`), and loads each ROM once. For the same seed and actions both return the same, to the byte.
+"""
+
+from __future__ import annotations
+
+import platform
+from typing import Any
+
+import ale_py
+import numpy as np
+import numpy.typing as npt
+from ale_py import roms
+from gymnasium.spaces import Box, Discrete
+from gymnasium.vector import AutoresetMode, VectorEnv
+from gymnasium.vector.utils import batch_space
+
+from gala_mpi import _native
+from gala_mpi.config import EnvironmentConfig
+
+Bytes = npt.NDArray[np.uint8]
+STACK = (4, 84, 84)
+# Builds of ALE that the tests have compared this module with. Others may round pixels or draw no-ops differently.
+COMPARED = {("0.12.1", "Linux", "x86_64")}
+COUNTERS = ("lives", "frame_number", "episode_frame_number")
+
+
+def matches_ale() -> bool:
+    """Whether `SerialAtari` is known to return what the installed ALE's vector environment does."""
+    return (ale_py.__version__, platform.system(), platform.machine()) in COMPARED
+
+
+def _below(bound: int, stream: np.random.RandomState) -> int:
+    """A uniform integer below `bound` by Lemire's method, which is how ALE's C++ library draws it."""
+    while True:
+        drawn, rest = divmod(int(stream.randint(2**32, dtype=np.uint32)) * bound, 2**32)
+        if rest >= 2**32 % bound:
+            return drawn
+
+
+def _load(game: str, config: EnvironmentConfig, seed: int) -> Any:
+    ale_py.ALEInterface.setLoggerMode(ale_py.LoggerMode.Error)
+    ale = ale_py.ALEInterface()
+    ale.setFloat("repeat_action_probability", config.sticky_actions)
+    ale.setInt("random_seed", seed)
+    ale.loadROM(str(roms.get_rom_path(game)))
+    return ale
+
+
+class _Emulator:
+    """One game, which writes its observations into `stack`. `screen` is scratch memory that emulators share."""
+
+    def __init__(self, game: str, config: EnvironmentConfig, seed: int, stack: Bytes, screen: Bytes) -> None:
+        self.ale, self._config, self._stack, self._screen = _load(game, config, seed), config, stack, screen
+        self._stream, self._frames_left = np.random.RandomState(seed), 0
+        # ALE does not give out its palette, so colours are learned as they appear. Colour 0 is black.
+        self._palette = np.array([0] + [-1] * 255, np.int16)
+        self._screens = np.zeros((5, *screen.shape), np.uint8)
+        # A step's last screen and the one before it, each in colours and in grey, and their maximum.
+        self._colours, self._greys, self._pooled = list(self._screens[:2]), list(self._screens[2:4]), self._screens[4]
+
+    def _capture(self, age: int) -> None:
+        self.ale.getScreen(self._screen)
+        while not _native.to_grey(self._screen, self._palette, self._colours[age], self._greys[age]):
+            self._palette[self._screen] = self.ale.getScreenGrayscale()
+
+    def reset(self) -> None:
+        """Begin an episode with a random number of idle frames, of which the first presses FIRE if the game has it."""
+        ale = self.ale
+        ale.reset_game()
+        if fires := ale_py.Action.FIRE in ale.getMinimalActionSet():
+            ale.act(ale_py.Action.FIRE)
+        for _ in range(fires, _below(max(self._config.noop_max, 1), self._stream)):
+            ale.act(ale_py.Action.NOOP)
+            if ale.game_over():
+                ale.reset_game()
+        self._frames_left = self._config.max_frames
+        self._screens[:] = self._stack[:] = 0
+        self._capture(0)
+        _native.push_frame(self._greys[0], self._greys[1], self._pooled, self._stack)
+
+    def step(self, action: ale_py.Action) -> tuple[int, bool, bool]:
+        """Repeat an action; the reward, and whether the episode was terminated or truncated."""
+        ale, reward = self.ale, 0
+        for age in reversed(range(self._config.frame_skip)):
+            reward += ale.act(action)
+            self._frames_left -= 1
+            if (terminated := ale.game_over()) or self._frames_left <= 0:
+                # ALE shows the previous observation in place of the screen on which an episode ends.
+                _native.push_frame(self._pooled.copy(), self._greys[1], self._pooled, self._stack)
+                return reward, terminated, not terminated
+            if age < len(self._greys):
+                self._capture(age)
+        _native.push_frame(self._greys[0], self._greys[1], self._pooled, self._stack)
+        return reward, False, False
+
+
+class SerialAtari(VectorEnv[Any, Any, Any]):
+    """One group of a configuration's simulators, playing the ROM `game`. `action_set` holds ALE's actions."""
+
+    def __init__(self, game: str, config: EnvironmentConfig) -> None:
+        self._game, self._config, self.num_envs = game, config, len(config.groups[0])
+        self._stacks = np.zeros((self.num_envs, *STACK), np.uint8)
+        # A seed takes effect when a ROM is loaded, so the emulators are made by `reset`.
+        self._emulators: list[_Emulator] = []
+        probe = _load(game, config, 0)
+        self.action_set, self._screen = probe.getMinimalActionSet(), np.zeros(probe.getScreenDims(), np.uint8)
+        self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
+        self.single_observation_space = Box(0, 255, STACK, np.uint8)
+        self.single_action_space = Discrete(len(self.action_set))
+        self.observation_space = batch_space(self.single_observation_space, self.num_envs)
+        self.action_space = batch_space(self.single_action_space, self.num_envs)
+
+    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Bytes, dict[str, Any]]:
+        """Begin an episode in each simulator, with consecutive seeds. Raises ValueError without a seed."""
+        if seed is None or options:
+            raise ValueError("Atari emulators are reset with a seed and without options")
+        self._emulators.clear()
+        for index, stack in enumerate(self._stacks):
+            self._emulators.append(_Emulator(self._game, self._config, seed + index, stack, self._screen))
+            self._emulators[-1].reset()
+        return self._stacks.copy(), self._info()
+
+    def step(self, actions: npt.NDArray[np.int64]) -> tuple[Bytes, Any, Any, Any, dict[str, Any]]:
+        """Take the actions (N,). A simulator whose episode ends is reset at once; `final_obs` has its last stack."""
+        pairs = zip(self._emulators, actions.tolist(), strict=True)
+        outcomes = [emulator.step(self.action_set[action]) for emulator, action in pairs]
+        ended = [index for index, (_, *ends) in enumerate(outcomes) if any(ends)]
+        final = {"final_obs": self._stacks.copy()} if ended else {}
+        for index in ended:
+            self._emulators[index].reset()
+        rewards, terminated, truncated = zip(*outcomes, strict=True)
+        flags = np.array(terminated), np.array(truncated)
+        return self._stacks.copy(), np.array(rewards, np.int32), *flags, self._info() | final
+
+    def _info(self) -> dict[str, Any]:
+        rows = [(one.ale.lives(), one.ale.getFrameNumber(), one.ale.getEpisodeFrameNumber()) for one in self._emulators]
+        counters = zip(COUNTERS, np.array(rows, np.int32).T, strict=True)
+        return dict(counters, env_id=np.arange(self.num_envs, dtype=np.int32))
+
+    def close_extras(self, **kwargs: Any) -> None:
+        """Free the emulators."""
+        self._emulators.clear()
