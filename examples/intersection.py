@@ -1,6 +1,7 @@
 """The traffic light of one intersection, simulated by SUMO: `pip install sumo-rl libsumo eclipse-sumo`.
 
-    PYTHONPATH=examples mpirun -n 4 gala-mpi train --env intersection:make --simulators 1 --gamma 0.9 --total-steps 16_000
+    export PYTHONPATH=examples
+    mpirun -n 4 gala-mpi train --env intersection:make --simulators 1 --gamma 0.9 --total-steps 16_000
 
 libsumo runs one simulation in a process. For more simulators on a rank, give it as many --workers.
 """

@@ -28,14 +28,15 @@ import numpy as np
 
 import gala_mpi
 
-sys.path[:0] = [str(Path(__file__).resolve().parents[1]), str(Path(__file__).resolve().parents[2] / "examples")]
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "examples"))
 from harness.host import launcher, machine
 from harness.launch import MPICH_SLEEPS, ROOT, descendants
 
 EPISODES, FIRST_SEED = 100, 10_000
 SET_CHILD_SUBREAPER = 36
 PENDULUM = "--preset pendulum --max-episode-steps 50 --workers 1 --total-steps 100000"
-SPREAD, SUMO = "mpe2.simple_spread_v3:parallel_env", "intersection:make"
+SPREAD, SUMO = "mpe2.simple_spread_v4:parallel_env", "intersection:make"
 # Ranks and options.
 TASKS = {
     "sound": (8, PENDULUM),

@@ -14,14 +14,16 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from gala_mpi.config.keywords import PLACEHOLDER, value_of
+from gala_mpi.formats import LEASE_FORMAT as LEASE_FORMAT
+from gala_mpi.formats import OLD_METRICS as OLD_METRICS
+from gala_mpi.formats import RUN_FORMAT as RUN_FORMAT
+from gala_mpi.formats import NewerFormatError as NewerFormatError
+from gala_mpi.formats import check_format as check_format
 
 T = TypeVar("T")
 
 CONFIG_FORMAT = 2
 CHECKPOINT_FORMAT = 2
-# Of run.json, and of the layout of the folder.
-RUN_FORMAT = 1
-LEASE_FORMAT = 1
 
 CONFIG_HEADER = "# The effective configuration of this run; `--preset` reads it."
 # Every run stores these. Together they identify a run's configuration whose header was removed.
@@ -92,23 +94,6 @@ ADDED_IN_FORMAT_1: dict[str, dict[str, Any]] = {
 }
 HEADS = {"actor": "heads.0", "critic": "heads.1", "head": "heads.0.0"}
 OLD_TENSOR = re.compile(r"\A(parameters\.|optimiser\.mean_square\.)(actor|critic|head)(?=\.)")
-OLD_METRICS = re.compile(r"rank-(?P<rank>\d{5,9})\.(?P<segment>[1-9]\d{0,8})\.h5")
-
-
-class NewerFormatError(ValueError):
-    """A file that a later version of gala-mpi wrote. It is intact, so readers must not skip or replace it."""
-
-
-def check_format(found: object, supported: int) -> int:
-    """A file's format version. Raises NewerFormatError if it is above `supported`, ValueError if it is no version."""
-    if type(found) is not int or not 1 <= found < 2**63:
-        raise ValueError("its format version is not a positive integer")
-    if found > supported:
-        raise NewerFormatError(
-            f"it was written by a newer gala-mpi (format {found}; this version reads up to {supported}); "
-            "upgrade gala-mpi"
-        )
-    return found
 
 
 def upgrade_config(document: Mapping[str, Any], text: str) -> dict[str, Any]:

@@ -8,6 +8,7 @@ import importlib.util
 import inspect
 import re
 import sys
+from collections.abc import Collection
 from pathlib import PurePath
 from typing import Any
 
@@ -23,7 +24,7 @@ from gala_mpi.user_code import import_named, provided
 EXTRAS = {"gymnasium.envs.box2d": ("Box2D", "box2d"), "gymnasium.envs.mujoco": ("mujoco", "mujoco")}
 VERSION = re.compile(r"-v\d+$")
 OWN = "name your own as module:Id-v0 (the module calls gymnasium.register), module:Class or module:function"
-PETTINGZOO = "name a PettingZoo environment by its module, such as mpe2.simple_spread_v3:parallel_env"
+PETTINGZOO = "name a PettingZoo environment by its module, such as mpe2.simple_spread_v4:parallel_env"
 
 
 def check_name(env: str) -> None:
@@ -50,9 +51,9 @@ def check_name(env: str) -> None:
 
 def _unknown(env: str, error: Exception) -> ConfigError:
     module, colon, name = env.rpartition(":")
-    if like := _like(name):
+    if like := _like(name, _parallel_ids() if colon else ()):
         return ConfigError("env", env, like)
-    if re.match(r"(pettingzoo|mpe2)\b", env) or hasattr(sys.modules.get(module), "parallel_env"):
+    if re.match(r"(pettingzoo|mpe2?)\b", env) or hasattr(sys.modules.get(module), "parallel_env"):
         return ConfigError.because("env", f"{name!r} is not a Gymnasium id; {PETTINGZOO}")
     if not colon:
         return ConfigError(
@@ -63,18 +64,25 @@ def _unknown(env: str, error: Exception) -> ConfigError:
     return ConfigError("env", env, f"an id that {module} registers, or a class or function in {where}")
 
 
-def _like(name: str) -> str:
+def _like(name: str, others: Collection[str]) -> str:
     """The ids that may be meant by a name that is none: all versions of it, or names like it; empty without any."""
     plain = VERSION.sub("", name).lower()
-    found = [known for known in gymnasium.registry if VERSION.sub("", known).lower() == plain]
+    found = [known for known in (*gymnasium.registry, *others) if VERSION.sub("", known).lower() == plain]
     return " or ".join(found or difflib.get_close_matches(name, gymnasium.registry, 3, 0.8))
 
 
+def _parallel_ids() -> Collection[str]:
+    """PettingZoo's registered ids, if it has been imported and is new enough to have any."""
+    return getattr(sys.modules.get("pettingzoo"), "parallel_registry", ())
+
+
 def _factory(env: str) -> Any:
-    """The class or function that `env` names, if it is no registered id; else None."""
+    """The class or function that `env` names, if it is no Gymnasium id; else None."""
     if (given := provided(env)) is not None:
         return given
     module, _, name = env.rpartition(":")
+    if module and name not in gymnasium.registry and name in _parallel_ids():
+        return functools.partial(sys.modules["pettingzoo"].make, "parallel", name)
     if name in gymnasium.registry or module not in sys.modules or not all(map(str.isidentifier, name.split("."))):
         return None
     try:

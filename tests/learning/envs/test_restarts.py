@@ -1,4 +1,4 @@
-"""A simulator that fails is rebuilt alone, and its broken step counts nowhere. Each knows who it is, and has metrics."""
+"""A simulator that fails is rebuilt alone, and its broken step counts nowhere. Also identity and metrics."""
 
 import time
 from functools import partial

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from mpe2 import simple_spread_v3
+from mpe2 import simple_spread_v4
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig
 from gala_mpi.errors import ConfigError
@@ -74,8 +74,9 @@ def test_memory_and_returns_belong_to_one_stay_of_an_agent():
     assert remembers.T.int().tolist() == [[0, 1, 1, 1], [0, 0, 0, 0], [0, 0, 1, 0]]
 
 
-def test_simple_spread_gives_what_its_own_api_gives():
-    simulators, env = shifts(env="mpe2.simple_spread_v3:parallel_env"), simple_spread_v3.parallel_env()
+@pytest.mark.parametrize("name", ["mpe2.simple_spread_v4:parallel_env", "mpe2:mpe/simple_spread-v4"])
+def test_simple_spread_gives_what_its_own_api_gives(name):
+    simulators, env = shifts(env=name), simple_spread_v4.parallel_env()
     rows, (seen, _), total = simulators.reset(5), env.reset(seed=6), 0
     for actions in np.random.default_rng(1).integers(5, size=(25, 6, 1)):
         np.testing.assert_array_equal(rows[3:], list(seen.values()))
@@ -88,8 +89,9 @@ def test_simple_spread_gives_what_its_own_api_gives():
 
 def test_what_cannot_share_a_policy_is_refused_with_the_remedy():
     for env, said in [
-        ("mpe2.simple_spread_v3:env", "turn-based.*parallel_env"),
-        ("mpe2:mpe/simple_spread-v3", "mpe2.simple_spread_v3:parallel_env"),
+        ("mpe2.simple_spread_v4:env", "turn-based.*parallel_env"),
+        ("mpe2:mpe/simple_spread-v3", "expected mpe/simple_spread-v4"),
+        ("mpe2.simple_spread_v4", "mpe2.simple_spread_v4:parallel_env"),
         ("mpe2.simple_adversary_v3:parallel_env", "observation spaces differ .*adversary_0.*pad_observations_v0"),
     ]:
         with pytest.raises(ConfigError, match=said):
