@@ -1,8 +1,8 @@
 """Actor-learners that average their policies by asynchronous gossip over one-sided MPI.
 
-`gala_mpi.Gossip` adds gossip to any PyTorch training loop. The names in `__all__` are public; all others may change in
-any version. Importing this package initialises no MPI, seeds nothing and starts no thread. Using `Gossip` imports
-`mpi4py.MPI`, which initialises MPI, and torch for a PyTorch model.
+`train`, `load_policy` and `evaluate` do from Python what the commands do. `Gossip` adds gossip to any PyTorch training
+loop. The names in `__all__` are public; all others may change in any version. Importing this package initialises no
+MPI, seeds nothing and starts no thread. Calling `train` or using `Gossip` imports `mpi4py.MPI`, which initialises MPI.
 """
 
 from __future__ import annotations
@@ -14,36 +14,82 @@ from typing import TYPE_CHECKING, Any
 from gala_mpi._moved import Aliases
 
 if TYPE_CHECKING:
-    from gala_mpi.errors import ConfigError
+    from gala_mpi.config import TrainConfig
+    from gala_mpi.config.files import load_preset
+    from gala_mpi.errors import ConfigError, UsageError
     from gala_mpi.gossip.consensus import DivergedError
     from gala_mpi.gossip.gossip import Gossip
     from gala_mpi.gossip.node_gossip import NodeGossip
     from gala_mpi.gossip.topology import Topology, make_changing_topology, make_topology
+    from gala_mpi.inference.evaluation import Evaluation, evaluate
+    from gala_mpi.inference.trained import TrainedPolicy, load_policy
+    from gala_mpi.learning.envs.environments import Episode
+    from gala_mpi.learning.envs.instance import Instance, current_instance
     from gala_mpi.mpi.collective import DisagreementError
     from gala_mpi.mpi.room import NoRoomError
+    from gala_mpi.train.api import train
+    from gala_mpi.train.callbacks import Callback
+    from gala_mpi.train.result import Score, TrainingError, TrainingInterrupted, TrainResult
+    from gala_mpi.train.solver_launch import beside_solvers
+    from gala_mpi.train.state import TrainingState
 
 __version__ = "0.2.0"
 __all__ = [
+    "Callback",
     "ConfigError",
     "DisagreementError",
     "DivergedError",
+    "Episode",
+    "Evaluation",
     "Gossip",
+    "Instance",
     "NoRoomError",
     "NodeGossip",
+    "Score",
     "Topology",
+    "TrainConfig",
+    "TrainResult",
+    "TrainedPolicy",
+    "TrainingError",
+    "TrainingInterrupted",
+    "TrainingState",
+    "UsageError",
     "__version__",
+    "beside_solvers",
+    "current_instance",
+    "evaluate",
+    "load_policy",
+    "load_preset",
     "make_changing_topology",
     "make_topology",
+    "train",
 ]
 # Loaded when it is first asked for: a topology needs neither torch nor MPI.
 _HOME = {
+    "Callback": "train.callbacks",
     "ConfigError": "errors",
     "DisagreementError": "mpi.collective",
     "DivergedError": "gossip.consensus",
+    "Episode": "learning.envs.environments",
+    "Evaluation": "inference.evaluation",
     "Gossip": "gossip.gossip",
+    "Instance": "learning.envs.instance",
     "NoRoomError": "mpi.room",
     "NodeGossip": "gossip.node_gossip",
+    "Score": "train.result",
     "Topology": "gossip.topology",
+    "TrainConfig": "config",
+    "TrainResult": "train.result",
+    "TrainedPolicy": "inference.trained",
+    "TrainingError": "train.result",
+    "TrainingInterrupted": "train.result",
+    "TrainingState": "train.state",
+    "UsageError": "errors",
+    "beside_solvers": "train.solver_launch",
+    "current_instance": "learning.envs.instance",
+    "evaluate": "inference.evaluation",
+    "load_policy": "inference.trained",
+    "load_preset": "config.files",
     "make_changing_topology": "gossip.topology",
     "make_topology": "gossip.topology",
 }
@@ -51,7 +97,7 @@ sys.meta_path.append(Aliases())
 
 
 def __getattr__(name: str) -> Any:
-    if name in ("gossip", "topology"):
+    if name in ("gossip", "topology", "train"):
         return importlib.import_module(f"{__name__}.{name}")
     if name not in _HOME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

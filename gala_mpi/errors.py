@@ -34,6 +34,10 @@ class ConfigError(UsageError):
         error.args = (f"{_option(name)}: {reason}",)
         return error
 
+    def __reduce__(self) -> tuple[object, ...]:
+        # It travels between ranks and processes, and its `args` are not those of its constructor.
+        return type(self).because, ("", ""), {**vars(self), "args": self.args}
+
 
 def abridged(text: str) -> str:
     """The text, without its middle if it is too long for a one-line message."""

@@ -17,7 +17,7 @@ import select
 import stat
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, TextIO
 
 # A reader that is there but does not read (a pager, a terminal that is held) is waited for so long, once.
@@ -26,6 +26,7 @@ PIECE_BYTES = 4096
 STDOUT, STDERR = 1, 2
 NAMES = {STDOUT: "stdout", STDERR: "stderr"}
 _streams: dict[int, TextIO] = {}
+_guests: list[logging.Handler] = []
 
 
 def stdout() -> TextIO:
@@ -46,7 +47,25 @@ def _of_process(descriptor: int) -> TextIO:
 
 def log_as(rank: int, size: int) -> None:
     """From now on log as this rank, on standard error."""
-    logging.basicConfig(format=f"[{rank}/{size}] %(levelname)s: %(message)s", stream=stderr(), force=True)
+    layout = f"[{rank}/{size}] %(levelname)s: %(message)s"
+    if _guests:
+        _guests[-1].setFormatter(logging.Formatter(layout))
+    else:
+        logging.basicConfig(format=layout, stream=stderr(), force=True)
+
+
+@contextlib.contextmanager
+def logging_as(rank: int, size: int) -> Iterator[None]:
+    """The same within the block, in another program: if that has handlers of its own, they alone get the warnings."""
+    package, handler = logging.getLogger("gala_mpi"), logging.StreamHandler(stderr())
+    if not package.hasHandlers():
+        package.addHandler(handler)
+    _guests.append(handler)
+    log_as(rank, size)
+    try:
+        yield
+    finally:
+        package.removeHandler(_guests.pop())
 
 
 def event(kind: str, ranks: Sequence[int] | None = None) -> dict[str, Any]:
@@ -56,13 +75,15 @@ def event(kind: str, ranks: Sequence[int] | None = None) -> dict[str, Any]:
 
 def say(text: str) -> None:
     """Print to standard output, at once."""
-    print(f"{text}\n", end="", file=stdout(), flush=True)
+    with contextlib.suppress(OSError, ValueError):
+        print(f"{text}\n", end="", file=stdout(), flush=True)
 
 
 def complain(text: str) -> None:
     """Print to standard error, at once."""
     # With its end in one piece: launchers join the lines of several ranks.
-    print(f"{text}\n", end="", file=stderr(), flush=True)
+    with contextlib.suppress(OSError, ValueError):
+        print(f"{text}\n", end="", file=stderr(), flush=True)
 
 
 class _Guarded(io.FileIO):

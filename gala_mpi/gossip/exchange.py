@@ -24,7 +24,7 @@ from gala_mpi.gossip.topology.shared_topology import topology_on_all_ranks
 from gala_mpi.gossip.traffic import ExchangeCounters
 from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.gossip.transport.mailboxes import gossip_bytes
-from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.mpi.waiting import Deadlines
 from gala_mpi.mpi.window import may_call_from_threads, node_leaders
 
 
@@ -151,7 +151,7 @@ class AllReduce(NoExchange):
         flat: FlatParameters,
         comm: MPI.Intracomm,
         timeout_s: float,
-        watchdog: Watchdog,
+        watchdog: Deadlines,
         moments: Moments = NONE,
     ) -> None:
         super().__init__(flat, comm)
@@ -214,7 +214,7 @@ def make_exchange(
     comm: MPI.Intracomm,
     courier: Courier,
     while_waiting: Callable[[], None],
-    watchdog: Watchdog,
+    watchdog: Deadlines,
     roster: Roster,
     moments: Moments = NONE,
 ) -> Exchange:

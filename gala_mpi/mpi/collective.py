@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NoReturn, Self, TypeVar
 
-from gala_mpi.errors import UsageError
+from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.units import spans
 from gala_mpi.user_code import END_OF_PROCESS, kind_and_text, summary
 
@@ -44,12 +44,12 @@ def on_all_ranks(comm: Intracomm, make: Callable[[], T]) -> T:
     error of MPI's is raised at once: nobody may be there to agree with.
     """
     made: list[T] = []
-    refusal: tuple[str, int] | None = None
+    refusal: tuple[str, int, bool] | None = None
     failure: Exception | None = None
     try:
         made.append(make())
     except UsageError as error:
-        refusal = str(error), error.exit_code
+        refusal = str(error), error.exit_code, isinstance(error, ConfigError)
     except Exception as error:
         if hasattr(error, "Get_error_class"):
             raise
@@ -59,8 +59,9 @@ def on_all_ranks(comm: Intracomm, make: Callable[[], T]) -> T:
     if failed := [rank for rank, said in enumerate(failures) if said is not None]:
         raise RankFailureError(failed) from (failure if failures.index(failures[comm.rank]) == comm.rank else None)
     if refused := {rank: one for rank, (one, _) in enumerate(found) if one is not None}:
-        everyones = UsageError(_in_one({rank: text for rank, (text, _) in refused.items()}))
-        everyones.exit_code = next(iter(refused.values()))[1]
+        _, code, of_setting = next(iter(refused.values()))
+        everyones = ConfigError.because("", "") if of_setting else UsageError()
+        everyones.args, everyones.exit_code = (_in_one({rank: one[0] for rank, one in refused.items()}),), code
         raise everyones
     return made[0]
 

@@ -7,12 +7,14 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from operator import attrgetter
+from typing import Protocol
 
 from gala_mpi import _native, output
-from gala_mpi.user_code import END_OF_PROCESS
+from gala_mpi.user_code import END_OF_PROCESS, PROGRESS
 
 YIELD_FOR_S = 0.002
 LONGEST_SLEEP_S = 0.001
@@ -51,15 +53,32 @@ def wait_until(done: Callable[[], bool], timeout_s: float) -> bool:
     return True
 
 
-@dataclass(frozen=True)
+class Deadlines(Protocol):
+    """What can bound a call that blocks."""
+
+    def limit(self, timeout_s: float, complaint: str) -> AbstractContextManager[None]:
+        """End the process with `complaint` if the block hangs for `timeout_s` seconds."""
+
+
+@dataclass(slots=True)
 class _Limit:
-    """`deadline_s` is an instant of `_native.running_s`."""
+    """May be entered again and again. `deadline_s` is an instant of `_native.running_s`."""
 
-    deadline_s: float
+    watchdog: Watchdog
+    timeout_s: float
     complaint: str
+    renewed: bool
+    deadline_s: float = 0.0
+
+    def __enter__(self) -> None:
+        self.deadline_s = _native.running_s() + self.timeout_s
+        self.watchdog._hold((*self.watchdog._limits, self))
+
+    def __exit__(self, *error: object) -> None:
+        self.watchdog._hold(self.watchdog._limits[:-1])
 
 
-NO_LIMIT = _Limit(float("inf"), "")
+DEADLINE = attrgetter("deadline_s")
 
 
 class Watchdog:
@@ -72,53 +91,69 @@ class Watchdog:
     the thread that watches, too: some seconds later one without Python ends the process. That one is alone in its
     process, so a process has one watchdog.
 
-    Limits nest: of those that hold the nearest counts. All are set by one thread.
+    Limits nest: of those that hold the nearest counts. Only the thread that made the watchdog can set any.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
-        # Written whole by the thread that sets limits, and read by the one that watches.
-        self._limit = NO_LIMIT
+        self._limits: tuple[_Limit, ...] = ()
+        self._owner, self._arming, self._ending = threading.get_ident(), threading.RLock(), threading.Event()
+        self._had_faulthandler = faulthandler.is_enabled()
         # It prints the stack of a process that ends by SIGABRT.
-        faulthandler.enable(STDERR)
+        if not self._had_faulthandler:
+            faulthandler.enable(STDERR)
         # By this one exits from within C do so, see `user_code`.
         faulthandler.register(signal.SIGRTMAX, STDERR, all_threads=False)
         _native.running_s()
-        threading.Thread(target=self._watch, daemon=True).start()
+        self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
+        self._thread.start()
 
-    @contextmanager
-    def limit(self, timeout_s: float, complaint: str) -> Iterator[None]:
+    def limit(self, timeout_s: float, complaint: str, *, renewed: bool = False) -> AbstractContextManager[None]:
         """End the process with `complaint` if the block takes over `timeout_s` seconds.
 
-        Within another limit that ends sooner, that one and its complaint hold.
+        If `renewed`, the time starts again with each sign of progress, such as the next call of a simulator. Within
+        another limit that ends sooner, that one and its complaint hold.
         """
-        outer = self._limit
-        self._arm(min(outer, _Limit(_native.running_s() + timeout_s, complaint), key=lambda limit: limit.deadline_s))
-        try:
-            yield
-        finally:
-            self._arm(outer)
+        return _Limit(self, timeout_s, complaint, renewed) if threading.get_ident() == self._owner else nullcontext()
 
-    def renew(self, timeout_s: float) -> None:
-        """Give the current limit, which must be within no other, `timeout_s` seconds from now."""
-        self._arm(_Limit(_native.running_s() + timeout_s, self._limit.complaint))
+    def close(self) -> None:
+        """Stop watching, and give back the handlers of signals."""
+        self._hold(())
+        self._ending.set()
+        self._thread.join(SPEAK_WITHIN_S)
+        faulthandler.unregister(signal.SIGRTMAX)
+        if not self._had_faulthandler:
+            faulthandler.disable()
 
-    def _arm(self, limit: _Limit) -> None:
-        """Let this limit hold, in place of the one before."""
-        self._limit = limit
-        if limit is NO_LIMIT:
-            _native.watch(0, "")
-            return
-        left_s = max(limit.deadline_s - _native.running_s(), 0.0) + LOCKED_FOR_S
-        _native.watch(min(left_s, LONGEST_S), f"{self.name} error: {limit.complaint}; {LOCKED}\n")
+    def _hold(self, limits: tuple[_Limit, ...]) -> None:
+        """Let these limits hold, in place of those before."""
+        with self._arming:
+            self._limits = limits
+            if not limits:
+                _native.watch(0, "")
+                return
+            limit = limits[0] if len(limits) == 1 else min(limits, key=DEADLINE)
+            left_s = max(limit.deadline_s - _native.running_s(), 0.0) + LOCKED_FOR_S
+            _native.watch(min(left_s, LONGEST_S), f"{self.name} error: {limit.complaint}; {LOCKED}\n")
 
     def _watch(self) -> None:
-        while _native.running_s() < (limit := self._limit).deadline_s:
-            time.sleep(WATCH_EVERY_S)
+        calls = PROGRESS.calls
+        while not self._ending.wait(WATCH_EVERY_S):
+            now_s, before, calls = _native.running_s(), calls, PROGRESS.calls
+            with self._arming:
+                for limit in self._limits:
+                    if limit.renewed and calls != before:
+                        limit.deadline_s = now_s + limit.timeout_s
+                        self._hold(self._limits)
+                nearest = min(self._limits, key=DEADLINE, default=None)
+            if nearest is not None and now_s >= nearest.deadline_s:
+                self._end(nearest.complaint)
+
+    def _end(self, complaint: str) -> None:
         # Nobody may read the words.
         _native.end_within(SPEAK_WITHIN_S)
         try:
-            output.complain(f"{self.name} error: {limit.complaint}; every thread's stack trace:")
+            output.complain(f"{self.name} error: {complaint}; every thread's stack trace:")
             faulthandler.dump_traceback(STDERR, all_threads=True)
         finally:
             END_OF_PROCESS(1)

@@ -40,6 +40,16 @@ def library_version() -> str:
     return " ".join(MPI.Get_library_version().strip("\x00 \n").splitlines()[0].split())
 
 
+def world() -> MPI.Intracomm:
+    """All ranks of the job."""
+    return MPI.COMM_WORLD
+
+
+def is_intracomm(comm: object) -> bool:
+    """Whether this is an intracommunicator that the calling rank belongs to."""
+    return isinstance(comm, MPI.Intracomm) and comm != MPI.COMM_NULL
+
+
 def abort(code: int) -> None:
     """End all ranks of the job. By a communicator of some, MPICH ends these alone."""
     MPI.COMM_WORLD.Abort(code)

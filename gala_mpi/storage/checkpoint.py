@@ -48,7 +48,7 @@ LARGEST_COUNT, MOST_RANKS = 2**43, 2**20
 LARGEST_SUM = 1e100
 RECENT_EPISODES = 100
 # Of the environment's settings those that returns depend on.
-TASK = ("env", "env_kwargs", "wrapper", "max_episode_steps")
+TASK = ("env", "env_kwargs", "wrapper", "max_episode_steps", "env_command")
 ATARI_TASK = (*TASK, "frame_skip", "noop_max", "sticky_actions", "max_frames")
 
 Tensors = Mapping[str, npt.NDArray[Any]]
@@ -131,7 +131,18 @@ class Facts:
         return json.dumps({"format": CHECKPOINT_FORMAT, **dataclasses.asdict(self)})
 
 
+def evaluates(config: dict[str, Any]) -> bool:
+    """Whether evaluations choose the best checkpoint, and not the returns in training."""
+    run = config.get("run")
+    return isinstance(run, dict) and run.get("eval_every") is not None
+
+
 def task_of(config: dict[str, Any]) -> str:
+    """What must be equal for the `best_return` of two checkpoints to be comparable."""
+    return environment_of(config) + " evaluated" * evaluates(config)
+
+
+def environment_of(config: dict[str, Any]) -> str:
     """The settings that returns depend on: those of one task cannot be compared with those of another."""
     environment = config.get("environment")
     if not isinstance(environment, dict):
@@ -251,7 +262,7 @@ class CheckpointFolder:
             return newest_first(self.path.iterdir())
         return []
 
-    def save(self, tensors: Tensors, facts: Facts, *, best: bool) -> None:
+    def save(self, tensors: Tensors, facts: Facts, *, best: bool) -> Path:
         """Write a checkpoint, as the best one too if it is, and remove what is too old. Raises OSError."""
         data = encode(tensors, facts)
         # Not the run's own folder: if that is gone, so is all that a checkpoint belongs to.
@@ -261,7 +272,7 @@ class CheckpointFolder:
                 sync_folder(folder.parent)
         # A start that was taken for dead leaves alone what belongs to the one that went on.
         here = list(self.path.iterdir())
-        superseded = any(int(match[1]) > facts.segment for path in here if (match := NAME.match(path.name)))
+        superseded = self._superseded(facts, here)
         if not superseded:
             # What killed writers left may be what fills the disk.
             self._remove(path for path in here if path.suffix == ".tmp")
@@ -270,6 +281,16 @@ class CheckpointFolder:
         self._remove(path for path in self.newest_first()[self._keep :] if path != mine)
         if best and not superseded:
             write_file(self.path / BEST, data)
+        return mine
+
+    def save_best(self, tensors: Tensors, facts: Facts) -> None:
+        """Write a checkpoint as the best one only. Raises OSError."""
+        if not self._superseded(facts, self.path.iterdir()):
+            write_file(self.path / BEST, encode(tensors, facts))
+
+    @staticmethod
+    def _superseded(facts: Facts, here: Iterable[Path]) -> bool:
+        return any(int(match[1]) > facts.segment for path in here if (match := NAME.match(path.name)))
 
     @staticmethod
     def _remove(paths: Iterable[Path]) -> None:

@@ -41,7 +41,7 @@ FIXED = (
     "env",
     *("network", "hidden", "activation", "core", "core_size"),
     *("normalise_observations", "normalise_rewards", "normalise_frames", "centre_gradients"),
-    *("scale_actions", "variance_floor", "image_scale"),
+    *("scale_actions", "variance_floor", "image_scale", "action_masks"),
     "optimiser",
     "seed",
     *("sketch_every_s", "sketch_dimension"),
@@ -55,6 +55,10 @@ MEANING = {
     "rollout_steps": "the batch size changes",
     "exchange": "applies from now on (under allreduce all ranks resume from one rank's policy)",
     "initial_log_std": "no effect: the learned standard deviation is restored",
+    "init_from": "no effect: the run continues from its own checkpoints",
+    "max_env_restarts": "applies from now on",
+    "log_info": "applies from now on",
+    "simulator_timeout_s": "applies from now on",
     "device": "action sampling is reseeded if the device type changes",
 }
 OTHER_TASK = "returns before and after the change may not be comparable"

@@ -2,7 +2,7 @@
 
     run.json                its id, and the format of the folder
     config.toml             the effective configuration; config.1.toml and so on of each later start, a segment
-    spaces.json             the order of Dict keys and the bounds of actions, if there are any (see `spaces_file`)
+    spaces.json             the environment's spaces and their layout (see `spaces_file`)
     lease.json              whether it goes on (see `lease`)
     rank-00000.h5           metrics of rank 0; segment-1/rank-00000.h5 and so on of each later segment
     checkpoints/rank-00000  checkpoints
@@ -288,6 +288,14 @@ def saved_config(folder: Path, setting: str = "resume") -> TrainConfig | None:
         raise ConfigError.because(setting, reason) from error
     # However it was edited, it must not be taken for a hand-written preset.
     return read_config(f"{text}\n{CONFIG_HEADER}", setting, str(folder))
+
+
+def trained_config(folder: Path, setting: str) -> TrainConfig:
+    """The configuration of a run that has a policy. Raises ConfigError, of the setting that gave the folder."""
+    run_id_of(folder, setting)
+    if (config := saved_config(folder, setting)) is None:
+        raise ConfigError.because(setting, f"{folder} was killed before training began; it has no policy")
+    return config
 
 
 def began_in_format_1(folder: Path) -> bool:

@@ -1,5 +1,33 @@
-"""The command `gala-mpi train`: a run from its arguments to its exit code.
+"""Training: `api.train` and the command both run a `launch`, which is `assembly`, then `loop`, then `shutdown`.
 
-Imports `doctor`, `gossip`, `learning`, `mpi`, `storage` and the ground; imported by `cli` alone. Entry point:
-`command.run`; the loop is `agent.Agent.train`.
+Imports every package but `commands`. `gala_mpi.train` names both this package and the function: an import of any of its
+modules would replace a function of that name. So the package itself can be called.
 """
+
+from __future__ import annotations
+
+import sys
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+class _CallablePackage(ModuleType):
+    def __call__(self, *arguments: Any, **settings: Any) -> Any:
+        return self.__wrapped__(*arguments, **settings)
+
+    @property
+    def __wrapped__(self) -> Callable[..., Any]:
+        """The function, where `inspect.signature` looks for it."""
+        from gala_mpi.train.api import train
+
+        return train
+
+    def __getattribute__(self, name: str) -> Any:
+        # For help(gala_mpi.train).
+        return self.__wrapped__.__doc__ if name == "__doc__" else super().__getattribute__(name)
+
+
+sys.modules[__name__].__class__ = _CallablePackage

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from gala_mpi.gossip.membership.news import ROW_BYTES
-from gala_mpi.gossip.membership.roster import FINISHED, Roster
+from gala_mpi.gossip.membership.roster import FINISHED, MAY_BLOCK, SETTLED, Roster
 from gala_mpi.gossip.transport.courier import Courier
 
 if TYPE_CHECKING:
@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 
 # Of all ranks together, or a few more.
 RECENT_EPISODES = 100
-STOP, DIVERGED, FAILED, UNWRITTEN = 2, 4, 8, 16
+STOP, DIVERGED, FAILED, UNWRITTEN, EARLY = 2, 4, 8, 16, 128
 # Above the flags: which error has ended a rank.
 ERROR_AT = 16
-assert FINISHED not in (STOP, DIVERGED, FAILED, UNWRITTEN)
+assert not (FINISHED | MAY_BLOCK | SETTLED) & (STOP | DIVERGED | FAILED | UNWRITTEN | EARLY)
 
 # Short updates read the others' rows this often, and whenever they have spent this share of the remaining budget.
 POLL_EVERY_S, POLL_SHARE = 0.02, 1 / 32
@@ -84,7 +84,7 @@ class Board:
         # Views that each update uses: making one costs more than the store.
         self._steps, self._flags = self._rows["agent_steps"], self._rows["flags"]
         self.busy = self._rows["busy"]
-        """A word of each rank for its long steps; a rank may write its own."""
+        """For each rank a count that rises while it works on a long update; a rank may write its own."""
         self._own = {name: self._mine[name].reshape(-1) for name in row.names or ()}
         self._places = {key: place for place, key in enumerate(_info_keys(log_info), 1)}
         self._recent = [deque[float](maxlen=math.ceil(RECENT_EPISODES / comm.size)) for _ in self._own["sums"]]
@@ -129,6 +129,11 @@ class Board:
         """Ranks that could not write all their metrics, or their last checkpoint, ascending."""
         return self._with(UNWRITTEN)
 
+    @property
+    def early(self) -> bool:
+        """Whether some rank has found the run complete before its budget."""
+        return bool(self._with(EARLY))
+
     def _with(self, flag: int) -> list[int]:
         return [int(rank) for rank in np.flatnonzero(self._rows["flags"] & flag)]
 
@@ -143,9 +148,9 @@ class Board:
         self._mine["update"], self._mine["episodes"] = update % 2**32, episodes
         self._sum_up()
 
-    def ask_all_to_stop(self, *, failed: bool = False) -> None:
-        """Let every rank see, within a few beats, that the run is to end, and whether by an error of this rank."""
-        self._mine["flags"] |= STOP | failed * FAILED
+    def ask_all_to_stop(self, *, failed: bool = False, early: bool = False) -> None:
+        """Let every rank see, within a few beats, that the run is to end: by an error of this rank, or as complete."""
+        self._mine["flags"] |= STOP | failed * FAILED | early * EARLY
         self._sum_up()
 
     def end_by(self, error: int) -> None:

@@ -9,6 +9,7 @@ import logging
 import math
 from collections import deque
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -32,6 +33,8 @@ from gala_mpi.storage.checkpoint import (
     CheckpointError,
     CheckpointFolder,
     Facts,
+    environment_of,
+    evaluates,
     task_of,
 )
 from gala_mpi.storage.resume import Resumption
@@ -106,36 +109,23 @@ class Checkpointer:
         """
         return bool(self._parts.flat.data.isfinite().all())
 
-    def save(self, update: int, agent_steps: int, time_s: float) -> bool:
-        """Write a checkpoint; whether it is there.
+    def save(self, update: int, agent_steps: int, time_s: float, noise: torch.Tensor | None = None) -> Path | None:
+        """Write a checkpoint, without the `noise` that is in the parameters; its path, if it is there.
 
         What cannot be written is a warning, tried again after the interval.
         """
         if not self.finite:
-            return False
+            return None
         identity = self._identity
         # Ranks in step would each wait for all the others' checkpoints: there all write at once.
         phase = 0.0 if self._parts.exchange.synchronous else identity.rank / identity.size
         self._next_s = next_turn_s(time_s, self._every_s, phase)
         mean = sum(pair[1] for pair in self._recent) / max(len(self._recent), 1)
-        best = len(self._recent) >= ENOUGH_EPISODES and mean > self._best_return
-        parts = self._parts
-        facts = Facts(
-            **vars(identity),
-            update=update,
-            agent_steps=agent_steps,
-            total_steps=max(parts.board.total_steps, agent_steps),
-            episodes=self._episodes,
-            time_s=time_s,
-            best_return=mean if best else self._best_return,
-            recent=list(self._recent),
-            counters=vars(parts.exchange.counters).copy(),
-            seconds=dict(parts.stopwatch.seconds),
-            neighbours={str(neighbour.rank): neighbour.update for neighbour in parts.exchange.in_neighbours},
-        )
+        best = len(self._recent) >= ENOUGH_EPISODES and mean > self._best_return and not evaluates(identity.config)
+        facts = self._facts(update, agent_steps, time_s, mean if best else self._best_return)
         try:
             self._check_whose_folder()
-            self._folder.save(self._tensors(), facts, best=best)
+            path = self._folder.save(self._tensors(noise), facts, best=best)
         except OSError as error:
             if not self.failing:
                 log.warning(
@@ -146,11 +136,42 @@ class Checkpointer:
                     self._every_s,
                 )
             self.failing = True
-        else:
-            if self.failing:
-                log.warning("%s: checkpoints are written again", self._folder.path)
-            self.failing, self._best_return = False, facts.best_return
-        return not self.failing
+            return None
+        if self.failing:
+            log.warning("%s: checkpoints are written again", self._folder.path)
+        self.failing, self._best_return = False, facts.best_return
+        return path
+
+    def snapshot(self, update: int, agent_steps: int, time_s: float) -> Checkpoint:
+        """A checkpoint in memory, which further training does not change."""
+        tensors = {name: np.array(tensor) for name, tensor in self._tensors().items()}
+        return Checkpoint(self._facts(update, agent_steps, time_s, self._best_return), tensors, self._folder.path)
+
+    def keep_if_best(self, snapshot: Checkpoint, mean_return: float) -> None:
+        """Write a snapshot as the best checkpoint, unless an earlier evaluation was better. A failure is a warning."""
+        if mean_return >= self._best_return:
+            try:
+                self._check_whose_folder()
+                self._folder.save_best(snapshot.tensors, dataclasses.replace(snapshot.facts, best_return=mean_return))
+                self._best_return = mean_return
+            except OSError as error:
+                log.warning("%s: the best checkpoint cannot be written (%s)", self._folder.path, first_line(error))
+
+    def _facts(self, update: int, agent_steps: int, time_s: float, best_return: float) -> Facts:
+        parts, identity = self._parts, self._identity
+        return Facts(
+            **vars(identity),
+            update=update,
+            agent_steps=agent_steps,
+            total_steps=max(parts.board.total_steps, agent_steps),
+            episodes=self._episodes,
+            time_s=time_s,
+            best_return=best_return,
+            recent=list(self._recent),
+            counters=vars(parts.exchange.counters).copy(),
+            seconds=dict(parts.stopwatch.seconds),
+            neighbours={str(neighbour.rank): neighbour.update for neighbour in parts.exchange.in_neighbours},
+        )
 
     def _check_whose_folder(self) -> None:
         """Raise FileNotFoundError if another run has the place of this one's folder."""
@@ -158,14 +179,16 @@ class Checkpointer:
             if run_id_of(self._folder.run) != self._identity.run_id:
                 raise FileNotFoundError(errno.ENOENT, "another run has replaced the folder", str(self._folder.run))
 
-    def _tensors(self) -> dict[str, npt.NDArray[Any]]:
+    def _tensors(self, noise: torch.Tensor | None = None) -> dict[str, npt.NDArray[Any]]:
         parts = self._parts
         found: dict[str, npt.NDArray[Any]] = {}
         for prefix, values in flat_tensors(parts.flat, parts.learner).items():
-            named = parts.flat.by_name(values.cpu())
+            clean = values - noise if prefix == PARAMETERS and noise is not None else values
+            named = parts.flat.by_name(clean.cpu())
             found |= {prefix + name: value.numpy() for name, value in named.items()}
         if parts.moments.size:
-            found[MOMENTS] = parts.moments
+            # An all-reduce may merge them while the heartbeat thread writes.
+            found[MOMENTS] = parts.moments.copy()
         found |= parts.learner.state()
         return found | {STEPS: parts.learner.optimiser.steps.cpu().numpy()} | parts.collector.state()
 
@@ -185,7 +208,7 @@ class Checkpointer:
         parts.learner.optimiser.steps.fill_(int(learner.tensors.get(STEPS, learner.facts.update)))
         # Returns of another task say nothing of this one.
         task = task_of(self._identity.config)
-        same = task_of(facts.config) == task
+        same = environment_of(facts.config) == environment_of(self._identity.config)
         recent = facts.recent if same else []
         # Those that are kept are noted below.
         episodes = max(facts.episodes - len(recent), 0) if resumption.own else 0

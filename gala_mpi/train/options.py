@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -19,8 +20,10 @@ from gala_mpi.learning.envs.tasks import MINATAR
 from gala_mpi.storage.resume import keep_old_behaviour
 from gala_mpi.storage.run_folder import (
     saved_config,
+    trained_config,
 )
 from gala_mpi.train.defaults import for_resuming, respecting
+from gala_mpi.train.inheritance import inheriting
 
 REPEATED = {"env_kwargs": "--env-kwargs", "import_": "--import", "wrapper": "--wrapper"}
 OF_ATARI = ("--frame-skip", "--noop-max", "--sticky-actions", "--max-frames", "--normalise-frames")
@@ -52,46 +55,70 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
         yield ("--learning-rate",), limit
     if not is_atari(env):
         yield OF_ATARI, f"{env} is not an Atari game"
+    if config.run.eval_every is None:
+        yield ("--eval-episodes",), "--eval-every is not given"
     if policy.core == "none":
         yield ("--core-size",), "--core is none"
     if ":" in policy.network:
         yield ("--hidden", "--activation"), f"--network is {policy.network}"
 
 
-def parse(args: list[str]) -> TrainConfig:
-    """The configuration that the arguments describe, on top of the preset that they name, or the run they resume."""
+def parse(args: list[str], base: TrainConfig | None = None) -> TrainConfig:
+    """The configuration that the arguments describe, on top of `base`, their preset, or the run that they resume."""
     args = arguments.canonical(TrainConfig, args)
-    preset, resume = _option(args, "--preset"), _option(args, "--resume")
-    before = None
-    if resume is not None:
-        folder = at_home("resume", Path(resume))
-        with reaching("resume", resume):
-            if not folder.is_dir():
-                what = (
-                    "the folder of a run, not a file" if folder.exists() else "the folder of a run; there is none here"
-                )
-                raise ConfigError("resume", resume, what)
-        if preset is None:
-            before = saved_config(folder)
-    built_in = before is None and preset_for(args) in preset_names()
-    if before is None:
-        before = load_preset(preset_for(args))
-        if resume is not None:
-            if (before.learner.interleave or before.learner.from_spaces) and (saved := saved_config(folder)):
-                before = for_resuming(before, saved, built_in=built_in)
-            before = keep_old_behaviour(before, folder)
-    # No file may choose what code runs.
-    if unnamed := [f"{option} {value}" for option, value in before.code if value not in _all(args, option)]:
-        name, value = ("preset", preset) if preset is not None else ("resume", resume)
-        raise ConfigError.because(name, f"{value} uses your own code; add {' '.join(unnamed)} to allow the import")
+    if _option(args, "--env-command") and _option(args, "--env") not in (None, "solver"):
+        raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
+    folder = _resumed_folder(args)
+    before, built_in = _defaults(args, folder) if base is None else (base, False)
     # What is given again and again would be added to what the file has.
     given: dict[str, Any] = {field: () for field, option in REPEATED.items() if _all(args, option)}
     before = replace(before, environment=replace(before.environment, **given))
     config = arguments.parse(TrainConfig, "train", HELP, args, before)
-    if resume is not None and config.environment.env_kwargs and (saved := saved_config(folder)):
+    if folder is not None and config.environment.env_kwargs and (saved := saved_config(folder)):
         keywords = repeated_keywords(config.environment.env_kwargs, saved.environment.env_kwargs)
         config = replace(config, environment=replace(config.environment, env_kwargs=keywords))
     return respecting(config, _named(args), built_in=built_in)
+
+
+def _resumed_folder(args: list[str]) -> Path | None:
+    if (resume := _option(args, "--resume")) is None:
+        return None
+    folder = at_home("resume", Path(resume))
+    with reaching("resume", resume):
+        if not folder.is_dir():
+            what = "the folder of a run, not a file" if folder.exists() else "the folder of a run; there is none here"
+            raise ConfigError("resume", resume, what)
+    return folder
+
+
+def _defaults(args: list[str], resumed: Path | None) -> tuple[TrainConfig, bool]:
+    """What the flags go on top of, and whether that is a built-in preset."""
+    name = "preset" if _option(args, "--preset") is not None else "resume"
+    before = saved_config(resumed) if resumed is not None and name == "resume" else None
+    built_in = before is None and preset_for(args) in preset_names()
+    if before is None:
+        before, source = load_preset(preset_for(args)), _option(args, "--init-from")
+        derives = before.learner.interleave or before.learner.from_spaces or source
+        if resumed is not None and derives and (saved := saved_config(resumed)):
+            before = for_resuming(before, saved, built_in=built_in)
+            before = inheriting(before, saved) if source and built_in else before
+        elif source and built_in:
+            name, trained = "init-from", trained_config(at_home("init_from", Path(source)), "init_from")
+            built_in = bool(_named(args) & {"env", "env_command", "preset"})
+            # The threshold that the earlier run has reached would end this one at once.
+            same_again = replace(trained, run=replace(trained.run, stop_at_return=None))
+            before = inheriting(before, trained) if built_in else same_again
+            if network := _option(args, "--network"):
+                before = replace(before, policy=replace(before.policy, network=network))
+        if resumed is not None:
+            before = keep_old_behaviour(before, resumed)
+    # No file may choose what code runs.
+    if unnamed := [f"{flag} {shlex.quote(value)}" for flag, value in before.code if value not in _all(args, flag)]:
+        remedy = f"add {' '.join(unnamed)} to allow the import"
+        if any("__main__:" in one or "<" in one or "functools:" in one for one in unnamed):
+            remedy = f"pass the same callables to gala_mpi.train again ({', '.join(unnamed)})"
+        raise ConfigError.because(name, f"{_option(args, f'--{name}')} uses your own code; {remedy}")
+    return before, built_in
 
 
 def _named(args: list[str]) -> set[str]:
@@ -103,7 +130,8 @@ def preset_for(args: list[str]) -> str:
     """The preset that the arguments name; else ppo, but for games and for flags that ask for A2C or RMSprop."""
     if (named := _option(args, "--preset")) is not None:
         return named
-    env, network = _option(args, "--env") or EnvironmentConfig.env, _option(args, "--network") or "auto"
+    env = "solver" if _option(args, "--env-command") else _option(args, "--env") or EnvironmentConfig.env
+    network = _option(args, "--network") or "auto"
     plain = network != "impala" and ":" not in network and _option(args, "--core") in (None, "none")
     by_a2c = _option(args, "--algorithm") in (None, "a2c")
     of_a2c = _option(args, "--algorithm") == "a2c" or _option(args, "--optimiser") not in (None, "adam")

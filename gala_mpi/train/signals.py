@@ -5,7 +5,9 @@ Its files are whole at any time. Local.
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]
 import contextlib
+import ctypes
 import logging
 import os
 import signal
@@ -20,12 +22,14 @@ from gala_mpi.user_code import END_OF_PROCESS
 
 # Launchers may send the same signal twice.
 TWICE_WITHIN_S = 1.0
+# More than any C library's struct sigaction.
+SIGACTION_BYTES = 512
 log = logging.getLogger(__name__)
 
 
 @dataclass
 class StopRequest:
-    """Set from a signal handler, or by an `on_update` callback, to end the run at the next update."""
+    """Set from a signal handler, or from another thread, to end the run at the next update."""
 
     reason: str | None = None
 
@@ -34,11 +38,15 @@ class StopRequest:
 
 
 @contextlib.contextmanager
-def heard_by(stop: StopRequest) -> Iterator[None]:
+def heard_by(stop: StopRequest, *, interactive: bool = False) -> Iterator[None]:
     """SIGINT, SIGTERM, SIGHUP and SIGUSR1 ask for the end; another one ends the process, whose files are whole.
 
-    SIGHUP and SIGUSR1 do so unless they are ignored.
+    SIGHUP and SIGUSR1 do so unless they are ignored. If `interactive`, a second SIGINT raises KeyboardInterrupt
+    instead. Only the main thread can hear signals: in another, this does nothing.
     """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
     numbers = [signal.SIGINT, signal.SIGTERM]
     # Ignored by nohup, so that a run outlives its terminal; and by jobs/outlive.sh: MPICH's launcher tells survivors of
     # another's death by it.
@@ -51,10 +59,11 @@ def heard_by(stop: StopRequest) -> Iterator[None]:
         asked = False
         while found := os.read(heard, 64):
             numbers_found = set(found) & set(numbers)
-            if asked and numbers_found:
-                END_OF_PROCESS(128 + min(numbers_found))
+            if asked and (fatal := numbers_found - ({signal.SIGINT} if interactive else set())):
+                END_OF_PROCESS(128 + min(fatal))
             if numbers_found:
                 asked = True
+                stop(signal.Signals(min(numbers_found)).name)
                 # What has come by then belongs to the first, however late this thread is.
                 time.sleep(TWICE_WITHIN_S)
                 os.set_blocking(heard, False)
@@ -63,9 +72,23 @@ def heard_by(stop: StopRequest) -> Iterator[None]:
                 os.set_blocking(heard, True)
         os.close(heard)
 
+    heard_at_s: list[float] = []
+
+    def handle(number: int, frame: object) -> None:
+        stop(signal.Signals(number).name)
+        heard_at_s.append(time.monotonic())
+        if interactive and number == signal.SIGINT and heard_at_s[-1] - heard_at_s[0] > TWICE_WITHIN_S:
+            raise KeyboardInterrupt
+
+    # Python knows nothing of handlers that C libraries have set, MPI's among them.
+    sigaction = ctypes.CDLL(None).sigaction
+    in_c = {number: ctypes.create_string_buffer(SIGACTION_BYTES) for number in numbers}
+    for number, action in in_c.items():
+        sigaction(number, None, action)
     fd_before = signal.set_wakeup_fd(told, warn_on_full_buffer=False)
-    threading.Thread(target=listen, name="signals", daemon=True).start()
-    before = {number: signal.signal(number, lambda n, _: stop(signal.Signals(n).name)) for number in numbers}
+    listener = threading.Thread(target=listen, name="signals", daemon=True)
+    listener.start()
+    before = {number: signal.signal(number, handle) for number in numbers}
     for number in numbers:
         _keep(number)
     _told[:] = [told]
@@ -75,9 +98,11 @@ def heard_by(stop: StopRequest) -> Iterator[None]:
         _ours.clear()
         _told.clear()
         for number, handler in before.items():
-            signal.signal(number, handler)
+            signal.signal(number, signal.SIG_DFL if handler is None else handler)
+            sigaction(number, in_c[number], None)
         signal.set_wakeup_fd(fd_before)
         os.close(told)
+        listener.join(0.05)
 
 
 def settle() -> None:
@@ -117,7 +142,8 @@ def _take_back() -> list[str]:
 
 def _handler(number: int) -> tuple[Any, int]:
     """What a signal does: the function of Python, and the one in C that calls it, which a library may replace."""
-    return signal.getsignal(number), _native.handler_of(number)
+    # signal.getsignal formats and catches an error for each function, which takes some microseconds.
+    return _signal.getsignal(number), _native.handler_of(number)
 
 
 def _keep(number: int) -> None:

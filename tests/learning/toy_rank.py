@@ -51,7 +51,7 @@ def toy_rank(config, network=None, shown=None, actions=None, *, count=2, groups=
         simulators, policy, config.rollout_steps, 1, generator, several=sees_again(config), kernels=kernels
     )
     learner = learner_class(config, flat.data.device)(flat, config, config.learning_rate)
-    learner.has_gradient = lambda: gradients.append(flat.grad.clone())
+    learner.supervisor.has_gradient = lambda: gradients.append(flat.grad.clone())
     if config.interleave:
         learner.attach(collector, mix)
     return SimpleNamespace(update=update, learner=learner, collector=collector, flat=flat, gradients=gradients)

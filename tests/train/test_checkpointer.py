@@ -20,7 +20,7 @@ PROGRAM = """
 import sys
 from gala_mpi.commands import cli
 from gala_mpi.storage import turns
-from gala_mpi.train import agent, checkpointer
+from gala_mpi.train import checkpointer
 turn_s, save = checkpointer.Checkpointer.turn_s, checkpointer.Checkpointer.save
 turns.TOGETHER_BYTES_PER_S = 1e5
 def turn(self, longest_s):

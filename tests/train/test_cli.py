@@ -267,12 +267,13 @@ def test_a_signal_to_the_launcher_ends_all_with_closed_files(mpi: Mpi, number: s
 SLOW_UPDATES = """
 import sys, time
 from gala_mpi.commands import cli
-from gala_mpi.train import agent
-update = agent.Agent._one_update
-def slow(self):
-    update(self)
-    time.sleep(0.3)
-agent.Agent._one_update = slow
+from functools import partial
+from gala_mpi import Callback
+from gala_mpi.commands import train as command
+class Slow(Callback):
+    def on_update(self, state):
+        time.sleep(0.3)
+command.run = partial(command.run, callbacks=[Slow()])
 sys.exit(cli.train(sys.argv[1:]))
 """
 SLOW = ("-c", SLOW_UPDATES, "--preset", "cartpole", "--record-every", "1")
@@ -298,16 +299,16 @@ def test_a_signal_to_a_rank_is_known_to_all_within_some_updates(one_mpi: Mpi, tm
 DONE_EARLY = """
 import sys, time
 from gala_mpi.commands import cli
-from gala_mpi.train import agent
-update, end = agent.Agent._one_update, agent.Agent._end
-def slow(self):
-    update(self)
-    time.sleep(3 * self._comm.rank)
-def ending(self, *args, **options):
-    sys.stdout.write(f"rank {self._comm.rank} is done\\n")
-    sys.stdout.flush()
-    return end(self, *args, **options)
-agent.Agent._one_update, agent.Agent._end = slow, ending
+from functools import partial
+from gala_mpi import Callback
+from gala_mpi.commands import train as command
+class Slow(Callback):
+    def on_update(self, state):
+        time.sleep(3 * state.rank)
+    def on_end(self, state):
+        sys.stdout.write(f"rank {state.rank} is done\\n")
+        sys.stdout.flush()
+command.run = partial(command.run, callbacks=[Slow()])
 sys.exit(cli.train(sys.argv[1:]))
 """
 

@@ -45,7 +45,7 @@ from mpi4py import MPI
 from gala_mpi.commands import cli
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.envs import environments
-from gala_mpi.train import agent
+from gala_mpi.train import shutdown
 step, calls, wall = environments.Simulators.step, [], time.time
 fault = sys.argv.pop(1)
 class Broken:
@@ -63,7 +63,7 @@ class Broken:
 def faulty(self, *args):
     calls.append(1)
     if fault == "everywhere":
-        agent.SAME_ERROR_WITHIN_S = 60
+        shutdown.SAME_ERROR_WITHIN_S = 60
         raise RuntimeError("no simulator works")
     if MPI.COMM_WORLD.rank == MPI.COMM_WORLD.size - 1 and len(calls) == 400:
         if fault == "raise":

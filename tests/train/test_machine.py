@@ -8,15 +8,14 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import h5py
 import pytest
 import torch
 
-from gala_mpi.commands.train import _cost
 from gala_mpi.config import EnvironmentConfig, RecordConfig, TrainConfig
 from gala_mpi.storage.recorder import Recorder
+from gala_mpi.train.announcements import cost
 from gala_mpi.train.gauges import Gauges, gpus, processors
 from gala_mpi.train.host import commit, host, memory_limit
 from gala_mpi.train.journal import Journal
@@ -51,8 +50,8 @@ def test_a_file_names_the_job_and_the_gpu_but_no_secret(monkeypatch: pytest.Monk
     ],
 )
 def test_the_last_line_of_a_run_tells_the_energy_that_is_known(env: str, steps: int, said: str) -> None:
-    summary: Any = SimpleNamespace(new_steps=steps, seconds=1800.0, gpus_j=12_000.0, processors_j=math.nan)
-    assert _cost(summary, TrainConfig(environment=EnvironmentConfig(env)), nodes=3) == f"1.5 node hours{said}"
+    config = TrainConfig(environment=EnvironmentConfig(env))
+    assert cost(config, steps, 3 * 1800.0, [12_000.0, math.nan]) == f"1.5 node hours{said}"
 
 
 @pytest.mark.parametrize("version", [1, 2])

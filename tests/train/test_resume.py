@@ -68,12 +68,17 @@ def resume(mpi: Mpi, run: Path, size: int, *args: str, timeout_s: float = 120) -
 STOPS = """
 import sys
 from gala_mpi.commands import cli
-from gala_mpi.train import agent
-number, train = int(sys.argv.pop(1)), agent.Agent.train
-def stopping(self, stop):
-    last = self._comm.rank == self._comm.size - 1
-    return train(self, stop, lambda update: stop("the test") if last and update == number else None)
-agent.Agent.train = stopping
+from functools import partial
+from gala_mpi import Callback
+from gala_mpi.commands import train as command
+stop = cli.StopRequest()
+cli.StopRequest = lambda: stop
+number = int(sys.argv.pop(1))
+class Stopping(Callback):
+    def on_update(self, state):
+        if state.rank == state.size - 1 and state.update == number:
+            stop("the test")
+command.run = partial(command.run, callbacks=[Stopping()])
 sys.exit(cli.train(sys.argv[1:]))
 """
 
@@ -268,12 +273,16 @@ def test_cartpole_is_solved_by_a_run_that_was_stopped(one_mpi: Mpi, tmp_path: Pa
 NOTES = """
 import os, sys
 from gala_mpi.commands import cli
-from gala_mpi.train import agent
-folder, train = sys.argv.pop(1), agent.Agent.train
-def noting(self, stop):
-    notes = os.open(f"{folder}/{self._comm.rank}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-    return train(self, stop, lambda update: os.write(notes, f"{update} {self._now_s()}\\n".encode()))
-agent.Agent.train = noting
+from functools import partial
+from gala_mpi import Callback
+from gala_mpi.commands import train as command
+folder = sys.argv.pop(1)
+class Noting(Callback):
+    def on_start(self, state):
+        self.notes = os.open(f"{folder}/{state.rank}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    def on_update(self, state):
+        os.write(self.notes, f"{state.update} {state.time_s}\\n".encode())
+command.run = partial(command.run, callbacks=[Noting()])
 sys.exit(cli.train(sys.argv[1:]))
 """
 

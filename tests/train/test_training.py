@@ -319,20 +319,25 @@ from collections import deque
 from pathlib import Path
 from gala_mpi.commands import cli
 from gala_mpi.learning.rollout import collector as rollout
-from gala_mpi.train import agent
+from functools import partial
+from gala_mpi import Callback
+from gala_mpi.commands import train as command
+stop = cli.StopRequest()
+cli.StopRequest = lambda: stop
 from mpi4py import MPI
 rank, missed = MPI.COMM_WORLD.rank, Path("missed")
-collect, train, calls = rollout.Collector.collect, agent.Agent.train, []
+collect, calls = rollout.Collector.collect, []
 def silent(self):
     calls.append(1)
     end = time.monotonic() + 300
     while rank == 1 and len(calls) == 40 and not missed.exists() and time.monotonic() < end:
         time.sleep(0.01)
     return collect(self)
-def watching(self, stop):
-    [neighbour], counters = self._exchange.in_neighbours, self._exchange.counters
-    without, mixed, last = [], deque(maxlen=21), deque(maxlen=20)
-    def look(update):
+without, mixed, last = [], deque(maxlen=21), deque(maxlen=20)
+class Watching(Callback):
+    def on_update(self, state):
+        exchange = state._rank.parts.exchange
+        [neighbour], counters = exchange.in_neighbours, exchange.counters
         mixed.append(counters.messages_mixed)
         last.append(neighbour.lost)
         if neighbour.lost:
@@ -341,8 +346,8 @@ def watching(self, stop):
                 missed.touch()
         elif missed.exists() and len(mixed) == 21 and mixed[-1] - mixed[0] >= 15 and not any(last):
             stop("the test")
-    return train(self, stop, look if rank == 2 else None)
-rollout.Collector.collect, agent.Agent.train = silent, watching
+rollout.Collector.collect = silent
+command.run = partial(command.run, callbacks=[Watching()] if rank == 2 else [])
 sys.exit(cli.train(sys.argv[1:]))
 """
 
@@ -425,15 +430,17 @@ def test_atari_trains(mpi: Mpi, tmp_path: Path) -> None:
 UNTIL_SOLVED = """
 import sys
 from gala_mpi.commands import cli
-from gala_mpi.train import agent
-train = agent.Agent.train
-def until_solved(self, stop):
-    def look(update):
-        seen = self._board.overview()
+from functools import partial
+from gala_mpi import Callback
+from gala_mpi.commands import train as command
+stop = cli.StopRequest()
+cli.StopRequest = lambda: stop
+class UntilSolved(Callback):
+    def on_update(self, state):
+        seen = state._rank.parts.board.overview()
         if seen.averaged >= 100 and seen.mean_return >= 490:
             stop("solved")
-    return train(self, stop, look)
-agent.Agent.train = until_solved
+command.run = partial(command.run, callbacks=[UntilSolved()])
 sys.exit(cli.train(sys.argv[1:]))
 """
 

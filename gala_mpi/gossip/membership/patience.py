@@ -58,6 +58,6 @@ class Patience:
         """Whether nobody has been silent for longer than the timeout."""
         return bool(self._clock_s - self._heard_s.min() <= self.timeout_s * ROUNDED)
 
-    def exhausted(self) -> npt.NDArray[np.bool_]:
-        """For each rank whether it has been silent for longer than the timeout."""
-        return self._clock_s - self._heard_s > self.timeout_s * ROUNDED
+    def exhausted(self, extra_s: float = 0.0) -> npt.NDArray[np.bool_]:
+        """For each rank whether it has been silent for longer than the timeout and `extra_s` together."""
+        return self._clock_s - self._heard_s > (self.timeout_s + extra_s) * ROUNDED

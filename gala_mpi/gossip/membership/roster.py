@@ -64,7 +64,8 @@ from gala_mpi.units import spans
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-FINISHED = 1
+# A rank's flags: it is done; it makes long calls in which it cannot come by; it knows by now whether it does.
+FINISHED, MAY_BLOCK, SETTLED = 1, 32, 64
 log = logging.getLogger(__name__)
 
 
@@ -116,6 +117,19 @@ class Roster:
         # Sums of all flags now, when `gone` was found, and when they were told: as flags only rise, so do sums of them.
         self._flags = self._settled = self._told = 0
         self._missing = False
+        self.longest_block_s = 0.0
+        """Seconds of silence beyond the timeout that are granted to a rank that may block, or is not settled."""
+
+    def blocked(self) -> npt.NDArray[np.bool_]:
+        """For each rank whether it is suspected, but may be within a long call."""
+        flags, patience = self.rows[:, FLAGS], self._patience
+        may_block = (flags & (MAY_BLOCK | SETTLED) != SETTLED) & (flags & FINISHED == 0)
+        found: npt.NDArray[np.bool_] = may_block & patience.exhausted(-0.75 * patience.timeout_s)
+        return found & ~patience.exhausted(self.longest_block_s)
+
+    def suspects(self, rank: int) -> bool:
+        """Whether a rank's heartbeat is late, without such an excuse."""
+        return self._patience.wavers(rank) and not self.blocked()[rank]
 
     @property
     def lost(self) -> npt.NDArray[np.bool_]:
@@ -180,7 +194,7 @@ class Roster:
         if self._patience.unbroken and self._flags == self._settled and not self._missing:
             return
         finished = self.rows[:, FLAGS] & FINISHED != 0
-        lost = self._patience.exhausted() & (~finished | self._meeting)
+        lost = self._patience.exhausted() & (~finished | self._meeting) & ~self.blocked()
         self._tell_of(np.flatnonzero(lost & ~self._lost).tolist(), np.flatnonzero(self._lost & ~lost).tolist())
         self._settled, self._missing = self._flags, bool(lost.any())
         self._lost, gone = lost, lost | finished

@@ -79,6 +79,25 @@ def _norms(grad_norm: Scalar, data: torch.Tensor, before: torch.Tensor | None) -
     )
 
 
+class Supervisor:
+    """What a learner asks of the run that it is part of. These are the answers for a learner on its own."""
+
+    def rate_for(self, share: float, full_rate: float) -> float:
+        """The learning rate for a share of all ranks, given that for all."""
+        return full_rate
+
+    def clip_factor(self, share: float) -> float:
+        """What PPO's clip range is multiplied by, for a share of all ranks."""
+        return 1.0
+
+    def leaves_off(self) -> bool:
+        """Asked between two steps on one rollout: whether the others are left out, as the run is to end."""
+        return False
+
+    def has_gradient(self) -> None:
+        """Called when the flat gradient is this rank's own: before any average, and before it is clipped."""
+
+
 class Learner:
     """A2C's loss, its gradient with a bounded norm, and an optimiser's step on it. For a CPU; see `algorithms`.
 
@@ -95,7 +114,7 @@ class Learner:
         average_gradient: Callable[[torch.Tensor, bool], bool] | None = None,
         stopwatch: Stopwatch | None = None,
     ) -> None:
-        self._flat, self._config = flat, config
+        self._flat, self._config, self._full_rate = flat, config, learning_rate
         self._average_gradient = average_gradient
         self._lap = (stopwatch or Stopwatch()).lap
         self.optimiser = OPTIMISERS[config.optimiser](flat.data, flat.grad, config)
@@ -105,16 +124,9 @@ class Learner:
         """The age of the optimiser's state in updates, which the warm-up goes by. Checkpoints give it back too."""
         self.share = 1.0
         """The share of all ranks that takes part still."""
-        self.rate_for: Callable[[float], float] = lambda share: learning_rate
-        """The learning rate for a share of all ranks."""
-        self.clip_factor: Callable[[float], float] = lambda share: 1.0
-        """What PPO's clip range is multiplied by, for a share of all ranks."""
-        self.leaves_off: Callable[[], bool] = lambda: False
-        """Asked between two steps on one rollout: whether the others are left out, as the run is to end."""
+        self.supervisor = Supervisor()
         self.centring: Centring | None = None
         """What centres the steps, if the configuration asks for it."""
-        self.has_gradient: Callable[[], None] = lambda: None
-        """Called when the flat gradient is this rank's own: before any average, and before it is clipped."""
 
     def forget(self) -> None:
         """Reset the optimiser's state, and begin the warm-up anew, as after parameters that were not finite."""
@@ -158,7 +170,7 @@ class Learner:
 
     def _average(self, *, enough: bool = False) -> bool:
         """Average the gradient over all ranks that do so; whether one of them has taken enough steps."""
-        self.has_gradient()
+        self.supervisor.has_gradient()
         if self._average_gradient is None:
             return enough
         ends = self._average_gradient(self._flat.grad, enough)
@@ -166,14 +178,15 @@ class Learner:
         return ends
 
     def _rate_at(self, progress: float) -> float:
-        config, rate = self._config, self.rate_for(self.share)
+        config, rate = self._config, self.supervisor.rate_for(self.share, self._full_rate)
         if self.updates < config.learning_rate_warmup and rate > config.learning_rate:
             rate = config.learning_rate + (rate - config.learning_rate) * self.updates / config.learning_rate_warmup
         return decayed(rate, config.learning_rate_decay, progress)
 
     def _clip_at(self, progress: float) -> float:
         config = self._config
-        return self.clip_factor(self.share) * scheduled(config.clip_range, config.clip_range_final, progress)
+        factor = self.supervisor.clip_factor(self.share)
+        return factor * scheduled(config.clip_range, config.clip_range_final, progress)
 
     def _fused_gradient(self, kernels: Kernels, rollout: Rollout, measure: bool) -> Terms:
         config, values, valid = self._config, rollout.taken()[1], rollout.valid.numpy()

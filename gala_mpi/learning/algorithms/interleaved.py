@@ -125,7 +125,7 @@ class InterleavedLearner(Learner):
             window = self._collector.transitions(0, self._config.rollout_steps)
             for _ in range(self._config.epochs):
                 self._assess(window)
-                if any(self._learn(rows, last=self.leaves_off()) for rows in self._minibatches()):
+                if any(self._learn(rows, last=self.supervisor.leaves_off()) for rows in self._minibatches()):
                     break
         self.updates += 1
         if not self._found:

@@ -107,7 +107,7 @@ class ProximalLearner(Learner):
             self._lap("backward")
             limit = config.target_divergence
             far = limit is not None and float(terms["policy_divergence"]) > limit
-            ends = self._average(enough=far or self.leaves_off())
+            ends = self._average(enough=far or self.supervisor.leaves_off())
             if not ends or not found:
                 # A copy: on a GPU each step writes over the norm of the one before.
                 norm = 1 * self._step(learning_rate, measure=False)["grad_norm"]

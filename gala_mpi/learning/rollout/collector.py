@@ -136,8 +136,6 @@ class Collector:
         # An environment may have changed it, and all buffers below are float32.
         torch.set_default_dtype(torch.float32)
         self.kernels, self.distribution = kernels, policy.distribution
-        self.on_progress: Callable[[], None] = lambda: None
-        """Called before each turn. What it raises ends the rollout, and the collector with it."""
         self.after_step: Callable[[int], None] | None = None
         """Called within a rollout with the number of steps taken, once the next actions are chosen. It may learn."""
         distribution, width = policy.distribution, simulators.actions.count
@@ -234,7 +232,6 @@ class Collector:
         lap("forward")
         for turn in range(len(self._chosen)):
             group, following = turn % self._groups, turn + self._groups
-            self.on_progress()
             actions = self._staging.down(turn)
             lap("sampling")
             step = self._simulators.step(actions, group)

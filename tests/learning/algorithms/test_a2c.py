@@ -399,7 +399,7 @@ def test_a_scaled_learning_rate_follows_the_ranks_that_are_there(scaling: Any, e
     whole = learning_rate(TrainConfig(learner=config), 40 * enough)
     assert whole == pytest.approx({"none": 1e-3, "linear": 4e-2}.get(scaling, 1e-3 * (40 * enough) ** 0.5))
     learner = Learner(FlatParameters(torch.nn.Linear(1, 1)), config, whole)
-    learner.rate_for = partial(rate_of_share, TrainConfig(learner=config), 40, 40 * enough)
+    learner.supervisor.rate_for = lambda share, _: rate_of_share(TrainConfig(learner=config), 40, 40 * enough, share)
     assert learner._rate_at(0.0) == whole
     learner.share = 0.25
     assert learner._rate_at(0.0) == pytest.approx(whole * factor)

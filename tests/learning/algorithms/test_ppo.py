@@ -174,10 +174,10 @@ def test_a_run_that_is_to_end_is_heard_between_two_steps() -> None:
     """The update counts, and has taken a step at least."""
     asked = []
     learner, _, collector = small_learner(CONFIG)
-    learner.leaves_off = lambda: asked.append(1) or len(asked) == 4  # type: ignore[func-returns-value]
+    learner.supervisor.leaves_off = lambda: asked.append(1) or len(asked) == 4  # type: ignore[func-returns-value]
     learner.update(collector.collect(), 0.0, measure=False)
     assert int(learner.optimiser.steps) == 3 and learner.updates == 1
-    learner.leaves_off = lambda: True
+    learner.supervisor.leaves_off = lambda: True
     learner.update(collector.collect(), 0.0, measure=False)
     assert int(learner.optimiser.steps) == 4 and learner.updates == 2
 

@@ -12,30 +12,31 @@ import math
 import os
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 from mpi4py import MPI
 
+from gala_mpi import Callback
 from gala_mpi.commands import cli
+from gala_mpi.commands import train as command
 from gala_mpi.learning.algorithms import a2c as learner
-from gala_mpi.train import agent
 
 pause_s, args = float(sys.argv[1]), sys.argv[2:]
-train, update = agent.Agent.train, learner.Learner.update
+update = learner.Learner.update
 rank, _, when = os.environ.get("NAN_AT", "-1:0").partition(":")
 calls, shares = [], set()
 
 
-def paced(self, stop):
-    def pause(_):
+class Paced(Callback):
+    def on_update(self, state):
         time.sleep(pause_s)
         if "TIME_IS_UP" in os.environ and Path(os.environ["TIME_IS_UP"]).exists():
-            object.__setattr__(self._config.run, "time_limit_s", 1e-3)
+            object.__setattr__(state.config.run, "time_limit_s", 1e-3)
 
-    summary = train(self, stop, on_update=pause)
-    if "TELL_SHARES" in os.environ:
-        sys.stderr.write(f"[{MPI.COMM_WORLD.rank}] shares {sorted(shares)}\n")
-    return summary
+    def close(self):
+        if "TELL_SHARES" in os.environ:
+            sys.stderr.write(f"[{MPI.COMM_WORLD.rank}] shares {sorted(shares)}\n")
 
 
 def breaking(self, *args, **kwargs):
@@ -47,5 +48,6 @@ def breaking(self, *args, **kwargs):
     return losses
 
 
-agent.Agent.train, learner.Learner.update = paced, breaking
+learner.Learner.update = breaking
+command.run = partial(command.run, callbacks=[Paced()])
 sys.exit(cli.train(args))

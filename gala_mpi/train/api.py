@@ -1,0 +1,149 @@
+"""`gala_mpi.train`: a launch inside another program, which gets a result or an exception, and its process back."""
+
+from __future__ import annotations
+
+import atexit
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, closing
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from gala_mpi import output
+from gala_mpi.config import TrainConfig
+from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.exit_codes import EXIT_ERROR, EXIT_OK, EXIT_STOPPED
+from gala_mpi.mpi.collective import RankFailureError, alike_on_all_ranks, leave, on_all_ranks
+from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.train.callbacks import Callback
+from gala_mpi.train.checks import read_settings
+from gala_mpi.train.keywords import Keywords, stored_code
+from gala_mpi.train.launch import LATE, START_WITHIN_S, Launch
+from gala_mpi.train.result import TrainingError, TrainingInterrupted, TrainResult
+from gala_mpi.train.signals import StopRequest, heard_by
+from gala_mpi.user_code import kind_and_text
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+# The watchdog, signals and global generators are the process's.
+_training = threading.Lock()
+
+
+def train(
+    env: str | Callable[..., Any] | None = None,
+    config: TrainConfig | None = None,
+    *,
+    network: str | Callable[..., Any] | None = None,
+    callbacks: Callback | Iterable[Callback] = (),
+    comm: Intracomm | None = None,
+    verbose: bool = True,
+    **settings: Any,
+) -> TrainResult:
+    """Train a policy, as `gala-mpi train` does. Collective over `comm`; the settings of its rank 0 hold.
+
+    Signal handlers, logging, torch's modes and the global random generators are as before when it returns. Only a hang
+    in MPI, a simulator or the file system, or a second signal, ends the process.
+
+    Args:
+        env: A Gymnasium id, "module:name", or a callable that returns a new environment. By default that of the
+            preset, of `config`, or of the resumed run. Callables must be passed again to resume.
+        config: A complete configuration, in place of a preset.
+        network: A built-in name, or a callable from the observation space to an `nn.Module` that gives features (N, F).
+        callbacks: Instances of `Callback`. Ranks may have different ones.
+        comm: An mpi4py intracommunicator. By default all ranks of the job; without a launcher, this process.
+        verbose: Whether to print the settings, progress and summary. Warnings are logged in any case.
+        **settings: Any option of the command, such as `total_steps=200_000`, `out="runs/a"` or `resume="runs/a"`.
+            `env_kwargs` is a mapping, and `wrapper` takes callables too. They override `config`.
+
+    Returns:
+        The result, once the budget or time limit is reached, or a callback or `stop_at_return` has ended the run.
+
+    Raises:
+        UsageError: On all ranks, if the run cannot start; mostly its subclass ConfigError. Nothing is written.
+        TrainingError: On all ranks, if some rank failed, diverged, was lost or could not write.
+        TrainingInterrupted: On all ranks, if a signal stopped the run. It is a KeyboardInterrupt.
+    """
+    if isinstance(env, TrainConfig) and config is None:
+        env, config = None, env
+    with ExitStack() as stack:
+        if not _training.acquire(blocking=False):
+            raise UsageError("train() is already running in this process; use one process or rank for each run")
+        stack.callback(_training.release)
+        # Not at the top: these start MPI and load torch.
+        from gala_mpi.mpi.window import is_intracomm, world
+        from gala_mpi.train.process_state import borrowed_process
+
+        comm = world() if comm is None else comm
+        if not is_intracomm(comm):
+            raise UsageError(f"comm: invalid value {comm!r}; expected an mpi4py intracommunicator that has this rank")
+        stop = StopRequest()
+        stack.enter_context(heard_by(stop, interactive=world().size == 1))
+        stack.enter_context(borrowed_process())
+        stack.enter_context(output.logging_as(comm.rank, comm.size))
+        watchdog = stack.enter_context(closing(Watchdog(f"[{comm.rank}/{comm.size}]")))
+        given = {name: value for name, value in (("env", env), ("network", network)) if value is not None} | settings
+        with watchdog.limit(START_WITHIN_S, f"{LATE.format(START_WITHIN_S)}; all ranks of comm must call train()"):
+            listeners = on_all_ranks(comm, lambda: _checked(callbacks, config, given))
+            resume = given.get("resume") or (config and config.run.resume)
+            keywords = stack.enter_context(closing(Keywords(comm.bcast(None if comm.rank else stored_code(resume)))))
+            args = on_all_ranks(comm, lambda: keywords.arguments(given))
+            alike_on_all_ranks(comm, lambda: (None, {"callables": keywords.names}))
+            # Messages of the run meet none of the caller's.
+            own = comm.Dup()
+        launch = Launch(partial(read_settings, args, comm.size, config), stop, [], listeners, verbose)
+        return _judged(_run(launch, own, watchdog), launch)
+
+
+def _checked(callbacks: object, config: object, given: dict[str, Any]) -> list[Callback]:
+    """The callbacks as a list. Raises UsageError for arguments that are no settings."""
+    if config is not None and not isinstance(config, TrainConfig):
+        raise UsageError(f"config: invalid value {config!r:.80}; expected a TrainConfig (pass settings as keywords)")
+    if config is not None and given.get("preset") is not None:
+        raise ConfigError.because("preset", "preset and config are mutually exclusive; start from load_preset(name)")
+    found = list(callbacks) if isinstance(callbacks, Iterable) else [] if callbacks is None else [callbacks]
+    for one in found:
+        if not isinstance(one, Callback):
+            raise UsageError(f"callbacks: invalid value {one!r:.80}; expected an instance of a gala_mpi.Callback")
+    return found
+
+
+def _run(launch: Launch, comm: Intracomm, watchdog: Watchdog) -> TrainResult | Exception:
+    """The result, or why training did not begin: that of rank 0, so ranks that only simulate know it too."""
+    outcome: TrainResult | Exception | None
+    try:
+        code, outcome = launch.run(comm, watchdog), launch.result
+    except UsageError as error:
+        code, outcome = error.exit_code, error
+    except RankFailureError as error:
+        code, outcome, launch.error = EXIT_ERROR, TrainingError(f"the set-up {error}"), error.__cause__
+    except BaseException:
+        if comm.size > 1:
+            # The others may wait for this rank, and MPI_Finalize for them.
+            atexit.register(leave, EXIT_ERROR, speaks=True)
+        raise
+    if launch.result is not None and launch.result.lost:
+        atexit.register(leave, code, speaks=launch.speaks)
+        return launch.result
+    for tell_code in launch.at_end:
+        tell_code(code)
+    with watchdog.limit(START_WITHIN_S, "the end of the run: a rank did not arrive"):
+        shared: TrainResult | Exception = comm.bcast(outcome)
+        # A signal during the last moments of one rank must not get lost, nor part the ranks.
+        launch.stop.reason = next(filter(None, comm.allgather(launch.stop.reason)), None)
+        comm.Free()
+    return shared
+
+
+def _judged(outcome: TrainResult | Exception, launch: Launch) -> TrainResult:
+    """Raise where the command would exit with another code than 0."""
+    if isinstance(outcome, Exception):
+        raise outcome from launch.error
+    onward = f"continue with resume={str(outcome.folder)!r}"
+    if launch.stop.reason or outcome.exit_code == EXIT_STOPPED:
+        message = "; ".join([f"stopped ({launch.stop.reason or outcome.stopped})", *outcome.faults, onward])
+        raise TrainingInterrupted(message, outcome) from launch.error
+    if outcome.exit_code != EXIT_OK:
+        cause = [] if launch.error is None else [kind_and_text(launch.error)]
+        raise TrainingError("; ".join([*outcome.faults, *cause, onward]), outcome) from launch.error
+    return outcome

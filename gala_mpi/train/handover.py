@@ -1,0 +1,84 @@
+"""Who may touch a rank's parts: the loop, or the heartbeat thread while the loop is away in a long call. Local.
+
+The loop holds one lock throughout. It releases it only for a step of the simulators, a callback and an all-reduce. So
+the parts need no locks of their own, and the thread finds parameters and optimiser between two of their steps.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from gala_mpi import _native
+
+if TYPE_CHECKING:
+    from gala_mpi.learning.envs.environments import Simulators, Step
+    from gala_mpi.learning.envs.spaces import Array
+    from gala_mpi.mpi.waiting import Watchdog
+
+LOOK_EVERY_S = 0.1
+# A shorter step without a look of the thread may just be a busy machine.
+BLOCKING_S = 2.0
+
+
+class RolloutAbandonedError(Exception):
+    """The run is to stop, and cannot wait for the end of a long rollout."""
+
+
+class Handover:
+    """Made by the loop's thread, which is away within `with handover:`. Does not nest."""
+
+    def __init__(self, watchdog: Watchdog) -> None:
+        self._watchdog = watchdog
+        self.lock = threading.RLock()
+        self.lock.acquire()
+        self.absences = self.looks = 0
+        """How often the loop has gone away, and how often the thread has looked for it."""
+        self.waiting = False
+        """Whether the loop waits for other ranks."""
+        self.abandon = False
+        """Whether to begin no further step."""
+        self.blocked_s = 0.0
+        """Duration of the last step of the simulators, if the thread could not run in it; else 0."""
+
+    def __enter__(self) -> None:
+        self.absences += 1
+        self.lock.release()
+
+    def __exit__(self, *error: object) -> None:
+        self.lock.acquire()
+
+    @contextlib.contextmanager
+    def limit(self, timeout_s: float, complaint: str) -> Iterator[None]:
+        """Wait in a collective call. The deadline moves on while another rank is at work on a long update."""
+        self.waiting = True
+        try:
+            with self._watchdog.limit(timeout_s, complaint, renewed=True), self:
+                yield
+        finally:
+            self.waiting = False
+
+
+class AttendedSimulators:
+    """Simulators during whose steps the loop is away."""
+
+    def __init__(self, simulators: Simulators, handover: Handover) -> None:
+        self._simulators, self._handover = simulators, handover
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._simulators, name)
+
+    def step(self, actions: Array, group: int = 0) -> Step:
+        """As `Simulators.step`. Raises RolloutAbandonedError."""
+        handover = self._handover
+        if handover.abandon:
+            raise RolloutAbandonedError
+        begin_s, looks = _native.running_s(), handover.looks
+        with handover:
+            step = self._simulators.step(actions, group)
+        took_s = _native.running_s() - begin_s
+        blocked = took_s >= BLOCKING_S and (handover.looks - looks) * LOOK_EVERY_S < took_s / 4
+        handover.blocked_s = took_s if blocked else 0.0
+        return step

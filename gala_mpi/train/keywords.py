@@ -1,0 +1,122 @@
+"""The keywords of `train` as the command's arguments: so both have the same defaults, spellings and checks. Local."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, get_origin
+
+import numpy as np
+
+from gala_mpi.config import TrainConfig, settings, spellings
+from gala_mpi.config.keywords import value_of
+from gala_mpi.errors import ConfigError, at_home
+from gala_mpi.storage.run_folder import saved_config
+from gala_mpi.user_code import PROVIDED, provide, withdraw
+
+HINTS = settings.hints(TrainConfig)
+REPEATED = ("env_kwargs", "import", "wrapper", "log_info")
+FACTORIES = {
+    "env": "an id, or a function that returns a new environment for each simulator, such as lambda: MyEnv()",
+    "network": "a name, or a function that takes the observation space and returns a new nn.Module",
+    "wrapper": "module:name, or a function that takes an environment and returns one",
+}
+
+
+def stored_code(resume: object) -> list[tuple[str, str]]:
+    """The options that name code in the run to be resumed. What is wrong with that run is told when it is read."""
+    if isinstance(resume, str | os.PathLike):
+        with contextlib.suppress(ConfigError):
+            return config.code if (config := saved_config(at_home("resume", Path(resume)))) else []
+    return []
+
+
+class Keywords:
+    """Callables get names, which hold until `close`. `stored`: those that the resumed run has for them."""
+
+    def __init__(self, stored: Sequence[tuple[str, str]] = ()) -> None:
+        self._stored = stored
+        self.names: list[str] = []
+
+    def arguments(self, given: Mapping[str, Any]) -> list[str]:
+        """Raises ConfigError for an unknown keyword, or a value that no argument can stand for."""
+        keys: dict[str, str] = {}
+        for key in given:
+            if (name := spellings.setting_name(key.rstrip("_"), HINTS)) is None:
+                like = spellings.similar_name(key, HINTS)
+                advice = f"did you mean {like}?" if like else "gala-mpi train --help lists them"
+                raise ConfigError.because(key, f"no such setting; {advice}")
+            if keys.setdefault(name, key) != key:
+                raise ConfigError.because(name, f"{keys[name]} and {key} mean the same; give one of them")
+        # In a fixed order: lambdas are numbered as they come.
+        return [arg for name, key in sorted(keys.items()) for arg in self._of(name, _plain(given[key]))]
+
+    def _of(self, name: str, value: Any) -> Iterator[str]:
+        flag, kinds = name.replace("_", "-"), settings.accepted(HINTS[name])
+        several = value if isinstance(value, list | tuple) else [value]
+        if value is None:
+            # For an optional number it is a value; otherwise it asks for the default.
+            yield from [f"--{flag}=None"] if type(None) in kinds and (int in kinds or float in kinds) else []
+        elif bool in kinds:
+            if value not in (True, False):
+                raise ConfigError(name, value, "True or False")
+            yield f"--{flag}" if value else f"--no-{flag}"
+        elif name == "env_kwargs" and isinstance(value, Mapping):
+            yield from (f"--{flag}={key}={_literal(key, one)}" for key, one in value.items())
+        elif name in REPEATED:
+            yield from (f"--{flag}={self._text(name, one)}" for one in several)
+        elif get_origin(HINTS[name]) is tuple:
+            yield from (f"--{flag}", *(self._text(name, _plain(one)) for one in several))
+        else:
+            yield f"--{flag}={self._text(name, value)}"
+
+    def _text(self, name: str, value: object) -> str:
+        if name in FACTORIES and not isinstance(value, str):
+            is_module = hasattr(value, "state_dict") and not isinstance(value, type)
+            if not callable(value) or is_module:
+                raise ConfigError(name, type(value).__name__ + " object", FACTORIES[name])
+            return self._name(f"--{name}", value)
+        if isinstance(value, os.PathLike):
+            return os.fsdecode(value)
+        if not isinstance(value, str | int | float):
+            raise ConfigError(name, value, "a single number, string or path")
+        return str(value)
+
+    def _name(self, option: str, code: Callable[..., Any]) -> str:
+        """A callable keeps its stored name if it has only moved: from a notebook to a module, say."""
+        name = provide(code)
+        if name not in self.names:
+            free = [old for flag, old in self._stored if flag == option and old not in self.names]
+            if moved := next((old for old in free if _bare(old) == _bare(name)), None):
+                withdraw(name)
+                name, PROVIDED[moved] = moved, code
+            self.names.append(name)
+        return name
+
+    def close(self) -> None:
+        """Withdraw the names."""
+        for name in self.names:
+            withdraw(name)
+
+
+def _bare(name: str) -> str:
+    return re.split("[:.]", name.partition("#")[0])[-1]
+
+
+def _plain(value: Any) -> Any:
+    return value.tolist() if isinstance(value, np.generic | np.ndarray) else value
+
+
+def _literal(key: str, value: object) -> str:
+    """The text that gives this very value back. Raises ConfigError if there is none."""
+    value = value.item() if isinstance(value, np.generic) else value
+    for spell in (json.dumps, repr):
+        with contextlib.suppress(ValueError, TypeError):
+            if repr(back := value_of(text := spell(value))) == repr(value) and type(back) is type(value):
+                return text
+    remedy = f"bind it in the factory, as in lambda: MyEnv({key}=...)"
+    raise ConfigError.because("env_kwargs", f"{key} is a {type(value).__name__} that a run cannot store; {remedy}")

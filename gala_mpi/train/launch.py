@@ -1,0 +1,145 @@
+"""One start of a run on all ranks of a communicator, from its settings to its result.
+
+Both `gala_mpi.train` and the command are layers over this.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING
+
+from gala_mpi import output
+from gala_mpi.config import TrainConfig
+from gala_mpi.doctor.libraries import launch, singletons
+from gala_mpi.errors import UsageError
+from gala_mpi.learning.envs.seeding import seed_at_start
+from gala_mpi.learning.envs.tasks import MakeEnv, make_one
+from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
+from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.storage.lease import LEASE_FILE, End, Lease
+from gala_mpi.storage.run_folder import (
+    create_run,
+    discard_run,
+    reopen_run,
+)
+from gala_mpi.train.callbacks import Callback
+from gala_mpi.train.rank import Rank, Setup
+from gala_mpi.train.result import TrainResult
+from gala_mpi.train.signals import StopRequest, settle
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+# Between the first rank that starts and the last: loading torch from a busy network file system takes minutes.
+START_WITHIN_S = 900.0
+LATE = "the start of the run: a rank did not arrive within {:g} s"
+
+
+@dataclass
+class Launch:
+    """`read` gives the checked configuration and its changes, on rank 0. `at_end` must be told the run's exit code."""
+
+    read: Callable[[], tuple[TrainConfig, list[str]]]
+    stop: StopRequest
+    at_end: list[Callable[[int], None]]
+    callbacks: Sequence[Callback] = ()
+    verbose: bool = True
+    result: TrainResult | None = field(default=None, init=False)
+    """After `run`, on ranks that learn. If it has lost ranks, no collective call may follow."""
+    error: BaseException | None = field(default=None, init=False)
+    """What has ended this rank's training."""
+    speaks: bool = field(default=False, init=False)
+    """Whether this was the logging rank at the end."""
+
+    def run(self, comm: Intracomm, watchdog: Watchdog) -> int:
+        """Train; returns the exit code. Collective. Raises UsageError or RankFailureError on all ranks that learn."""
+        from gala_mpi.mpi.window import library_version, node_leaders, world
+
+        settle()
+        with watchdog.limit(START_WITHIN_S, LATE.format(START_WITHIN_S)):
+            # One rank reads: a file system may show others an older configuration of the run for a while.
+            config, changes = comm.bcast(on_all_ranks(comm, lambda: self.read() if comm.rank == 0 else None))
+            # Ranks that the launcher started together, and MPI did not join, would all be rank 0.
+            for finding in singletons(launch(os.environ), world().size, library_version()):
+                raise UsageError(f"{finding.message}; fix: {finding.fix} (run gala-mpi doctor for details)")
+            nodes = len(set(node_leaders(comm)))
+        seed_at_start(config.run.seed, comm.rank)
+        learn = partial(self._learn, config, changes, watchdog, nodes)
+        if config.environment.ranks_per_simulator == 1:
+            return learn(comm, make_one)
+        from gala_mpi.train.solver_ranks import in_groups
+
+        return in_groups(comm, config.environment, watchdog, self.at_end, learn)
+
+    def _learn(
+        self, config: TrainConfig, changes: list[str], watchdog: Watchdog, nodes: int, comm: Intracomm, make: MakeEnv
+    ) -> int:
+        """Train on the ranks of `comm`, whose environments `make` makes. `nodes` is how many the whole job has."""
+        slow_s = START_WITHIN_S + config.environment.simulator_timeout_s
+        late = f"{LATE.format(slow_s)} (--simulator-timeout-s gives simulators longer)"
+        with watchdog.limit(slow_s, late, renewed=True):
+            # Only now: torch takes seconds to import, and a bad setting should be told at once.
+            with _for_good():
+                from gala_mpi.train import announcements, loop, shutdown
+                from gala_mpi.train.trainer import Trainer
+
+            rank = _set_up(config, comm, watchdog, make)
+            trainer = Trainer(rank, self.stop, self.callbacks, verbose=self.verbose)
+        try:
+            if comm.rank == 0 and self.verbose:
+                output.say(announcements.opening(rank, changes))
+            ending = shutdown.Shutdown(trainer)
+            with ending.guarding():
+                loop.run_loop(trainer)
+            self.result = result = ending.meet()
+            self.error, self.speaks = ending.error, comm.rank == rank.parts.board.speaker
+            if self.speaks:
+                energy_j = [0.0, 0.0] if result.lost else ending.energy_j[1].tolist()
+                if self.verbose:
+                    output.say(announcements.closing(rank, result, nodes, energy_j))
+                with rank.limit(f"writing {LEASE_FILE}"):
+                    # Where checkpoints could not be written, the next start is not to count on them.
+                    rank.setup.lease.end(End(not result.unwritten, result.exit_code, result.total_steps))
+        finally:
+            rank.setup.lease.let_go()
+        if not result.lost:
+            ending.free()
+        return result.exit_code
+
+
+def _set_up(config: TrainConfig, comm: Intracomm, watchdog: Watchdog, make: MakeEnv) -> Rank:
+    """Take the run's folder, and make this rank's parts. Collective."""
+    from gala_mpi.train.assembly import assemble
+
+    info = reopen_run(config, comm) if config.run.resume else create_run(config, comm)
+    lease = Lease(info.folder, info.run_id, info.segment)
+    if comm.rank == 0:
+        lease.hold()
+    try:
+        return assemble(config, Setup(comm, info, lease, watchdog, make))
+    except BaseException as error:
+        lease.let_go()
+        if isinstance(error, UsageError | RankFailureError):
+            # Raised on all ranks: none writes the lease any more.
+            comm.Barrier()
+        if comm.rank == 0:
+            # The same command may begin again.
+            lease.give_back(info.before)
+            discard_run(info)
+        raise
+
+
+@contextmanager
+def _for_good() -> Iterator[None]:
+    """Python's garbage collector need not go through what is there, while the block imports or during training."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()

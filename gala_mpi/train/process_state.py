@@ -1,0 +1,39 @@
+"""What training sets for the whole process, and a caller of `train` gets back. Local."""
+
+from __future__ import annotations
+
+import gc
+import random
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+import numpy as np
+import torch
+
+from gala_mpi.learning.envs.seeding import seed_globals
+from gala_mpi.user_code import let_go
+
+
+@contextmanager
+def kept_generators() -> Iterator[None]:
+    """The global generators of `random`, NumPy and torch's CPU are afterwards as they were before."""
+    with ExitStack() as stack:
+        stack.callback(random.setstate, random.getstate())
+        stack.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002
+        stack.callback(torch.set_rng_state, torch.get_rng_state())
+        yield
+
+
+@contextmanager
+def borrowed_process() -> Iterator[None]:
+    """So are torch's modes and threads, the garbage collector and os._exit."""
+    with ExitStack() as stack, kept_generators(), torch.inference_mode(False), torch.enable_grad():
+        stack.callback(torch.set_num_threads, torch.get_num_threads())
+        stack.callback(torch.set_default_dtype, torch.get_default_dtype())
+        stack.callback(setattr, torch.backends.cudnn, "deterministic", torch.backends.cudnn.deterministic)
+        stack.callback(gc.enable if gc.isenabled() else gc.disable)
+        stack.callback(gc.unfreeze)
+        stack.callback(let_go)
+        # Forget what an earlier call has seeded.
+        seed_globals(0)
+        yield

@@ -1,0 +1,79 @@
+"""What a run comes to: its result, and the exceptions that carry it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from gala_mpi.config import TrainConfig
+from gala_mpi.exit_codes import EXIT_ERROR
+
+
+@dataclass(frozen=True)
+class Score:
+    """An evaluation during training, of the policy after `total_steps` of all ranks. `values`: means of info keys."""
+
+    total_steps: int
+    mean_return: float
+    returns: tuple[float, ...]
+    values: dict[str, float]
+
+
+@dataclass(frozen=True)
+class TrainResult:
+    """How a call of `train` ended. It is the same on all ranks, unless some were lost, and serves as the run's path."""
+
+    folder: Path
+    config: TrainConfig
+    """The effective settings."""
+    exit_code: int
+    """That of the command."""
+    total_steps: int
+    """Of all ranks, those before a resume included."""
+    seconds: float
+    """Of training in this call."""
+    mean_return: float
+    """Over about the last 100 training episodes of all ranks; NaN without any."""
+    evaluations: tuple[Score, ...]
+    """Those of rank 0 in this call."""
+    stopped: str | None
+    """Why the run ended before its budget or time limit, if it did."""
+    lost: tuple[int, ...]
+    diverged: tuple[int, ...]
+    failed: tuple[int, ...]
+    unwritten: tuple[int, ...]
+    """Ranks that could not write all metrics, or their last checkpoint."""
+
+    @property
+    def faults(self) -> list[str]:
+        """A line for each kind of fault that ranks had."""
+        kinds = {
+            "lost ranks: {}": self.lost,
+            "ranks that ended by an error: {}": self.failed,
+            "ranks that could not write all metrics, or their last checkpoint: {} (free disk space, or restore the "
+            "folder)": self.unwritten,
+            "ranks that diverged: {}": self.diverged,
+        }
+        return [line.format(", ".join(map(str, ranks))) for line, ranks in kinds.items() if ranks]
+
+    def __fspath__(self) -> str:
+        return str(self.folder)
+
+
+class TrainingError(RuntimeError):
+    """Ranks failed, diverged, were lost or could not write. On a rank that failed, its exception is the cause.
+
+    `result` is None if training never began. `exit_code` is that of the command.
+    """
+
+    def __init__(self, message: str, result: TrainResult | None = None) -> None:
+        super().__init__(message)
+        self.result, self.exit_code = result, EXIT_ERROR if result is None else result.exit_code
+
+
+class TrainingInterrupted(KeyboardInterrupt):
+    """A signal stopped the run, which can be resumed. `except Exception` lets it pass, so that a search stops too."""
+
+    def __init__(self, message: str, result: TrainResult | None = None) -> None:
+        super().__init__(message)
+        self.result = result

@@ -1,0 +1,58 @@
+"""Training from Python, callbacks, evaluation during training, --init-from and long steps."""
+
+import inspect
+import re
+from pathlib import Path
+
+import pytest
+
+import gala_mpi
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.train.keywords import Keywords
+
+PROGRAM = str(Path(__file__).parent / "programs" / "from_python.py")
+ROOT = Path(__file__).parents[2]
+
+
+def passes(mpi, size, folder, *args):
+    done = mpi.run(size, "-m", "mpi4py", *args, cwd=folder)
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+@pytest.mark.parametrize(
+    "checks", ["same_bits refusals events process_is_given_back", "evaluation init_from callables_again"]
+)
+def test_on_one_rank(one_mpi, tmp_path, checks):
+    passes(one_mpi, 1, tmp_path, PROGRAM, *checks.split())
+
+
+@pytest.mark.parametrize("check", ["evaluation_holds_nobody_up", "long_steps", "signal_within_a_step"])
+def test_on_two_ranks(one_mpi, tmp_path, check):
+    assert "counts as lost" not in passes(one_mpi, 2, tmp_path, PROGRAM, check).stderr
+
+
+def test_two_halves_of_a_job_train_at_once(mpi, tmp_path):
+    passes(mpi, 4, tmp_path, PROGRAM, "halves")
+
+
+def test_the_search_with_optuna(one_mpi, tmp_path):
+    args = ("--ranks-per-trial", "2", "--trials", "3", "--total-steps", "1000")
+    done = passes(one_mpi, 4, tmp_path, str(ROOT / "examples" / "optuna_search.py"), *args)
+    returns = [float(value) for value in re.findall(r"trial \d: complete, return ([\d.]+)", done.stdout)]
+    assert len(returns) == 3 and re.search(rf"best: trial \d, return {max(returns):.1f}", done.stdout)
+    assert len(list(tmp_path.glob("runs/search/trial-*/rank-*.h5"))) == 6
+
+
+def test_train_is_a_function_and_a_package():
+    import gala_mpi.train.signals as signals
+
+    assert gala_mpi.train.signals is signals and "Collective" in gala_mpi.train.__doc__
+    assert "comm" in inspect.signature(gala_mpi.train).parameters
+
+
+@pytest.mark.parametrize("value", ["5", "true", "a b=c", "", (1, 2), [1.5, None], {1: "a"}, float("inf"), -3, 1e-30])
+def test_arguments_of_an_environment_keep_their_types(value):
+    [argument] = Keywords().arguments({"env_kwargs": {"key": value}})
+    found = EnvironmentConfig(env_kwargs=(argument.partition("=")[2],)).keywords["key"]
+    assert repr(found) == repr(value)
