@@ -26,7 +26,7 @@ import gymnasium
 import h5py
 import numpy as np
 
-from gala_mpi.inference.trained import load_policy
+import gala_mpi
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "examples"))
@@ -65,7 +65,7 @@ def play(task: str, run: Path | None) -> dict[str, float]:
     env: Any = pkgutil.resolve_name(name)() if name else gymnasium.make("Pendulum-v1", max_episode_steps=50)
     actions = env.action_space(env.possible_agents[0]) if task == "spread" else env.action_space
     actions.seed(0)
-    predict = partial(load_policy(run, seed=0).predict, deterministic=False) if run else None
+    predict = partial(gala_mpi.load_policy(run, seed=0).predict, deterministic=False) if run else None
     returns = [
         episode_return(env, lambda seen: predict(seen)[0][()] if predict else actions.sample(), FIRST_SEED + number)
         for number in range(EPISODES)
