@@ -9,7 +9,7 @@ import h5py
 import numpy as np
 import pandas as pd
 
-from gala_mpi.storage.reader import TYPES, RunError, dataset_of, predates, rows_of
+from gala_mpi.storage.reader import TYPES, RunError, StoredTable, predates
 
 __all__ = ["RunError", "piece_of"]
 
@@ -24,8 +24,8 @@ def piece_of(
     """
     if predates(file, name):
         return pd.DataFrame(columns=list(only or TYPES[name].names)), None
-    table = dataset_of(file, name)
-    length, dtype = len(table), table.dtype
+    table = StoredTable(file, name)
+    length, dtype = table.length, table.dtype
     wanted = list(only or dtype.names)
     columns = [column for column in wanted if column in dtype.names]
     end = begin + max(most_bytes // sum(dtype[column].itemsize for column in columns), 1)
@@ -34,7 +34,7 @@ def piece_of(
         step = max(-(-length // most), 1)
         # The last one is the sum of all.
         rows, end = slice(max(length - 1, 0) % step, None, step), length
-    read = rows_of(table, columns, rows)
+    read = table.read(columns, rows)
     found = {column: _column(read[column]) if column in columns else np.nan for column in wanted}
     return pd.DataFrame(found), end if end < length else None
 

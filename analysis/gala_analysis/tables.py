@@ -16,7 +16,7 @@ import pandas as pd
 
 from gala_analysis.progress import warn
 from gala_analysis.runs import WRITERS, Run
-from gala_mpi.storage.reader import TYPES, DamagedError, dataset_of, predates, read_file
+from gala_mpi.storage.reader import TYPES, DamagedError, StoredTable, predates, read_file
 
 
 @dataclass(frozen=True)
@@ -90,9 +90,11 @@ def _part(run: Run, name: str, rank: int, index: int, file: h5py.File) -> list[P
     """The part of a table that is in a file; none of one that came after it was written."""
     if predates(file, name):
         return []
-    rows, last = dataset_of(file, name), run.last_update(rank, index)
-    valid = len(rows)
+    rows, last = StoredTable(file, name), run.last_update(rank, index)
+    valid = rows.length
     if last < math.inf:
-        valid = bisect.bisect_right(range(len(rows)), last, key=lambda row: rows[row]["update"])
+        valid = bisect.bisect_right(
+            range(rows.length), last, key=lambda row: rows.read(["update"], slice(row, row + 1))[0][0]
+        )
     segment = run.segments[index]
-    return [Part(rank, segment.number, segment.files[rank], rows.dtype, len(rows), valid)]
+    return [Part(rank, segment.number, segment.files[rank], rows.dtype, rows.length, valid)]

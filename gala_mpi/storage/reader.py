@@ -10,12 +10,14 @@ import contextlib
 import json
 import time
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, TypeVar
 
 import h5py
 import numpy as np
 import numpy.typing as npt
+from h5py import h5d, h5l, h5o, h5s, h5t
 
 from gala_mpi.formats import NewerFormatError, check_format
 from gala_mpi.storage.growing_file import growing_file, left_open
@@ -56,15 +58,14 @@ def refuse_newer(path: Path, version: object, supported: int) -> None:
 
 def head_of(path: Path, file: h5py.File) -> dict[str, Any]:
     """What is needed of the root's attributes. Raises RunError for an unknown schema, or one of UNREADABLE."""
-    version = file.attrs.get("schema")
+    attributes = file.attrs
+    version = attributes.get("schema")
     refuse_newer(path, version, SCHEMA_VERSION)
     if version not in range(1, SCHEMA_VERSION + 1):
         raise RunError(f"{path}: schema {version} is unknown; expected 1 to {SCHEMA_VERSION}")
     for name in TYPES:
-        # Only tables of the file itself: a link could point anywhere.
-        if not isinstance(file.get(name, getlink=True), h5py.HardLink) and not predates(file, name):
+        if not _holds(file, name) and not predates(file, name):
             raise RunError(f"{path}: table {name} is missing; expected {', '.join(FIRST_TABLES)}")
-    attributes = file.attrs
     resumed = json.loads(attributes["resumed"]) if "resumed" in attributes else None
     if resumed is not None:
         numbers = [resumed["time_s"], resumed["agent_steps"], resumed.get("update", 0), *resumed["updates"]]
@@ -85,37 +86,76 @@ def head_of(path: Path, file: h5py.File) -> dict[str, Any]:
     }
 
 
+def _holds(file: h5py.File, name: str) -> bool:
+    """Whether the name is of an object in the file itself: a link could point anywhere."""
+    links = file.id.links
+    return bool(links.exists(name.encode()) and links.get_info(name.encode()).type == h5l.TYPE_HARD)
+
+
 def predates(file: h5py.File, name: str) -> bool:
     """Whether a file is from before there was such a table. To readers the table is empty then."""
-    return name not in FIRST_TABLES and name not in file
+    return name not in FIRST_TABLES and not file.id.links.exists(name.encode())
 
 
-def dataset_of(file: h5py.File, name: str) -> h5py.Dataset:
-    """A table that lies in this file, has what is needed of it, and no more rows than the file can hold."""
-    if not isinstance(file.get(name, getlink=True), h5py.HardLink):
-        raise ValueError(f"it has no table {name}")
-    table = file[name]
-    if not isinstance(table, h5py.Dataset) or table.ndim != 1:
-        raise ValueError(f"{name} is no table")
-    # h5py makes it anew each time that it is asked for.
-    dtype = table.dtype
+class StoredTable:
+    """A table that lies in this file, has the schema's columns, and no more rows than the file can hold.
+
+    Raises ValueError for any other. It uses h5py's low-level calls, which take half the time of its `Dataset`.
+    """
+
+    def __init__(self, file: h5py.File, name: str) -> None:
+        if not _holds(file, name):
+            raise ValueError(f"it has no table {name}")
+        self._name, self._id = name, h5o.open(file.id, name.encode())
+        if not isinstance(self._id, h5d.DatasetID) or len(shape := self._id.shape) != 1:
+            raise ValueError(f"{name} is no table")
+        self._encoded = self._id.get_type().encode()
+        self.dtype = _row_type(name, self._encoded)
+        self.length: int = shape[0]
+        made = self._id.get_create_plist()
+        if made.get_external_count() or made.get_layout() == h5d.VIRTUAL:
+            raise ValueError(f"{name} takes its rows from other files")
+        # Of a file that is being written the length may be known a little before the rows. A chunk is read whole.
+        rows = self.length and max(self.length, made.get_chunk()[0] if made.get_layout() == h5d.CHUNKED else 0)
+        if rows * self.dtype.itemsize > file.id.get_filesize() + 2**20:
+            raise ValueError(f"{name} declares {rows:,} rows, more than the file holds")
+
+    def read(self, columns: Sequence[str], rows: slice) -> Rows:
+        """Some columns of some rows. Raises ValueError if their times are damaged."""
+        dtype, in_memory = _columns_type(self._name, self._encoded, tuple(columns))
+        chosen = range(self.length)[rows]
+        found = np.zeros(len(chosen), dtype)
+        if not chosen:
+            return found
+        space = self._id.get_space()
+        space.select_hyperslab((chosen.start,), found.shape, (chosen.step,))
+        self._id.read(h5s.create_simple(found.shape), space, found, in_memory)
+        # Rows have no checksum, and every command divides the run by these times.
+        if "time_s" in columns and not np.abs(found["time_s"]).max() < LONGEST_S:
+            raise ValueError(f"{self._name} has damaged times")
+        return found
+
+
+# All files of a run have the same few types, and converting one takes longer than reading a table's last rows.
+@lru_cache
+def _row_type(name: str, encoded: bytes) -> np.dtype[np.void]:
+    dtype: np.dtype[np.void] = h5t.decode(encoded).dtype
     if not dtype.names or dtype.hasobject:
         raise ValueError(f"{name} is no table")
     for column in TYPES[name].names or ():
-        if column not in dtype.names:
-            if column in LATER_COLUMNS:
-                continue
+        if column in dtype.names:
+            kind, expected = dtype[column], TYPES[name][column]
+            if kind.base.kind not in ("S" if expected.kind == "S" else "iufb") or kind.ndim != expected.ndim:
+                raise ValueError(f"{name} has a column {column} of type {kind}")
+        elif column not in LATER_COLUMNS:
             raise ValueError(f"{name} has no column {column}")
-        kind, expected = dtype[column], TYPES[name][column]
-        if kind.base.kind not in ("S" if expected.kind == "S" else "iufb") or kind.ndim != expected.ndim:
-            raise ValueError(f"{name} has a column {column} of type {kind}")
-    if table.external or table.is_virtual:
-        raise ValueError(f"{name} takes its rows from other files")
-    # Of a file that is being written the length may be known a little before the rows. A chunk is read whole.
-    rows = max(len(table), *(table.chunks or (0,))) if len(table) else 0
-    if rows * dtype.itemsize > file.id.get_filesize() + 2**20:
-        raise ValueError(f"{name} declares {rows:,} rows, more than the file holds")
-    return table
+    return dtype
+
+
+@lru_cache
+def _columns_type(name: str, encoded: bytes, columns: tuple[str, ...]) -> tuple[np.dtype[np.void], h5t.TypeID]:
+    dtype = np.dtype([(column, _row_type(name, encoded)[column]) for column in columns])
+    return dtype, h5t.py_create(dtype)
 
 
 def lengths_of(file: h5py.File) -> dict[str, int]:
@@ -123,7 +163,7 @@ def lengths_of(file: h5py.File) -> dict[str, int]:
     found = {}
     for name in TYPES:
         with contextlib.suppress(ValueError):
-            found[name] = len(dataset_of(file, name))
+            found[name] = StoredTable(file, name).length
     return found
 
 
@@ -145,19 +185,9 @@ def read_file(path: Path, read: Callable[[h5py.File], T]) -> T:
         time.sleep(APART_S)
 
 
-def rows_of(table: h5py.Dataset, columns: Sequence[str], rows: slice) -> Rows:
-    """Some columns of some rows of a table from `dataset_of`. Raises ValueError if their times are damaged."""
-    found: Rows = table.fields(list(columns))[rows]
-    # Rows have no checksum, and every command divides the run by these times.
-    if "time_s" in columns and not (np.abs(found["time_s"]) < LONGEST_S).all():
-        raise ValueError(f"{table.name[1:]} has damaged times")
-    return found
-
-
 def last_rows(file: h5py.File, name: str, columns: Sequence[str], count: int) -> tuple[Rows, int]:
     """The last `count` rows of a table, or all of a shorter one, and its length."""
     if predates(file, name):
         return np.zeros(0, TYPES[name])[list(columns)], 0
-    table = dataset_of(file, name)
-    length = len(table)
-    return rows_of(table, columns, slice(max(length - count, 0), length)), length
+    table = StoredTable(file, name)
+    return table.read(columns, slice(-count, None)), table.length

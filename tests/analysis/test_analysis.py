@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import itertools
 import os
 import re
@@ -251,7 +250,7 @@ def test_drawings_come_out_whatever_the_environment_holds(script: str, tmp_path:
     for nobody in (">&-", "> /dev/full"):
         silent = subprocess.run(["bash", "-c", f'exec "$0" "$@" {nobody}', *command], capture_output=True, check=False)
         assert silent.returncode == 0 and silent.stderr == b"", silent.stderr
-    nowhere = subprocess.run([*command[:-1], "--out="], capture_output=True, text=True, check=False)
+    nowhere = analyse(script, run, "--out=")
     assert nowhere.returncode == 2 and "expected the path of a folder" in nowhere.stderr
 
 
@@ -332,12 +331,7 @@ def test_rows_are_void_only_where_a_rank_went_on_from_before_them(tmp_path: Path
             recorder.close()
     done = analyse("learning-curves", run)
     assert done.returncode == 0, done.stderr
-    program = (
-        "from gala_analysis.runs import read_run; from pathlib import Path; "
-        f"print(read_run(Path({str(run)!r})).table('episodes').to_csv())"
-    )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    table = pd.read_csv(io.StringIO(done.stdout))
+    table = read_run(run).table("episodes")
     kept = {(rank, segment): rows["update"].tolist() for (rank, segment), rows in table.groupby(["rank", "segment"])}
     first = {(0, 0): list(range(1, 6)), (1, 0): list(range(1, 11))}
     assert kept == first | {(rank, segment): [6, 7] if segment == 1 else [8] for rank in (0, 1) for segment in (1, 2)}

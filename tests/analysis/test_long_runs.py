@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import time
 import tracemalloc
@@ -121,12 +122,18 @@ def test_events_and_edges_are_the_same_in_pieces(tmp_path: Path) -> None:
     assert edges["age_median_s"][1] == pytest.approx(0.5005)
 
 
+@functools.lru_cache(maxsize=1)
+def noise(*shape: int) -> np.ndarray:
+    """Drawing it takes as long as the analysis."""
+    return np.random.default_rng(1).normal(size=shape).astype(np.float32)
+
+
 def sketch(folder: Path, correlation: float, mixes: float, updates: int = 20, ranks: int = 8, **about: object) -> None:
     """Sketches of ranks whose every update has this correlation with those of the others.
 
     Each mix takes away a share of the distance to the mean of all.
     """
-    rng, dimension = np.random.default_rng(1), 1024
+    dimension = 1024
     recorders = [write_rank(folder, rank, size=ranks, dimension=dimension, **about) for rank in range(ranks)]
     parameters = np.zeros((ranks, dimension))
     for instant in range(40):
@@ -134,9 +141,9 @@ def sketch(folder: Path, correlation: float, mixes: float, updates: int = 20, ra
             values = parameters[rank].astype(np.float32)
             when = {"time_s": 10 * instant + 0.1, "update": updates * instant}
             recorder.append("sketches", **when, norm=1.0, sketch=values)
-        for _ in range(updates):
+        for drawn in noise(40, updates, 1 + ranks, dimension)[instant]:
             parameters += mixes * (parameters.mean(axis=0) - parameters)
-            common, own = rng.normal(size=dimension), rng.normal(size=parameters.shape)
+            common, own = drawn[0], drawn[1:]
             parameters += np.sqrt(correlation) * common + np.sqrt(1 - correlation) * own
     for recorder in recorders:
         recorder.close()

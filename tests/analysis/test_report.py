@@ -238,9 +238,15 @@ def test_the_page_is_whole_at_any_width(tmp_path: Path, browser_page: Page) -> N
     assert {url.partition(":")[0] for url in asked} <= {"file", "data"}
 
 
-def test_a_part_of_the_time_is_shown_in_all_figures(tmp_path: Path, browser_page: Page) -> None:
-    run = make(tmp_path / "run", Story(rows=60))
-    assert analyse("report", run).returncode == 0
+@pytest.fixture(scope="module")
+def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A run with its report."""
+    folder = make(tmp_path_factory.mktemp("reported") / "run", Story(rows=60))
+    assert analyse("report", folder).returncode == 0
+    return folder
+
+
+def test_a_part_of_the_time_is_shown_in_all_figures(run: Path, browser_page: Page) -> None:
     browser_page.set_viewport_size({"width": 1200, "height": 800})
     browser_page.goto((run / "report.html").as_uri())
     stage, other = (browser_page.locator(f"figure[data-spec={name}] .stage") for name in ("speed", "radius"))
@@ -254,9 +260,7 @@ def test_a_part_of_the_time_is_shown_in_all_figures(tmp_path: Path, browser_page
     assert other.inner_text() == ticks
 
 
-def test_a_mouse_reads_values_enlarges_a_part_and_hides_lines(tmp_path: Path, browser_page: Page) -> None:
-    run = make(tmp_path / "run", Story(rows=60))
-    assert analyse("report", run).returncode == 0
+def test_a_mouse_reads_values_enlarges_a_part_and_hides_lines(run: Path, browser_page: Page) -> None:
     browser_page.set_viewport_size({"width": 1200, "height": 800})
     browser_page.goto((run / "report.html").as_uri())
     speed, radius, edges = (
@@ -329,9 +333,7 @@ CONTRAST = """() => {
 }"""
 
 
-def test_the_page_can_be_read_in_the_dark_and_on_paper(tmp_path: Path, browser_page: Page) -> None:
-    run = make(tmp_path / "run", Story(rows=60))
-    assert analyse("report", run).returncode == 0
+def test_the_page_can_be_read_in_the_dark_and_on_paper(run: Path, browser_page: Page) -> None:
     # As wide as A4 within its margins, at 96 pixels an inch.
     browser_page.set_viewport_size({"width": 680, "height": 900})
     browser_page.emulate_media(color_scheme="dark")

@@ -11,6 +11,7 @@ import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -85,7 +86,7 @@ class Findings:
         """The configuration by its parts."""
         return {part: values for part, values in self.run.config.items() if isinstance(values, dict)}
 
-    @property
+    @cached_property
     def whole(self) -> pd.DataFrame:
         """`throughput.in_all` without the first and the last interval, in which not all ranks have records."""
         return throughput.in_all(self.speed).iloc[1:-1].reset_index(drop=True)

@@ -14,7 +14,7 @@ import numpy as np
 from gala_mpi.errors import ConfigError
 from gala_mpi.storage import reader
 from gala_mpi.storage.growing_file import growing_file
-from gala_mpi.storage.reader import NewerRunError, Rows, dataset_of, head_of, last_rows, rows_of
+from gala_mpi.storage.reader import NewerRunError, Rows, StoredTable, head_of, last_rows
 from gala_mpi.storage.run_folder import stored_rank_file
 
 UNREADABLE = (*reader.UNREADABLE, reader.RunError)
@@ -119,10 +119,10 @@ def _tail(file: h5py.File, name: str, columns: Sequence[str], count: int) -> Row
 
 def _spread(file: h5py.File, name: str, column: str, at_each: int) -> Rows:
     """Rows from PLACES places all through a table, and its last ones."""
-    table = dataset_of(file, name)
-    length = len(table)
+    table = StoredTable(file, name)
+    length = table.length
     begins = sorted({*range(0, length, max(length // PLACES, at_each)), max(length - at_each, 0)})
-    return _written(np.concatenate([rows_of(table, (*WHEN, column), slice(at, at + at_each)) for at in begins]))
+    return _written(np.concatenate([table.read((*WHEN, column), slice(at, at + at_each)) for at in begins]))
 
 
 def _written(rows: Rows) -> Rows:

@@ -30,6 +30,8 @@ UPDATES_PER_S, STEPS_OF_AN_UPDATE = 10, 80
 class SimulatedRun:
     """A ring of `size` ranks, an even number of which are the same distance from their mean."""
 
+    tick_s = 0.02
+
     def __init__(self, folder: Path, size: int, total_steps: int = 10_000_000, log_info: tuple[str, ...] = ()) -> None:
         record = RecordConfig(out=folder, sketch_dimension=2)
         self.config = TrainConfig(
@@ -75,7 +77,7 @@ class SimulatedRun:
         The lease is touched, as ranks do each second.
         """
         # A file's time goes in ticks: what was written since the last look must be in a later one.
-        time.sleep(0.02)
+        time.sleep(self.tick_s)
         for rank in self.files.keys() - set(without):
             speed = 1 - 0.05 * (rank % 4)
             for second in range(math.floor(begin_s) + 1, math.floor(end_s) + 1):

@@ -41,7 +41,7 @@ def test_keys_sort_explain_and_quit(size: tuple[int, int], tmp_path: Path) -> No
         return [str(ranks.get_cell_at((row, index))) for row in range(ranks.row_count)]  # type: ignore[arg-type]
 
     async def press() -> None:
-        app = WatchApp("watch", look, every_s=0.1)
+        app = WatchApp("watch", look, every_s=0.5)
         async with app.run_test(size=size) as pilot:
             ranks = app.query_one(Ranks)
             for _ in range(PATIENCE_S * 10):
