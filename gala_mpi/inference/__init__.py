@@ -1,5 +1,5 @@
-"""What a run has learned: its policies, read from its folder and made again, while it goes on or later. No MPI.
+"""Using what a run has learned, while it trains or later. No MPI.
 
-Imports `learning`, `storage`, `gossip.moments` and the ground; imported by `eval` and `export`. Entry point:
-`parameters.find`.
+Imports `learning`, `storage`, `gossip.moments`, `config` and the ground; imported by `train` and `commands`. Entry
+points: `trained.load_policy` and `evaluation.evaluate`.
 """

@@ -8,12 +8,14 @@ long ones. Ranks share blocks, so any number of ranks and simulators plays the s
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
+from gala_mpi.config import EnvironmentConfig
 from gala_mpi.learning.envs.environments import Episode, Simulators
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.player import GAMES, Player
@@ -24,14 +26,16 @@ class Game:
     """A game: its number among those of a policy, the sum of its unclipped rewards, and its length in agent steps.
 
     `cut`: it was ended after the most steps that were allowed, and counts as it stood. `trace` is a digest of
-    its actions and rewards under --greedy: games that repeat each other have the same.
+    its actions and rewards under --greedy: games that repeat each other have the same. `values` are those of the
+    logged info keys.
     """
 
     number: int
     episode_return: float
     length: int
     cut: bool
-    trace: bytes = field(default=b"", compare=False)
+    trace: bytes = field(default=b"", compare=False, repr=False)
+    values: Mapping[str, float] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True)
@@ -41,6 +45,19 @@ class Rules:
     seed: int
     greedy: bool
     max_steps: int
+
+
+def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None = None) -> EnvironmentConfig:
+    """The simulators and workers of a rank. By default no process holds more simulators than in training."""
+    count = min(simulators or trained.simulators, episodes, GAMES)
+    processes = min(trained.workers * trained.simulator_groups, trained.simulators)
+    workers = max(processes, math.ceil(count * processes / trained.simulators))
+    return replace(trained, simulators=count, simulator_groups=1, workers=min(workers, count))
+
+
+def blocks(episodes: int) -> list[int]:
+    """The number of episodes in each block."""
+    return [min(episodes - first, GAMES) for first in range(0, episodes, GAMES)]
 
 
 def seeds(seed: int, block: int) -> tuple[int, int]:
@@ -64,8 +81,9 @@ def play(
     Each step is taken within `around_step(steps until then)`. `show` is called before each step of the first game.
     """
     found: list[Game] = []
-    for first in range(0, games, simulators.count):
-        places = range(first, min(first + simulators.count, games))
+    count = simulators.count // simulators.agents
+    for first in range(0, games, count):
+        places = range(first, min(first + count, games))
         found += _round(policy, simulators, rules, block, places, around_step, None if first else show)
     return found
 
@@ -81,7 +99,10 @@ def _round(
 ) -> list[Game]:
     """The games at these places of a block, side by side."""
     simulator_seed, noise_seed = seeds(rules.seed, block)
-    player = Player(policy, simulators.count, noise_seed, greedy=rules.greedy, first=places.start)
+    agents = simulators.agents
+    player = Player(
+        policy, simulators.count // agents, noise_seed, greedy=rules.greedy, first=places.start, agents=agents
+    )
     with around_step(0):
         observations, steps = simulators.reset(simulator_seed + places.start), 0
     traces = [hashlib.blake2b(digest_size=8) for _ in places]
@@ -90,8 +111,8 @@ def _round(
     def note(episode: Episode, *, cut: bool) -> None:
         # Simulators whose game is over play on, and nobody looks.
         if (index := episode.env_index) < len(places) and index not in found:
-            number = block * GAMES + places[index]
-            found[index] = Game(number, episode.episode_return, episode.length, cut, traces[index].digest())
+            number, trace = block * GAMES + places[index], traces[index].digest()
+            found[index] = Game(number, episode.episode_return, episode.length, cut, trace, dict(episode.values))
 
     while len(found) < len(places):
         if show is not None and 0 not in found:
@@ -99,12 +120,15 @@ def _round(
         with around_step(steps):
             step = simulators.step(actions := player.act(observations))
         for index, trace in enumerate(traces if rules.greedy else ()):
-            trace.update(actions[index].tobytes() + step.rewards[index].tobytes())
+            rows = slice(index * agents, (index + 1) * agents)
+            trace.update(actions[rows].tobytes() + step.rewards[rows].tobytes())
         observations, steps = step.observations, steps + 1
         player.forget(step.over)
+        # An episode that a failure broke off has no return: the rebuilt simulator plays another in its place.
         for episode in step.episodes:
-            note(episode, cut=False)
-        if steps == rules.max_steps:
-            for episode in simulators.under_way:
+            if not episode.broken:
+                note(episode, cut=False)
+        for episode in simulators.under_way if steps >= rules.max_steps else ():
+            if episode.length >= rules.max_steps:
                 note(episode, cut=True)
     return [found[index] for index in range(len(places))]

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
 
 import tyro
 
-from gala_mpi.config import Repeated, TrainConfig
+from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.storage.run_folder import run_id_of, saved_config
 from gala_mpi.storage.spaces_file import read_spaces
 
 RUN = "RUN"
+# Callables that a run got from Python, and that another process cannot import by their stored names.
+ANONYMOUS = re.compile(r"^(__main__|functools):|:.*[<#]")
 
 
 @dataclass(frozen=True)
@@ -34,36 +38,81 @@ class RunOptions:
     """A wrapper for each simulator, as module:callable. Repeat the run's in their order; more may be added."""
     network: str | None = None
     """Your own network, as module:function, if the run was trained with one."""
+    env_command: str | None = None
+    """The command that starts the solver. Repeat the run's, or give another: a stored command never runs by itself."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "run", at_home(RUN, self.run))
 
+    @property
+    def names_environment(self) -> bool:
+        """Whether they say anything of the environment."""
+        return any((self.env, self.env_kwargs, self.import_, self.wrapper, self.env_command))
 
-def configuration(options: RunOptions) -> TrainConfig:
-    """The run's configuration, with the environment of the options. Raises ConfigError if it would import unasked."""
-    run_id_of(options.run, RUN)
-    config = saved_config(options.run, RUN)
+
+def stored_config(run: Path) -> TrainConfig:
+    """The run's configuration. Code that it names must not be run. Raises ConfigError."""
+    run_id_of(run, RUN)
+    config = saved_config(run, RUN)
     if config is None:
-        raise ConfigError.because(RUN, f"{options.run} was killed before training began; it has no policy")
-    if options.network not in (None, config.policy.network):
-        raise ConfigError("network", options.network, f"{config.policy.network}, by which the run was trained")
-    if options.env not in (None, config.environment.env) and config.environment.env.startswith("ALE/"):
+        raise ConfigError.because(RUN, f"{run} was killed before training began; it has no policy")
+    return config
+
+
+def configuration(options: RunOptions, *, keywords: bool = False, environment: bool = True) -> TrainConfig:
+    """The run's configuration, with the code that the options name. Raises ConfigError if it would run any other.
+
+    `keywords`: the options are the arguments of a Python call. `environment`: whether the run's environment is to be
+    made again; if not, its code is not asked for, and only `options.env` may be made.
+    """
+    config = stored_config(options.run)
+    trained, network = config.environment, config.policy.network
+    if options.network not in (None, network):
+        if not (ANONYMOUS.search(network) and ":" in str(options.network)):
+            raise ConfigError("network", options.network, f"{network}, by which the run was trained")
+        config = replace(config, policy=replace(config.policy, network=str(options.network)))
+    if not environment:
+        trained = replace(trained, env_kwargs=(), import_=(), wrapper=(), env_command=None)
+    config = replace(config, environment=_environment(options, trained))
+    named = {f"--{name.rstrip('_').replace('_', '-')}" for name, value in vars(options).items() if value}
+    named |= set() if environment else {"--env"}
+    if unasked := [(option, value) for option, value in config.code if option not in named]:
+        raise ConfigError.because(RUN, f"{options.run} uses your own code; {_remedy(unasked, keywords)}")
+    given = config.environment.wrapper
+    # Any wrapper may stand in the place of an anonymous one.
+    renamed = [new if ANONYMOUS.search(old) else old for old, new in zip(trained.wrapper, given, strict=False)]
+    config.environment.require_wrappers((*renamed, *trained.wrapper[len(given) :]))
+    return config
+
+
+def _environment(options: RunOptions, trained: EnvironmentConfig) -> EnvironmentConfig:
+    env = options.env or trained.env
+    if env != trained.env and trained.env.startswith("ALE/") and not options.wrapper:
         # It imports Gymnasium, which takes a while.
         from gala_mpi.learning.envs.atari_ids import current_id
 
-        if not options.wrapper:
-            options = replace(options, env=current_id(str(options.env)) or options.env)
-    trained_with = config.environment.wrapper
-    names = ("env", "env_kwargs", "import_", "wrapper")
-    given = {name: value for name in names if (value := getattr(options, name))}
-    kept = config.environment.env_kwargs if options.env in (None, config.environment.env) else ()
-    given["env_kwargs"] = tuple({text.partition("=")[0]: text for text in (*kept, *options.env_kwargs)}.values())
-    config = replace(config, environment=replace(config.environment, **given))
-    named = {f"--{name.rstrip('_')}" for name in (*given, *(["network"] if options.network else []))}
-    if unasked := [f"{option} {value}" for option, value in config.code if option not in named]:
-        raise ConfigError.because(RUN, f"{options.run} uses your own code; add {' '.join(unasked)} to allow the import")
-    config.environment.require_wrappers(trained_with)
-    return config
+        env = current_id(env) or env
+    same = env == trained.env or (":" in env and ANONYMOUS.search(trained.env))
+    arguments = (*(trained.env_kwargs if same else ()), *options.env_kwargs)
+    return replace(
+        trained,
+        env=env,
+        env_kwargs=tuple({text.partition("=")[0]: text for text in arguments}.values()),
+        import_=options.import_ or trained.import_,
+        wrapper=options.wrapper or trained.wrapper,
+        env_command=options.env_command or (None if options.env else trained.env_command),
+    )
+
+
+def _remedy(unasked: list[tuple[str, str]], keywords: bool) -> str:
+    if keywords:
+        names = {"--import": "import_", "--env-command": "env_command"}
+        return "pass " + ", ".join(f"{names.get(option, option[2:])}= ({value})" for option, value in unasked)
+    for option, value in unasked:
+        if option != "--env-command" and ANONYMOUS.search(value):
+            return f"it got {value} from Python, so put that into a module and add {option} module:name"
+    flags = " ".join(f"{option} {shlex.quote(value)}" for option, value in unasked)
+    return f"add {flags} to allow {'it to run' if '--env-command' in dict(unasked) else 'the import'}"
 
 
 def stored_layout(options: RunOptions) -> dict[str, list[str]] | None:

@@ -2,20 +2,67 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
 import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import UsageError
+from gala_mpi.files import first_line
+from gala_mpi.inference.options import RunOptions, stored_layout
 from gala_mpi.inference.parameters import Learned
 from gala_mpi.learning.algorithms.centring import means_of
 from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.envs.instance import Site
 from gala_mpi.learning.envs.layout import Layout, adopt
+from gala_mpi.learning.envs.space_json import spaces_from
 from gala_mpi.learning.envs.spaces import Actions, Observations
+from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.frames import normalise_frames, pixels_of
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import Policy, drawn_by, make_policy
 from gala_mpi.learning.policies.normalisation import NormalisedInputs
 from gala_mpi.learning.policies.user_module import is_user_module
+from gala_mpi.storage.checkpoint import ranks_with_checkpoints
+from gala_mpi.storage.spaces_file import SPACES_FILE, read_description
+
+# Keeps the seeds of instances apart from those of training, which may come from the same number.
+SPAWN_KEY = (0xE7A1,)
+log = logging.getLogger(__name__)
+
+
+def site_of(run: Path, config: TrainConfig, seed: int, before: int = 0) -> Site:
+    """The identity of simulators that play a run's policy, after `before` others. Their folders are temporary.
+
+    The run may still be training and evaluating, so their indices follow all of its own.
+    """
+    taken = 2 * (max(ranks_with_checkpoints(run), default=0) + 1) * config.environment.simulators
+    first_seed = int(np.random.SeedSequence(seed, spawn_key=SPAWN_KEY).generate_state(1)[0]) >> 2
+    return Site(first=taken + before, seed=first_seed + before, evaluation=True)
+
+
+def stored_spaces(run: Path, config: TrainConfig) -> tuple[Observations, Actions]:
+    """The spaces of a run that has stored them, without masks. Raises UsageError."""
+    try:
+        seen, taken = spaces_from(read_description(run))
+        return Observations.of(seen), Actions.of(taken, scaled=config.environment.scale_actions)
+    except ValueError as error:
+        raise UsageError(f"{run / SPACES_FILE} cannot be read: {first_line(error)}") from error
+
+
+def closed_simulator(options: RunOptions, config: TrainConfig) -> tuple[Simulators, bool]:
+    """One simulator, for its spaces in the run's layout; and whether its own order differs. Raises UsageError."""
+    layout, single = stored_layout(options), replace(config.environment, simulators=1, simulator_groups=1, workers=0)
+    site = site_of(options.run, config, config.run.seed)
+    with contextlib.closing(make_simulators(single, 1, stream=(config.run.seed, 0), site=site)) as simulators:
+        own_order = simulators.observations.contents
+        for warning in as_trained(simulators, config, layout):
+            log.warning("%s", warning)
+    return simulators, simulators.observations.contents != own_order
 
 
 def as_trained(simulators: Simulators, config: TrainConfig, layout: Layout | None) -> list[str]:
@@ -49,6 +96,9 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
                 "observations or actions than this environment has"
             )
         parameter.copy_(torch.from_numpy(values))
+    if unused := sorted(learned.tensors.keys() - dict(policy.named_parameters())):
+        raise UsageError(f"{learned.name}: this network lacks {unused[0]}; use the one that the run was trained with")
+    observations = observations.unmasked
     if config.learner.normalise_observations:
         if learned.moments.shape[1] < len(observations.numbers):
             raise UsageError(f"{learned.name}: it has no statistics of observations with {observations.shape} numbers")

@@ -1,4 +1,4 @@
 """The command `gala-mpi eval`: how well a run's policies play, and what that looks like.
 
-Imports `learning`, `trained`, `mpi` and the ground; imported by `cli` alone. Entry point: `command.run`.
+Imports `inference`, `learning`, `mpi` and the ground; imported by `cli` alone. Entry point: `command.run`.
 """

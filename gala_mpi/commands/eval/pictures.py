@@ -13,6 +13,7 @@ from gymnasium.vector import VectorEnv, VectorWrapper
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.learning.envs.atari import is_atari, make_emulators
 from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.envs.instance import Site
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.envs.vector_env import RowVectorEnv
 from gala_mpi.user_code import SimulatorError
@@ -40,9 +41,9 @@ class Shown:
         return self.rate()
 
 
-def shown(config: EnvironmentConfig, threads: int = 1, stream: tuple[int, ...] = ()) -> Shown:
+def shown(config: EnvironmentConfig, threads: int = 1, stream: tuple[int, ...] = (), site: Site | None = None) -> Shown:
     """One group of simulators, as by `make_simulators`. `look` raises SimulatorError if there is no picture."""
-    simulators = make_simulators(config, threads, stream=stream, rendered=True)
+    simulators = make_simulators(config, threads, stream=stream, rendered=True, site=site or Site(evaluation=True))
     if is_atari(config.env):
         return _atari(config, simulators)
     (group,) = simulators.groups

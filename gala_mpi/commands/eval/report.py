@@ -5,50 +5,18 @@ from __future__ import annotations
 import csv
 import io
 import json
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Sequence
+from dataclasses import asdict
+from pathlib import Path
 from typing import Any
 
-from gala_mpi.commands.eval.options import Job
-from gala_mpi.inference.estimates import Estimate, estimate
+from gala_mpi.inference.estimates import Estimate
 from gala_mpi.inference.games import Game
-from gala_mpi.learning.envs.atari import is_atari
+from gala_mpi.inference.protocol import Job
+from gala_mpi.inference.results import Evaluation
 from gala_mpi.learning.envs.tasks import rules_of
 
 COLUMNS = ("policy", "game", "return", "length", "cut")
-
-
-@dataclass(frozen=True)
-class Result:
-    """The games of one policy, in order, and what they say of it."""
-
-    policy: str
-    update: int
-    games: list[Game]
-    estimates: dict[str, Estimate]
-
-
-def results(job: Job, played: Sequence[tuple[int, Game]]) -> list[Result]:
-    """Those of all policies, from games with the numbers of theirs."""
-    found = []
-    for number, learned in enumerate(job.policies):
-        games = sorted((game for policy, game in played if policy == number), key=lambda game: game.number)
-        estimates = estimate([game.episode_return for game in games], job.options.seed)
-        found.append(Result(learned.name, learned.update, games, estimates))
-    return found
-
-
-def warnings(job: Job, found: Sequence[Result]) -> Iterator[str]:
-    """What makes the results say less than they seem to."""
-    for one in found:
-        if one.update == 0:
-            yield f"{one.policy}: the checkpoint is of update 0, so this policy is untrained"
-        if job.options.greedy and (distinct := len({game.trace for game in one.games})) < len(one.games):
-            sticky = ", or add --sticky-actions 0.25" if is_atari(job.config.environment.env) else ""
-            yield (
-                f"{one.policy}: episodes repeat: only {distinct:,} of {len(one.games):,} differ in actions or rewards, "
-                f"so the intervals cover few situations; leave out --greedy{sticky}"
-            )
 
 
 def protocol(job: Job) -> dict[str, Any]:
@@ -63,28 +31,35 @@ def protocol(job: Job) -> dict[str, Any]:
     for name in ("env_kwargs", "wrapper"):
         if given := getattr(environment, name):
             found[name] = list(given)
+    if environment.action_masks:
+        found["action_masks"] = True
     return found | rules_of(environment)
 
 
-def as_csv(found: Sequence[Result]) -> str:
+def as_csv(found: Sequence[Evaluation]) -> str:
     """A row for each game."""
     text = io.StringIO()
     rows = csv.writer(text, lineterminator="\n")
-    rows.writerow(COLUMNS)
+    keys = _info_keys(found)
+    # The prefix keeps a key apart from the other columns, and from a spreadsheet's formulas.
+    rows.writerow([*COLUMNS, *(f"info/{key}" for key in keys)])
     for one in found:
-        rows.writerows((one.policy, game.number, game.episode_return, game.length, int(game.cut)) for game in one.games)
+        for game in one.episodes:
+            values = map(game.values.get, keys)
+            rows.writerow([one.policy, game.number, game.episode_return, game.length, int(game.cut), *values])
     return text.getvalue()
 
 
-def as_json(job: Job, found: Sequence[Result]) -> str:
+def as_json(job: Job, found: Sequence[Evaluation]) -> str:
     """The summary, without the single games."""
     policies = [
         {
             "policy": one.policy,
             "update": one.update,
-            "episodes": len(one.games),
-            "cut": sum(game.cut for game in one.games),
+            "episodes": len(one.episodes),
+            "cut": sum(game.cut for game in one.episodes),
             **{name: asdict(value) for name, value in one.estimates.items()},
+            **({"info": one.info} if one.info else {}),
         }
         for one in found
     ]
@@ -92,29 +67,38 @@ def as_json(job: Job, found: Sequence[Result]) -> str:
     return json.dumps({**about, "policies": policies}, indent=1)
 
 
-def as_text(job: Job, found: Sequence[Result], shown: Game | None) -> str:
+def as_text(job: Job, found: Sequence[Evaluation], shown: Game | None, video: Path | None) -> str:
     """The table, with the protocol above it."""
     # A limit that has ended no game is told with none; below, with those that it has.
     told = {name: value for name, value in protocol(job).items() if name != "max_episode_steps"}
     rules = ", ".join(f"{name.replace('_', ' ')} {_words(value)}" for name, value in told.items())
     lines = [f"{job.config.environment.env}: {_games(job.options.episodes, 'whole ')}, unclipped returns; {rules}", ""]
     rows = [["policy", *(name.replace("_", " ") for name in found[0].estimates), "longest episode", "update"]]
+    keys = _info_keys(found)
+    rows[0] += [f"mean {key}" for key in keys]
     for one in found:
-        longest = max(game.length for game in one.games)
+        longest = max(game.length for game in one.episodes)
         rows.append([one.policy, *map(_with_interval, one.estimates.values()), f"{longest:,}", f"{one.update:,}"])
+        rows[-1] += [_number(one.info[key]) if key in one.info else "-" for key in keys]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines += ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
     lines += (
-        ["", "In brackets: 95 % confidence interval, by bootstrap over episodes."] if len(found[0].games) > 1 else [""]
+        ["", "In brackets: 95 % confidence interval, by bootstrap over episodes."]
+        if len(found[0].episodes) > 1
+        else [""]
     )
-    if cut := sum(game.cut for one in found for game in one.games):
+    if cut := sum(game.cut for one in found for game in one.episodes):
         lines.append(
             f"The limit of {job.options.max_episode_steps:,} steps truncated {_games(cut)}; the return so far counts."
         )
     if shown is not None:
-        where = f" in {job.options.video}" if job.options.video is not None else ""
+        where = f" in {video}" if video is not None else ""
         lines.append(f"Shown{where}: an episode of {shown.length:,} steps with a return of {shown.episode_return:,g}.")
     return "\n".join(lines)
+
+
+def _info_keys(found: Sequence[Evaluation]) -> list[str]:
+    return sorted({key for one in found for key in one.info})
 
 
 def _words(value: object) -> str:

@@ -1,4 +1,4 @@
 """The command `gala-mpi export`: a run's policy as a file that other programs can use. No MPI.
 
-Imports `learning`, `trained` and the ground; imported by `cli` alone. Entry point: `command.report`.
+Imports `inference`, `learning` and the ground; imported by `cli` alone. Entry point: `command.report`.
 """

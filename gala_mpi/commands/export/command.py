@@ -5,24 +5,23 @@ The file is made in memory, run again, and compared with the policy on random ob
 
 from __future__ import annotations
 
-import logging
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gala_mpi.config import TrainConfig, arguments
 from gala_mpi.errors import ConfigError, UsageError, at_home, check_writable, reaching
 from gala_mpi.files import write_file
-from gala_mpi.inference.options import RunOptions, configuration, stored_layout
+from gala_mpi.inference.options import ANONYMOUS, RunOptions, configuration, stored_config
 from gala_mpi.inference.parameters import MEMBERS, find
+from gala_mpi.storage.spaces_file import read_description
 from gala_mpi.user_code import kind_and_text
 
 if TYPE_CHECKING:
-    from gala_mpi.learning.envs.environments import Simulators
+    from gala_mpi.learning.envs.spaces import Actions, Observations
 
 HELP = "Write a run's policy for programs without this package: gala-mpi export runs/pong --out policy.onnx"
 SUFFIXES = (".onnx", ".pt2")
-log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -55,19 +54,21 @@ def report(args: list[str]) -> str:
     check_writable("out", options.out)
     # An environment may change the working folder.
     out = options.out.absolute()
-    config = configuration(options)
+    stored = _from_stored_spaces(options)
+    config = configuration(options, environment=not stored)
     (learned,) = find(options.run, (options.policy,), config)
     # Only now: torch takes seconds to import, and a bad option should be told at once.
     from gala_mpi.commands.export.formats import FORMATS
-    from gala_mpi.commands.export.program import Program, differences, examples
+    from gala_mpi.commands.export.program import MASKS, Program, differences, example_masks, examples
     from gala_mpi.inference.policy import make_again
 
     form = FORMATS[options.out.suffix.lower()]()
-    simulators, notes = _environment(config, options)
-    observations, actions = simulators.observations, simulators.actions
+    observations, actions, notes = (_stored if stored else _environment)(config, options)
     policy = make_again(config, observations, actions, learned)
-    program = Program(policy, actions)
+    program = Program(policy, actions, masked=config.environment.action_masks)
     inputs = examples(observations, policy.state_size)
+    if config.environment.action_masks:
+        inputs[MASKS] = example_masks(actions.choices)
     try:
         data = form.make(program, inputs)
         found = form.run(data, program, inputs)
@@ -89,31 +90,41 @@ def report(args: list[str]) -> str:
     return "\n".join(lines)
 
 
-def _environment(config: TrainConfig, options: ExportOptions) -> tuple[Simulators, list[str]]:
-    """A closed simulator with the run's spaces, and what the file's user must do to feed it. Raises UsageError."""
-    from gala_mpi.inference.policy import as_trained
-    from gala_mpi.learning.envs.atari import describe_atari, is_atari
-    from gala_mpi.learning.envs.tasks import make_simulators
+def _from_stored_spaces(options: ExportOptions) -> bool:
+    """Whether to do without the environment: it is a solver, or a callable that the command line cannot name."""
+    trained = stored_config(options.run).environment
+    apart = trained.env == "solver" or any(ANONYMOUS.search(name) for _, name in trained.code)
+    return apart and not options.names_environment and read_description(options.run) is not None
 
-    layout, single = stored_layout(options), replace(config.environment, simulators=1, simulator_groups=1, workers=0)
-    simulators = make_simulators(single, 1, stream=(config.run.seed, 0))
-    own_order = simulators.observations.contents
-    try:
-        for warning in as_trained(simulators, config, layout):
-            log.warning("%s", warning)
-    finally:
-        simulators.close()
-    notes, order = [], simulators.observations.contents
-    if not simulators.observations.plain:
-        how = "as by" if order == own_order else "as in training: the environment's key order differs, so do not use"
-        notes.append(f"a row of observations: {order}, {how} gymnasium.spaces.flatten")
+
+def _stored(config: TrainConfig, options: ExportOptions) -> tuple[Observations, Actions, list[str]]:
+    """As `_environment`, from the run's files alone."""
+    from gala_mpi.inference.policy import stored_spaces
+
+    observations, actions = stored_spaces(options.run, config)
+    notes = [] if observations.plain else [f"a row of observations: {observations.contents}"]
+    return observations, actions, [*notes, "the file has no wrappers: apply any that training had to the environment"]
+
+
+def _environment(config: TrainConfig, options: ExportOptions) -> tuple[Observations, Actions, list[str]]:
+    """The run's spaces without masks, and what the file's user must do to feed it. Raises UsageError."""
+    from gala_mpi.inference.policy import closed_simulator
+    from gala_mpi.learning.envs.atari import describe_atari, is_atari
+
+    simulators, reordered = closed_simulator(options, config)
+    single, observations, notes = config.environment, simulators.observations.unmasked, []
+    if simulators.agents > 1:
+        notes.append("each row is one agent")
+    if not observations.plain:
+        how = "as in training: the environment's key order differs, so do not use" if reordered else "as by"
+        notes.append(f"a row of observations: {observations.contents}, {how} gymnasium.spaces.flatten")
     given, classes = ", ".join(single.wrapper), ", ".join(simulators.chain.wrappers)
     if given or classes:
         named = f"{given} (whole chain: {classes})" if given and classes else given or classes
         notes.append(f"the file lacks the wrappers {named}: apply them to the environment, in this order")
     if is_atari(single.env):
         notes.append(f"the file lacks the preprocessing. {describe_atari(single)}")
-    return simulators, notes
+    return observations, simulators.actions, notes
 
 
 def _axes(shape: tuple[int, ...]) -> str:

@@ -2,6 +2,7 @@
 
 observations (N, ...)    as the environment gives them; of a Dict and the like as flat rows, float32
 state (N, state_size)    of a recurrent policy alone; zeros where a game begins
+action_masks (N, width)  of a policy that was trained with masks alone; bool, True where an action is allowed
 ->
 actions (N, ...)         the likeliest ones, as the environment takes them: shifted, or scaled and clipped
 outputs (N, width)       what the distribution of actions is made of: logits, or means before scaling
@@ -21,9 +22,9 @@ from gymnasium import spaces
 from torch import nn
 
 from gala_mpi.learning.envs.spaces import Actions, Observations, Space
-from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.policies.networks import Policy, forbid
 
-OBSERVATIONS, STATE = "observations", "state"
+OBSERVATIONS, STATE, MASKS = "observations", "state", "action_masks"
 ACTIONS, OUTPUTS, VALUES, NEW_STATE = "actions", "outputs", "values", "new_state"
 # Of an observation without bounds, so many are looked at.
 EXAMPLES = 16
@@ -37,9 +38,9 @@ Arrays = Mapping[str, npt.NDArray[Any]]
 class Program(nn.Module):
     """What is exported. The policy's own step is in it, with all that prepares its inputs."""
 
-    def __init__(self, policy: Policy, actions: Actions) -> None:
+    def __init__(self, policy: Policy, actions: Actions, *, masked: bool = False) -> None:
         super().__init__()
-        self._policy, self._space = policy, actions.space
+        self._policy, self._space, self._masked = policy, actions.space, masked
         self.recurrent = policy.state_size > 0
         for name in ("low", "high", "start"):
             self.register_buffer(name, torch.as_tensor(np.asarray(getattr(actions.space, name, 0))), persistent=False)
@@ -52,16 +53,15 @@ class Program(nn.Module):
     @property
     def names(self) -> tuple[list[str], list[str]]:
         """Those of what goes in and comes out."""
-        inputs, found = [OBSERVATIONS], [ACTIONS, OUTPUTS, VALUES]
-        return ([*inputs, STATE], [*found, NEW_STATE]) if self.recurrent else (inputs, found)
+        inputs = [OBSERVATIONS, *[STATE] * self.recurrent, *[MASKS] * self._masked]
+        return inputs, [ACTIONS, OUTPUTS, VALUES, *[NEW_STATE] * self.recurrent]
 
-    def forward(self, observations: torch.Tensor, state: torch.Tensor | None = None) -> tuple[torch.Tensor, ...]:
+    def forward(self, observations: torch.Tensor, *others: torch.Tensor) -> tuple[torch.Tensor, ...]:
         """See above."""
-        if state is None:
-            outputs, values = self._policy(observations)
-            return self._taken(outputs), outputs, values
-        outputs, values, state = self._policy.step(observations, state)
-        return self._taken(outputs), outputs, values, state
+        outputs, *rest = self._policy.step(observations, others[0]) if self.recurrent else self._policy(observations)
+        if self._masked:
+            outputs = forbid(outputs, others[-1])
+        return self._taken(outputs), outputs, *rest
 
     def _taken(self, outputs: torch.Tensor) -> torch.Tensor:
         """The likeliest actions, as `Actions.decode` gives them."""
@@ -86,6 +86,13 @@ def examples(observations: Observations, state_size: int, seed: int = 0) -> dict
     generator = np.random.default_rng(seed)
     state = generator.uniform(-1, 1, (EXAMPLES, state_size)).astype(np.float32)
     return {OBSERVATIONS: rows} | ({STATE: state} if state_size else {})
+
+
+def example_masks(choices: tuple[int, ...]) -> npt.NDArray[np.bool_]:
+    """Masks at random, which allow something in each component."""
+    generator = np.random.default_rng(0)
+    drawn = [generator.random((EXAMPLES, count)) for count in choices]
+    return np.concatenate([part >= np.median(part, 1, keepdims=True) for part in drawn], 1)
 
 
 def _likely(space: Space) -> Space:
@@ -117,6 +124,8 @@ def differences(policy: Policy, actions: Actions, inputs: Arrays, found: Arrays)
     state = torch.from_numpy(inputs.get(STATE, np.zeros((len(observations), 0), np.float32)))
     with torch.no_grad():
         expected = dict(zip((OUTPUTS, VALUES, NEW_STATE), policy.step(observations, state), strict=True))
+        if MASKS in inputs:
+            expected[OUTPUTS] = forbid(expected[OUTPUTS], torch.from_numpy(inputs[MASKS]))
         # Of its own outputs: where two actions are as good as each other, rounding decides.
         taken = actions.decode(policy.distribution.mode(torch.from_numpy(found[OUTPUTS])).numpy())
     for name, tensor in expected.items():

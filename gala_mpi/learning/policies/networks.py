@@ -28,6 +28,11 @@ from gala_mpi.learning.policies.user_module import is_user_module, make_user_mod
 FORBIDDEN = -1e30
 
 
+def forbid(logits: torch.Tensor, masks: torch.Tensor) -> torch.Tensor:
+    """The logits, with FORBIDDEN where the masks, of the same shape, are 0."""
+    return torch.where(masks.to(torch.bool), logits, FORBIDDEN)
+
+
 def drawn_by(seed: int) -> torch.Generator:
     """The stream that a run's parameters are drawn from: the same on all ranks, and when its policy is made again."""
     return torch.Generator().manual_seed(int(np.random.SeedSequence([seed]).generate_state(1)[0]))
@@ -82,9 +87,7 @@ class Policy(nn.Module):
 
     def allowed(self, outputs: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
         """The outputs (N, width), with FORBIDDEN where the masks of the observations are 0."""
-        if not self.masked:
-            return outputs
-        return outputs.masked_fill(observations[:, -self.distribution.width :] == 0, FORBIDDEN)
+        return forbid(outputs, observations[:, -self.distribution.width :]) if self.masked else outputs
 
     def remember(self, features: torch.Tensor, state: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """What the core makes of features (N, F) and of states (N, state_size) of games; without one, the same."""
@@ -100,6 +103,10 @@ def make_policy(
     config: PolicyConfig, observations: Observations, actions: Actions, generator: torch.Generator
 ) -> Policy:
     """The policy that the configuration describes for a task, drawn from `generator`. Raises ConfigError."""
+    if observations.inner is not None:
+        policy = make_policy(config, observations.inner, actions, generator)
+        policy.masked = True
+        return policy
     observations = observations.with_image_scale(config.image_scale)
     inputs = Inputs(observations, as_numbers=config.network == MLP)
     distribution = distribution_for(actions, config.initial_log_std)

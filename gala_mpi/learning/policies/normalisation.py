@@ -12,7 +12,6 @@ from it is kept here. Its last columns may be those of `frames`, then those of `
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Mapping
 from typing import Any
@@ -98,10 +97,11 @@ class Normaliser:
         self._seen = RunningStatistics(self.moments[:, :width], floor) if observations else None
         self._earned = RunningStatistics(self.moments[:, width : width + 1], floor) if rewards else None
 
-    def observe(self, observations: Array) -> Array:
-        """Take in what the simulators show, (N, *shape), and give it as the policy is to see it."""
+    def observe(self, observations: Array, present: Array | None = None) -> Array:
+        """Take in what the simulators show, (N, *shape), where an agent is `present`; give all of it normalised."""
         if self._seen is not None:
-            self._seen.update(observations.reshape(-1, self._size)[:, self._columns])
+            rows = observations.reshape(-1, self._size)[:, self._columns]
+            self._seen.update(rows if present is None else rows[present])
         return self.normalise(observations)
 
     def normalise(self, observations: Array) -> Array:
@@ -115,17 +115,24 @@ class Normaliser:
         found[:, self._columns] = _clipped(numbers)
         return found.reshape(observations.shape)
 
-    def scale(self, rewards: Array, over: npt.NDArray[np.bool_], rows: slice = slice(None)) -> Array:
+    def scale(
+        self, rewards: Array, over: npt.NDArray[np.bool_], rows: slice = slice(None), counted: Array | None = None
+    ) -> Array:
         """The rewards of a step of simulators `rows` as they are to be learned from, float32.
 
-        `over`, as long as they are, says whether an episode ends.
+        `over`, as long as they are, says whether an episode ends, and `counted` whether a row enters the statistics.
         """
         if self._earned is None:
             return rewards
         returns = self._returns[rows]
         returns *= self._gamma
         returns += rewards
-        self._earned.update(returns[:, None])
+        if counted is None:
+            self._earned.update(returns[:, None])
+        else:
+            returns[~counted] = 0.0
+            if counted.any():
+                self._earned.update(returns[counted, None])
         returns[over] = 0.0
         return _clipped(rewards / self._earned.deviation).astype(np.float32)
 
@@ -156,21 +163,23 @@ class NormalisedSimulators(Simulators):
         self._simulators, self.normaliser = simulators, normaliser
         self.groups, self.count = simulators.groups, simulators.count
         self.observations, self.actions = simulators.observations, simulators.actions
+        self.agents, self.restarts = simulators.agents, simulators.restarts
+        # Absent agents and broken steps. Other rows that are not valid, as after a lost life, have real rewards.
+        self._has_gaps = self.agents > 1 or self.restarts.limit > 0
 
     def reset(self, seed: int) -> Array:
         """Normalised observations (N, ...)."""
-        return self.normaliser.observe(self._simulators.reset(seed))
+        return self.normaliser.observe(self._simulators.reset(seed), self._simulators.present)
 
     def step(self, actions: Array, group: int = 0) -> Step:
         """Observations, final ones and rewards are normalised."""
         step, normaliser = self._simulators.step(actions, group), self.normaliser
-        final = None if step.final_observations is None else normaliser.normalise(step.final_observations)
-        return dataclasses.replace(
-            step,
-            observations=normaliser.observe(step.observations),
-            final_observations=final,
-            rewards=normaliser.scale(step.rewards, step.terminated | step.truncated, self.rows(group)),
-        )
+        if step.final_observations is not None:
+            step.final_observations = normaliser.normalise(step.final_observations)
+        step.observations = normaliser.observe(step.observations, step.present)
+        counted = step.valid if self._has_gaps else None
+        step.rewards = normaliser.scale(step.rewards, step.terminated | step.truncated, self.rows(group), counted)
+        return step
 
     def state(self) -> dict[str, Array] | None:
         """With the returns so far. Not the statistics: they go with the parameters."""

@@ -18,13 +18,15 @@ class Player:
     """Plays up to GAMES games side by side, by the likeliest actions if `greedy`, else by sampled ones.
 
     The same `seed` gives the same noise. `first` is the place of the first game among the GAMES that share the seed.
+    Each game has a row for each of its `agents`.
     """
 
-    def __init__(self, policy: Policy, games: int, seed: int, *, greedy: bool, first: int = 0) -> None:
+    def __init__(self, policy: Policy, games: int, seed: int, *, greedy: bool, first: int = 0, agents: int = 1) -> None:
+        first, games, self._drawn = first * agents, games * agents, GAMES * agents
         self._policy, self._games, self._greedy = policy, slice(first, first + games), greedy
         distribution = policy.distribution
         self._generator = torch.Generator().manual_seed(seed)
-        self._noise = torch.zeros(max(GAMES, first + games), distribution.noise, dtype=torch.float32)
+        self._noise = torch.zeros(max(self._drawn, first + games), distribution.noise, dtype=torch.float32)
         self._state = torch.zeros(games, policy.state_size, dtype=torch.float32)
 
     @torch.no_grad()
@@ -34,7 +36,7 @@ class Player:
         distribution = self._policy.distribution
         if self._greedy:
             return distribution.mode(outputs).numpy()
-        distribution.draw(self._noise[:GAMES], self._generator)
+        distribution.draw(self._noise[: self._drawn], self._generator)
         rows = torch.empty_like(distribution.mode(outputs))
         distribution.choose(outputs, self._noise[self._games], rows)
         return rows.numpy()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from numbers import Real
+from operator import attrgetter
 
 import torch
 from torch import nn
@@ -10,7 +11,7 @@ from torch.nn.modules.dropout import _DropoutNd
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.envs.spaces import Space
-from gala_mpi.user_code import EndedProgramError, import_named, summary, user_code
+from gala_mpi.user_code import EndedProgramError, import_named, provided, summary, user_code
 
 
 def is_user_module(name: str) -> bool:
@@ -52,9 +53,10 @@ def make_user_module(
     try:
         with torch.random.fork_rng(devices=[]), torch.no_grad():
             torch.manual_seed(seed)
-            imported = import_named("network", name, module_name)
+            given = provided(name)
+            imported = None if given else import_named("network", name, module_name)
             with user_code(lambda: f"making the network {name}"):
-                module = getattr(imported, function)(space)
+                module = (given or attrgetter(function)(imported))(space)
                 if not isinstance(module, nn.Module):
                     raise refuse(f"it gave {type(module).__name__}, not an nn.Module")
                 # Layers that find out their width by themselves do so now.

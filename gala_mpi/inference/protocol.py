@@ -1,0 +1,87 @@
+"""Which policies an evaluation plays, and by which rules. Local; imports no torch, so errors come at once."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from numbers import Integral
+
+from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
+from gala_mpi.errors import ConfigError
+from gala_mpi.inference.options import RunOptions, configuration, stored_layout
+from gala_mpi.inference.parameters import Learned, find
+
+
+@dataclass(frozen=True)
+class PlayOptions(RunOptions):
+    """The policies to evaluate, and the protocol."""
+
+    policy: tuple[str, ...] = ("auto",)
+    """mean: the mean of all ranks' newest policies; best: the best by mean return in training; members: each rank's; or
+    ranks by their numbers. Several are compared, on the same episodes. auto: mean, or best under --exchange
+    none."""
+    episodes: int = 30
+    """Episodes for each policy."""
+    greedy: bool = False
+    """Take the likeliest action each time, rather than a sampled one as in training."""
+    seed: int = 1
+    """The same seed gives the same episodes, on any number of ranks."""
+    max_episode_steps: int = 27_000
+    """Agent steps after which an episode is truncated, and counts with its return so far.
+    The limits of the environment and of the run still hold."""
+    noop_max: int | None = None
+    """Atari: greatest number of random no-op emulator frames before an episode; by default that of the run."""
+    sticky_actions: float | None = None
+    """Atari: probability that the emulator repeats the previous action; by default that of the run."""
+    simulators: int | None = None
+    """Environment instances of each rank, of which at most 8 are used. By default as many as in training, in worker
+    processes if the run had them."""
+    log_info: Repeated = ()
+    """A key of the environment's info to report, beside the run's and is_success. Repeat the option for each."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for name in ("episodes", "max_episode_steps", "seed", "simulators", "noop_max"):
+            if not isinstance(value := getattr(self, name), Integral) and value is not getattr(PlayOptions, name):
+                raise ConfigError(name, value, "an integer")
+        for name in ("episodes", "max_episode_steps", "simulators"):
+            if getattr(self, name) is not None and not 1 <= getattr(self, name) < 2**31:
+                raise ConfigError(name, getattr(self, name), "a number of at least 1, below 2**31")
+        if not self.policy:
+            raise ConfigError("policy", "", "mean, best, members, or the number of a rank")
+        if not 0 <= self.seed < 2**63:
+            raise ConfigError("seed", self.seed, "an integer from 0 to 2**63 - 1")
+
+
+@dataclass(frozen=True)
+class Job:
+    """What all ranks know."""
+
+    options: PlayOptions
+    config: TrainConfig
+    policies: list[Learned]
+    layout: dict[str, list[str]] | None = None
+
+
+def prepare(
+    options: PlayOptions, *, keywords: bool = False, environment: bool = True, loaded: Learned | None = None
+) -> Job:
+    """Read the run, and its policies unless one is `loaded`. The flags are those of `configuration`."""
+    config = configuration(options, keywords=keywords, environment=environment)
+    config = replace(config, environment=_environment(options, config.environment))
+    policies = [loaded] if loaded else find(options.run, options.policy, config)
+    return Job(options, config, policies, stored_layout(options))
+
+
+def _environment(options: PlayOptions, before: EnvironmentConfig) -> EnvironmentConfig:
+    """The run's environment under this evaluation's rules: returns are those of the game. Raises ConfigError."""
+    given = {name: getattr(options, name) for name in ("noop_max", "sticky_actions")}
+    changed = {name: value for name, value in given.items() if value is not None}
+    found = replace(before, clip_rewards=False, log_info=(*before.log_info, *options.log_info), **changed)
+    # It imports Gymnasium, which takes a while.
+    from gala_mpi.learning.envs.atari import is_atari
+
+    if changed and not is_atari(before.env):
+        raise ConfigError.because(
+            next(iter(changed)), f"applies only to Atari games, not to {before.env}; leave it out"
+        )
+    return found

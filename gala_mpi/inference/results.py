@@ -1,0 +1,71 @@
+"""What an evaluation found. Local."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+from gala_mpi.inference.estimates import Estimate, estimate
+from gala_mpi.inference.games import Game
+from gala_mpi.inference.parameters import Learned
+from gala_mpi.inference.protocol import Job
+from gala_mpi.learning.envs.atari import is_atari
+
+
+@dataclass(frozen=True)
+class Evaluation:
+    """The episodes of one policy.
+
+    Attributes:
+        policy: Which of the run's policies played, such as "mean of 4 ranks".
+        update: The latest update in it.
+        episodes: In the order of their seeds, each with `episode_return`, `length`, `values` (of the logged info
+            keys) and `cut` (whether `max_episode_steps` ended it).
+        estimates: The "mean", "median" and "interquartile_mean" of the returns, each with `value` and the 95 %
+            confidence interval from `low` to `high` (None for one episode).
+    """
+
+    policy: str
+    update: int
+    episodes: list[Game] = field(repr=False)
+    estimates: dict[str, Estimate]
+
+    @property
+    def returns(self) -> list[float]:
+        """The unclipped return of each episode."""
+        return [game.episode_return for game in self.episodes]
+
+    @property
+    def mean_return(self) -> float:
+        """The mean of `returns`."""
+        return self.estimates["mean"].value
+
+    @property
+    def info(self) -> dict[str, float]:
+        """The mean of `is_success` and of each `log_info` key, over the episodes that gave it."""
+        given = [game.values for game in self.episodes]
+        keys = sorted({key for values in given for key in values})
+        return {key: statistics.mean(float(values[key]) for values in given if key in values) for key in keys}
+
+
+def summarise(learned: Learned, games: Iterable[Game], seed: int) -> Evaluation:
+    """The evaluation of a policy, from its episodes in any order."""
+    episodes = sorted(games, key=lambda game: game.number)
+    estimates = estimate([game.episode_return for game in episodes], seed)
+    return Evaluation(learned.name, learned.update, episodes, estimates)
+
+
+def caveats(job: Job, one: Evaluation) -> Iterator[str]:
+    """What makes the result say less than it seems to."""
+    if one.update == 0 and job.config.run.init_from is None:
+        yield f"{one.policy}: the checkpoint is of update 0, so this policy is untrained"
+    for key in job.config.environment.log_info:
+        if key not in one.info:
+            yield f"--log-info: no episode of {one.policy} gave a number as info[{key!r}]; check the key"
+    if job.options.greedy and (distinct := len({game.trace for game in one.episodes})) < len(one.episodes):
+        sticky = ", or add --sticky-actions 0.25" if is_atari(job.config.environment.env) else ""
+        yield (
+            f"{one.policy}: episodes repeat: only {distinct:,} of {len(one.episodes):,} differ in actions or rewards, "
+            f"so the intervals cover few situations; leave out --greedy{sticky}"
+        )

@@ -1,0 +1,155 @@
+"""`load_policy`: a run's policy for a script, from the environment's observations to its actions. Local, no MPI."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from gala_mpi.inference.batches import mask_rows, observation_rows, unbatched
+from gala_mpi.inference.calls import Code, Codes, call_from_python, one_policy
+from gala_mpi.inference.options import RunOptions, configuration
+from gala_mpi.inference.parameters import Learned, find
+from gala_mpi.inference.policy import closed_simulator, make_again, stored_spaces
+from gala_mpi.learning.envs.masks import Masked
+from gala_mpi.learning.envs.spaces import Actions, Array, Observations
+from gala_mpi.learning.policies.networks import Policy, forbid
+from gala_mpi.storage.spaces_file import read_description
+
+
+class TrainedPolicy:
+    """A policy on the CPU, with its normalisation and action scaling. `load_policy` makes it.
+
+    Attributes:
+        name: Which of the run's policies it is, such as "mean of 4 ranks".
+        update: The latest update in it.
+        observation_space: That of the environment with its wrappers; under PettingZoo, of one agent.
+        action_space: Likewise.
+    """
+
+    def __init__(
+        self,
+        policy: Policy,
+        observations: Observations,
+        actions: Actions,
+        source: tuple[os.PathLike[str], Learned, Code | None],
+        *,
+        masked: bool,
+        seed: int | None,
+    ) -> None:
+        self._policy, self._observations, self._actions, self._masked = policy, observations, actions, masked
+        # For `evaluate`: the run, the parameters, and the network as the caller named it.
+        self._source = source
+        self.name, self.update = source[1].name, source[1].update
+        self.observation_space, self.action_space = observations.space, actions.space
+        self._masks = Masked(observations.space, actions.choices) if actions.choices else None
+        self._generator = torch.Generator().manual_seed(int(np.random.SeedSequence(seed).generate_state(1)[0]))
+
+    def __repr__(self) -> str:
+        return f"<TrainedPolicy of {self._source[0]}: {self.name}, update {self.update}>"
+
+    def predict(
+        self,
+        observation: Any,
+        state: Array | None = None,
+        episode_start: Any = None,
+        deterministic: bool = True,
+        action_masks: Any = None,
+    ) -> tuple[Any, Array | None]:
+        """Choose an action for one observation, or actions for a batch. Local.
+
+        Args:
+            observation: As the environment gives it. A batch of N has a leading axis on every array, as from a vector
+                environment, or is a list of observations.
+            state: The recurrent state from the previous call; None at the start. It is not modified.
+            episode_start: A flag, or (N,) flags: the state is reset where an episode begins.
+            deterministic: Take the most likely action. False samples, as in training.
+            action_masks: A mask, or N masks, with 1 for allowed actions. A policy that was trained with masks requires
+                them, unless they are in the observation.
+
+        Returns:
+            The action for `env.step`, or (N, ...) actions; and the next state, (size,) or (N, size), which is None
+            unless the policy is recurrent.
+
+        Raises:
+            ValueError: An argument has the wrong shape, an observation is not finite, or a mask allows nothing.
+        """
+        batch = unbatched(self.observation_space, observation)
+        which = 0 if batch is None else slice(None)
+        if batch is None:
+            batch, action_masks = [observation], None if action_masks is None else [action_masks]
+        rows = torch.from_numpy(observation_rows(self._observations, batch))
+        outputs, _, following = self._policy.step(rows, self._state(state, episode_start, len(rows)))
+        if self._masked or action_masks is not None:
+            if self._masks is None:
+                raise ValueError("action_masks requires discrete actions, but the action space is a Box")
+            outputs = forbid(outputs, torch.from_numpy(mask_rows(self._masks, batch, action_masks)))
+        actions = self._actions.decode(self._choose(outputs.detach(), deterministic))
+        return actions[which], following.detach().numpy()[which] if self._policy.state_size else None
+
+    def _state(self, state: Array | None, episode_start: Any, count: int) -> torch.Tensor:
+        shape = count, self._policy.state_size
+        if state is None or not self._policy.state_size:
+            return torch.zeros(shape, dtype=torch.float32)
+        found = np.array(state, np.float32, ndmin=2)
+        if found.shape != shape:
+            raise ValueError(f"state has the shape {found.shape}, not {shape}; pass that of the previous call, or None")
+        if episode_start is not None:
+            if np.shape(episode_start) not in ((), (count,)):
+                raise ValueError(f"episode_start has the shape {np.shape(episode_start)}, not {(count,)}")
+            found[np.asarray(episode_start, np.bool_)] = 0
+        return torch.from_numpy(found)
+
+    def _choose(self, outputs: torch.Tensor, deterministic: bool) -> Array:
+        distribution = self._policy.distribution
+        rows = distribution.mode(outputs).clone()
+        if not deterministic:
+            noise = torch.empty(len(rows), distribution.noise, dtype=torch.float32)
+            distribution.draw(noise, self._generator)
+            distribution.choose(outputs, noise, rows)
+        return rows.numpy()
+
+
+def load_policy(
+    run: str | os.PathLike[str],
+    policy: str | int = "auto",
+    *,
+    network: Code | None = None,
+    seed: int | None = None,
+    env: Code | None = None,
+    env_kwargs: Mapping[str, Any] | None = None,
+    wrapper: Codes = (),
+    import_: str | tuple[str, ...] | list[str] = (),
+) -> TrainedPolicy:
+    """Load a policy from a run's latest checkpoints. Local; needs no MPI, and runs no code but what is passed here.
+
+    Args:
+        run: The run's folder. It may still be training.
+        policy: "mean" of all ranks, "best", or a rank's number. "auto" is the mean, or the best without exchange.
+        network: The network factory, or "module:function", if the run was trained with one.
+        seed: Seeds sampled actions. By default they differ from load to load.
+        env: An environment to take the spaces from, as for `evaluate`. It is needed only if the run has not stored its
+            spaces (version 0.2 and older) and uses your own code.
+        env_kwargs: As for `evaluate`, with `env`.
+        wrapper: Likewise.
+        import_: Likewise.
+
+    Raises:
+        ConfigError: There is no such run or policy, or the run needs code that was not passed.
+        UsageError: A file is damaged, or the parameters do not fit the network. ConfigError is a subclass.
+    """
+    with call_from_python(run, env, env_kwargs, wrapper, import_, network) as given:
+        options = RunOptions(**given)
+        stored = not options.names_environment and options.run.is_dir() and read_description(options.run) is not None
+        config = configuration(options, keywords=True, environment=not stored)
+        (learned,) = find(options.run, one_policy(policy), config)
+        if stored:
+            observations, actions = stored_spaces(options.run, config)
+        else:
+            simulator, _ = closed_simulator(options, config)
+            observations, actions = simulator.observations.unmasked, simulator.actions
+        made, source = make_again(config, observations, actions, learned), (options.run, learned, network)
+        return TrainedPolicy(made, observations, actions, source, masked=config.environment.action_masks, seed=seed)
