@@ -36,9 +36,7 @@ class RankPool:
         if any(
             one.taken and (place == number or rest or len(one.ranks) != size) for place, one in self._instances.items()
         ):
-            raise SolverError(
-                "all ranks of the solver are in use; leave out --eval-every, and run gala-mpi eval as a job of its own"
-            )
+            raise SolverError("all ranks of the solver are in use; close its other simulators first")
         if rest:
             raise SolverError(
                 f"each rank of gala-mpi has {len(self._ranks)} of the solver's ranks, which cannot form {instances} "

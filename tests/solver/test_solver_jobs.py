@@ -1,6 +1,7 @@
 """Whole jobs with a solver: they train, resume and evaluate, and end by themselves whatever the solver does."""
 
 import json
+import re
 import signal
 
 import pytest
@@ -57,7 +58,8 @@ def test_a_signal_leaves_a_checkpoint_that_resumes_and_a_nan_is_survived(mpich, 
     job.send_signal(signal.SIGTERM)
     done = finish(job, 60)
     assert "stopped (SIGTERM" in done.stdout and checkpointed(run) and len(noted(run, "closed")) == 2, done
-    options = ("--resume", str(run), "--time-limit-s", "0.1", "--max-env-restarts", "1")
+    steps = int(re.search(r"SIGTERM.*: ([\d,]+) steps", done.stdout)[1].replace(",", ""))
+    options = ("--resume", str(run), "--total-steps", str(steps + 64), "--max-env-restarts", "1")
     done = mpich.run(2, *TRAIN, *options, *beside(2, probe, "nan"))
     assert done.returncode == 0 and "not finite" in done.stderr, done.stderr
     assert_all_ended(run)
@@ -85,7 +87,7 @@ def test_a_failing_mpi_solver_ends_the_job_with_checkpoints(mpi, once, tmp_path,
         (1, ("--simulators", "2"), "give --simulators a divisor of 1"),
         (2, (), "launch the solver on a multiple of 2 ranks"),
         (1, ("--env", "CartPole-v1"), "the MPI solver in this job is the environment"),
-        (1, ("--eval-every", "8"), "run gala-mpi eval as a job of its own"),
+        (1, ("--eval-every", "8"), "all ranks of an MPI solver serve training"),
     ],
 )
 def test_a_launch_that_does_not_fit_is_refused(one_mpi, once, tmp_path, learners, options, said):

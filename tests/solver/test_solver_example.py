@@ -1,0 +1,88 @@
+"""The Fortran example, built by CMake as a user builds it, is damped by a trained policy."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from conftest import ROOT
+from solver_programs import HERE, STRICT, beside, mpicc, require_fortran
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.learning.envs.instance import Instance, making
+from gala_mpi.learning.envs.solver_env import make_solver
+
+pytestmark = pytest.mark.extended
+EXAMPLE = ROOT / "examples" / "kuramoto_sivashinsky"
+TRAIN = ("-m", "gala_mpi", "train", "--total-steps", "6000", "--gamma", "0.8")
+PROJECT = f"""
+cmake_minimum_required(VERSION 3.16)
+project(own LANGUAGES CXX Fortran)
+find_package(GalaSolver REQUIRED)
+set_source_files_properties("{HERE}/probe.c" PROPERTIES LANGUAGE CXX)
+add_executable(in_cxx "{HERE}/probe.c")
+target_link_libraries(in_cxx GalaSolver::c)
+add_executable(in_fortran own.f90)
+target_link_libraries(in_fortran GalaSolver::fortran)
+"""
+FORTRAN = """
+use gala_solver
+double precision :: action(1) = 0
+integer :: seed, file
+call gala_connect()
+open (newunit=file, file=gala_folder()//"/written")
+call gala_declare_discrete(2, 3)
+do while (gala_wait(action, seed) /= GALA_STOP)
+  call gala_send(dble([gala_index(), gala_seed()]), action(1), GALA_TERMINATED)
+end do
+call gala_close()
+end
+"""
+
+
+def build(source, folder, *options):
+    library = subprocess.check_output([sys.executable, "-m", "gala_mpi", "--solver-dir"], text=True).strip()
+    strict = [f"-DCMAKE_C_FLAGS={' '.join(STRICT)}", "-DCMAKE_Fortran_FLAGS=-Wall -Werror -std=f2008"]
+    for args in (["-S", source, "-B", folder, f"-DGalaSolver_DIR={library}", *strict, *options], ["--build", folder]):
+        subprocess.run([Path(sys.executable).with_name("cmake"), *args], check=True, timeout=600)
+
+
+def test_a_project_in_cxx_and_fortran_needs_no_mpi(tmp_path):
+    require_fortran()
+    (tmp_path / "CMakeLists.txt").write_text(PROJECT)
+    (tmp_path / "own.f90").write_text(FORTRAN)
+    build(tmp_path, tmp_path / "build", "-DCMAKE_DISABLE_FIND_PACKAGE_MPI=ON")
+    instance = Instance(index=3, seed=8, root=tmp_path)
+    for program, expected in (("in_cxx discrete", [3, 1]), ("in_fortran", [3, 8])):
+        with making(instance), make_solver(EnvironmentConfig(env_command=f"{tmp_path}/build/{program}")) as env:
+            assert env.reset(seed=0)[0][:2].tolist() == expected
+            assert env.step(2)[1:4] == (2, True, False)
+    assert (instance.folder / "written").exists()
+
+
+@pytest.fixture
+def solver(mpi, once):
+    """`solver(form, strength)`: the arguments that launch the example."""
+    require_fortran()
+    folder = once(f"ks-{mpi.name}", lambda folder: build(EXAMPLE, folder, f"-DMPI_C_COMPILER={mpicc(mpi)}"))
+
+    def arguments(form, strength="1"):
+        return (
+            beside(2, f"{folder}/ks_mpi", strength) if form == "mpi" else ("--env-command", f"{folder}/ks {strength}")
+        )
+
+    return arguments
+
+
+@pytest.mark.parametrize("form", ["command", "mpi"])
+def test_the_policy_beats_the_uncontrolled_system(mpi, solver, form, tmp_path):
+    def mean_return(*launch):
+        done = mpi.run(1, "-m", "gala_mpi", "eval", str(tmp_path), "--episodes", "4", "--json", *launch)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout[done.stdout.index("{") :])["policies"][0]["mean"]["value"]
+
+    done = mpi.run(1, *TRAIN, "--simulators", "1", "--out", str(tmp_path), *solver(form), timeout_s=250)
+    assert done.returncode == 0, done.stderr
+    controlled, uncontrolled = mean_return(*solver(form)), mean_return(*solver("command", "0"))
+    assert -135 < uncontrolled < -105 and controlled > 0.75 * uncontrolled
