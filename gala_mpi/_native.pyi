@@ -56,6 +56,7 @@ def adam(
     beta2: float,
     epsilon: float,
 ) -> None: ...
+def centre(mean: npt.NDArray[np.float32], /, *layer: npt.NDArray[np.float32]) -> None: ...
 def lambda_returns(
     discounts: npt.NDArray[np.float32],
     values: npt.NDArray[np.float32],

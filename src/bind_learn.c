@@ -1,5 +1,6 @@
 /* The Python binding of learn.h. */
 #include "arguments.h"
+#include "centre.h"
 #include "learn.h"
 #include "module.h"
 
@@ -191,7 +192,45 @@ static PyObject *py_lambda_returns(PyObject *Py_UNUSED(module), PyObject *args)
     return finish(&held, Py_NewRef(Py_None));
 }
 
+PyDoc_STRVAR(centre_doc,
+"centre(mean, weight, bias, by_weight=None, by_bias=None, /)\n--\n\n"
+"bias += weight @ mean, and by_weight -= outer(by_bias, mean) if they are given. weight and by_weight are\n"
+"(inputs, outputs) or (outputs, taps, inputs).\n\n"
+"All are float32. Raises TypeError for a wrong type, ValueError for a wrong size, layout or overlap. Local.");
+
+static PyObject *py_centre(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *given[5] = {[3] = Py_None, [4] = Py_None};
+    struct taken *weight;
+    float *mean, *sums;
+    struct held held;
+
+    begin(&held);
+    if (!PyArg_ParseTuple(args, "OOO|OO", given, given + 1, given + 2, given + 3, given + 4) ||
+        (weight = take_float32(&held, given[1], "weight", READ)) == NULL)
+        return finish(&held, NULL);
+    if (weight->view.ndim != 2 && weight->view.ndim != 3)
+        return finish(&held, PyErr_Format(PyExc_ValueError, "weight: expected 2 or 3 dimensions"));
+    const Py_ssize_t *shape = weight->view.shape;
+    struct centred layer = {.transposed = weight->view.ndim == 2, .weight = weight->view.buf};
+    layer.outputs = (size_t)shape[layer.transposed ? 1 : 0];
+    layer.taps = layer.transposed ? 1 : (size_t)shape[1];
+    layer.inputs = (size_t)shape[layer.transposed ? 0 : 2];
+    if ((mean = take_exactly(&held, given[0], "mean", "f", layer.inputs, READ)) == NULL ||
+        (given[3] != Py_None &&
+         ((layer.by_bias = take_exactly(&held, given[4], "by_bias", "f", layer.outputs, READ)) == NULL ||
+          (layer.by_weight = take_exactly(&held, given[3], "by_weight", "f", floats_in(weight), WRITE)) == NULL)) ||
+        (layer.bias = take_exactly(&held, given[2], "bias", "f", layer.outputs, WRITE)) == NULL ||
+        (sums = reserve(&held, layer.outputs, sizeof *sums)) == NULL)
+        return finish(&held, NULL);
+    Py_BEGIN_ALLOW_THREADS
+    centre(layer, mean, sums);
+    Py_END_ALLOW_THREADS
+    return finish(&held, Py_NewRef(Py_None));
+}
+
 static PyMethodDef methods[] = {
+    {"centre", py_centre, METH_VARARGS, centre_doc},
     {"lambda_returns", py_lambda_returns, METH_VARARGS, lambda_returns_doc},
     {"scale_frames", (PyCFunction)(void (*)(void))py_scale_frames, METH_VARARGS | METH_KEYWORDS, scale_frames_doc},
     {"normalise_frames", (PyCFunction)(void (*)(void))py_normalise_frames, METH_VARARGS | METH_KEYWORDS,

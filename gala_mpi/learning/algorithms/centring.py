@@ -15,12 +15,14 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import nn
 
+from gala_mpi import _native
 from gala_mpi.config import LearnerConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.networks import Policy
@@ -32,6 +34,13 @@ NEWEST = 0.2
 
 def _layers(policy: Policy) -> list[nn.Conv2d | nn.Linear]:
     return [layer for layer in policy.modules() if isinstance(layer, WEIGHTED)]
+
+
+def _for_kernel(values: torch.Tensor) -> torch.Tensor:
+    """A view of a weight as (inputs, outputs) or (outputs, taps, inputs). The built-in networks' are contiguous so."""
+    if values.ndim == 4:
+        return values.view(*values.shape[:2], -1).transpose(1, 2)
+    return values[:, None] if values.ndim == 2 and values.is_contiguous() else values.t()
 
 
 def means_of(config: LearnerConfig, policy: Policy) -> int:
@@ -47,28 +56,54 @@ def means_of(config: LearnerConfig, policy: Policy) -> int:
 
 
 class Centring:
-    """Centres the steps of a policy's layers. `moments` (3, `means_of`) may be changed by others."""
+    """Centres the steps of a policy's layers. `moments` (3, `means_of`) may be changed by others.
+
+    From the first step on, the parameters and their gradients must stay where they are.
+    """
 
     def __init__(self, policy: Policy, moments: npt.NDArray[np.float64]) -> None:
         self._layers = _layers(policy)
-        self._count, self._means, self._squares = map(torch.from_numpy, moments)
+        self._count, self._means, self._squares = moments
         self._widths = [layer.weight.shape[1] for layer in self._layers]
 
     @torch.no_grad()
     def observe(self, inputs: Mapping[nn.Module, torch.Tensor]) -> None:
         """Take in some inputs of each layer: (N, features) or (N, channels, H, W)."""
         sums = [inputs[layer].mean(0, dtype=torch.float32) for layer in self._layers]
-        means = torch.cat([one.mean((1, 2)) if one.ndim == 3 else one for one in sums]).to(self._means)
-        means = self._means.lerp(means, 1 - (1 - NEWEST) * self._count.round())
+        means = torch.cat([one.mean((1, 2)) if one.ndim == 3 else one for one in sums]).cpu().numpy()
+        kept = (1 - NEWEST) * self._count.round()
         # Those of parameters that are not finite would outlast them.
-        self._means.copy_(means.where(means.isfinite(), self._means))
-        self._count.fill_(1)
-        self._squares.zero_()
+        np.copyto(self._means, kept * self._means + (1 - kept) * means, where=np.isfinite(means))
+        self._count[:], self._squares[:] = 1, 0
+
+    @cached_property
+    def _arrays(self) -> list[list[npt.NDArray[np.float32]]]:
+        """Each layer's weight, bias and their gradients for the kernel; none on a GPU, or in other memory formats."""
+        found = []
+        for layer in self._layers:
+            weight, bias = layer.weight, layer.get_parameter("bias")
+            assert weight.grad is not None and bias.grad is not None
+            views = [_for_kernel(one.detach()) for one in (weight, bias, weight.grad, bias.grad)]
+            if not all(view.is_cpu and view.is_contiguous() for view in views):
+                return []
+            found.append([view.numpy() for view in views])
+        return found
 
     @contextlib.contextmanager
     def centred(self) -> Iterator[None]:
         """Within it the biases are c, and the gradients are those of W and c: the place of the optimiser's step."""
-        means = torch.split(self._means.to(self._layers[0].weight), self._widths)
+        yield from self._by_kernel() if self._arrays else self._by_torch()
+
+    def _by_kernel(self) -> Iterator[None]:
+        means = np.split(self._means.astype(np.float32), np.cumsum(self._widths[:-1], dtype=int))
+        for mean, arrays in zip(means, self._arrays, strict=True):
+            _native.centre(mean, *arrays)
+        yield
+        for mean, (weight, bias, *_) in zip(means, self._arrays, strict=True):
+            _native.centre(-mean, weight, bias)
+
+    def _by_torch(self) -> Iterator[None]:
+        means = torch.split(torch.from_numpy(self._means).to(self._layers[0].weight), self._widths)
         for layer, mean in zip(self._layers, means, strict=True):
             weight, bias = layer.weight.grad, layer.get_parameter("bias").grad
             assert weight is not None and bias is not None

@@ -62,7 +62,7 @@ class NormalisedFrames(Inputs):
         self._refresh()
 
     def _refresh(self) -> None:
-        factor = (self._seen.deviation**2 + LEAST_DEVIATION**2) ** -0.5
+        factor = 1 / np.sqrt(self._seen.deviation**2 + LEAST_DEVIATION**2)
         for own, values in ((self._mean, self._seen.mean), (self._factor, factor)):
             own.view(-1).copy_(torch.from_numpy(values.astype(np.float32)))
 

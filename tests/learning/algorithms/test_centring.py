@@ -50,8 +50,9 @@ def loss(policy: Policy, observations: torch.Tensor) -> torch.Tensor:
     return (values - 1).square().mean() + outputs.log_softmax(1)[:, 0].mean()
 
 
+@pytest.mark.parametrize("kernel", [True, False], ids=["kernel", "torch"])
 @pytest.mark.parametrize("space", [IMAGE, NUMBERS], ids=["convolution", "two networks"])
-def test_the_step_is_that_of_layers_that_take_the_mean_off_their_inputs(space: spaces.Box) -> None:
+def test_the_step_is_that_of_layers_that_take_the_mean_off_their_inputs(space: spaces.Box, kernel: bool) -> None:
     space.seed(0)
     policy, shown = made(space), torch.from_numpy(np.stack([space.sample() for _ in range(32)]))
     plain = copy.deepcopy(policy)
@@ -67,6 +68,9 @@ def test_the_step_is_that_of_layers_that_take_the_mean_off_their_inputs(space: s
     for one in (policy, plain):
         loss(one, shown).backward()
     torch.optim.SGD(plain.parameters(), 0.05).step()
+    assert centring._arrays
+    if not kernel:
+        centring._arrays = []
     with centring.centred():
         torch.optim.SGD(policy.parameters(), 0.05).step()
     torch.testing.assert_close(policy(shown), plain(shown), atol=1e-4, rtol=0)

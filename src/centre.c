@@ -1,0 +1,42 @@
+#include "centre.h"
+
+#include "sparse.h"
+
+INLINE void add_scaled(size_t count, float factor, const float *restrict from, float *restrict to)
+{
+    for (size_t i = 0; i < count; i++)
+        to[i] += factor * from[i];
+}
+
+INLINE float dot(size_t count, const float *one, const float *other)
+{
+    lanes sums = {0};
+    size_t i = 0;
+    for (; i + LANES <= count; i += LANES)
+        sums += *(const lanes *)(one + i) * *(const lanes *)(other + i);
+    float sum = sum_of(&sums);
+    for (; i < count; i++)
+        sum += one[i] * other[i];
+    return sum;
+}
+
+MULTIVERSION void centre(struct centred layer, const float *mean, float *sums)
+{
+    /* Apart from the bias, so that the negated mean takes away exactly the same sums. */
+    for (size_t o = 0; o < layer.outputs; o++)
+        sums[o] = 0.0f;
+    if (layer.transposed)
+        for (size_t i = 0, at = 0; i < layer.inputs; i++, at += layer.outputs) {
+            add_scaled(layer.outputs, mean[i], layer.weight + at, sums);
+            if (layer.by_weight)
+                add_scaled(layer.outputs, -mean[i], layer.by_bias, layer.by_weight + at);
+        }
+    else
+        for (size_t o = 0, at = 0; o < layer.outputs; o++)
+            for (size_t tap = 0; tap < layer.taps; tap++, at += layer.inputs) {
+                sums[o] += dot(layer.inputs, layer.weight + at, mean);
+                if (layer.by_weight)
+                    add_scaled(layer.inputs, -layer.by_bias[o], mean, layer.by_weight + at);
+            }
+    add_scaled(layer.outputs, 1.0f, sums, layer.bias);
+}
