@@ -6,6 +6,7 @@ modules would replace a function of that name. So the package itself can be call
 
 from __future__ import annotations
 
+import importlib
 import sys
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -24,6 +25,10 @@ class _CallablePackage(ModuleType):
         from gala_mpi.train.api import train
 
         return train
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # Like a function, it can be sent to a pool of processes.
+        return importlib.import_module, (__name__,)
 
     def __getattribute__(self, name: str) -> Any:
         # For help(gala_mpi.train).

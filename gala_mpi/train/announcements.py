@@ -15,7 +15,6 @@ from gala_mpi.stopwatch import profile_table
 from gala_mpi.storage.run_folder import (
     RunInfo,
 )
-from gala_mpi.train.monitor import returns_line
 from gala_mpi.train.rank import Rank
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.scaling import budget_warning
@@ -57,6 +56,9 @@ def _graph(config: TrainConfig, topology: Topology) -> str:
 
 def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[float]) -> str:
     """How the run has ended, what it took, and how to continue it."""
+    # Not at the top: that import starts MPI.
+    from gala_mpi.train.monitor import returns_line
+
     config, new_steps, lines = rank.config, result.total_steps - rank.origin.total_steps, []
     if config.run.profile:
         table = profile_table(rank.parts.stopwatch.seconds, rank.position.update)

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from gala_mpi import output
 from gala_mpi.config import TrainConfig
-from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.errors import UsageError
 from gala_mpi.exit_codes import EXIT_ERROR, EXIT_OK, EXIT_STOPPED
 from gala_mpi.mpi.collective import RankFailureError, alike_on_all_ranks, leave, on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.train.callbacks import Callback
 from gala_mpi.train.checks import read_settings
-from gala_mpi.train.keywords import Keywords, stored_code
+from gala_mpi.train.keywords import Keywords, checked_config, stored_code
 from gala_mpi.train.launch import LATE, START_WITHIN_S, Launch
 from gala_mpi.train.result import TrainingError, TrainingInterrupted, TrainResult
 from gala_mpi.train.signals import StopRequest, heard_by
@@ -84,9 +84,10 @@ def train(
         watchdog = stack.enter_context(closing(Watchdog(f"[{comm.rank}/{comm.size}]")))
         given = {name: value for name, value in (("env", env), ("network", network)) if value is not None} | settings
         with watchdog.limit(START_WITHIN_S, f"{LATE.format(START_WITHIN_S)}; all ranks of comm must call train()"):
-            listeners = on_all_ranks(comm, lambda: _checked(callbacks, config, given))
-            resume = given.get("resume") or (config and config.run.resume)
-            keywords = stack.enter_context(closing(Keywords(comm.bcast(None if comm.rank else stored_code(resume)))))
+            listeners = on_all_ranks(comm, lambda: _listed(callbacks))
+            config, given = on_all_ranks(comm, partial(checked_config, config, given))
+            stored = comm.bcast(stored_code(given.get("resume")) if comm.rank == 0 else None)
+            keywords = stack.enter_context(closing(Keywords(stored)))
             args = on_all_ranks(comm, lambda: keywords.arguments(given))
             alike_on_all_ranks(comm, lambda: (None, {"callables": keywords.names}))
             # Messages of the run meet none of the caller's.
@@ -95,12 +96,7 @@ def train(
         return _judged(_run(launch, own, watchdog), launch)
 
 
-def _checked(callbacks: object, config: object, given: dict[str, Any]) -> list[Callback]:
-    """The callbacks as a list. Raises UsageError for arguments that are no settings."""
-    if config is not None and not isinstance(config, TrainConfig):
-        raise UsageError(f"config: invalid value {config!r:.80}; expected a TrainConfig (pass settings as keywords)")
-    if config is not None and given.get("preset") is not None:
-        raise ConfigError.because("preset", "preset and config are mutually exclusive; start from load_preset(name)")
+def _listed(callbacks: object) -> list[Callback]:
     found = list(callbacks) if isinstance(callbacks, Iterable) else [] if callbacks is None else [callbacks]
     for one in found:
         if not isinstance(one, Callback):

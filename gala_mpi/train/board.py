@@ -179,6 +179,7 @@ class Board:
     def report(self, agent_steps: int, update: int, staleness: int) -> None:
         """Publish this rank's row, and read the others' if that is due: near the end of the budget it always is."""
         own = self._own
+        own["flags"][0] |= SETTLED
         own["agent_steps"][0] = agent_steps
         own["update"][0], own["staleness"][0] = update % 2**32, min(staleness, 2**32 - 1)
         if agent_steps >= self._poll_at_steps or time.monotonic() >= self._poll_at_s:

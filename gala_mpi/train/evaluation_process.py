@@ -29,10 +29,10 @@ from gala_mpi import _native
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.moments import NONE
-from gala_mpi.inference import games
-from gala_mpi.inference.games import Game, Rules, play
+from gala_mpi.inference.games import Game, Rules, blocks, laid_out, play
 from gala_mpi.inference.parameters import Learned
 from gala_mpi.inference.policy import make_again
+from gala_mpi.inference.protocol import PlayOptions
 from gala_mpi.learning.envs.instance import Site
 from gala_mpi.learning.envs.layout import Layout, adopt
 from gala_mpi.learning.envs.tasks import MakeEnv, make_one, make_simulators
@@ -52,8 +52,8 @@ class Arena:
     """Plays the episodes of `gala-mpi eval --seed SEED --episodes N`. Raises ConfigError if it cannot be made."""
 
     def __init__(self, config: TrainConfig, site: Site, layout: Layout, make: MakeEnv = make_one) -> None:
-        self._config, self._rules = config, Rules(config.run.seed, False, 27_000)
-        played = games.laid_out(config.environment, config.run.eval_episodes)
+        self._config, self._rules = config, Rules(config.run.seed, False, PlayOptions.max_episode_steps)
+        played = laid_out(config.environment, config.run.eval_episodes)
         try:
             threads = max(played.workers, 1)
             self._simulators = make_simulators(played, threads, make, stream=(config.run.seed, 0), site=site)
@@ -75,7 +75,7 @@ class Arena:
         simulators, learned = self._simulators, Learned("the policy", 0, named, tensors.get(MOMENTS, NONE))
         policy = make_again(self._config, simulators.observations, simulators.actions, learned)
         episodes = []
-        for block, count in enumerate(games.blocks(self._config.run.eval_episodes)):
+        for block, count in enumerate(blocks(self._config.run.eval_episodes)):
             episodes += play(policy, simulators, self._rules, block, count, around_step)
         return episodes
 

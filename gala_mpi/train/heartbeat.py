@@ -12,7 +12,7 @@ import threading
 
 from gala_mpi import _native
 from gala_mpi.config import ExchangeConfig, TrainConfig
-from gala_mpi.gossip.membership.roster import MAY_BLOCK, SETTLED
+from gala_mpi.gossip.membership.roster import MAY_BLOCK
 from gala_mpi.gossip.membership.shared_rows import FLAGS
 from gala_mpi.mpi.window import may_call_from_threads
 from gala_mpi.train.callbacks import Dispatcher
@@ -65,12 +65,9 @@ class Heartbeat:
             self._error = None
             raise error
         PROGRESS.calls += 1
-        position = self._rank.position
         if self._handover.blocked_s > self._timeout_s / 8:
             self._board.roster.mine[FLAGS] |= MAY_BLOCK
-        if position.update > self._rank.origin.update:
-            self._board.roster.mine[FLAGS] |= SETTLED
-        self._attend(may_save=self._handover.waiting or not position.learning)
+        self._attend(may_save=self._handover.waiting or not self._rank.position.learning)
         self._events.emit_directly("on_poll")
 
     def _stand_in(self) -> None:

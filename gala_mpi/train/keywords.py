@@ -7,15 +7,17 @@ import json
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, get_origin
 
 import numpy as np
 
 from gala_mpi.config import TrainConfig, settings, spellings
+from gala_mpi.config.files import load_preset, read_config
 from gala_mpi.config.keywords import value_of
-from gala_mpi.errors import ConfigError, at_home
-from gala_mpi.storage.run_folder import saved_config
+from gala_mpi.errors import ConfigError, UsageError, at_home
+from gala_mpi.storage.run_folder import as_toml, saved_config
 from gala_mpi.user_code import PROVIDED, provide, withdraw
 
 HINTS = settings.hints(TrainConfig)
@@ -25,6 +27,32 @@ FACTORIES = {
     "network": "a name, or a function that takes the observation space and returns a new nn.Module",
     "wrapper": "module:name, or a function that takes an environment and returns one",
 }
+
+
+def checked_config(config: object, given: Mapping[str, Any]) -> tuple[TrainConfig | None, dict[str, Any]]:
+    """A typed configuration, checked like a preset, and the keywords with what belongs to one start alone.
+
+    Dataclasses check no types: a misspelled choice would pass for another. Raises UsageError.
+    """
+    if config is None:
+        return None, dict(given)
+    if not isinstance(config, TrainConfig):
+        raise UsageError(f"config: invalid value {config!r:.80}; expected a TrainConfig (pass settings as keywords)")
+    name = config.run.preset
+    only_named = (
+        name in spellings.preset_names() and config.learner == TrainConfig().learner != load_preset(name).learner
+    )
+    if only_named or given.get("preset") is not None:
+        raise ConfigError.because("preset", "a config replaces the preset; build it from gala_mpi.load_preset(name)")
+    try:
+        checked = read_config(as_toml(config), "CONFIG", "TrainConfig")
+    except TypeError as error:
+        raise UsageError(
+            f"config: it must hold plain numbers and strings ({error}); pass others as keywords"
+        ) from error
+    folders = {} if given.keys() & {"out", "resume"} else {"out": config.record.out, "resume": config.run.resume}
+    run = replace(checked.run, preset=name, time_limit_s=config.run.time_limit_s)
+    return replace(checked, run=run), {**folders, **given}
 
 
 def stored_code(resume: object) -> list[tuple[str, str]]:

@@ -70,6 +70,8 @@ def parse(args: list[str], base: TrainConfig | None = None) -> TrainConfig:
         raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
     folder = _resumed_folder(args)
     before, built_in = _defaults(args, folder) if base is None else (base, False)
+    if base is not None and folder is not None and (saved := saved_config(folder)):
+        before = for_resuming(base, saved, built_in=False)
     # What is given again and again would be added to what the file has.
     given: dict[str, Any] = {field: () for field, option in REPEATED.items() if _all(args, option)}
     before = replace(before, environment=replace(before.environment, **given))

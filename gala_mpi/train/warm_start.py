@@ -19,6 +19,7 @@ from gala_mpi.learning.envs.layout import adopt
 from gala_mpi.learning.envs.spaces import Observations
 from gala_mpi.learning.policies.frames import pixels_of
 from gala_mpi.mpi.collective import on_all_ranks
+from gala_mpi.storage.checkpoint import BEST, FOLDER
 from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.storage.spaces_file import read_spaces
 from gala_mpi.train.inheritance import check_meaning
@@ -38,7 +39,7 @@ def adopt_layout(config: TrainConfig, setup: Setup, simulators: Simulators) -> N
         return
 
     def arrange() -> None:
-        resumes = setup.info.segment and (setup.info.folder / "checkpoints").exists()
+        resumes = setup.info.segment and (setup.info.folder / FOLDER).exists()
         if setup.comm.rank == 0 and not resumes and (layout := read_spaces(source)):
             for warning in adopt(simulators, config.environment, layout, str(source)):
                 log.warning("%s", warning)
@@ -74,8 +75,10 @@ def warm_start(
 
 def _read(source: Path) -> tuple[TrainConfig, Learned]:
     trained = trained_config(source, SETTING)
+    # Ranks that share nothing have no mean, and after a short run no best one either.
+    undecided = trained.exchange.exchange == "none" and not any(source.glob(f"{FOLDER}/*/{BEST}"))
     try:
-        return trained, find(source, [AUTO], trained)[0]
+        return trained, find(source, ["0" if undecided else AUTO], trained)[0]
     except ConfigError as error:
         raise ConfigError.because(SETTING, str(error).partition(": ")[2]) from error
 

@@ -26,6 +26,7 @@ from pytest import approx, raises
 import gala_mpi
 from gala_mpi import Callback, ConfigError, TrainingError, TrainingInterrupted, UsageError, _native
 from gala_mpi.commands import train as command
+from gala_mpi.config import LearnerConfig, RunConfig, TrainConfig
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.storage.checkpoint import BEST, CheckpointFolder, read
 from gala_mpi.train import heartbeat
@@ -129,6 +130,8 @@ def refusals():
         ({"env_kwargs": {"grid": np.zeros(2)}}, "bind it in the factory"),
         ({"callbacks": [print]}, "gala_mpi.Callback"),
         ({"comm": MPI.COMM_NULL}, "intracommunicator"),
+        ({"config": TrainConfig(learner=LearnerConfig(algorithm="sac"))}, "algorithm must be"),
+        ({"config": TrainConfig(run=RunConfig(preset="pendulum"))}, "load_preset"),
         ({"init_from": "nowhere"}, "--init-from"),
     ]:
         with raises(UsageError, match=said):
