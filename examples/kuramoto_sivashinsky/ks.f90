@@ -1,7 +1,7 @@
 ! Damp the chaos of the Kuramoto-Sivashinsky equation, u_t + u u_x + u_xx + u_xxxx = f, on a ring of length 22.
 !
-!   mpirun -n 2 gala-mpi train --env-command build/ks/ks --total-steps 40000 --gamma 0.8
-!   mpirun -n 2 gala-mpi train --total-steps 40000 --gamma 0.8 : -n 4 build/ks/ks_mpi
+!   mpirun -n 2 gala-mpi train --env-command build/ks/ks --simulators 1 --total-steps 10000 --gamma 0.8
+!   mpirun -n 2 gala-mpi train --total-steps 10000 --gamma 0.8 : -n 4 build/ks/ks_mpi
 !
 ! The policy reads u at 8 sensors, and sets the amplitudes of 8 Gaussian jets whose net flux is removed. The reward is
 ! minus the root mean square of u. An argument scales the jets: `ks 0` is the uncontrolled system.
