@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, get_origin
 
 from gala_mpi.config import TrainConfig, settings, spellings
-from gala_mpi.config.keywords import as_text
+from gala_mpi.config.keywords import unquoted
 from gala_mpi.config.migration import upgrade_config
 from gala_mpi.config.spellings import preset_names as preset_names
 from gala_mpi.errors import ConfigError, abridged, at_home, reaching
@@ -157,7 +157,7 @@ def _converted(key: str, value: object, hint: Any) -> object:
     if get_origin(hint) is not tuple:
         return _single(key, value, kinds)
     if key == "env_kwargs" and isinstance(value, dict):
-        value = [f"{word}={as_text(given)}" for word, given in value.items()]
+        value = [f"{word}={unquoted(json.dumps(given, default=str))}" for word, given in value.items()]
     if int in kinds and isinstance(value, str):
         value = spellings.integers(value) or value
     if not isinstance(value, list):

@@ -114,7 +114,7 @@ def keyword(text: str, identity: Identity | None = None) -> tuple[str, Any]:
         raise ConfigError.because("env_kwargs", f"{name}: {value!r:.80} is {error}; {remedy}") from error
 
 
-def as_text(value: object) -> str:
-    """A value of a table as `--env-kwargs` spells it. A string that is only {index} or {seed} stands for the number."""
-    alone = rf'(?<!\\)"({PLACEHOLDER.pattern})"'
-    return re.sub(alone, lambda found: found[1] if found["number"] else found[0], json.dumps(value, default=str))
+def unquoted(text: str) -> str:
+    """The JSON or repr of a value in a table or dict, where a string that is only {index} or {seed} is that number."""
+    alone = rf"""(?:^|(?<=[(\[])|(?<=[:,] ))(["'])({PLACEHOLDER.pattern})\1(?=$|[,)\]}}])"""
+    return re.sub(alone, lambda found: found[2] if found["number"] else found[0], text)

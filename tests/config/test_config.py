@@ -15,6 +15,7 @@ from gala_mpi.config.files import load_preset, preset_names, read_config
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.storage.run_folder import as_toml
+from gala_mpi.train.checks import read_settings
 
 
 @pytest.mark.parametrize("preset", ["gala-atari", "cartpole"])
@@ -278,18 +279,18 @@ def test_what_the_command_line_does_not_know_is_told_in_a_line(args: str, said: 
 
 def test_options_of_another_algorithm_are_told(caplog: pytest.LogCaptureFixture) -> None:
     """Those that were given, and not what a preset says."""
-    train_command._read(["--preset", "pendulum", "--algorithm", "a2c", "--epochs", "3", "--clip-range=0.1"], 1)
+    read_settings(["--preset", "pendulum", "--algorithm", "a2c", "--epochs", "3", "--clip-range=0.1"], 1)
     assert "--epochs, --clip-range: without effect, as --algorithm is a2c" in caplog.text
     caplog.clear()
-    train_command._read(["--preset", "pendulum", "--epochs", "3"], 1)
-    train_command._read(["--preset", "pendulum", "--algorithm", "a2c"], 1)
+    read_settings(["--preset", "pendulum", "--epochs", "3"], 1)
+    read_settings(["--preset", "pendulum", "--algorithm", "a2c"], 1)
     assert not caplog.records
 
 
 def test_wrappers_whose_statistics_would_be_lost_are_refused() -> None:
     args = ["--preset", "cartpole", "--wrapper", "gymnasium.wrappers:NormalizeReward"]
     with pytest.raises(ConfigError, match=r"^--wrapper: .* statistics .* use --normalise-rewards instead"):
-        train_command._read(args, 1)
+        read_settings(args, 1)
 
 
 @pytest.mark.parametrize(
@@ -303,7 +304,7 @@ def test_wrappers_whose_statistics_would_be_lost_are_refused() -> None:
     ],
 )
 def test_options_that_change_nothing_are_told(args: str, why: str, caplog: pytest.LogCaptureFixture) -> None:
-    train_command._read(args.split(), 1)
+    read_settings(args.split(), 1)
     option = args.split()[-2]
     assert caplog.messages == [f"{option}: without effect, as {why}"]
 
@@ -323,7 +324,7 @@ def test_options_that_change_nothing_are_told(args: str, why: str, caplog: pytes
 def test_a_rate_that_the_limit_hides_is_told(
     args: str, ranks: int, told: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    train_command._read(args.split(), ranks)
+    read_settings(args.split(), ranks)
     why = "the scaled rate is at --learning-rate-max, 0.01, once its warm-up is over"
     assert caplog.messages == [f"--learning-rate: without effect, as {why}"] * told
 
@@ -331,5 +332,5 @@ def test_a_rate_that_the_limit_hides_is_told(
 def test_each_part_of_a_rollout_has_two_steps() -> None:
     args = ["--algorithm", "ppo", "--simulators", "1"]
     with pytest.raises(ConfigError, match=r"^--minibatches: invalid value 4; expected at most 2, as a rollout has 5"):
-        train_command._read(args, 1)
-    assert train_command._read([*args, "--minibatches", "2"], 1)[0].learner.minibatches == 2
+        read_settings(args, 1)
+    assert read_settings([*args, "--minibatches", "2"], 1)[0].learner.minibatches == 2

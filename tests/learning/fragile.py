@@ -66,7 +66,7 @@ class Shifts(ParallelEnv):
 
     ROSTER = ((1, 2), (1, 3), (1, 3), (2, 1), ())
 
-    def __init__(self, fails=False, unequal=False, stranger=False):
+    def __init__(self, fails=False, unequal=False, stranger=False, comm=None):
         self.possible_agents, self.unequal = [1, 2] if stranger else [1, 2, 3, 4], unequal
         self.fails = fails and not current_instance().restarts
 

@@ -6,6 +6,7 @@ overwritten with the start of a new episode.
 
 from __future__ import annotations
 
+import gc
 import logging
 import time
 from collections import Counter
@@ -69,6 +70,10 @@ class Restarts:
             # A worker that is lost during a restart takes its other simulators along.
             failures = [other for other in failures if other.indices.start not in indices]
             self._count(failure, first, attempts[indices.start])
+            # The traceback holds the old simulator, and with it the sockets and files that it has not closed.
+            failure.error.__traceback__ = failure.error.__cause__ = failure.error.__context__ = None
+            if attempts[indices.start]:
+                gc.collect()
             self._pause(PAUSES_S[attempts[indices.start]])
             attempts[indices.start] += 1
             failures = self._attempt(env, first, indices, observations, info) + failures

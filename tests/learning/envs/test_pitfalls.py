@@ -13,16 +13,14 @@ from gymnasium import spaces, wrappers
 from learned import Alone, Patient
 from torch import nn
 
-from gala_mpi.commands import train as training
 from gala_mpi.commands.eval import command as evaluation
-from gala_mpi.commands.eval.contest import laid_out
-from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.eval.pictures import as_bytes, shown
 from gala_mpi.commands.export.command import report as export
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RunConfig, TrainConfig
 from gala_mpi.config.keywords import keyword
 from gala_mpi.config.limits import check_limits
 from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.inference.games import laid_out
 from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import find
 from gala_mpi.learning.envs.atari_ids import preprocessing_args
@@ -35,6 +33,8 @@ from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.policies.normalisation import NormalisedInputs, Normaliser
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.storage.spaces_file import read_spaces
+from gala_mpi.train.checks import read_settings
+from gala_mpi.train.options import parse
 from gala_mpi.train.suitability import checked_network, match_simulators, scale_warnings
 
 WRAPPERS = ("pitfalls:unchanged", "pitfalls:also_unchanged")
@@ -109,7 +109,7 @@ def test_the_wrappers_are_part_of_the_run(run, given, said):
 def test_no_process_of_eval_holds_more_simulators_than_in_training(tmp_path):
     for simulators, groups, workers, asked in [(4, 2, 2, None), (2, 1, 2, 5), (16, 1, 16, None), (2, 1, 9, 99)]:
         trained = EnvironmentConfig(simulators=simulators, simulator_groups=groups, workers=workers)
-        played = laid_out(trained, EvalOptions(tmp_path, simulators=asked))
+        played = laid_out(trained, 30, asked)
         assert played.workers == played.simulators == min(asked or simulators, 8)
 
 
@@ -243,14 +243,14 @@ def test_a_flawed_network_is_refused_unless_its_run_exists(tmp_path, caplog):
 
 @pytest.mark.parametrize("env", ["BreakoutNoFrameskip-v4", "ale_py:Breakout-v0", "BreakoutDeterministic-v4"])
 def test_older_atari_ids_are_preprocessed_in_new_runs(env):
-    assert training._read(["--env", env, "--workers", "2"], 1) == training._read(["--env", "ALE/Breakout-v5"], 1)
+    assert read_settings(["--env", env, "--workers", "2"], 1) == read_settings(["--env", "ALE/Breakout-v5"], 1)
     assert not preprocessing_args(EnvironmentConfig(env=env), stored=env)
 
 
 def test_older_atari_ids_keep_their_limit_and_own_wrappers():
     args = ["--env", "PongNoFrameskip-v4", "--max-episode-steps", "400"]
-    assert training._read(args, 1)[0].environment.max_frames == 400
-    assert training._read([*args, "--wrapper", WRAPPERS[0]], 1)[0].environment.env == args[1]
+    assert read_settings(args, 1)[0].environment.max_frames == 400
+    assert read_settings([*args, "--wrapper", WRAPPERS[0]], 1)[0].environment.env == args[1]
 
 
 def test_a_class_or_function_is_found_in_the_current_directory(tmp_path, monkeypatch):
@@ -291,8 +291,8 @@ def test_arguments_are_json_python_literals_or_text():
 def test_sizes_have_limits_that_spare_stored_runs(args):
     given = ["--preset", "cartpole", *args.split()]
     with pytest.raises(ConfigError, match=f"^{given[2]}: .* exceed the limit of"):
-        training._read(given, 1)
-    check_limits(training.parse(given), training.parse(given))
+        read_settings(given, 1)
+    check_limits(parse(given), parse(given))
 
 
 def test_pictures_of_any_common_kind_keep_their_brightness():

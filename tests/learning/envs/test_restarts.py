@@ -1,10 +1,12 @@
 """A simulator that fails is rebuilt alone, and its broken step counts nowhere. Also identity and metrics."""
 
 import time
+import weakref
 from functools import partial
 from pathlib import Path
 
 import gymnasium
+import h5py
 import numpy as np
 import pytest
 import torch
@@ -103,6 +105,40 @@ def test_one_failure_too_many_names_the_flag(fault, kind, limit, said):
     with pytest.raises(kind, match=said):
         play(simulators, 9)
     assert len(simulators.take_restarts()) == limit
+
+
+def test_the_old_simulator_is_freed_before_the_new_one_is_made():
+    alive = weakref.WeakValueDictionary()
+
+    def make():
+        assert current_instance().index not in alive
+        return alive.setdefault(current_instance().index, Fragile(("at-once", "exit")))
+
+    name = provide(make)
+    assert lengths(play(fragile(env=name, env_kwargs=(), max_env_restarts=2), 8), 1) == [-2, 4]
+    withdraw(name)
+
+
+def train(mpi, run, options):
+    common = f"-m gala_mpi train --algorithm a2c --budget per-rank --total-steps 400 {options} --out".split()
+    return mpi.run(2, *common, str(run), env={"PYTHONPATH": str(Path(__file__).parents[1])})
+
+
+def test_a_job_records_each_restart_and_checkpoints_after_the_last(one_mpi, tmp_path):
+    faults = "--env-kwargs faults=['first','nan','exit','reward'] --env-kwargs to={folder}"
+    done = train(one_mpi, tmp_path, f"--env fragile:Fragile --simulators 1 --max-env-restarts 3 {faults}")
+    assert done.returncode == 1 and "used up --max-env-restarts 3" in done.stderr, done.stderr
+    for rank in (0, 1):
+        with h5py.File(tmp_path / f"rank-0000{rank}.h5") as file:
+            assert (file["events"]["kind"] == b"env_restart").sum() == 3 * rank
+        assert (tmp_path / "simulators" / f"0000{rank}").is_dir()
+        assert list((tmp_path / "checkpoints" / f"rank-0000{rank}").iterdir())
+
+
+@pytest.mark.parametrize("env", ["Fragile --env-kwargs faults=['nan']", "Shifts --action-masks"])
+def test_a_simulator_on_several_ranks_may_restart_or_have_agents(one_mpi, tmp_path, env):
+    done = train(one_mpi, tmp_path, f"--env fragile:{env} --simulators 2 --max-env-restarts 1 --ranks-per-simulator 2")
+    assert done.returncode == 0 and ("restart 1 of 1" in done.stderr) == ("nan" in env), done.stderr
 
 
 def test_what_no_restart_helps_ends_the_run(monkeypatch):
