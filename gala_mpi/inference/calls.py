@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -74,9 +75,15 @@ def _name(setting: str, code: object) -> str:
 
 
 def _keyword(name: str, value: object) -> str:
-    with contextlib.suppress(ValueError):
-        if value_of(repr(value)) == value:
-            return f"{name}={value!r}"
+    if isinstance(value, np.generic):
+        value = value.item()
+    elif isinstance(value, os.PathLike):
+        value = os.fsdecode(value)
+    # Only Python has tuples, and only JSON has infinity.
+    for spell in (repr, json.dumps):
+        with contextlib.suppress(ValueError, TypeError):
+            if value_of(text := spell(value)) == value:
+                return f"{name}={text}"
     raise ConfigError.because("env_kwargs", f"{name} is not a Python literal; pass it within a factory, as env=")
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import shlex
+import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
@@ -14,10 +16,12 @@ from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.storage.run_folder import run_id_of, saved_config
 from gala_mpi.storage.spaces_file import read_spaces
+from gala_mpi.user_code import provided
 
 RUN = "RUN"
 # Callables that a run got from Python, and that another process cannot import by their stored names.
 ANONYMOUS = re.compile(r"^(__main__|functools):|:.*[<#]")
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -68,7 +72,7 @@ def configuration(options: RunOptions, *, keywords: bool = False, environment: b
     config = stored_config(options.run)
     trained, network = config.environment, config.policy.network
     if options.network not in (None, network):
-        if not (ANONYMOUS.search(network) and ":" in str(options.network)):
+        if not _stands_for(str(options.network), network):
             raise ConfigError("network", options.network, f"{network}, by which the run was trained")
         config = replace(config, policy=replace(config.policy, network=str(options.network)))
     if not environment:
@@ -78,11 +82,33 @@ def configuration(options: RunOptions, *, keywords: bool = False, environment: b
     named |= set() if environment else {"--env"}
     if unasked := [(option, value) for option, value in config.code if option not in named]:
         raise ConfigError.because(RUN, f"{options.run} uses your own code; {_remedy(unasked, keywords)}")
-    given = config.environment.wrapper
-    # Any wrapper may stand in the place of an anonymous one.
-    renamed = [new if ANONYMOUS.search(old) else old for old, new in zip(trained.wrapper, given, strict=False)]
-    config.environment.require_wrappers((*renamed, *trained.wrapper[len(given) :]))
+    config.environment.require_wrappers(_renamed(trained.wrapper, config.environment.wrapper))
     return config
+
+
+def _stands_for(given: str, stored: str) -> bool:
+    """Whether the caller's name may mean the code that the run has stored under another. Imports nothing."""
+    if given == stored or ":" not in given or ":" not in stored:
+        return given == stored
+    module, _, name = stored.partition(":")
+    if ANONYMOUS.search(stored):
+        return True
+    if (code := provided(given)) is not None:
+        return given.endswith(f":{name}") or getattr(sys.modules.get(module), "__dict__", {}).get(name) is code
+    # A package offers the names of its modules.
+    return given.endswith(f":{name}") and module.startswith(f"{given.partition(':')[0]}.")
+
+
+def _renamed(trained: tuple[str, ...], given: tuple[str, ...]) -> tuple[str, ...]:
+    """The run's wrappers, by the names that the caller has for them."""
+    free, found = [name for name in given if name not in trained], []
+    for old in trained:
+        fitting = [new for new in free if old not in given and _stands_for(new, old)]
+        namesakes = [new for new in fitting if new.partition(":")[2] == old.partition(":")[2]]
+        found.append((namesakes or fitting or [old])[0])
+        if fitting:
+            free.remove(found[-1])
+    return tuple(found)
 
 
 def _environment(options: RunOptions, trained: EnvironmentConfig) -> EnvironmentConfig:
@@ -92,7 +118,9 @@ def _environment(options: RunOptions, trained: EnvironmentConfig) -> Environment
         from gala_mpi.learning.envs.atari_ids import current_id
 
         env = current_id(env) or env
-    same = env == trained.env or (":" in env and ANONYMOUS.search(trained.env))
+    same = _stands_for(env, trained.env)
+    if not same and provided(env) and trained.env_kwargs and not options.env_kwargs:
+        log.warning("%s is not the run's %s, so it does not get %s", env, trained.env, " ".join(trained.env_kwargs))
     arguments = (*(trained.env_kwargs if same else ()), *options.env_kwargs)
     return replace(
         trained,

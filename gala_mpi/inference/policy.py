@@ -26,6 +26,7 @@ from gala_mpi.learning.policies.frames import normalise_frames, pixels_of
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import Policy, drawn_by, make_policy
 from gala_mpi.learning.policies.normalisation import NormalisedInputs
+from gala_mpi.learning.policies.player import GAMES
 from gala_mpi.learning.policies.user_module import is_user_module
 from gala_mpi.storage.checkpoint import ranks_with_checkpoints
 from gala_mpi.storage.spaces_file import SPACES_FILE, read_description
@@ -40,7 +41,7 @@ def site_of(run: Path, config: TrainConfig, seed: int, before: int = 0) -> Site:
 
     The run may still be training and evaluating, so their indices follow all of its own.
     """
-    taken = 2 * (max(ranks_with_checkpoints(run), default=0) + 1) * config.environment.simulators
+    taken = (max(ranks_with_checkpoints(run), default=0) + 1) * (config.environment.simulators + GAMES)
     first_seed = int(np.random.SeedSequence(seed, spawn_key=SPAWN_KEY).generate_state(1)[0]) >> 2
     return Site(first=taken + before, seed=first_seed + before, evaluation=True)
 

@@ -142,6 +142,18 @@ def test_only_code_that_the_caller_names_is_run(scripted, tmp_path, monkeypatch)
     assert not {"unnamed", "mpi4py.MPI"} & set(sys.modules)
 
 
+def test_wrappers_are_recognised_under_other_names_but_not_in_another_order(scripted, tmp_path):
+    path = shutil.copytree(scripted, tmp_path / "run") / "config.toml"
+    stored = 'wrapper = ["gymnasium.wrappers:FlattenObservation", "__main__:<lambda>"]'
+    path.write_text(path.read_text().replace("wrapper = []", stored))
+    both = [gymnasium.wrappers.FlattenObservation, lambda env: gymnasium.wrappers.ClipReward(env, 1, 2)]
+    given = {"env": pendulum, "network": network, "episodes": 1, "env_kwargs": {"g": np.float32(2)}}
+    assert gala_mpi.evaluate(path.parent, wrapper=both, **given).returns == [10]
+    for wrappers, said in [(both[::-1], "out of order"), (both[0], "missing")]:
+        with pytest.raises(ConfigError, match=said):
+            gala_mpi.evaluate(path.parent, wrapper=wrappers, **given)
+
+
 def test_the_process_is_left_as_it_was(scripted):
     def state():
         generators = random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()  # noqa: NPY002
