@@ -71,7 +71,7 @@ class Arena:
             before_step()
             return contextlib.nullcontext()
 
-        named = {name.removeprefix(PARAMETERS): tensor for name, tensor in tensors.items()}
+        named = {name.removeprefix(PARAMETERS): one for name, one in tensors.items() if name.startswith(PARAMETERS)}
         simulators, learned = self._simulators, Learned("the policy", 0, named, tensors.get(MOMENTS, NONE))
         policy = make_again(self._config, simulators.observations, simulators.actions, learned)
         episodes = []

@@ -176,7 +176,7 @@ def callables_again():
     assert train(ELSEWHERE["env"], resume=first, total_steps=320, **code).total_steps == 320
     policy = gala_mpi.load_policy(first, network=code["network"])
     assert policy.predict(np.zeros(4, np.float32))[0] in (0, 1)
-    assert gala_mpi.evaluate(first, ELSEWHERE["env"], episodes=2, **code).mean > 5
+    assert gala_mpi.evaluate(first, ELSEWHERE["env"], episodes=2, **code).mean_return > 5
 
 
 ELSEWHERE = {"env": lambda: cartpole()}
@@ -191,7 +191,7 @@ def evaluation():
     assert [score.total_steps for score in result.evaluations] == [96, 192, 256]
     means = [score.mean_return for score in result.evaluations]
     assert table(result, "evaluations")["mean_return"] == approx(means)
-    assert gala_mpi.evaluate(result, noisy, policy="best", episodes=3).mean == approx(max(means))
+    assert gala_mpi.evaluate(result, noisy, policy="best", episodes=3).mean_return == approx(max(means))
     reached = small(cartpole, eval_every=64, eval_episodes=1, stop_at_return=5, total_steps=ENDLESS)
     assert reached.total_steps == 64 and "evaluation return" in reached.stopped
     reached = small(cartpole, stop_at_return=10, total_steps=ENDLESS)
@@ -254,7 +254,7 @@ def evaluation_holds_nobody_up():
     result = small(make, exchange="allreduce", eval_every=64, total_steps=640, callbacks=going_on)
     assert (result.evaluations[0].total_steps, result.evaluations[-1].total_steps) == (64, 640)
     [best] = result.folder.glob(f"checkpoints/*/{BEST}")
-    played = gala_mpi.evaluate(result, make, policy="best", episodes=10).mean
+    played = gala_mpi.evaluate(result, make, policy="best", episodes=10).mean_return
     assert read(best, 10**8).facts.best_return == max(one.mean_return for one in result.evaluations) == approx(played)
 
 
