@@ -38,34 +38,7 @@ from simulation import FREE, Cluster, Outcome, Straggling, allreduce, gossip
 from gala_mpi.gossip.topology import make_topology
 
 EXCHANGES = ("none", "gossip", "allreduce")
-# The last rank spins; pauses are drawn by every rank.
-HELD_UP = """
-import random, sys, time
-from gala_mpi.commands import cli
-from gala_mpi.train import agent
-from mpi4py import MPI
-factor, pause_s, pause_share = map(float, sys.argv[1:4])
-last = MPI.COMM_WORLD.rank == MPI.COMM_WORLD.size - 1
-rng = random.Random(MPI.COMM_WORLD.rank)
-train = agent.Agent.train
-def held_up(self, stop):
-    # Time spent computing, without the exchange and its waits.
-    def computing_s():
-        return time.perf_counter() - self._stopwatch.seconds["exchange"]
-    begin = computing_s()
-    def hold_up(update):
-        nonlocal begin
-        if last and factor > 1:
-            end = time.perf_counter() + (factor - 1) * (computing_s() - begin)
-            while time.perf_counter() < end:
-                pass
-        if rng.random() < pause_share:
-            time.sleep(rng.expovariate(1 / pause_s))
-        begin = computing_s()
-    return train(self, stop, on_update=hold_up)
-agent.Agent.train = held_up
-sys.exit(cli.train(sys.argv[4:]))
-"""
+RANK_PROGRAM = str(Path(__file__).with_name("held_up_rank.py"))
 SIMULATED_UPDATES = 400
 
 
@@ -94,15 +67,15 @@ class Run:
         return float(np.median([min(rank[update] for rank in own) for update in common]))
 
 
-def run(ranks: int, exchange: str, held_up: Straggling, args: argparse.Namespace, *more: str) -> Run:
+def run(ranks: int, exchange: str, held_up: Straggling, args: argparse.Namespace, **more: str) -> Run:
     """One run, measured."""
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch) / "run"
-        command = [launcher(), "-n", str(ranks), sys.executable, "-c", HELD_UP]
+        command = [launcher(), "-n", str(ranks), sys.executable, "-m", "mpi4py", RANK_PROGRAM]
         command += [str(held_up.factor), str(held_up.pause_s), str(held_up.pause_share)]
-        command += ["--env", args.env, "--exchange", exchange, "--device", "cpu", "--total-steps", "1_000_000_000"]
-        command += ["--preset", "gala-atari"]
-        command += ["--time-limit-s", str(args.seconds), "--record-every", "1", "--out", str(folder), *more]
+        settings = {"env": args.env, "preset": "gala-atari", "exchange": exchange, "device": "cpu", "out": str(folder)}
+        settings |= {"total_steps": 10**9, "time_limit_s": args.seconds, "record_every": 1}
+        command.append(json.dumps(settings | more))
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=args.seconds + 60 * (5 + ranks))
         return Run(*map(list, zip(*(read(folder / f"rank-{r:05d}.h5") for r in range(ranks)), strict=True)))
 

@@ -418,7 +418,7 @@ def main() -> None:
     # One rank on each of two cores, the last runs of all.
     free = {
         "none": held_up.run(2, "none", FREE, args),
-        "background": held_up.run(2, "gossip", FREE, args, "--delivery", "background"),
+        "background": held_up.run(2, "gossip", FREE, args, delivery="background"),
     }
     begun, simulated = simulate(free, cost, args)
     write(args, {"checked": found, "costs": asdict(cost), "simulated_from": begun, "simulated": simulated})

@@ -3,7 +3,7 @@
     python benchmarks/speed/startup.py --out benchmarks/results/startup.json
 
 For each number of ranks: seconds from the start of mpirun to the first update of the first and of the last rank; a
-rank's mean time for its imports, and for making its simulators; and once all ranks train, their memory: resident, and
+rank's mean time for its imports, and for the rest of its set-up; and once all ranks train, their memory: resident, and
 with what ranks share divided among them (Rss and Pss of smaps_rollup).
 
 Needs mpirun of the environment that runs it, beside its Python or on the PATH.
@@ -27,22 +27,24 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import h5py
 from harness.host import cpu_name, launcher
 
-# Every rank writes how long it took to import what it needs, and to make its simulators.
+# Every rank writes how long it took to import its libraries, and from there to the start of training.
 STARTED = """
-import json, sys, time
+import json, os, pathlib, sys, time
 begin = time.perf_counter()
-from gala_mpi.commands import cli
-from gala_mpi.train import agent
-imports_s = time.perf_counter() - begin
-make = agent.make_simulators
-def timed(*args):
-    begin = time.perf_counter()
-    made = make(*args)
-    with open(f"{sys.argv[1]}/{__import__('os').getpid()}.json", "w") as file:
-        json.dump({"imports_s": imports_s, "simulators_s": time.perf_counter() - begin}, file)
-    return made
-agent.make_simulators = timed
-sys.exit(cli.train(sys.argv[2:]))
+import gala_mpi, gymnasium, h5py, torch
+imported = time.perf_counter()
+notes, env, out = sys.argv[1:]
+class Timed(gala_mpi.Callback):
+    def on_start(self, state):
+        took = {"imports_s": imported - begin, "setup_s": time.perf_counter() - imported}
+        pathlib.Path(notes, f"{os.getpid()}.json").write_text(json.dumps(took))
+    def on_update(self, state):
+        if pathlib.Path(out, "measured").exists():
+            state.stop()
+gala_mpi.train(
+    env, preset="gala-atari", device="cpu", total_steps=10**9, record_every=1, flush_every_s=0.5, out=out,
+    callbacks=[Timed()],
+)
 """
 
 
@@ -57,9 +59,7 @@ def measure(ranks: int, args: argparse.Namespace) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as scratch:
         folder, notes = Path(scratch) / "run", Path(scratch) / "notes"
         notes.mkdir()
-        command = [launcher(), "-n", str(ranks), sys.executable, "-c", STARTED, str(notes)]
-        command += ["--env", args.env, "--device", "cpu", "--record-every", "1", "--flush-every-s", "0.5"]
-        command += ["--preset", "gala-atari", "--total-steps", "1_000_000_000", "--out", str(folder)]
+        command = [launcher(), "-n", str(ranks), sys.executable, "-c", STARTED, str(notes), args.env, str(folder)]
         began, deadline = time.time(), time.monotonic() + 120 + 30 * ranks
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
         try:
@@ -70,6 +70,8 @@ def measure(ranks: int, args: argparse.Namespace) -> dict[str, Any]:
             pids = [int(path.stem) for path in notes.iterdir()]
             used = [memory(pid) for pid in pids]
             own = [json.loads(path.read_text()) for path in notes.iterdir()]
+            (folder / "measured").touch()
+            process.wait(120)
         finally:
             process.terminate()
             process.wait(120)
@@ -77,7 +79,7 @@ def measure(ranks: int, args: argparse.Namespace) -> dict[str, Any]:
             "first_update_s": min(first) - began,
             "last_first_update_s": max(first) - began,
             "imports_s": [entry["imports_s"] for entry in own],
-            "simulators_s": [entry["simulators_s"] for entry in own],
+            "setup_s": [entry["setup_s"] for entry in own],
             "rss_kib": [entry["Rss"] for entry in used],
             "pss_kib": [entry["Pss"] for entry in used],
         }
@@ -105,13 +107,13 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="write the raw figures to this JSON file")
     args = parser.parse_args()
     cores, results = len(os.sched_getaffinity(0)), {}
-    print(f"{cores} cores\nranks  first update  all ranks   imports  simulators  resident   shared divided")
+    print(f"{cores} cores\nranks  first update  all ranks   imports      set-up  resident   shared divided")
     for ranks in args.ranks:
         found = results[str(ranks)] = measure(ranks, args)
-        mean = {name: sum(found[name]) / ranks for name in ("imports_s", "simulators_s", "rss_kib", "pss_kib")}
+        mean = {name: sum(found[name]) / ranks for name in ("imports_s", "setup_s", "rss_kib", "pss_kib")}
         print(
             f"{ranks:5d}  {found['first_update_s']:10.1f} s  {found['last_first_update_s']:7.1f} s  "
-            f"{mean['imports_s']:6.1f} s  {mean['simulators_s']:8.1f} s  {mean['rss_kib'] / 1024:5.0f} MiB  "
+            f"{mean['imports_s']:6.1f} s  {mean['setup_s']:8.1f} s  {mean['rss_kib'] / 1024:5.0f} MiB  "
             f"{mean['pss_kib'] / 1024:5.0f} MiB a rank",
             flush=True,
         )

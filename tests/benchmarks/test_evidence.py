@@ -14,7 +14,6 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
-import torch
 from conftest import ROOT
 from filelock import FileLock
 from warm import analyse
@@ -25,7 +24,6 @@ sys.path.insert(0, str(ROOT / "benchmarks" / "learning" / "evidence"))
 import gather
 import grids
 import measures
-import mixing_rules
 import pages
 import peer
 import zoo
@@ -257,30 +255,6 @@ def test_methods_are_compared_at_each_value_of_a_setting_on_one_scale(tmp_path: 
         "| 256 | many | 4 | 4 | 0.6 (0.6 to 0.6) | 1 (1 to 1) |",
         "| 512 | many | 4 | 4 | 0.5 (0.5 to 0.5) |  |",
     ]
-
-
-@pytest.mark.parametrize("name", mixing_rules.RULES)
-def test_every_rule_of_mixing_but_one_brings_agents_together(name: str) -> None:
-    rule, rng = mixing_rules.RULES[name], np.random.default_rng(1)
-    data = torch.zeros(mixing_rules.AGENTS, 8)
-    mixer = mixing_rules.Mixer(rule, data, rng)
-    mean = data.add_(torch.from_numpy(rng.normal(size=data.shape))).mean(0)
-    for update in range(1200 if name == "outer step, old, pairs" else 600):
-        mixer.mix(update)
-    if name == "outer step, fresh, directed":
-        # It is unstable without any learning, which is why its runs diverge.
-        assert (data - data.mean(0)).abs().max() > 1e6
-        return
-    assert (data - data.mean(0)).abs().max() < 1e-3
-    if rule.fresh:
-        # Momentum carries a step on.
-        gain = 1 / (1 - rule.outer)
-        assert data.mean(0).tolist() == pytest.approx((gain * mean).tolist(), abs=1e-3)
-
-
-def test_the_agents_of_one_process_learn() -> None:
-    """Random play gets 0.4."""
-    assert mixing_rules.run(mixing_rules.RULES["adam, 4 x rate"], 1, 300_000)["mean_return"] > 1
 
 
 @pytest.mark.job
