@@ -23,7 +23,10 @@ nav:
       - Your own environment: own-task.md
       - From stable-baselines3 or CleanRL: from-sb3.md
   - Guides:
-      - Environments and solvers: environments.md
+      - Python API: python.md
+      - Environments: environments.md
+      - Real simulators: simulators.md
+      - Solvers in C and Fortran: solvers.md
       - Networks: networks.md
       - Algorithms and scaling: algorithms.md
       - Evaluation and export: using-a-policy.md
