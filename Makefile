@@ -20,13 +20,17 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTHON ?= python3
 RANKS ?= 4
 DEMO_SECONDS ?= 45
-# Six at a time: many tests wait for ranks that are slow, silent or gone.
-PYTEST_ARGS ?= -n 6 --dist worksteal
+# More than there are cores: many tests wait for Slurm, or for ranks that are slow, silent or gone (tests/lanes.py).
+WORKERS = 4
+test-rest test-all: WORKERS = 8
+PYTEST_ARGS ?= -n $(WORKERS) --dist worksteal
 VENV := .venv
 BIN := $(VENV)/bin
 SECOND := .venv-openmpi
 MPIS := debian-mpich debian-openmpi intel
 PIP := -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt
+# uv installs the tools faster than pip, but does not read pip's configuration: make setup INSTALLER=uv
+INSTALLER ?= pip
 # pip would compile on one core, the packages' own tests included. Some packages ship files for other versions of Python.
 COMPILE := -W ignore -m compileall -qq -j 0 -x '/tests/' $(VENV)/lib || true
 PYTEST = $(BIN)/python -m pytest $(PYTEST_ARGS) --durations=20
@@ -56,7 +60,7 @@ test-all: setup
 
 # One at a time: each has ranks enough for the machine. T picks: make levels T=pendulum
 levels: $(VENV)/.dev
-	GALA_MPI_SECOND_ENV=none $(BIN)/python -m pytest -m level $(if $(T),-k "$(T)") --durations=0 -rA tests/levels
+	GALA_MPI_SECOND_ENV=none $(BIN)/python -m pytest -m level $(if $(T),-k "$(T)") --durations=0 -rA tests/levels tests/solver
 
 # Messages over every transport, MPI's end, and a run of each kind.
 OF_MPIS := tests/gossip/transport/test_mailbox.py tests/mpi/test_end.py \
@@ -86,7 +90,7 @@ check: style
 
 lint: style
 	$(BIN)/shellcheck -x -s bash jobs/*.sbatch jobs/*.pbs jobs/*.lsf jobs/*.sh tests/*.sh containers/bin/gala-mpi .ci/run \
-	  benchmarks/speed/gpu.sh benchmarks/speed/peers/setup.sh
+	  benchmarks/*/*.sh benchmarks/speed/peers/setup.sh
 	$(BIN)/hadolint containers/Dockerfile
 	$(BIN)/cmake -S . -B build/werror -DGALA_MPI_WERROR=ON -DPython_EXECUTABLE=$(CURDIR)/$(BIN)/python \
 	  --log-level=WARNING
@@ -120,7 +124,14 @@ $(VENV)/.demo: $(BIN)/python $(SOURCES)
 
 $(VENV)/.dev: $(BIN)/python $(SOURCES)
 	@test -e $@ && echo "updating $(VENV) and the C extension" || echo "setting up $(VENV): a few minutes the first time"
+ifeq ($(INSTALLER),uv)
+	@# pip's configuration decides which build of torch it is.
+	$(BIN)/python $(PIP) torch uv==0.13.15
+	$(BIN)/uv pip install --quiet --no-cache --python $(BIN)/python -c constraints.txt -e '.[mpich,dev]' || \
+	  $(BIN)/python $(PIP) -e '.[mpich,dev]'
+else
 	$(BIN)/python $(PIP) -e '.[mpich,dev]'
+endif
 	@$(BIN)/python $(COMPILE)
 	@touch $@ $(VENV)/.demo
 

@@ -15,20 +15,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from harness.launch import descendants
 
 TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 TREE_S = pytest.StashKey[float]()
 MACHINE_S = pytest.StashKey[tuple[float, float]]()
-
-
-def descendants(pid: int) -> list[int]:
-    """The processes that `pid` started, and theirs in turn."""
-    children: list[int] = []
-    with contextlib.suppress(OSError):  # it has ended meanwhile
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            with contextlib.suppress(OSError):
-                children += map(int, (thread / "children").read_text().split())
-    return children + [below for child in children for below in descendants(child)]
 
 
 def tree_s() -> float:

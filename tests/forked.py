@@ -35,7 +35,7 @@ from types import ModuleType
 from typing import Any
 
 import fork_client
-from fork_client import FORK, NUMBER
+from fork_client import NUMBER
 
 IMPORTED = ("torch", "gymnasium", "h5py", "tyro", "rich.console")
 # These need extras, which take long to import and which some tests hide.
@@ -77,14 +77,9 @@ def _wrap_environment(real: Path, made: Path, python: Sequence[str]) -> None:
     (made / "gala-mpi").chmod(0o755)
 
 
-def program_of(pid: int) -> int:
-    """The fork that a process has had made, or the process itself if it is no such one."""
-    name = Path(f"/proc/{pid}/comm").read_text().strip()
-    return int(name.removeprefix(FORK)) if name.startswith(FORK) else pid
-
-
 def serve(listener: socket.socket) -> list[str]:
     """Fork for each who asks, until the standard input ends. Returns in the forks alone: what to run."""
+    gc.disable()
     for name in IMPORTED:
         __import__(name)
     _import_package()
@@ -94,6 +89,7 @@ def serve(listener: socket.socket) -> list[str]:
     for finalizer in weakref.finalize._registry:
         finalizer.atexit = False
     gc.freeze()
+    gc.enable()
     libc = ctypes.CDLL(None)
     libc.on_exit(libc._exit, None)
     selector = selectors.DefaultSelector()
@@ -177,7 +173,9 @@ def _join(pid: int) -> None:
 
 def _become(request: dict[str, Any], received: Sequence[int]) -> list[str]:
     """Make this process what the one that asked for it is; what it is to run."""
-    os.setsid()
+    # Not a session of its own: Linux may schedule by session (autogroups), and a rank that yields while it waits
+    # then gives its core to no other.
+    os.setpgid(0, 0)
     os.chdir(request["folder"])
     os.sched_setaffinity(0, request["cores"])
     for number in request["ignored"]:

@@ -30,4 +30,4 @@ import gala_mpi._native as native
 assert native.__file__.startswith("$scratch"), native.__file__
 assert "__asan" in open(native.__file__, "rb").read().decode("latin-1"), "not the sanitized build"
 PY
-"$python" -S -W error -m pytest -q -p no:cacheprovider --rootdir "$scratch" test_native*.py
+PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 "$python" -S -W error -m pytest -q -p no:cacheprovider --rootdir "$scratch" test_native*.py

@@ -49,7 +49,7 @@ OTHERS = {
         "no-cache-dir",
     ),
     *("no-deps", "no-requeue", "ntasks-per-node", "nv", "output", "oversubscribe", "sdist", "sh", "shm-size", "signal"),
-    *("system-site-packages", "time", "version", "batch"),
+    *("system-site-packages", "time", "version", "batch", "build", "multi-prog", "solver-dir"),
 }
 COMMANDS = {
     "train": TrainConfig,
@@ -141,9 +141,12 @@ def strings_of_the_package() -> Iterator[str]:
                 yield node.value
 
 
+@functools.cache
 def defined_in(path: Path) -> set[str]:
     """What a source file defines or uses as a key; words of comments, docstrings and messages do not count."""
     text = path.read_text("utf-8")
+    if path.suffix == ".h":
+        return set(re.findall(r"\w+", re.sub(r"(?s)/\*.*?\*/", "", text)))
     if path.suffix != ".py":
         code = re.sub(r"(?m)(^|\s)#.*", "", text)
         return {*re.findall(r"\$\{?(\w+)", code), *re.findall(r"(?m)^(\w+)\(\)", code)}
@@ -178,9 +181,13 @@ def test_a_name_that_is_only_mentioned_is_not_defined(name: str, source: str, tm
 def test_every_variable_is_read() -> None:
     found = [(page, name) for page in PAGES for name in re.findall(r"\bGALA_MPI_\w+", page.read_text("utf-8"))]
     assert len(found) > 10
-    product = defined_under("gala_mpi/**/*.py", "jobs/*", "containers/bin/*")
+    product = defined_under("gala_mpi/**/*.py", "gala_mpi/solver/*.h", "jobs/*", "containers/bin/*")
     for page, name in found:
-        known = defined_under("tests/**/*.py", ".ci/run") if page.name == "developing.md" else product
+        known = (
+            defined_under("tests/**/*.py", "benchmarks/harness/*.py", ".ci/run")
+            if page.name == "developing.md"
+            else product
+        )
         assert name in known, f"{page} names {name}, which nothing reads"
 
 
@@ -216,6 +223,7 @@ def test_every_topology_is_in_the_tables(file: str, row: str) -> None:
 
 def test_every_column_that_measures_something_has_a_word_in_reading() -> None:
     names_and_times = {"time_s", "update", "agent_steps", "env_index", "rank", "sketch", "kind", "text", "device"}
+    names_and_times |= {"name", "episode"}
     silent = {column.name for table in TABLES for column in table.columns} - READING.keys() - names_and_times
     assert not silent, f"gala_mpi/storage/schema.py: columns without a word in READING: {silent}"
     half = [name for name, text in READING.items() if "Bad: " not in text and not text.startswith("as `")]
@@ -266,11 +274,13 @@ DESCRIBES = {
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
     "fault-tolerance.md": ("gala_mpi/learning/algorithms/interleaved.py",),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
+    "solvers.md": ("gala_mpi/solver/*.h",),
     "troubleshooting.md": ("jobs/*.sh",),
-    "using-a-policy.md": ("gala_mpi/eval/*.py", "gala_mpi/export/*.py"),
+    "using-a-policy.md": ("gala_mpi/commands/eval/*.py", "gala_mpi/commands/export/*.py", "gala_mpi/inference/*.py"),
 }
 # Names that Gymnasium, the schedulers and EasyBuild define.
 FOREIGN = {"render_mode", "rgb_array", "reward_threshold", "slurm_job_id", "cray_shasta", "pbs_tmrsh", "exts_list"}
+FOREIGN |= {"is_success"}
 
 
 # The names in from-sb3.md are those of other libraries.

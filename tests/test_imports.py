@@ -20,6 +20,7 @@ GROUND = {
     "errors",
     "exit_codes",
     "files",
+    "formats",
     "output",
     "stopwatch",
     "text_files",
@@ -49,7 +50,7 @@ OFFERED = {"config": "config.sections", "gossip.topology": "gossip.topology.topo
 # The doctor's examination asks the library for its version and its thread level; the benchmark times MPI's all-reduce.
 MAY_IMPORT_MPI = {"mpi.window", "gossip.exchange", "commands.job", "doctor.examination", "commands.bench.exchange_cost"}
 # Gymnasium copies what environments are made with: a communicator too.
-MAY_IMPORT_MPI |= {"train.solver_ranks"}
+MAY_IMPORT_MPI |= {"train.solver_ranks", "train.solver_launch"}
 
 
 @cache
@@ -144,7 +145,8 @@ def test_what_is_imported_from_the_package_is_there() -> None:
     ]
     assert len(paths) > 60
     for path in paths:
-        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+        text = path.read_text("utf-8")
+        for node in ast.walk(ast.parse(text)) if "from gala_mpi import" in text else ():
             if isinstance(node, ast.ImportFrom) and node.module == "gala_mpi":
                 assert {alias.name for alias in node.names} <= names, path
 

@@ -15,3 +15,4 @@ for name in COMMANDS:
 with tempfile.TemporaryDirectory() as folder, drawing(Path(folder) / "first.png"):
     pass
 gc.freeze()
+gc.set_threshold(50_000)

@@ -133,9 +133,10 @@ def rank_process(launcher: int, rank: int) -> int:
 def descendants(pid: int) -> list[int]:
     """The processes that `pid` started, and theirs in turn."""
     children: list[int] = []
-    for path in Path("/proc").glob(f"{pid}/task/*/children"):
-        with contextlib.suppress(OSError):  # it has ended meanwhile
-            children += map(int, path.read_text().split())
+    with contextlib.suppress(OSError):  # it has ended meanwhile
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with contextlib.suppress(OSError):
+                children += map(int, (thread / "children").read_text().split())
     return children + [below for child in children for below in descendants(child)]
 
 

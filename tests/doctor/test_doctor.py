@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster
 from conftest import ROOT, Mpi, clean_environment, finish
+from harness.cluster import Cluster
 from rights import without_rights
 
 from gala_mpi.doctor.findings import FAIL, OK, WARN
@@ -144,7 +144,7 @@ def test_ranks_bound_to_one_core_fail(mpich: Mpi, tmp_path: Path) -> None:
     assert finding["status"] == FAIL and finding["ranks"] == [0, 1] and "-bind-to core" in finding["fix"]
     # Training goes on with a warning.
     train = ("-m", "gala_mpi", "train", "--preset", "cartpole", "--total-steps", "1", "--out", str(tmp_path / "run"))
-    command = ["taskset", "-c", core, *mpich.command(2, *train)]
+    command = ["taskset", "-c", core, *mpich.command(2, *train, forked=True)]
     done = subprocess.run(
         command, env=clean_environment(), cwd=tmp_path, capture_output=True, text=True, timeout=360, check=False
     )

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from cluster import NAMESPACES, Cluster
 from conftest import PATIENCE, ROOT, ROUND_TRIPS_S, Mpi, finish, round_trips, told
+from harness.cluster import NAMESPACES, Cluster
 
 PROGRAMS = Path(__file__).parent / "programs"
 TRANSFER = str(PROGRAMS / "cluster_transfer.py")
@@ -139,21 +139,21 @@ def test_a_hang_on_the_cluster_is_a_failure_and_leaves_no_process(cluster: Clust
     everything = [pid for host in cluster.hosts for pid in cluster.pids(host)]
     # Where the launcher's end can no longer be heard.
     cluster.cut(cluster.hosts[1])
-    with pytest.raises(pytest.fail.Exception, match="no end after"):
+    with pytest.raises(TimeoutError, match="no end after"):
         finish(process, 1)
     wait_for(lambda: not any(map(runs, everything)))
 
 
 def test_a_dead_session_leaves_nothing_behind_and_a_living_one_is_left_alone(cluster: Cluster) -> None:
     program = (
-        "import subprocess, sys, time; sys.path.insert(0, sys.argv[1]); from cluster import Cluster\n"
+        "import subprocess, sys, time; sys.path.insert(0, sys.argv[1]); from harness.cluster import Cluster\n"
         "cluster = Cluster().__enter__()\n"
         "args = ['ip', 'netns', 'exec', f'{cluster._prefix}-node0', 'sleep', '60']\n"
         "child = subprocess.Popen(args, stdout=subprocess.DEVNULL)\n"
         "while cluster.pids('node0') != [child.pid]: time.sleep(0.01)\n"
         "print(child.pid, flush=True); time.sleep(60)"
     )
-    folder = str(ROOT / "tests")
+    folder = str(ROOT / "benchmarks")
     with subprocess.Popen([sys.executable, "-c", program, folder], stdout=subprocess.PIPE, text=True) as session:
         try:
             child = int(session.stdout.readline())

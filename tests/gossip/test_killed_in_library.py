@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from cluster import Cluster
 from conftest import Mpi
+from harness.cluster import Cluster
 
 PROGRAM = ("-m", "mpi4py", str(Path(__file__).parent / "programs" / "killed_in_library.py"))
 

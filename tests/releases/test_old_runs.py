@@ -39,7 +39,9 @@ NEWER = r"written by a newer gala-mpi \(format 99; this version reads up to \d\)
 
 def unpack(commit, folder):
     with tarfile.open(Path(__file__).with_name(f"{commit}.tar.xz")) as tar:
-        tar.extractall(folder / commit, filter="data")
+        # Python has such filters from 3.11.4.
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)
+        tar.extractall(folder / commit)
     return folder / commit / "run"
 
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import Cluster
 from conftest import Mpi
+from harness.cluster import Cluster
 
 from gala_mpi.doctor.placement import cores_of_node
 

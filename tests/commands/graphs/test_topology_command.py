@@ -155,7 +155,7 @@ def test_a_missing_matplotlib_is_named_with_its_remedy(monkeypatch: pytest.Monke
             "import gala_mpi.commands.cli as c; c.topology(['torus', '--size', '4'])",
             "torch mpi4py.MPI networkx matplotlib",
         ),
-        ("import gala_mpi.train.agent", "networkx matplotlib gala_mpi.commands.graphs.measures"),
+        ("import gala_mpi.train.shutdown", "networkx matplotlib gala_mpi.commands.graphs.measures"),
     ],
     ids=["the command", "training"],
 )

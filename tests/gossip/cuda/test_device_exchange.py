@@ -10,8 +10,8 @@ from pathlib import Path
 
 import h5py
 import pytest
-from cluster import Cluster
 from conftest import Mpi, told
+from harness.cluster import Cluster
 
 PROGRAMS = Path(__file__).parents[1] / "programs"
 STRESS = str(PROGRAMS / "stress_device.py")

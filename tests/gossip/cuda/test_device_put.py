@@ -7,8 +7,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from cluster import Cluster
 from conftest import Mpi, told
+from harness.cluster import Cluster
 from test_device_exchange import GOSSIP, ON_DEVICE, STRESS
 
 from gala_mpi.gossip.cuda.put_probe import NOT_TRIED, SETTINGS, VARIABLE, doubt_of

@@ -19,9 +19,9 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from cluster import Cluster
 from conftest import ROOT, Mpi, finish, kill, rank_process, wait_while_running
-from forked import program_of
+from harness.cluster import Cluster
+from harness.launch import program_of
 from test_cli import has_rows
 from test_training import rows
 

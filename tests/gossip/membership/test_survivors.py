@@ -7,8 +7,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from cluster import Cluster
 from conftest import Mpi
+from harness.cluster import Cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 
 import pytest
-from cluster import UCX_OVER_TCP
 from conftest import ROUND_TRIPS_S, Mpi, round_trips, told
+from harness.cluster import UCX_OVER_TCP
 
 pytestmark = round_trips
 PROGRAMS = Path(__file__).parents[1] / "programs"
