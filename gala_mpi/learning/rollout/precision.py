@@ -11,6 +11,7 @@ from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import make_passes
 from gala_mpi.learning.rollout.recomputation import Recomputation
+from gala_mpi.learning.rollout.sparse import has_sparse_body
 from gala_mpi.learning.rollout.tape import Tape
 
 # Of a trial: A2C's usual rollout. PPO's minibatches are mostly larger, so for PPO the trial is an estimate.
@@ -30,22 +31,31 @@ def speed_of_bfloat16(policy: Policy, observations: torch.Tensor, *, several: bo
     is as for a `Collector`. The time is that of this thread, so other programs on its core count for little.
     """
     FlatParameters(policy)
+    shown = _moving(observations) if has_sparse_body(policy) else [observations] * (STEPS + 1)
     try:
         ways = [make_passes(policy, STEPS, observations, one, several=several) for one in FORMATS]
-        return _ratio(ways, observations)
+        return _ratio(ways, shown)
     except RuntimeError:
         # A user's network may need what torch lacks in bfloat16. Any other error comes again with the first rollout.
         return 0.0
 
 
-def _ratio(ways: Sequence[Tape | Recomputation], observations: torch.Tensor) -> float:
+def _moving(like: torch.Tensor) -> list[torch.Tensor]:
+    """Stacks of frames for each step, in which 1 pixel of 36 changes. Blank ones would cost the sparse path nothing."""
+    shown = [torch.full_like(like, 100) for _ in range(STEPS + 1)]
+    for step, stacks in enumerate(shown):
+        stacks[..., : like.shape[-2] // 2 : 3, : like.shape[-1] // 2 : 3] = step
+    return shown
+
+
+def _ratio(ways: Sequence[Tape | Recomputation], shown: Sequence[torch.Tensor]) -> float:
     """The best time of the first way over that of the second."""
     best_s = [float("inf")] * 2
     for trial in range(TRIALS):
         for index, passes in enumerate(ways):
             began_s = time.thread_time()
             passes.begin()
-            for step in range(STEPS + 1):
+            for step, observations in enumerate(shown):
                 passes.forward(step, observations)
             outputs, values = passes.replay()
             (outputs.sum() + values.sum()).backward()  # type: ignore[no-untyped-call]

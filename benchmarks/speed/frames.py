@@ -1,0 +1,118 @@
+"""python benchmarks/speed/frames.py Pong Breakout Qbert BeamRider
+
+CPU time on one thread under random play, as a line of JSON for each game. The contenders take turns.
+
+emulator_us  a step of the bare emulator, ALE's vector environment, gala-mpi's, and EnvPool if it is installed
+network_ms   the passes of one A2C update of 16 simulators, with an untrained gala-cnn: sparse, and by torch
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import importlib.util
+import json
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+from unittest import mock
+
+import gymnasium
+import numpy as np
+import torch
+
+from gala_mpi.config import EnvironmentConfig, PolicyConfig
+from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.learning.envs.atari import make_atari, make_emulators
+from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.policies.frames import normalise_frames
+from gala_mpi.learning.policies.networks import drawn_by, make_policy
+from gala_mpi.learning.rollout.sparse import SparseBody, changed_share
+from gala_mpi.learning.rollout.tape import Tape
+
+EMULATORS, TURNS, STEPS_A_TURN = 4, 8, 20
+SIMULATORS, STEPS = 16, 5
+
+
+def median_s(ways: Mapping[str, Callable[[], object]]) -> dict[str, float]:
+    """The median CPU seconds of each call."""
+    spent: dict[str, list[float]] = {name: [] for name in ways}
+    for _ in range(TURNS):
+        for name, way in ways.items():
+            began = time.process_time()
+            way()
+            spent[name].append(time.process_time() - began)
+    return {name: float(np.median(times)) for name, times in spent.items()}
+
+
+def emulator_us(config: EnvironmentConfig, simulators: Simulators, stacks: list[Any]) -> dict[str, int]:
+    """Microseconds a step. The observations of `simulators` are appended to `stacks`."""
+    own, vector, rng = simulators.groups[0], make_emulators(config, 1), np.random.default_rng(0)
+    own.reset(seed=1)
+    vector.reset(seed=1)
+    ale = gymnasium.make(config.env).get_wrapper_attr("ale")
+    action_set = ale.getMinimalActionSet()
+
+    def bare(actions: Any) -> None:
+        for action in actions.repeat(config.frame_skip):
+            ale.act(action_set[action])
+            if ale.game_over():
+                ale.reset_game()
+
+    def play(step: Callable[[Any], object]) -> None:
+        for actions in rng.integers(len(action_set), size=(STEPS_A_TURN, EMULATORS)):
+            step(actions)
+
+    ways = {"bare": bare, "ale": vector.step, "gala-mpi": lambda actions: stacks.append(own.step(actions)[0])}
+    if importlib.util.find_spec("envpool"):
+        make = importlib.import_module("envpool").make_gymnasium
+        pool = make(config.env.removeprefix("ALE/"), num_envs=EMULATORS, num_threads=1)
+        pool.reset()
+        ways["envpool"] = pool.step
+    spent = median_s({name: partial(play, step) for name, step in ways.items()})
+    return {name: round(1e6 * seconds / (STEPS_A_TURN * EMULATORS)) for name, seconds in spent.items()}
+
+
+def network_ms(simulators: Simulators, shown: torch.Tensor) -> dict[str, float]:
+    """Milliseconds for the passes over observations (STEPS + 1, SIMULATORS, 4, 84, 84)."""
+    policy = make_policy(PolicyConfig(), simulators.observations, simulators.actions, drawn_by(1))
+    normalise_frames(policy, simulators.observations, np.zeros((3, 84 * 84)))
+    policy.inputs.observe(list(shown))
+    # With biases of 0 the background would leave every unit inactive, which flatters the sparse path.
+    data = FlatParameters(policy).data
+    data.add_(torch.randn(len(data), generator=drawn_by(2)), alpha=0.003)
+    tape = Tape(policy, STEPS, SIMULATORS)
+
+    def passes(sparse: bool) -> None:
+        with mock.patch.object(SparseBody, "suits", lambda *_: sparse):
+            for step, observations in enumerate(shown):
+                tape.forward(step, observations)
+        torch.autograd.backward([part.sum() for part in tape.replay()])
+
+    spent = median_s({"sparse": partial(passes, True), "torch": partial(passes, False)})
+    return {name: round(1e3 * seconds, 1) for name, seconds in spent.items()}
+
+
+def measure(game: str) -> dict[str, object]:
+    """All figures of a game."""
+    config = EnvironmentConfig(env=f"ALE/{game}-v5", simulators=EMULATORS)
+    simulators = make_atari(config, 1)
+    stacks: list[Any] = []
+    emulator = emulator_us(config, simulators, stacks)
+    # Stretches far apart stand for simulators at different points of their episodes.
+    shown = np.concatenate(
+        [part[-STEPS - 1 :] for part in np.split(np.stack(stacks), SIMULATORS // EMULATORS)[::-1]], 1
+    )
+    network = network_ms(simulators, torch.from_numpy(shown))
+    simulators.close()
+    share = round(changed_share(shown[0], STEPS), 3)
+    return {"game": game, "changed_share": share, "emulator_us": emulator, "network_ms": network}
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(usage=__doc__)
+    parser.add_argument("games", nargs="+")
+    torch.set_num_threads(1)
+    for name in parser.parse_args().games:
+        print(json.dumps(measure(name)), flush=True)
