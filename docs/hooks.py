@@ -54,7 +54,7 @@ def configuration() -> Iterator[str]:
     """All settings of all commands."""
     yield "# Configuration"
     yield ""
-    yield "This page is generated from the fields in `gala_mpi/config/sections.py` and the other commands' options."
+    yield "This page is generated from the fields in `gala_mpi/config/` and the other commands' options."
     yield "A preset is a TOML file with a section for each heading of `train`. Its names have `_` in place of `-`."
     yield "The command line overrides the preset. Each run saves the settings that it used in its `config.toml`."
     yield ""

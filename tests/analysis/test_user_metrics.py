@@ -1,6 +1,7 @@
 """Info keys, evaluations, scalars and restarts, from `Metrics` to each output, in a run that began with schema 1."""
 
 import math
+from dataclasses import replace
 from types import SimpleNamespace
 
 import h5py
@@ -97,6 +98,9 @@ def test_the_report_has_them_as_text_and_counts_every_restart(folder):
     assert shown.count('data-spec="metric-') == 5 and "</script><i>" not in shown
     assert "é, last training episodes</th><td>21<" in shown and "<td>a late warning" in shown
     assert "evaluation return, best</th><td>\N{MINUS SIGN}15<" in shown
+    for end_s, head in ((19.9, "It finished"), (30.0, "It finished early")):
+        stop = pd.DataFrame({"kind": ["stopped"], "end_s": end_s})
+        assert verdicts.ended(replace(found, events=stop, end=found.end | {"code": 0})).head == head
 
 
 def test_other_tools_get_them(folder, tmp_path):

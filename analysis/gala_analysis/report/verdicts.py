@@ -257,7 +257,9 @@ def ended(found: Findings) -> Verdict:
         more = f"{last} It was probably killed; gala-mpi status checks that."
         return Verdict("bad", "It did not exit cleanly", more)
     code = end.get("code")
-    if code == 0 and end.get("early") is True:
+    resumed, stops = found.run.segments[-1].resumed, found.events[found.events["kind"] == "stopped"]
+    # A stop that was resumed from lies before its checkpoint.
+    if code == 0 and (stops["end_s"] > (resumed["time_s"] if resumed else 0)).any():
         return Verdict("good", "It finished early", f"A callback or --stop-at-return ended it. {last}")
     tone, head = (
         ENDS.get(code, ("look", f"It ended with exit code {code}")) if code is not None else ("good", "It ended")
