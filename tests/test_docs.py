@@ -72,6 +72,7 @@ def options_of(command: str) -> set[str]:
     return names | {alias.replace("_", "-") for name in names for alias in ALIASES.get(name.replace("-", "_"), ())}
 
 
+@functools.cache
 def analysis_options(command: str) -> set[str]:
     """The flags in the usage line of one subcommand of gala-mpi-analysis."""
     with contextlib.redirect_stdout(io.StringIO()) as printed, pytest.raises(SystemExit):
@@ -79,6 +80,7 @@ def analysis_options(command: str) -> set[str]:
     return set(re.findall(r"--([a-z-]+)", printed.getvalue().partition("\n\n")[0]))
 
 
+@functools.cache
 def options_in(*files: Path) -> set[str]:
     """Those that scripts take."""
     return {name for path in files for name in re.findall(r'"--([a-z-]+)"', path.read_text("utf-8"))}
@@ -97,8 +99,8 @@ def commands_on(page: Path) -> Iterator[tuple[str, str]]:
 def test_every_option_exists(page: Path) -> None:
     known = set().union(OTHERS, *map(options_of, COMMANDS))
     known |= options_in(*(ROOT / "analysis").rglob("*.py"))
-    # A benchmark's flag counts only on a page that names the benchmark.
-    for script in re.findall(r"(benchmarks/[\w/]+)\.(?:py|sh)", page.read_text("utf-8")):
+    # A script's flag counts only on a page that names the script.
+    for script in re.findall(r"((?:benchmarks|examples)/[\w/]+)\.(?:py|sh)", page.read_text("utf-8")):
         known |= options_in(*ROOT.glob(f"{script}*.py"), ROOT / "benchmarks" / "harness" / "host.py")
     unknown = set(re.findall(r"(?<![\w-])--([a-z][a-z-]*[a-z])(?![\w-])", page.read_text("utf-8"))) - known
     assert not unknown, f"{page} names options that no command has; add those of other programs to OTHERS above"
@@ -124,8 +126,8 @@ def test_every_file_and_test_exists(page: Path) -> None:
     text = page.read_text("utf-8")
     for name in re.findall(rf"(?:(?<=[`( ])|^)((?:{SOURCES})/[\w/.*-]*[\w*])", text, flags=re.M):
         assert list(ROOT.glob(name)), f"{page} names {name}, which is not there"
-    tests = "\n".join(path.read_text("utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
     for name in re.findall(r"\btest_\w+(?![\w.])", text):
+        tests = "\n".join(path.read_text("utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
         assert f"def {name}" in tests or list((ROOT / "tests").rglob(f"{name}*")), f"{page}: no test {name}"
 
 
@@ -162,6 +164,7 @@ def defined_in(path: Path) -> set[str]:
 
 @functools.cache
 def defined_under(*patterns: str) -> set[str]:
+    assert all(any(ROOT.glob(pattern)) for pattern in patterns), patterns
     paths = {path for pattern in patterns for path in ROOT.glob(pattern) if path.is_file()}
     return set().union(*map(defined_in, paths - {Path(__file__).resolve()}))
 
@@ -274,13 +277,15 @@ DESCRIBES = {
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
     "fault-tolerance.md": ("gala_mpi/learning/algorithms/interleaved.py",),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
+    "python.md": ("gala_mpi/train/*.py", "gala_mpi/inference/*.py"),
+    "simulators.md": ("gala_mpi/learning/envs/*.py", "gala_mpi/storage/schema.py"),
     "solvers.md": ("gala_mpi/solver/*.h",),
     "troubleshooting.md": ("jobs/*.sh",),
     "using-a-policy.md": ("gala_mpi/commands/eval/*.py", "gala_mpi/commands/export/*.py", "gala_mpi/inference/*.py"),
 }
 # Names that Gymnasium, the schedulers and EasyBuild define.
 FOREIGN = {"render_mode", "rgb_array", "reward_threshold", "slurm_job_id", "cray_shasta", "pbs_tmrsh", "exts_list"}
-FOREIGN |= {"is_success"}
+FOREIGN |= {"is_success", "possible_agents"}
 
 
 # The names in from-sb3.md are those of other libraries.

@@ -50,7 +50,7 @@ OFFERED = {"config": "config.sections", "gossip.topology": "gossip.topology.topo
 # The doctor's examination asks the library for its version and its thread level; the benchmark times MPI's all-reduce.
 MAY_IMPORT_MPI = {"mpi.window", "gossip.exchange", "commands.job", "doctor.examination", "commands.bench.exchange_cost"}
 # Gymnasium copies what environments are made with: a communicator too.
-MAY_IMPORT_MPI |= {"train.solver_ranks", "train.solver_launch"}
+MAY_IMPORT_MPI |= {"train.solver_ranks", "train.solver_launch", "train.solver_pool"}
 
 
 @cache
