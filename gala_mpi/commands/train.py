@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 __all__ = ["check", "help_text", "parse", "run"]
-_read = read_settings
 
 
 def help_text(args: list[str]) -> str:

@@ -27,7 +27,7 @@ class PeriodicEvaluation(Callback):
         self._scores, self._every = scores, rank.config.run.eval_every or 1
         self._period, self._update = rank.origin.total_steps // self._every, rank.origin.update
         self._snapshot: Checkpoint | None = None
-        self._warned = False
+        self._steps, self._warned = 0, False
 
     def on_update(self, state: TrainingState) -> None:
         """Take a finished evaluation, and begin the next if it is due."""
@@ -59,7 +59,8 @@ class PeriodicEvaluation(Callback):
             return self._stopping.requested()
 
     def _begin(self, state: TrainingState) -> None:
-        self._period, self._update = state.total_steps // self._every, state.update
+        self._steps, self._update = state.total_steps, state.update
+        self._period = self._steps // self._every
         with self._rank.handover.lock:
             self._snapshot = self._rank.checkpointer.snapshot(state.update, state.agent_steps, state.time_s)
         self._evaluator.submit(self._snapshot.tensors)
@@ -74,9 +75,9 @@ class PeriodicEvaluation(Callback):
         returns, lengths = tuple(one.episode_return for one in episodes), [one.length for one in episodes]
         keys = dict.fromkeys(key for one in episodes for key in one.values)
         values = {key: fmean(one.values[key] for one in episodes if key in one.values) for key in keys}
-        score = Score(facts.total_steps, fmean(returns), returns, values)
+        score = Score(self._steps, fmean(returns), returns, values)
         with rank.handover.lock, rank.limit(STUCK_FILES):
-            rank.metrics.note_evaluation(facts.time_s, facts.update, facts.total_steps, returns, lengths, values)
+            rank.metrics.note_evaluation(facts.time_s, facts.update, self._steps, returns, lengths, values)
             rank.checkpointer.keep_if_best(snapshot, score.mean_return)
         self._scores.append(score)
         self._events.emit_directly("on_evaluation", score)

@@ -15,7 +15,7 @@ import numpy as np
 
 from gala_mpi.config import TrainConfig, settings, spellings
 from gala_mpi.config.files import load_preset, read_config
-from gala_mpi.config.keywords import value_of
+from gala_mpi.config.keywords import unquoted, value_of
 from gala_mpi.errors import ConfigError, UsageError, at_home
 from gala_mpi.storage.run_folder import as_toml, saved_config
 from gala_mpi.user_code import PROVIDED, provide, withdraw
@@ -94,7 +94,7 @@ class Keywords:
                 raise ConfigError(name, value, "True or False")
             yield f"--{flag}" if value else f"--no-{flag}"
         elif name == "env_kwargs" and isinstance(value, Mapping):
-            yield from (f"--{flag}={key}={_literal(key, one)}" for key, one in value.items())
+            yield from (f"--{flag}={key}={unquoted(_literal(key, one))}" for key, one in value.items())
         elif name in REPEATED:
             yield from (f"--{flag}={self._text(name, one)}" for one in several)
         elif get_origin(HINTS[name]) is tuple:

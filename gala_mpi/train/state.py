@@ -37,7 +37,8 @@ class TrainingState:
     @property
     def total_steps(self) -> int:
         """Steps of all ranks."""
-        return self._rank.parts.board.total_steps
+        parts = self._rank.parts
+        return self.agent_steps * self.size if parts.exchange.synchronous else parts.board.total_steps
 
     @property
     def time_s(self) -> float:

@@ -336,7 +336,7 @@ def test_a_signal_before_mpi_has_begun_ends_all_before_their_first_update(mpi: M
     # Who has a fork run the rank listens too: what the second look found is the rank itself.
     while rank is None or not listens(rank, signal.SIGUSR1) or rank != rank_process(process.pid, 1):
         assert time.monotonic() < deadline and process.poll() is None
-        with contextlib.suppress(pytest.fail.Exception):
+        with contextlib.suppress(ProcessLookupError, pytest.fail.Exception):
             rank = rank_process(process.pid, 1)
     os.kill(rank, signal.SIGINT)
     done = finish(process, 60)

@@ -135,7 +135,9 @@ def test_a_value_outside_its_space_is_told_once_on_whichever_rank(
     assert f"[{rank or 0}/3]" in line and "simulator 0 of this rank" in line
 
 
-ENDS_SOON = "import sys; from gala_mpi import cli, job; job.END_WITHIN_S = 5.0; sys.exit(cli.train(sys.argv[1:]))"
+ENDS_SOON = (
+    "import sys; from gala_mpi.commands import cli, job; job.END_WITHIN_S = 5.0; sys.exit(cli.train(sys.argv[1:]))"
+)
 
 
 @pytest.mark.parametrize(("task", "code"), [("reset:leave a thread and fail", 2), ("step:leave a thread and exit", 1)])
@@ -195,7 +197,17 @@ def test_simulators_that_do_not_close_take_nothing_back(one_mpi: Mpi, task: str,
 def test_signals_that_an_environment_has_taken_are_taken_back(mpi: Mpi, task: str, tmp_path: Path) -> None:
     run = tmp_path / "run"
     process = mpi.start(
-        2, *TRAIN, *LONG, "--checkpoint-every-s", "0.5", "--out", str(run), env=doing(task), forked=True
+        2,
+        *TRAIN,
+        "--preset",
+        "cartpole",
+        *LONG,
+        "--checkpoint-every-s",
+        "0.5",
+        "--out",
+        str(run),
+        env=doing(task),
+        forked=True,
     )
     deadline = time.monotonic() + 240
     # Past the thousandth step of each, in which they are taken.
