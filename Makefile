@@ -88,17 +88,13 @@ quick: style
 check: style
 	GALA_MPI_SECOND_ENV=none $(BIN)/python -m pytest -q -n 3 --dist worksteal -m "not level and not extended and not slow and (check or not job)" --durations=20
 
-lint: style
+lint: style dist docs
 	$(BIN)/shellcheck -x -s bash jobs/*.sbatch jobs/*.pbs jobs/*.lsf jobs/*.sh tests/*.sh containers/bin/gala-mpi .ci/run \
 	  benchmarks/*/*.sh benchmarks/speed/peers/setup.sh
 	$(BIN)/hadolint containers/Dockerfile
-	$(BIN)/cmake -S . -B build/werror -DGALA_MPI_WERROR=ON -DPython_EXECUTABLE=$(CURDIR)/$(BIN)/python \
-	  --log-level=WARNING
-	$(BIN)/cmake --build build/werror --clean-first
-	$(MAKE) --no-print-directory docs
 
 dist: $(VENV)/.dev
-	$(BIN)/pyproject-build --outdir build/dist
+	$(BIN)/pyproject-build --outdir build/dist --config-setting=cmake.define.GALA_MPI_WERROR=ON
 
 docs: $(VENV)/.dev
 	$(BIN)/mkdocs build --strict
