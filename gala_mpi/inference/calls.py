@@ -14,7 +14,7 @@ import gymnasium
 import numpy as np
 import torch
 
-from gala_mpi.config.keywords import value_of
+from gala_mpi.config.keywords import unquoted, value_of
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.inference.options import RUN
 from gala_mpi.inference.parameters import MEMBERS
@@ -83,7 +83,7 @@ def _keyword(name: str, value: object) -> str:
     for spell in (repr, json.dumps):
         with contextlib.suppress(ValueError, TypeError):
             if value_of(text := spell(value)) == value:
-                return f"{name}={text}"
+                return f"{name}={unquoted(text)}"
     raise ConfigError.because("env_kwargs", f"{name} is not a Python literal; pass it within a factory, as env=")
 
 

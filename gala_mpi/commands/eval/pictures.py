@@ -14,8 +14,8 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.learning.envs.atari import is_atari, make_emulators
 from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.envs.instance import Site
+from gala_mpi.learning.envs.rows import RowVectorEnv
 from gala_mpi.learning.envs.tasks import make_simulators
-from gala_mpi.learning.envs.vector_env import RowVectorEnv
 from gala_mpi.user_code import SimulatorError
 
 Picture = npt.NDArray[np.uint8]

@@ -48,9 +48,9 @@ def _traced(program: Program, inputs: Arrays) -> torch.export.ExportedProgram:
     # Older torch needs a bound, and traces strictly by default.
     rows = torch.export.Dim("rows", max=2**31 - 1)
     tensors = tuple(torch.from_numpy(values) for values in inputs.values())
-    shapes = torch.export.ShapesCollection()  # type: ignore[no-untyped-call]
-    for tensor in tensors:
-        shapes[tensor] = {0: rows}
+    # As the arguments of `forward`: all but the first are one tuple.
+    first, *others = ({0: rows} for _ in tensors)
+    shapes = (first, tuple(others)) if others else (first,)
     return torch.export.export(program, tensors, dynamic_shapes=shapes, strict=False)
 
 
