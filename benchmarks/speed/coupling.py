@@ -47,7 +47,7 @@ def measure(command: str | None, values: int, steps: int) -> None:
                 raise ValueError(f"step {step} did not return its actions")
     times = {"median_us": np.median(taken_us), "mean_us": taken_us.mean(), "p99_us": np.percentile(taken_us, 99)}
     result = {name: round(float(value), 1) for name, value in times.items()}
-    Path("result.json").write_text(json.dumps({"library": library_version(), **result}))
+    Path("result.json").write_text(json.dumps({"library": library_version().partition(",")[0], **result}))
 
 
 def launch(form: str, values: int, steps: int) -> dict[str, float]:

@@ -115,7 +115,9 @@ void gala_open(const gala_transport *chosen) {
     const int numbers[] = {SIGINT, SIGTERM, SIGHUP, SIGUSR1};
     for (size_t i = 0; i < sizeof numbers / sizeof *numbers; i++) {
         struct sigaction action;
-        if (sigaction(numbers[i], NULL, &action) || action.sa_handler != SIG_DFL) continue;
+        sigaction(numbers[i], NULL, &action);
+        /* MPICH needs its own handler of SIGUSR1. Other handlers are replaced: a runtime's may end the program. */
+        if (numbers[i] == SIGUSR1 && action.sa_handler != SIG_DFL) continue;
         action.sa_handler = do_nothing;
         action.sa_flags = SA_RESTART;
         sigaction(numbers[i], &action, NULL);

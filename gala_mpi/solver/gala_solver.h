@@ -24,7 +24,7 @@ enum { GALA_STOP = 0, GALA_RESET = 1, GALA_STEP = 2 };
 enum { GALA_RUNNING = 0, GALA_TERMINATED = 1, GALA_TRUNCATED = 2 };
 
 /* Connects a program that --env-command has started. SIGINT, SIGTERM, SIGHUP and SIGUSR1 no longer end it, unless it
- * has handlers of its own: gala-mpi first writes its checkpoints, and then sends GALA_STOP. */
+ * later sets other handlers: gala-mpi first writes its checkpoints, and then sends GALA_STOP. */
 void gala_connect(void);
 
 /* Declares the number of observed values, and of continuous actions with their bounds low[actions], high[actions]. */

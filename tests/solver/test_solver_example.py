@@ -75,14 +75,26 @@ def solver(mpi, once):
     return arguments
 
 
-@pytest.mark.parametrize("form", ["command", "mpi"])
-def test_the_policy_beats_the_uncontrolled_system(mpi, solver, form, tmp_path):
-    def mean_return(*launch):
-        done = mpi.run(1, "-m", "gala_mpi", "eval", str(tmp_path), "--episodes", "4", "--json", *launch)
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout[done.stdout.index("{") :])["policies"][0]["mean"]["value"]
-
-    done = mpi.run(1, *TRAIN, "--simulators", "1", "--out", str(tmp_path), *solver(form), timeout_s=250)
+def train(mpi, run, launch):
+    done = mpi.run(1, *TRAIN, "--simulators", "1", "--out", str(run), *launch, timeout_s=250)
     assert done.returncode == 0, done.stderr
-    controlled, uncontrolled = mean_return(*solver(form)), mean_return(*solver("command", "0"))
+
+
+def mean_return(mpi, run, launch):
+    done = mpi.run(1, "-m", "gala_mpi", "eval", str(run), "--episodes", "3", "--json", *launch)
+    assert done.returncode == 0, done.stderr
+    found, _ = json.JSONDecoder().raw_decode(done.stdout, done.stdout.index("{"))
+    return found["policies"][0]["mean"]["value"]
+
+
+def test_a_policy_beats_the_uncontrolled_system_alike_in_both_forms(mpi, solver, once):
+    run = once("ks-run", lambda folder: train(mpi, folder, solver("command")))
+    controlled, uncontrolled = (mean_return(mpi, run, solver("command", strength)) for strength in "10")
     assert -135 < uncontrolled < -105 and controlled > 0.75 * uncontrolled
+    assert mean_return(mpi, run, solver("mpi")) == pytest.approx(controlled)
+
+
+@pytest.mark.level
+def test_it_is_learned_with_the_mpi_solver(mpi, solver, tmp_path):
+    train(mpi, tmp_path, solver("mpi"))
+    assert mean_return(mpi, tmp_path, solver("mpi")) > 0.75 * mean_return(mpi, tmp_path, solver("mpi", "0"))
