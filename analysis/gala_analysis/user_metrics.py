@@ -19,7 +19,7 @@ MEANINGS = {
     "evaluations": "evaluation during training",
     "episode_info": "mean of the last {window} training episodes",
     "evaluation_info": "mean of an evaluation's episodes",
-    "scalars": "from a callback, mean over ranks",
+    "scalars": "from a callback, mean of all ranks' values",
 }
 COLUMNS = ["table", "name", "time_s", "total_steps", "value"]
 NAMED = ["time_s", "update", "name", "value"]

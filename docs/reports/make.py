@@ -4,6 +4,8 @@ Takes 45 minutes, on a machine that does nothing else. Writes cartpole.html and 
 docs/figures what the commands in FIGURES draw. Needs MPICH and the extra `analysis`:
 
     pip install -c constraints.txt -e '.[mpich,analysis]'
+
+With the argument `cartpole` it leaves Pong out, and takes two minutes.
 """
 
 from __future__ import annotations
@@ -64,6 +66,8 @@ def main() -> None:
             # Its tables stay behind.
             analyse(name, "cartpole", Path(f"{name}.svg"))
             shutil.copy(f"{name}.svg", DOCS / "figures")
+        if sys.argv[1:] == ["cartpole"]:
+            return
         subprocess.run(["mpirun", "-n", "2", "gala-mpi", "train", *PONG.split()], check=True)
         analyse("report", "pong", DOCS / "reports" / "pong.html")
 
