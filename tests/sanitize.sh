@@ -12,10 +12,10 @@ cmake=$(dirname "$python")/cmake
     -DPython_EXECUTABLE="$python" --log-level=WARNING
 "$cmake" --build "$scratch/build"
 
-# A copy of the package with the sanitized extension, first on the path of modules. Without site (-S) no import hook
+# A package with the sanitized extension alone, first on the path of modules. Without site (-S) no import hook
 # of an editable install comes before it.
 mkdir -p "$scratch/gala_mpi"
-cp "$root/gala_mpi/__init__.py" "$scratch/gala_mpi/"
+touch "$scratch/gala_mpi/__init__.py"
 cp "$scratch"/build/_native*.so "$scratch/gala_mpi/"
 cp "$root"/tests/ground/test_native*.py "$root/tests/ground/native_reference.py" "$scratch/"
 

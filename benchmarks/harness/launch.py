@@ -105,7 +105,7 @@ def finish(process: subprocess.Popen[str], timeout_s: float) -> subprocess.Compl
         # Open MPI's launcher keeps what starts its daemons in process groups of their own, with our pipes open.
         kill(process)
         out, err = process.communicate()
-        raise TimeoutError(f"no end after {timeout_s:g} s: {process.args}\n{out[-2000:]}\n{err[-4000:]}") from None
+        raise TimeoutError(f"no end after {timeout_s:g} s: {process.args!r}\n{out[-2000:]}\n{err[-4000:]}") from None
     return subprocess.CompletedProcess(process.args, process.returncode, out, err)
 
 
