@@ -30,6 +30,17 @@ class _Borrowed(gymnasium.Wrapper[Any, Any, Any, Any]):
         """The caller closes it."""
 
 
+def _lending(env: gymnasium.Env[Any, Any]) -> Code:
+    """A factory that gives the caller's environment, and has its name in messages."""
+
+    def make() -> _Borrowed:
+        return _Borrowed(env)
+
+    kind = type(env.unwrapped)
+    make.__module__, make.__qualname__ = kind.__module__, kind.__qualname__
+    return make
+
+
 def several(value: Any) -> tuple[Any, ...]:
     """One value or a list of them, as a tuple."""
     return tuple(value) if isinstance(value, list | tuple) else (value,)
@@ -54,7 +65,7 @@ def call_from_python(
     """The fields of `RunOptions`. Callables have names until the block ends. Raises ConfigError."""
     if not isinstance(run, str | os.PathLike):
         raise ConfigError(RUN, run, "the folder of a run")
-    factory = (lambda: _Borrowed(env)) if isinstance(env, gymnasium.Env) else env
+    factory = _lending(env) if isinstance(env, gymnasium.Env) else env
     with _process_kept():
         yield {
             "run": at_home(RUN, Path(run)).absolute(),

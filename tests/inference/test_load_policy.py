@@ -81,7 +81,8 @@ def test_every_space_is_stored_and_its_batches_are_recognised(space):
 @pytest.mark.parametrize("release", ["95fbe65", "58a1182"])
 def test_a_run_of_a_release_acts_as_it_did(release, tmp_path):
     with tarfile.open(ROOT / "tests" / "releases" / f"{release}.tar.xz") as tar:
-        tar.extractall(tmp_path, filter="data")
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)
+        tar.extractall(tmp_path)
     policy = gala_mpi.load_policy(tmp_path / "run", 0)
     with np.load(tmp_path / "outputs.npz") as then:
         outputs, space = then["outputs"], policy.action_space
