@@ -138,7 +138,7 @@ def _import_package() -> None:
     sys.modules["mpi4py.MPI"] = None  # type: ignore[assignment]
     import gala_mpi
 
-    for module in pkgutil.walk_packages(gala_mpi.__path__, "gala_mpi."):
+    for module in pkgutil.walk_packages([str(Path(gala_mpi.__file__).parent)], "gala_mpi."):
         if not any(part in module.name for part in NOT_IMPORTED):
             with contextlib.suppress(ImportError):
                 importlib.import_module(module.name)

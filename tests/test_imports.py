@@ -151,6 +151,11 @@ def test_what_is_imported_from_the_package_is_there() -> None:
                 assert {alias.name for alias in node.names} <= names, path
 
 
+def test_an_editable_install_adds_no_foreign_folder_to_the_package():
+    """Scripts beside the clone would be importable as modules of ours."""
+    assert {Path(folder).name for folder in gala_mpi.__path__} == {"gala_mpi"}
+
+
 def test_importing_the_package_starts_nothing() -> None:
     code = (
         "import sys, threading, random\n"
