@@ -1,7 +1,7 @@
 """The traffic light of one intersection, simulated by SUMO: `pip install sumo-rl libsumo eclipse-sumo`.
 
     export PYTHONPATH=examples
-    mpirun -n 4 gala-mpi train --env intersection:make --simulators 1 --gamma 0.9 --total-steps 16_000
+    mpirun -n 4 gala-mpi train --env intersection:make --simulators 1 --gamma 0.9 --total-steps 4_800
 
 libsumo runs one simulation in a process. For more simulators on a rank, give it as many --workers.
 """

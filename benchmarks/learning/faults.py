@@ -1,4 +1,4 @@
-"""The wrapper with which real_simulators.py injects faults. It needs --workers, as it may kill its process."""
+"""A cheap task for real_simulators.py, and a wrapper that injects faults. That needs --workers: it may kill one."""
 
 from __future__ import annotations
 
@@ -12,7 +12,24 @@ import numpy as np
 
 from gala_mpi.learning.envs.instance import current_instance
 
-SHARE = 0.01
+SHARE, LENGTH = 0.01, 10
+
+
+class Homing(gymnasium.Env[Any, Any]):
+    """Move a point of the plane to the origin. Each step costs its distance."""
+
+    observation_space, action_space = gymnasium.spaces.Box(-np.inf, np.inf, (2,)), gymnasium.spaces.Box(-1, 1, (2,))
+
+    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> Any:
+        """Begin at a random place."""
+        super().reset(seed=seed)
+        self._place, self._steps = self.np_random.uniform(-4, 4, 2).astype(np.float32), 0
+        return self._place, {}
+
+    def step(self, action: Any) -> Any:
+        """Move by `action`."""
+        self._place, self._steps = self._place + action, self._steps + 1
+        return self._place, -math.hypot(*self._place), False, self._steps == LENGTH, {}
 
 
 class Faulty(gymnasium.Wrapper[Any, Any, Any, Any]):
@@ -20,13 +37,12 @@ class Faulty(gymnasium.Wrapper[Any, Any, Any, Any]):
 
     def __init__(self, env: gymnasium.Env[Any, Any]) -> None:
         super().__init__(env)
-        assert env.spec is not None and env.spec.max_episode_steps is not None
-        self._length, self._left = env.spec.max_episode_steps, -1
+        self._left = -1
         self._random = np.random.default_rng([current_instance().seed, 1])
 
     def reset(self, **options: Any) -> Any:
         """Decide whether, and when, this episode fails."""
-        self._left = int(self._random.integers(self._length)) + 1 if self._random.random() < SHARE else -1
+        self._left = int(self._random.integers(LENGTH)) + 1 if self._random.random() < SHARE else -1
         return self.env.reset(**options)
 
     def step(self, action: Any) -> Any:

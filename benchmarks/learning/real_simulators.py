@@ -3,8 +3,8 @@
     python benchmarks/learning/real_simulators.py --tasks sound faulty spread sumo
 
 `spread` needs mpe2, and `sumo` what examples/intersection.py names. Each run appends a row to `--out`; rows that are
-there are not run again. A return is the mean of 100 episodes with sampled actions and without faults, played by this
-script through the environment's own API.
+there are not run again. A return is the mean of 100 episodes (SUMO: 20) with sampled actions and without faults,
+played by this script through the environment's own API.
 """
 
 from __future__ import annotations
@@ -33,17 +33,18 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "examples"))
 from harness.host import launcher, machine
 from harness.launch import MPICH_SLEEPS, ROOT, descendants
 
-EPISODES, FIRST_SEED = 100, 10_000
+FIRST_SEED = 10_000
 SET_CHILD_SUBREAPER = 36
-PENDULUM = "--preset pendulum --max-episode-steps 50 --workers 1 --total-steps 100000"
-SPREAD, SUMO = "mpe2.simple_spread_v4:parallel_env", "intersection:make"
-# Ranks and options.
-TASKS = {
-    "sound": (8, PENDULUM),
-    "faulty": (8, f"{PENDULUM} --wrapper faults:Faulty --max-env-restarts 20"),
-    "spread": (2, f"--env {SPREAD} --simulators 4 --rollout-steps 100 --gamma 0.9 --total-steps 300000"),
-    "sumo": (4, f"--env {SUMO} --simulators 1 --gamma 0.9 --total-steps 16000"),
+HOMING = {"env": "faults:Homing", "workers": 1, "total_steps": 20_000}
+# Ranks and settings, beside a gamma of 0.9.
+TASKS: dict[str, tuple[int, dict[str, Any]]] = {
+    "sound": (8, HOMING),
+    "faulty": (8, HOMING | {"wrapper": ["faults:Faulty"], "max_env_restarts": 20}),
+    "spread": (2, {"env": "mpe2.simple_spread_v4:parallel_env", "total_steps": 48_000}),
+    "sumo": (4, {"env": "intersection:make", "simulators": 1, "total_steps": 4_800}),
 }
+# All seeds of a task share one launch: the start of the ranks takes as long as a run.
+RANK = "import json, sys, gala_mpi\nfor settings in json.loads(sys.argv[1]): gala_mpi.train(**settings)"
 
 
 def episode_return(env: Any, act: Callable[[Any], Any], seed: int) -> float:
@@ -61,33 +62,40 @@ def episode_return(env: Any, act: Callable[[Any], Any], seed: int) -> float:
 
 def play(task: str, run: Path | None) -> dict[str, float]:
     """Mean return and its standard error, of a run's policy or of random play."""
-    name = {"spread": SPREAD, "sumo": SUMO}.get(task)
-    env: Any = pkgutil.resolve_name(name)() if name else gymnasium.make("Pendulum-v1", max_episode_steps=50)
+    env, episodes = pkgutil.resolve_name(TASKS[task][1]["env"])(), 20 if task == "sumo" else 100
     actions = env.action_space(env.possible_agents[0]) if task == "spread" else env.action_space
     actions.seed(0)
     predict = partial(gala_mpi.load_policy(run, seed=0).predict, deterministic=False) if run else None
     returns = [
-        episode_return(env, lambda seen: predict(seen)[0][()] if predict else actions.sample(), FIRST_SEED + number)
-        for number in range(EPISODES)
+        episode_return(
+            env, lambda seen: np.asarray(predict(seen)[0])[()] if predict else actions.sample(), FIRST_SEED + number
+        )
+        for number in range(episodes)
     ]
     env.close()
-    return {"return": round(float(np.mean(returns)), 1), "error": round(float(np.std(returns)) / EPISODES**0.5, 1)}
+    return {"return": round(float(np.mean(returns)), 2), "error": round(float(np.std(returns)) / episodes**0.5, 2)}
 
 
-def train(task: str, seed: int, run: Path) -> dict[str, Any]:
-    """Train; the command, and counts of episodes, restarts and processes that have outlived the launcher."""
-    ranks, options = TASKS[task]
-    command = [launcher(), "-n", str(ranks), sys.executable, "-m", "gala_mpi", "train", *options.split()]
+def train(task: str, runs: dict[int, Path]) -> dict[str, Any]:
+    """Train with each seed; the settings, and the number of processes that have outlived the launcher."""
+    ranks, settings = TASKS[task][0], TASKS[task][1] | {"gamma": 0.9}
+    each = json.dumps([settings | {"seed": seed, "out": str(run)} for seed, run in runs.items()])
+    command = [launcher(), "-n", str(ranks), sys.executable, "-m", "mpi4py", "-c", RANK, each]
     variables = os.environ | MPICH_SLEEPS | {"PYTHONPATH": f"{Path(__file__).parent}:{ROOT / 'examples'}"}
-    subprocess.run([*command, "--seed", str(seed), "--out", str(run)], env=variables, check=True, timeout=3600)
+    subprocess.run(command, env=variables, check=True, timeout=3600)
     # One that has ended has no command line.
     left = sum(bool(Path(f"/proc/{pid}/cmdline").read_bytes()) for pid in descendants(os.getpid()))
+    return {"ranks": ranks, "settings": settings, "processes_left": left, "machine": machine()}
+
+
+def counts(run: Path) -> dict[str, int]:
+    """The episodes and restarts that a run has recorded."""
     episodes = restarts = 0
     for path in run.glob("rank-*.h5"):
         with h5py.File(path) as file:
             episodes += len(file["episodes"])
             restarts += int((file["events"]["kind"] == b"env_restart").sum())
-    return {"ranks": ranks, "options": options, "episodes": episodes, "restarts": restarts, "processes_left": left}
+    return {"episodes": episodes, "restarts": restarts}
 
 
 def main() -> None:
@@ -100,15 +108,17 @@ def main() -> None:
     # Orphans of a job become children of this process, so that they can be counted.
     ctypes.CDLL(None).prctl(SET_CHILD_SUBREAPER, 1)
     done = [json.loads(line) for line in args.out.read_text().splitlines()] if args.out.exists() else []
-    for row in ({"task": task, "seed": seed} for seed in ("random", *args.seeds) for task in args.tasks):
-        if any(row.items() <= old.items() for old in done):
-            continue
+    for task in args.tasks:
+        known = [row["seed"] for row in done if row["task"] == task]
+        rows: list[dict[str, Any]] = [] if "random" in known else [{"seed": "random", **play(task, None)}]
         with tempfile.TemporaryDirectory() as scratch:
-            run = None if row["seed"] == "random" else Path(scratch) / "run"
-            counts = train(row["task"], row["seed"], run) if run else {}
-            print(line := json.dumps(row | play(row["task"], run) | counts | {"machine": machine()}), flush=True)
+            if runs := {seed: Path(scratch, str(seed)) for seed in args.seeds if seed not in known}:
+                launch = train(task, runs)
+                rows += [{"seed": seed, **play(task, run), **counts(run), **launch} for seed, run in runs.items()]
         with args.out.open("a") as file:
-            file.write(f"{line}\n")
+            for row in rows:
+                print(line := json.dumps({"task": task} | row), flush=True)
+                file.write(f"{line}\n")
 
 
 if __name__ == "__main__":

@@ -98,7 +98,7 @@ def scale_warnings(config: TrainConfig, observations: Observations, first: Array
     largest = np.abs(np.array([rows.min(0), rows.max(0)], np.float64)).max(0)
     images = [part for part in observations.parts if part.sides is not None]
     if config.policy.image_scale is not None and not images:
-        yield "--image-scale: without effect, as the environment shows no image"
+        yield "--image-scale: ignored because the observations contain no image"
     for part in images if config.policy.image_scale is None else ():
         if 0 < (brightest := largest[part.start : part.start + part.size].max()) < DIM_IMAGE * part.scale:
             yield (
