@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import re
+from dataclasses import field, is_dataclass, make_dataclass, replace
 from typing import Any, TypeVar, cast, get_origin
 
 import tyro
@@ -45,6 +46,8 @@ def parse(options: type[T], command: str, description: str, args: list[str], def
     said = io.StringIO()
     try:
         with contextlib.redirect_stderr(said), contextlib.redirect_stdout(said):
+            if default is not None and all(map(is_dataclass, vars(default).values())):
+                return cast(T, _with_named(default, command, description, args))
             return _tyro(options, command, description, args, default)
     except SystemExit as error:
         lines, found = _lines(said.getvalue()), settings.sections(options)
@@ -123,6 +126,26 @@ def _refuse_nothing(args: list[str]) -> None:
 def help_text(options: type[T], command: str, description: str, default: T | None = None) -> str:
     """What `gala-mpi COMMAND --help` prints."""
     return settings.help_text(command, description, settings.sections(options, default))
+
+
+def _with_named(default: Any, command: str, description: str, args: list[str]) -> Any:
+    """`default`, which consists of sections, with the settings that `args` name.
+
+    The parser is shown those alone: it takes milliseconds to prepare for each, on every rank.
+    """
+    named = {arg[2:].partition("=")[0].replace("-", "_") for arg in args if arg.startswith("--")}
+    shown = [
+        (name, hint, field(default=getattr(section, name)))
+        for section in vars(default).values()
+        for name, hint in settings.type_hints(type(section), include_extras=True).items()
+        if named & {name.rstrip("_"), f"no_{name}"}
+    ]
+    given = vars(_tyro(make_dataclass("Named", shown), command, description, args, None))
+    sections = {
+        title: replace(section, **{name: given[name] for name in given.keys() & vars(section).keys()})
+        for title, section in vars(default).items()
+    }
+    return replace(default, **sections)
 
 
 def _tyro(options: type[T], command: str, description: str, args: list[str], default: T | None) -> T:

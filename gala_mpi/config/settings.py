@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import dataclasses
+import functools
 import inspect
 import shutil
 import textwrap
@@ -23,6 +24,8 @@ WIDEST = 120
 HARD_SPACE = "\xa0"
 REQUIRED = "required"
 VALUES = {int: "INTEGER", float: "NUMBER", str: "TEXT", Path: "PATH"}
+# Annotations are text, which each call would evaluate again.
+type_hints = functools.cache(get_type_hints)
 
 
 @dataclass(frozen=True)
@@ -70,7 +73,7 @@ def sections(options: type, default: object | None = None) -> list[Section]:
 def hints(options: type) -> dict[str, Any]:
     """The annotation of each setting of a command or a section, by the name that a user writes."""
     found: dict[str, Any] = {}
-    for name, hint in get_type_hints(options).items():
+    for name, hint in type_hints(options).items():
         nested = isinstance(hint, type) and dataclasses.is_dataclass(hint)
         # A Python keyword has a trailing underscore as a field.
         found |= hints(hint) if nested else {name.rstrip("_"): hint}
@@ -118,7 +121,7 @@ def _paragraph(setting: Setting, width: int) -> Iterator[str]:
 
 def _section(name: str, values: object) -> Section:
     kind = type(values)
-    hints, meanings = get_type_hints(kind, include_extras=True), _meanings(kind)
+    hints, meanings = type_hints(kind, include_extras=True), _meanings(kind)
     found = tuple(
         _setting(field.name, hints[field.name], getattr(values, field.name), meanings[field.name])
         for field in dataclasses.fields(kind)  # type: ignore[arg-type]
@@ -166,6 +169,7 @@ def _default(field: dataclasses.Field[Any]) -> object:
     return REQUIRED if field.default is dataclasses.MISSING else field.default
 
 
+@functools.cache
 def _meanings(kind: type) -> dict[str, str]:
     """The string behind each field of a class, in one line; those of the classes that it builds on, too."""
     found = {name: text for base in kind.__bases__ if base is not object for name, text in _meanings(base).items()}
