@@ -22,6 +22,7 @@ from gala_mpi.learning.rollout.fused import Kernels
 from gala_mpi.learning.rollout.precision import precision_for, speed_of_bfloat16, told
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.stopwatch import Stopwatch
+from gala_mpi.train.allocator import keep_freed_memory
 from gala_mpi.train.preparation import (
     make_generator,
     take_process_back,
@@ -113,6 +114,8 @@ def make_collector(
     """The collector, with a game begun in every simulator. Raises ConfigError if one cannot begin."""
     (seed, action_seed), steps = seeds_of(stream), config.learner.rollout_steps
     generator = make_generator(action_seed, next(policy.parameters()).device)
+    if generator.device.type == "cpu" and any(part.sides for part in simulators.observations.parts):
+        keep_freed_memory()
     with refused(config.environment.env):
         several = sees_again(config.learner)
         return within_memory(
