@@ -1,25 +1,22 @@
-"""Two versions of gala-mpi train in turn on one machine: what the later one costs.
+"""Two versions of gala-mpi, and other libraries, take turns at the same training on one machine.
 
-    git worktree add ../before v0.1.0
-    (cd ../before && make setup)
-    python benchmarks/speed/versions.py ../before/.venv .venv --out versions.json
-    python benchmarks/speed/versions.py ../before/.venv .venv --ranks 2 --preset cartpole --total-steps 200_000
+    python benchmarks/speed/versions.py BEFORE/.venv .venv --workloads pong cartpole --out versions.json
+    python benchmarks/speed/versions.py BEFORE/.venv .venv --workloads pendulum --peers sbx rltools
 
-Names the environment of each version. They take turns (A B, B A, and so on) at the same training, with one thread a
-rank. Of each pair two ratios are taken, later to earlier: of the processor's seconds, start included, which other work
-on the machine changes little; and of the steps per second after the first quarter of a run.
+Name the environment of each version; both need MPICH. All train with the settings that the earlier version stores for
+its preset. Steps per second leave out the first quarter of a run. Peers (peers/setup.sh) run the PPO workloads only.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import os
-import resource
 import statistics
 import subprocess
 import sys
 import tempfile
+import time
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -27,55 +24,97 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import h5py
 from harness.host import machine
-from held_up import read
+
+HERE = Path(__file__).resolve().parent
+GAMES = ("Pong", "Breakout", "Qbert", "SpaceInvaders", "Seaquest", "BeamRider")
+WORKLOADS = {game.lower(): f"--preset atari --env ALE/{game}-v5" for game in GAMES}
+WORKLOADS |= {name: f"--preset {name}" for name in ("cartpole", "cartpole-ppo", "pendulum", "halfcheetah")}
+START_WITHIN_S = 900
+Figures = dict[str, float]
 
 
-def train(environment: Path, args: argparse.Namespace) -> dict[str, Any]:
-    """One run of a version: its commit, the processor's seconds, and steps per second of all ranks."""
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+def execute(command: list[Any], seconds: float, folder: Path) -> str:
+    """The output of a program; exits if it fails."""
+    words, limit_s = list(map(str, command)), seconds + START_WITHIN_S
+    done = subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=limit_s)
+    if done.returncode:
+        sys.exit(f"{words[0]}: exit code {done.returncode}\n{done.stderr}")
+    return done.stdout
+
+
+def of_rank(path: Path, elapsed_s: float) -> Figures:
+    """What one rank's file says of a launch that took so long. `start_s` includes the exit."""
+    with h5py.File(path, "r", locking=False) as file:
+        updates, profile, memory = (file[name][:] for name in ("updates", "profile", "memory"))
+    inside = updates["time_s"] > updates["time_s"][-1] / 4
+    # The time limit may cut the last update's epochs short.
+    inside[-1] = False
+    if inside.sum() < 3:
+        sys.exit("too few updates to measure; raise --seconds")
+    (first, last), (before, after) = updates[inside][[0, -1]], profile[inside][[0, -1]]
+    seconds = last["time_s"] - first["time_s"]
+    return {
+        "steps_per_s": (last["agent_steps"] - first["agent_steps"]) / seconds,
+        "outside_simulators": 1 - (after["emulator_s"] - before["emulator_s"]) / seconds,
+        **{
+            f"{part}_us": 1e6 * (after[f"{part}_s"] - before[f"{part}_s"]) / (last["update"] - first["update"])
+            for part in ("exchange", "status")
+        },
+        "memory_mib": memory["resident_bytes"].max() / 2**20,
+        "start_s": elapsed_s - updates["time_s"][-1],
+    }
+
+
+def train(environment: Path, options: list[str], out: Path, args: argparse.Namespace) -> Figures:
+    """One run: steps per second of all ranks, and means over the ranks of the rest."""
+    programs, began_s = environment.absolute() / "bin", time.monotonic()
+    command = [programs / "mpirun", "-n", args.ranks, programs / "gala-mpi", *options, "--out", out]
+    execute([*command, "--total-steps", 10**9, "--time-limit-s", args.seconds], args.seconds, out.parent)
+    elapsed_s = time.monotonic() - began_s
+    ranks = [of_rank(path, elapsed_s) for path in out.glob("rank-*.h5")]
+    means = {name: round(statistics.fmean(rank[name] for rank in ranks), 2) for name in ranks[0]}
+    return means | {"steps_per_s": round(means["steps_per_s"] * args.ranks)}
+
+
+def take_turns(workload: str, args: argparse.Namespace) -> dict[str, Figures]:
+    """One run of each program."""
     with tempfile.TemporaryDirectory() as scratch:
-        programs, out = environment.absolute() / "bin", Path(scratch) / "run"
-        command = [programs / "mpirun", "-n", str(args.ranks), programs / "gala-mpi", "train", "--out", out]
-        command += ["--preset", args.preset, "--total-steps", args.total_steps]
-        done = subprocess.run(command, env={**os.environ, "OMP_NUM_THREADS": "1"}, capture_output=True, text=True)
-        if done.returncode:
-            sys.exit(f"{environment}: exit code {done.returncode}\n{done.stderr}")
-        speed = sum(read(path)[0] for path in out.glob("rank-*.h5"))
-        with h5py.File(out / "rank-00000.h5", "r", locking=False) as file:
-            commit = str(file.attrs.get("commit", ""))
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    cpu_s = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-    return {"commit": commit, "cpu_s": round(cpu_s, 2), "steps_per_s": round(speed)}
+        folder, options = Path(scratch), WORKLOADS[workload].split()
+        # An update of PPO is long, so each needs its row.
+        options += ["--record-every", "1"] * (options[1] not in ("atari", "cartpole"))
+        found = {"before": train(args.before, options, folder / "before", args)}
+        settings = folder / "before" / "config.toml"
+        found["later"] = train(args.later, ["--preset", str(settings)], folder / "later", args)
+        is_ppo = tomllib.loads(settings.read_text("utf-8"))["learner"]["algorithm"] == "ppo"
+        for peer in args.peers if is_ppo else ():
+            python = HERE.parents[1] / f".venv-{peer}" / "bin" / "python"
+            command = [python, HERE / "peers" / "dense_ppo.py", peer, settings, args.ranks, args.seconds]
+            if speed := json.loads(execute(command, args.seconds, folder).splitlines()[-1]):
+                found[peer] = {"steps_per_s": round(speed)}
+    return found
 
 
 def main() -> None:
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("before", type=Path, help="environment of the earlier version, with MPICH in it")
+    parser.add_argument("before", type=Path)
     parser.add_argument("later", type=Path)
-    parser.add_argument("--pairs", type=int, default=6)
-    parser.add_argument("--ranks", type=int, default=1)
-    parser.add_argument("--preset", default="gala-atari")
-    parser.add_argument("--total-steps", default="20_000")
-    parser.add_argument("--out", type=Path, help="JSON file of the results")
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
+    parser.add_argument("--peers", nargs="+", choices=("sbx", "rltools"), default=[])
+    parser.add_argument("--pairs", type=int, default=2)
+    parser.add_argument("--ranks", type=int, default=2)
+    parser.add_argument("--seconds", type=float, default=8)
+    parser.add_argument("--out", type=Path, help="JSON file; results of other workloads in it are kept")
     args = parser.parse_args()
-    pairs: list[dict[str, dict[str, Any]]] = []
-    for number in range(args.pairs):
-        order = ("before", "later")[:: -1 if number % 2 else 1]
-        pairs.append({name: train(getattr(args, name), args) for name in order})
-        print(json.dumps(pairs[-1]), flush=True)
-    ratios = {
-        f"{name} later/before": [round(pair["later"][name] / pair["before"][name], 3) for pair in pairs]
-        for name in ("cpu_s", "steps_per_s")
-    }
-    medians = {f"median {name}": round(statistics.median(values), 3) for name, values in ratios.items()}
-    # The arguments say where the environments are, which is nobody's affair.
-    about = f"--pairs {args.pairs} --ranks {args.ranks} --preset {args.preset} --total-steps {args.total_steps}"
-    command = f"python benchmarks/speed/versions.py BEFORE LATER {about}"
-    found = {"command": command, "machine": machine(), **medians, **ratios, "pairs": pairs}
-    print(json.dumps(medians))
-    if args.out is not None:
-        args.out.write_text(json.dumps(found, indent=1) + "\n")
+    results = json.loads(args.out.read_text()) if args.out and args.out.exists() else {}
+    for workload in args.workloads:
+        pairs = [take_turns(workload, args) for _ in range(args.pairs)]
+        results[workload] = {"machine": machine(), "ranks": args.ranks, "seconds": args.seconds, "pairs": pairs}
+        for other in sorted(pairs[0].keys() - {"later"}):
+            ratios = (f"{pair['later']['steps_per_s'] / pair[other]['steps_per_s']:.2f}" for pair in pairs)
+            print(f"{workload}, later / {other}: {', '.join(ratios)}", flush=True)
+        if args.out is not None:
+            args.out.write_text(json.dumps(results, indent=1) + "\n")
 
 
 if __name__ == "__main__":
