@@ -44,7 +44,7 @@ def check_moments(moments: npt.NDArray[Any]) -> None:
         or not moments.flags.writeable
     ):
         found = f"{moments.dtype} {moments.shape}" if isinstance(moments, np.ndarray) else type(moments).__name__
-        raise ValueError(f"moments: {found} cannot be used; expected float64 (3, n), contiguous and writable")
+        raise ValueError(f"moments: got {found}; expected float64 (3, n), contiguous and writable")
 
 
 def merge(
