@@ -481,3 +481,17 @@ def test_a_disk_that_is_full_from_the_first_is_told_in_a_line(site: Site, small_
     job = site.train(*QUICK, nodes=ONE_NODE, GALA_MPI_OUT=str(small_disk / "run"))
     assert site.ends(job) == 2
     assert site.log(job).count("gala-mpi: error: --out:") == 1 and "/scratch/run" in site.log(job)
+
+
+def test_a_solver_built_from_the_installed_library_trains_by_multi_prog(site: Site, once: Once) -> None:
+    [wheel] = once("wheel", wheels.build).glob("*.whl")
+    program = once("installed", lambda folder: wheels.install(wheel, folder)) / "bin" / "gala-mpi"
+    library = Path(site.slurm.run(str(program), "--solver-dir").strip())
+    assert ROOT not in library.parents and len([*library.glob("*.f90"), *library.glob("*.cmake")]) == 2
+    sources = [ROOT / "tests" / "solver" / "probe.c", *library.glob("*.c")]
+    wheels.run(ENVIRONMENT / "bin" / "mpicc", "-DWITH_MPI", f"-I{library}", *sources, "-o", site.folder / "probe")
+    # The solver may come first.
+    (site.folder / "both.conf").write_text(f"0-1 ./probe\n2 {program} train --total-steps 64 --out run\n")
+    srun = ("srun", "--mpi=pmi2", "--nodes=2", "-n", "3", "--overcommit", "--mem-per-cpu=1G")
+    assert "finished: 64 steps" in site.slurm.run(*srun, "--multi-prog", "both.conf", cwd=site.folder)
+    assert len((site.folder / "run" / "simulators" / "00000" / "closed").read_text().split()) == 2
