@@ -18,6 +18,12 @@ mkdir -p "$scratch/gala_mpi"
 touch "$scratch/gala_mpi/__init__.py"
 cp "$scratch"/build/_native*.so "$scratch/gala_mpi/"
 cp "$root"/tests/ground/test_native*.py "$root/tests/ground/native_reference.py" "$scratch/"
+# As in tests/conftest.py: beside other work an example may be held up for seconds.
+cat > "$scratch/conftest.py" <<PY
+from hypothesis import HealthCheck, settings
+settings.register_profile("shared machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("shared machine")
+PY
 
 packages=$("$python" -c 'import os, sys; print(os.pathsep.join(p for p in sys.path if p.endswith("-packages")))')
 export PYTHONPATH=$scratch:$packages PYTHONMALLOC=malloc PYTHONDONTWRITEBYTECODE=1
