@@ -45,3 +45,4 @@ else()
 endif()
 
 install(TARGETS _native LIBRARY DESTINATION gala_mpi)
+install(DIRECTORY jobs DESTINATION gala_mpi/templates)
