@@ -40,7 +40,10 @@ HOMING = {"env": "faults:Homing", "workers": 1, "total_steps": 20_000}
 TASKS: dict[str, tuple[int, dict[str, Any]]] = {
     "sound": (8, HOMING),
     "faulty": (8, HOMING | {"wrapper": ["faults:Faulty"], "max_env_restarts": 20}),
-    "spread": (2, {"env": "mpe2.simple_spread_v4:parallel_env", "total_steps": 48_000}),
+    "spread": (
+        2,
+        {"env": "mpe2.simple_spread_v4:parallel_env", "total_steps": 72_000, "learning_rate_decay": "cooldown"},
+    ),
     "sumo": (4, {"env": "intersection:make", "simulators": 1, "total_steps": 4_800}),
 }
 # All seeds of a task share one launch: the start of the ranks takes as long as a run.

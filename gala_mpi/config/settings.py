@@ -11,7 +11,7 @@ import functools
 import inspect
 import shutil
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
@@ -25,7 +25,7 @@ HARD_SPACE = "\xa0"
 REQUIRED = "required"
 VALUES = {int: "INTEGER", float: "NUMBER", str: "TEXT", Path: "PATH"}
 # Annotations are text, which each call would evaluate again.
-type_hints = functools.cache(get_type_hints)
+type_hints: Callable[..., dict[str, Any]] = functools.cache(get_type_hints)
 
 
 @dataclass(frozen=True)
@@ -120,11 +120,11 @@ def _paragraph(setting: Setting, width: int) -> Iterator[str]:
 
 
 def _section(name: str, values: object) -> Section:
-    kind = type(values)
+    kind: Any = type(values)
     hints, meanings = type_hints(kind, include_extras=True), _meanings(kind)
     found = tuple(
         _setting(field.name, hints[field.name], getattr(values, field.name), meanings[field.name])
-        for field in dataclasses.fields(kind)  # type: ignore[arg-type]
+        for field in dataclasses.fields(kind)
     )
     return Section(name, " ".join((inspect.getdoc(kind) or "").split()), found)
 

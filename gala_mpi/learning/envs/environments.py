@@ -182,7 +182,7 @@ class Simulators:
         return events
 
     def _first(self, group: int) -> int:
-        return self.rows(group).start // self.agents
+        return int(self.rows(group).start) // self.agents
 
     def rows(self, group: int) -> slice:
         """The simulators of a group, of all N."""

@@ -66,14 +66,13 @@ class SerialVectorEnv(RowVectorEnv):
         self.envs = [CLOSED] * len(makers)
         self._makers, self._first, self._site, self._tolerant = makers, first, site or Site(), tolerant
         self._values = InfoValues(keys)
-        self._spaces: tuple[Any, Any, int] | None = None
+        self._spaces: tuple[Any, ...] = ()
         # The simulator whose code runs.
         self._index = 0
         self._playing = Playing(lambda: self._name(self._index))
         try:
             for index in range(len(makers)):
                 self._make(index, restarts[index] if restarts else 0)
-            assert self._spaces is not None
             self.single_observation_space, self.single_action_space, self.agents = self._spaces
             self.observations = Observations.of(self.single_observation_space)
         except BaseException:
@@ -83,7 +82,8 @@ class SerialVectorEnv(RowVectorEnv):
             raise
         self.num_envs = len(makers) * self.agents
         # Arrays of this shape and type are rows as they are.
-        self._shape, self._dtype = self.observations.shape if self.observations.plain else None, self.observations.dtype
+        self._shape: tuple[int, ...] | None = self.observations.shape if self.observations.plain else None
+        self._dtype: np.dtype[Any] = self.observations.dtype
         self._teams = isinstance(self.envs[0], Team)
         self.spec, self.chain = self.envs[0].spec, Chain.of(self.envs[0])
         self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}

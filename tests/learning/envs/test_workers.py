@@ -69,7 +69,7 @@ def start_rank(fault: str, then: str) -> subprocess.Popen[str]:
         "from gala_mpi.learning.envs.tasks import make_simulators\n"
         f"made = make_simulators(dataclasses.replace(test_workers.FAULTY, env_kwargs=('fault={fault}',)), 1)\n"
     )
-    paths = [str(Path(__file__).parents[1]), str(Path(__file__).parents[2])]
+    paths = sys.path
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
     command = [sys.executable, "-c", code + then]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment, start_new_session=True)
