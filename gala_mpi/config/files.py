@@ -176,7 +176,7 @@ def _single(key: str, value: object, kinds: list[Any]) -> object:
             return chosen
         if str in kinds:
             return spellings.named_choice(key, value)
-        if Path in kinds:
+        if Path in kinds and value:
             return Path(value)
     if type(value) is bool and bool in kinds:
         return value

@@ -133,7 +133,8 @@ def test_no_value_of_a_preset_is_a_surprise(value: object, tmp_path: Path) -> No
                 assert "\n" not in str(refusal)
             else:
                 values = vars(getattr(config, section))
-                assert type(values[name] if name in values else values[f"{name}_"]) in (type(value), float, tuple)
+                found = values[name] if name in values else values[f"{name}_"]
+                assert type(found) in (type(value), float, tuple) or (isinstance(found, Path) and str(found) == value)
 
 
 def test_the_home_of_a_user_is_found_where_a_shell_leaves_it(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -66,7 +66,7 @@ class SerialVectorEnv(RowVectorEnv):
         self.envs = [CLOSED] * len(makers)
         self._makers, self._first, self._site, self._tolerant = makers, first, site or Site(), tolerant
         self._values = InfoValues(keys)
-        self._spaces: tuple[Any, ...] = ()
+        self._spaces: Sequence[Any] = []
         # The simulator whose code runs.
         self._index = 0
         self._playing = Playing(lambda: self._name(self._index))
