@@ -4,6 +4,7 @@ CPU time on one thread under random play, as a line of JSON for each game. The c
 
 emulator_us  a step of the bare emulator, ALE's vector environment, gala-mpi's, and EnvPool if it is installed
 network_ms   the passes of one A2C update of 16 simulators, with an untrained gala-cnn: sparse, and by torch
+estimate     the ratio of those two that the tape expects, and chooses by
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from gala_mpi.learning.envs.atari import make_atari, make_emulators
 from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.policies.frames import normalise_frames
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
-from gala_mpi.learning.rollout.sparse import SparseBody, changed_share
+from gala_mpi.learning.rollout.sparse import SparseBody, relative_cost
 from gala_mpi.learning.rollout.tape import Tape
 
 EMULATORS, TURNS, STEPS_A_TURN = 4, 8, 20
@@ -106,8 +107,8 @@ def measure(game: str) -> dict[str, object]:
     )
     network = network_ms(simulators, torch.from_numpy(shown))
     simulators.close()
-    share = round(changed_share(shown[0], STEPS), 3)
-    return {"game": game, "changed_share": share, "emulator_us": emulator, "network_ms": network}
+    cost = round(relative_cost(shown[0], STEPS), 2)
+    return {"game": game, "estimate": cost, "emulator_us": emulator, "network_ms": network}
 
 
 if __name__ == "__main__":

@@ -20,10 +20,11 @@ from gala_mpi.learning.policies.networks import Policy
 
 BODIES = (CHAINS["gala-cnn"], CHAINS["nature-cnn"])
 KINDS = [*[nn.Conv2d, nn.ReLU] * 3, nn.Flatten, nn.Linear, nn.ReLU, nn.Linear]
-# The time of this path over that of torch on one thread, as measured: a fixed part, and one by the share of pixels
-# that change. This path has one thread, and torch's time falls about with the square root of its number of threads.
-FIXED_COST, COST_OF_CHANGE = 0.3, 2.0
-# Stacks from which that share is estimated.
+# Fitted to benchmarks/speed/frames.py. The first convolution costs by the share of pixels that change. The others cost
+# by the share of tiles with a change, so scattered pixels cost far more than as many in one sprite.
+FIXED_COST, COST_OF_PIXELS, COST_OF_TILES = 0.25, 2.0, 0.8
+TILE = 8
+# Stacks from which those shares are estimated.
 SAMPLE = 8
 
 
@@ -52,11 +53,18 @@ def has_sparse_body(policy: Policy) -> bool:
     return plain and ordered and (_geometry(convolutions), policy.body[-2].out_features) in BODIES
 
 
-def changed_share(stacks: npt.NDArray[np.uint8], steps: int) -> float:
-    """An estimate of the share of pixels that change in a rollout, from its first stacks (n, 4, H, W)."""
-    stacks = stacks[:SAMPLE]
-    in_time, between = stacks[:, -1] != stacks[:, -2], stacks[:, -1] != stacks[0, -1]
-    return float(steps * np.count_nonzero(in_time) + np.count_nonzero(between)) / ((steps + 1) * in_time.size)
+def relative_cost(stacks: npt.NDArray[np.uint8], steps: int) -> float:
+    """An estimate of this path's time over torch's on one thread, from a rollout's first stacks (n, 4, H, W)."""
+    down, across = (side // TILE for side in stacks.shape[2:])
+    stacks = stacks[:SAMPLE, :, : down * TILE, : across * TILE]
+
+    def cost(changed: npt.NDArray[np.bool_]) -> float:
+        tiles = changed.reshape(-1, TILE, across, TILE).any(1).any(-1)
+        pixels = COST_OF_PIXELS * np.count_nonzero(changed) + COST_OF_TILES * TILE**2 * np.count_nonzero(tiles)
+        return float(pixels / changed.size)
+
+    in_time, between_simulators = cost(stacks[:, -1] != stacks[:, -2]), cost(stacks[:, -1] != stacks[0, -1])
+    return FIXED_COST + (steps * in_time + between_simulators) / (steps + 1)
 
 
 class SparseBody:
@@ -84,8 +92,9 @@ class SparseBody:
         """Whether a rollout that begins with these observations (n, ...) should take this path."""
         if observations.dtype != torch.uint8:
             return False
-        share = changed_share(observations.numpy().reshape(-1, *self._inputs.shape), self._steps)
-        if (FIXED_COST + COST_OF_CHANGE * share) ** 2 * torch.get_num_threads() > 1:
+        cost = relative_cost(observations.numpy().reshape(-1, *self._inputs.shape), self._steps)
+        # This path has one thread. Torch's time is taken to fall with the square root of its number of threads.
+        if cost**2 * torch.get_num_threads() > 1:
             return False
         # Skipping a zero would hide a weight that is not finite.
         return all(_native.all_finite(weight) for weight in self._values[::2])

@@ -89,7 +89,7 @@ def assert_is_autograd(tape, policy, flat, shown, groups=1):
 
 @pytest.mark.parametrize("seed", range(8))
 def test_any_rollout_gives_what_autograd_gives(seed, monkeypatch):
-    monkeypatch.setattr(sparse, "COST_OF_CHANGE", 0)
+    monkeypatch.setattr(sparse, "relative_cost", lambda *_: 0)
     rng = np.random.default_rng(seed)
     sides = tuple(rng.integers(36, 64, 2).tolist()) if seed else (84, 84)
     policy, flat = make(sides, ("gala-cnn", "nature-cnn")[seed // 4], normalised=seed % 2 == 0)
@@ -121,10 +121,10 @@ def test_weights_of_zero_have_a_gradient_though_no_output_changes():
 def test_each_rollout_chooses_by_its_frames_and_depends_on_no_earlier_one():
     (policy, flat), rng = make(), np.random.default_rng(0)
     tape = Tape(policy, 3, 2)
-    for share in (0.01, 1, 0.001, 0.01):
+    for share in (0.005, 1, 0.001, 0.05, 0.005):
         shown = stacks(rng, 3, 2, share=share)
         assert_is_autograd(tape, policy, flat, shown)
-        assert bool(tape.sparse) == (share < 1)
+        assert bool(tape.sparse) == (share < 0.05)
         assert all(map(torch.equal, run(tape, flat, shown), run(Tape(policy, 3, 2), flat, shown)))
 
 
