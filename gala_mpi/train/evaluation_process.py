@@ -1,7 +1,7 @@
 """The simulators of evaluations during training, and the child process that can hold them. Local; no MPI.
 
 The child is a new program, like a worker: MPI forbids forking. It answers each request with a list of episodes, or with
-an error. Meanwhile it sends None about once a second, as a sign of life.
+an error. Meanwhile it sends its warnings, and None about once a second as a sign of life.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import gc
+import logging
 import os
 import pickle
 import signal
@@ -39,6 +40,7 @@ from gala_mpi.learning.envs.tasks import MakeEnv, make_one, make_simulators
 from gala_mpi.learning.envs.worker import DIE_WITH_PARENT, HEARD
 from gala_mpi.learning.envs.workers import CLOSE_WITHIN_S, LAUNCHERS, WorkerError
 from gala_mpi.learning.policies.player import GAMES
+from gala_mpi.output import event
 from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Tensors
 from gala_mpi.user_code import PROGRESS, PROVIDED, SimulatorError, one_line
 
@@ -46,6 +48,7 @@ PROGRAM = "import sys; sys.path[:] = sys.argv[3:]; from gala_mpi.train.evaluatio
 # Loading torch from a busy network file system takes minutes.
 START_WITHIN_S = 600.0
 LOOK_EVERY_S = 0.01
+log = logging.getLogger(__name__)
 
 
 class Arena:
@@ -130,14 +133,16 @@ class ChildEvaluator:
     def _receive(self) -> list[Game] | None:
         while self._pipe.poll():
             try:
-                answer: list[Game] | tuple[str, str] | None = self._pipe.recv()
+                answer: list[Game] | tuple[str, str] | dict[str, str] | None = self._pipe.recv()
             except (EOFError, ConnectionError):
                 code = self._process.wait(CLOSE_WITHIN_S)
                 raise SimulatorError(f"evaluation: its process has ended with exit code {code}") from None
             self._deadline_s = _native.running_s() + self._timeout_s
             if isinstance(answer, tuple):
                 raise SimulatorError(f"evaluation: {answer[0]}") from WorkerError(f"in its process\n{answer[1]}")
-            if answer is not None:
+            if isinstance(answer, dict):
+                log.warning("evaluation: %s", answer["text"], extra=event(answer["event"]))
+            elif answer is not None:
                 return answer
         if _native.running_s() > self._deadline_s:
             raise SimulatorError("evaluation: no answer in time (--simulator-timeout-s)")
@@ -153,6 +158,18 @@ class ChildEvaluator:
             self._process.wait(CLOSE_WITHIN_S)
 
 
+class _ToTheRank(logging.Handler):
+    """Warnings, such as those of restarts, belong in the rank's log and file."""
+
+    def __init__(self, pipe: Connection) -> None:
+        super().__init__(logging.WARNING)
+        self._pipe = pipe
+
+    def emit(self, record: logging.LogRecord) -> None:
+        with contextlib.suppress(ConnectionError):
+            self._pipe.send({"text": record.getMessage(), "event": getattr(record, "event", "warning")})
+
+
 def serve() -> None:
     """The child's program: answer until the rank closes the pipe."""
     pipe, parent = Connection(int(sys.argv[1])), int(sys.argv[2])
@@ -162,6 +179,7 @@ def serve() -> None:
     for number in HEARD:
         signal.signal(number, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
+    logging.getLogger("gala_mpi").addHandler(_ToTheRank(pipe))
     torch.set_num_threads(1)
     # Python would look through all of torch once more at the end.
     gc.freeze()

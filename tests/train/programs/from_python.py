@@ -245,17 +245,22 @@ def evaluation_holds_nobody_up():
         def held(reward):
             while not Path("gone-on").exists():
                 time.sleep(0.01)
+            if not Path("broke").exists():
+                Path("broke").touch()
+                raise RuntimeError("once")
             return reward
 
         env = gymnasium.make("CartPole-v1")
         return gymnasium.wrappers.TransformReward(env, held) if gala_mpi.current_instance().evaluation else env
 
     going_on = At(9, lambda _: Path("gone-on").touch())
-    result = small(make, exchange="allreduce", eval_every=64, total_steps=640, callbacks=going_on)
+    result = small(make, exchange="allreduce", eval_every=64, total_steps=640, callbacks=going_on, max_env_restarts=1)
+    assert table(result, "events")["kind"].tolist().count(b"env_restart") == 1
     assert (result.evaluations[0].total_steps, result.evaluations[-1].total_steps) == (64, 640)
     [best] = result.folder.glob(f"checkpoints/*/{BEST}")
-    played = gala_mpi.evaluate(result, make, policy="best", episodes=10).mean_return
-    assert read(best, 10**8).facts.best_return == max(one.mean_return for one in result.evaluations) == approx(played)
+    played = gala_mpi.evaluate(result, make, policy=0, episodes=10).mean_return
+    assert result.evaluations[-1].mean_return == approx(played)
+    assert read(best, 10**8).facts.best_return == max(one.mean_return for one in result.evaluations)
 
 
 KINDS = [
