@@ -97,7 +97,7 @@ def train(
 
 
 def _listed(callbacks: object) -> list[Callback]:
-    found = list(callbacks) if isinstance(callbacks, Iterable) else [] if callbacks is None else [callbacks]
+    found: list[Any] = list(callbacks) if isinstance(callbacks, Iterable) else [] if callbacks is None else [callbacks]
     for one in found:
         if not isinstance(one, Callback):
             raise UsageError(f"callbacks: invalid value {one!r:.80}; expected an instance of a gala_mpi.Callback")
