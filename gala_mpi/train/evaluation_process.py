@@ -34,6 +34,7 @@ from gala_mpi.inference.games import Game, Rules, blocks, laid_out, play
 from gala_mpi.inference.parameters import Learned
 from gala_mpi.inference.policy import make_again
 from gala_mpi.inference.protocol import PlayOptions
+from gala_mpi.learning.envs.descendants import descendants, kill
 from gala_mpi.learning.envs.instance import Site
 from gala_mpi.learning.envs.layout import Layout, adopt
 from gala_mpi.learning.envs.tasks import MakeEnv, make_one, make_simulators
@@ -154,7 +155,9 @@ class ChildEvaluator:
         try:
             self._process.wait(CLOSE_WITHIN_S)
         except subprocess.TimeoutExpired:
+            started = descendants(self._process.pid)
             self._process.kill()
+            kill(started)
             self._process.wait(CLOSE_WITHIN_S)
 
 
