@@ -42,6 +42,13 @@ def test_safetensors_saves_a_model_before_and_after_close(one_mpi, tmp_path):
     assert done.returncode == 0, done.stderr
 
 
+def test_documented_entry_points_import():
+    from gala_mpi.cli import main
+    from gala_mpi.job import under_mpi
+
+    assert callable(main) and callable(under_mpi)
+
+
 def test_in_weights_go_with_in_edges():
     assert make_topology("star", 4).in_weights == ((0.25,) * 3, (0.25,), (0.25,), (0.25,))
     assert make_topology("one-peer-exponential", 8).in_weights == ((0.5,) * 3,) * 8
