@@ -92,7 +92,7 @@ def train(
             alike_on_all_ranks(comm, lambda: (None, {"callables": keywords.names}))
             # Messages of the run meet none of the caller's.
             own = comm.Dup()
-        launch = Launch(partial(read_settings, args, comm.size, config), stop, [], listeners, verbose)
+        launch = Launch(partial(read_settings, args, comm.size, config, keywords.emptied), stop, [], listeners, verbose)
         return _judged(_run(launch, own, watchdog), launch)
 
 

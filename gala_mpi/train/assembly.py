@@ -120,7 +120,8 @@ def _around(
     windows: ExitStack,
 ) -> Rank:
     """Make all parts but the simulators. Collective."""
-    comm, info, handover = setup.comm, setup.info, Handover(setup.watchdog)
+    comm, info = setup.comm, setup.info
+    handover = Handover(setup.watchdog, 4 * config.exchange.neighbour_timeout_s)
     policy = make_network(config, comm, simulators, device)
     attended = cast("Simulators", AttendedSimulators(simulators, handover))
     flat = FlatParameters(policy)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Sequence
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from gala_mpi.config import TrainConfig, arguments
 from gala_mpi.config.files import CONFIG_BYTES
@@ -29,9 +29,6 @@ from gala_mpi.storage.run_folder import (
 from gala_mpi.train.options import parse, warn_of_unused
 from gala_mpi.train.scaling import for_ranks, overridden
 
-if TYPE_CHECKING:
-    pass
-
 # Of the 4,096 that a path may have; the rest is for the files of a run.
 LONGEST_FOLDER = 3900
 LOSES_STATISTICS = {
@@ -41,16 +38,18 @@ LOSES_STATISTICS = {
 log = logging.getLogger(__name__)
 
 
-def read_settings(args: list[str], size: int, base: TrainConfig | None = None) -> tuple[TrainConfig, list[str]]:
-    """The configuration, checked, and what has changed in it since the run that it resumes. `base`: as `parse`."""
+def read_settings(
+    args: list[str], size: int, base: TrainConfig | None = None, emptied: Sequence[str] = ()
+) -> tuple[TrainConfig, list[str]]:
+    """The configuration, checked, and what has changed in it since the run that it resumes. See `parse`."""
     args = arguments.canonical(TrainConfig, args)
-    config = parse(args, base)
+    config = parse(args, base, emptied)
     folder = config.run.resume
     before = None if folder is None else saved_config(folder)
     # The checks import the user's modules.
     seed_at_start(config.run.seed, 0)
     if more := preprocessing_args(config.environment, before.environment.env if before else None):
-        config = parse(args := [*args, *more], base)
+        config = parse(args := [*args, *more], base, emptied)
     given, config = config, for_ranks(config, max(size // config.environment.ranks_per_simulator, 1))
     for warning in overridden(given, config) if folder is None else ():
         log.warning("%s", warning)

@@ -55,13 +55,13 @@ class PeriodicEvaluation(Callback):
         self._evaluator.close()
 
     def _cancelled(self) -> bool:
-        with self._rank.handover.lock:
+        with self._rank.handover.locked():
             return self._stopping.requested()
 
     def _begin(self, state: TrainingState) -> None:
         self._steps, self._update = state.total_steps, state.update
         self._period = self._steps // self._every
-        with self._rank.handover.lock:
+        with self._rank.handover.locked():
             self._snapshot = self._rank.checkpointer.snapshot(state.update, state.agent_steps, state.time_s)
         self._evaluator.submit(self._snapshot.tensors)
 
@@ -76,7 +76,7 @@ class PeriodicEvaluation(Callback):
         keys = dict.fromkeys(key for one in episodes for key in one.values)
         values = {key: fmean(one.values[key] for one in episodes if key in one.values) for key in keys}
         score = Score(self._steps, fmean(returns), returns, values)
-        with rank.handover.lock, rank.limit(STUCK_FILES):
+        with rank.handover.locked(), rank.limit(STUCK_FILES):
             rank.metrics.note_evaluation(facts.time_s, facts.update, self._steps, returns, lengths, values)
             rank.checkpointer.keep_if_best(snapshot, score.mean_return)
         self._scores.append(score)

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 LOOK_EVERY_S = 0.1
 # A shorter step without a look of the thread may just be a busy machine.
 BLOCKING_S = 2.0
+STUCK = "the heartbeat thread: the file system or the MPI library has not answered"
 
 
 class RolloutAbandonedError(Exception):
@@ -28,10 +29,13 @@ class RolloutAbandonedError(Exception):
 
 
 class Handover:
-    """Made by the loop's thread, which is away within `with handover:`. Does not nest."""
+    """Made by the loop's thread, which is away within `with handover:`. Does not nest.
 
-    def __init__(self, watchdog: Watchdog) -> None:
-        self._watchdog = watchdog
+    The loop waits `timeout_s` at most to come back. The thread has no deadline itself: a simulator may hold the GIL.
+    """
+
+    def __init__(self, watchdog: Watchdog, timeout_s: float) -> None:
+        self._watchdog, self._timeout_s = watchdog, timeout_s
         self.lock = threading.RLock()
         self.lock.acquire()
         self.absences = self.looks = 0
@@ -48,7 +52,21 @@ class Handover:
         self.lock.release()
 
     def __exit__(self, *error: object) -> None:
-        self.lock.acquire()
+        self._acquire()
+
+    def _acquire(self) -> None:
+        if not self.lock.acquire(blocking=False):
+            with self._watchdog.limit(self._timeout_s, STUCK):
+                self.lock.acquire()
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Touch the parts from a callback."""
+        self._acquire()
+        try:
+            yield
+        finally:
+            self.lock.release()
 
     @contextlib.contextmanager
     def limit(self, timeout_s: float, complaint: str) -> Iterator[None]:

@@ -13,7 +13,7 @@ from typing import Any, get_origin
 
 import numpy as np
 
-from gala_mpi.config import TrainConfig, settings, spellings
+from gala_mpi.config import LearnerConfig, TrainConfig, settings, spellings
 from gala_mpi.config.files import load_preset, read_config
 from gala_mpi.config.keywords import unquoted, value_of
 from gala_mpi.errors import ConfigError, UsageError, at_home
@@ -52,7 +52,16 @@ def checked_config(config: object, given: Mapping[str, Any]) -> tuple[TrainConfi
         ) from error
     folders = {} if given.keys() & {"out", "resume"} else {"out": config.record.out, "resume": config.run.resume}
     run = replace(checked.run, preset=name, time_limit_s=config.run.time_limit_s)
-    return replace(checked, run=run), {**folders, **given}
+    return replace(checked, run=run, learner=_keeping_edits(checked.learner, name)), {**folders, **given}
+
+
+def _keeping_edits(learner: LearnerConfig, preset: str) -> LearnerConfig:
+    """The spaces do not choose a setting that the caller has changed in a built-in preset."""
+    if preset not in spellings.preset_names():
+        return learner
+    original = load_preset(preset).learner
+    edited = [name for name in original.from_spaces if getattr(learner, name) != getattr(original, name)]
+    return replace(learner, from_spaces=tuple(name for name in learner.from_spaces if name not in edited))
 
 
 def stored_code(resume: object) -> list[tuple[str, str]]:
@@ -69,6 +78,8 @@ class Keywords:
     def __init__(self, stored: Sequence[tuple[str, str]] = ()) -> None:
         self._stored = stored
         self.names: list[str] = []
+        self.emptied: list[str] = []
+        """Repeated settings that were given as empty, which no argument can say."""
 
     def arguments(self, given: Mapping[str, Any]) -> list[str]:
         """Raises ConfigError for an unknown keyword, or a value that no argument can stand for."""
@@ -93,6 +104,8 @@ class Keywords:
             if value not in (True, False):
                 raise ConfigError(name, value, "True or False")
             yield f"--{flag}" if value else f"--no-{flag}"
+        elif name in REPEATED and isinstance(value, Mapping | list | tuple) and not value:
+            self.emptied.append("import_" if name == "import" else name)
         elif name == "env_kwargs" and isinstance(value, Mapping):
             yield from (f"--{flag}={key}={unquoted(_literal(key, one))}" for key, one in value.items())
         elif name in REPEATED:

@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 # Between the first rank that starts and the last: loading torch from a busy network file system takes minutes.
 START_WITHIN_S = 900.0
 LATE = "the start of the run: a rank did not arrive within {:g} s"
+# Runs whose windows were not freed: MPI and other ranks may still write into their memory.
+_unfreed: list[object] = []
 
 
 @dataclass
@@ -94,6 +96,7 @@ class Launch:
             if comm.rank == 0 and self.verbose:
                 output.say(announcements.opening(rank, changes))
             ending = shutdown.Shutdown(trainer)
+            _unfreed.append(ending)
             with ending.guarding():
                 loop.run_loop(trainer)
             self.result = result = ending.meet()
@@ -109,6 +112,7 @@ class Launch:
             rank.setup.lease.let_go()
         if not result.lost:
             ending.free()
+            _unfreed.remove(ending)
         return result.exit_code
 
 

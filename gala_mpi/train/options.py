@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import logging
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -63,8 +63,11 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
         yield ("--hidden", "--activation"), f"--network is {policy.network}"
 
 
-def parse(args: list[str], base: TrainConfig | None = None) -> TrainConfig:
-    """The configuration that the arguments describe, on top of `base`, their preset, or the run that they resume."""
+def parse(args: list[str], base: TrainConfig | None = None, emptied: Sequence[str] = ()) -> TrainConfig:
+    """The configuration that the arguments describe, on top of `base`, their preset, or the run that they resume.
+
+    The environment's repeated settings that are `emptied` take over no value from there.
+    """
     args = arguments.canonical(TrainConfig, args)
     if _option(args, "--env-command") and _option(args, "--env") not in (None, "solver"):
         raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
@@ -74,7 +77,7 @@ def parse(args: list[str], base: TrainConfig | None = None) -> TrainConfig:
         before = for_resuming(base, saved, built_in=False)
     # What is given again and again would be added to what the file has.
     given: dict[str, Any] = {field: () for field, option in REPEATED.items() if _all(args, option)}
-    before = replace(before, environment=replace(before.environment, **given))
+    before = replace(before, environment=replace(before.environment, **given | dict.fromkeys(emptied, ())))
     config = arguments.parse(TrainConfig, "train", HELP, args, before)
     if folder is not None and config.environment.env_kwargs and (saved := saved_config(folder)):
         keywords = repeated_keywords(config.environment.env_kwargs, saved.environment.env_kwargs)

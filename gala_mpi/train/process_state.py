@@ -32,6 +32,8 @@ def borrowed_process() -> Iterator[None]:
         stack.callback(torch.set_default_dtype, torch.get_default_dtype())
         stack.callback(setattr, torch.backends.cudnn, "deterministic", torch.backends.cudnn.deterministic)
         stack.callback(gc.enable if gc.isenabled() else gc.disable)
+        # A run's parts form cycles, which the next call would freeze before Python collects them.
+        stack.callback(gc.collect)
         stack.callback(gc.unfreeze)
         stack.callback(let_go)
         # Forget what an earlier call has seeded.

@@ -66,10 +66,10 @@ class TrainingState:
 
         Raises ValueError for a name that is empty or over 63 bytes, and TypeError for a value that is not a number.
         """
-        with self._rank.handover.lock:
+        with self._rank.handover.locked():
             self._rank.metrics.note_scalar(self.time_s, self.update, self.agent_steps, name, value)
 
     def stop(self, reason: str = "a callback asked for it") -> None:
         """End the run on all ranks, with checkpoints. It counts as finished. One rank's call is enough."""
-        with self._rank.handover.lock:
+        with self._rank.handover.locked():
             self._stopping.finish_early(str(reason))

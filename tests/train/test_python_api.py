@@ -21,7 +21,11 @@ def passes(mpi, size, folder, *args):
 
 
 @pytest.mark.parametrize(
-    "checks", ["same_bits refusals events process_is_given_back", "evaluation init_from callables_again"]
+    "checks",
+    [
+        "same_bits refusals events process_is_given_back memory_is_given_back",
+        "evaluation init_from callables_again given_settings_hold",
+    ],
 )
 def test_on_one_rank(one_mpi, tmp_path, checks):
     passes(one_mpi, 1, tmp_path, PROGRAM, *checks.split())
@@ -30,6 +34,11 @@ def test_on_one_rank(one_mpi, tmp_path, checks):
 @pytest.mark.parametrize("check", ["evaluation_holds_nobody_up", "long_steps", "signal_within_a_step"])
 def test_on_two_ranks(one_mpi, tmp_path, check):
     assert "counts as lost" not in passes(one_mpi, 2, tmp_path, PROGRAM, check).stderr
+
+
+def test_the_heartbeat_thread_writes_with_a_deadline(one_mpi, tmp_path):
+    done = one_mpi.run(1, PROGRAM, "file_system_hangs_in_a_callback", cwd=tmp_path)
+    assert done.returncode == 1 and "the heartbeat thread: the file system" in done.stderr
 
 
 def test_two_halves_of_a_job_train_at_once(mpi, tmp_path):

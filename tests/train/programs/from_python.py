@@ -11,6 +11,7 @@ import signal
 import sys
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -115,6 +116,33 @@ def process_is_given_back():
     torch.set_default_dtype(torch.float32)
     with ThreadPoolExecutor() as pool:
         assert pool.submit(small, cartpole).result().total_steps == 256
+
+
+def memory_is_given_back():
+    policies = []
+    small(cartpole, callbacks=At(1, lambda state: policies.append(weakref.ref(state.policy))))
+    assert policies[0]() is None
+
+
+def given_settings_hold():
+    preset = gala_mpi.load_preset("ppo")
+    edited = replace(preset, learner=replace(preset.learner, entropy_weight=0.125))
+    first = small("Pendulum-v1", edited, env_kwargs={"g": 2.0})
+    assert first.config.learner.entropy_weight == 0.125 and first.config.learner.normalise_observations
+    for source in ({"config": first.config}, {"init_from": first}):
+        assert small(**source, env_kwargs={}, wrapper=[], import_=[], log_info=[]).config.environment.keywords == {}
+
+
+def file_system_hangs_in_a_callback():
+    """It is the heartbeat thread that writes the checkpoint."""
+
+    def hang(state):
+        writing = threading.Event()
+        CheckpointFolder.save = lambda *_, **__: writing.set() or threading.Event().wait()
+        state.stop()
+        assert writing.wait(60)
+
+    small(cartpole, callbacks=At(2, hang), neighbour_timeout_s=1)
 
 
 def refusals():
