@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from gala_mpi.mpi.collective import DisagreementError
     from gala_mpi.mpi.room import NoRoomError
     from gala_mpi.train.api import train
-    from gala_mpi.train.callbacks import Callback
+    from gala_mpi.train.callbacks.base import Callback
+    from gala_mpi.train.callbacks.state import TrainingState
     from gala_mpi.train.result import Score, TrainingError, TrainingInterrupted, TrainResult
-    from gala_mpi.train.solver_launch import beside_solvers
-    from gala_mpi.train.state import TrainingState
+    from gala_mpi.train.solvers.solver_launch import beside_solvers
 
 __version__ = "0.2.0"
 __all__ = [
@@ -66,7 +66,7 @@ __all__ = [
 ]
 # Loaded when it is first asked for: a topology needs neither torch nor MPI.
 _HOME = {
-    "Callback": "train.callbacks",
+    "Callback": "train.callbacks.base",
     "ConfigError": "errors",
     "DisagreementError": "mpi.collective",
     "DivergedError": "gossip.consensus",
@@ -83,9 +83,9 @@ _HOME = {
     "TrainedPolicy": "inference.trained",
     "TrainingError": "train.result",
     "TrainingInterrupted": "train.result",
-    "TrainingState": "train.state",
+    "TrainingState": "train.callbacks.state",
     "UsageError": "errors",
-    "beside_solvers": "train.solver_launch",
+    "beside_solvers": "train.solvers.solver_launch",
     "current_instance": "learning.envs.instance",
     "evaluate": "inference.evaluation",
     "load_policy": "inference.trained",

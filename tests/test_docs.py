@@ -272,12 +272,12 @@ def test_every_column_that_a_page_names_exists() -> None:
 
 # Besides columns and settings, a page may name what the code that it describes defines.
 DESCRIBES = {
-    "analysis.md": ("gala_mpi/train/host.py", "gala_mpi/train/metrics.py", "analysis/**/*.py"),
+    "analysis.md": ("gala_mpi/train/records/host.py", "gala_mpi/train/records/metrics.py", "analysis/**/*.py"),
     "clusters.md": ("jobs/*.sh",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
     "fault-tolerance.md": ("gala_mpi/learning/algorithms/interleaved.py",),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
-    "python.md": ("gala_mpi/train/*.py", "gala_mpi/inference/*.py"),
+    "python.md": ("gala_mpi/train/**/*.py", "gala_mpi/inference/*.py"),
     "simulators.md": ("gala_mpi/learning/envs/*.py", "gala_mpi/storage/schema.py"),
     "solvers.md": ("gala_mpi/solver/*.h",),
     "troubleshooting.md": ("jobs/*.sh",),

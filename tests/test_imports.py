@@ -44,13 +44,16 @@ BELOW = {
 LAYERS = {
     "gossip": ["topology", "transport", "cuda", "membership", None],
     "learning": ["envs", "policies", "rollout", "algorithms"],
+    "train": ["settings", "solvers", "parts", "records", "callbacks", "control", "evaluation", "assembly", None],
 }
+# Modules beside sub-packages that lie below all of them.
+LOWEST = {"train.process_state", "train.result", "train.signals"}
 # Packages that offer the names of one of their modules.
 OFFERED = {"config": "config.sections", "gossip.topology": "gossip.topology.topology"}
 # The doctor's examination asks the library for its version and its thread level; the benchmark times MPI's all-reduce.
 MAY_IMPORT_MPI = {"mpi.window", "gossip.exchange", "commands.job", "doctor.examination", "commands.bench.exchange_cost"}
 # Gymnasium copies what environments are made with: a communicator too.
-MAY_IMPORT_MPI |= {"train.solver_ranks", "train.solver_launch", "train.solver_pool"}
+MAY_IMPORT_MPI |= {"train.solvers.solver_ranks", "train.solvers.solver_launch", "train.solvers.solver_pool"}
 
 
 @cache
@@ -107,7 +110,7 @@ def test_packages_import_only_from_those_below() -> None:
 def test_sub_packages_import_only_from_those_below():
     def height(module):
         package, *folders, _ = module.split(".")
-        return LAYERS[package].index(folders[0] if folders else None)
+        return -1 if module in LOWEST else LAYERS[package].index(folders[0] if folders else None)
 
     for module in all_modules():
         for name in own_imports(module):

@@ -10,10 +10,10 @@ from gala_mpi.config import TrainConfig, arguments
 from gala_mpi.config.files import load_preset
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.waiting import Watchdog
-from gala_mpi.train.callbacks import Callback
-from gala_mpi.train.checks import check, read_settings
+from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.launch import Launch
-from gala_mpi.train.options import HELP, parse, preset_for
+from gala_mpi.train.settings.checks import check, read_settings
+from gala_mpi.train.settings.options import HELP, parse, preset_for
 from gala_mpi.train.signals import StopRequest
 from gala_mpi.user_code import let_go
 

@@ -27,8 +27,8 @@ from gala_mpi.storage.run_folder import (
     discard_run,
     reopen_run,
 )
-from gala_mpi.train.callbacks import Callback
-from gala_mpi.train.rank import Rank, Setup
+from gala_mpi.train.callbacks.base import Callback
+from gala_mpi.train.parts.rank import Rank, Setup
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.signals import StopRequest, settle
 
@@ -74,7 +74,7 @@ class Launch:
         learn = partial(self._learn, config, changes, watchdog, nodes)
         if config.environment.ranks_per_simulator == 1:
             return learn(comm, make_one)
-        from gala_mpi.train.solver_ranks import in_groups
+        from gala_mpi.train.solvers.solver_ranks import in_groups
 
         return in_groups(comm, config.environment, watchdog, self.at_end, learn)
 
@@ -87,7 +87,8 @@ class Launch:
         with watchdog.limit(slow_s, late, renewed=True):
             # Only now: torch takes seconds to import, and a bad setting should be told at once.
             with _for_good():
-                from gala_mpi.train import announcements, loop, shutdown
+                from gala_mpi.train import loop, shutdown
+                from gala_mpi.train.records import announcements
                 from gala_mpi.train.trainer import Trainer
 
             rank = _set_up(config, comm, watchdog, make)
@@ -118,7 +119,7 @@ class Launch:
 
 def _set_up(config: TrainConfig, comm: Intracomm, watchdog: Watchdog, make: MakeEnv) -> Rank:
     """Take the run's folder, and make this rank's parts. Collective."""
-    from gala_mpi.train.assembly import assemble
+    from gala_mpi.train.assembly.assemble import assemble
 
     info = reopen_run(config, comm) if config.run.resume else create_run(config, comm)
     lease = Lease(info.folder, info.run_id, info.segment)

@@ -6,8 +6,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from gala_mpi.learning.algorithms.noise import perturbed
-from gala_mpi.train.handover import RolloutAbandonedError
-from gala_mpi.train.preparation import take_process_back
+from gala_mpi.train.parts.handover import RolloutAbandonedError
+from gala_mpi.train.parts.preparation import take_process_back
 
 if TYPE_CHECKING:
     from gala_mpi.learning.rollout.collector import Rollout

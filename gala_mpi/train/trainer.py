@@ -7,17 +7,17 @@ from collections.abc import Sequence
 from gala_mpi.learning.algorithms.a2c import Supervisor
 from gala_mpi.learning.algorithms.interleaved import InterleavedLearner
 from gala_mpi.learning.algorithms.schedule import clip_factor, rate_of_share
-from gala_mpi.train.builtin_callbacks import builtin_callbacks
-from gala_mpi.train.callbacks import Callback, Dispatcher
-from gala_mpi.train.evaluation import PeriodicEvaluation
-from gala_mpi.train.heartbeat import Heartbeat
-from gala_mpi.train.mixing import Mixer
-from gala_mpi.train.rank import Rank
+from gala_mpi.train.callbacks.base import Callback, Dispatcher
+from gala_mpi.train.callbacks.builtin import builtin_callbacks
+from gala_mpi.train.callbacks.state import TrainingState
+from gala_mpi.train.control.heartbeat import Heartbeat
+from gala_mpi.train.control.mixing import Mixer
+from gala_mpi.train.control.saving import Saver
+from gala_mpi.train.control.stopping import Stopping
+from gala_mpi.train.evaluation.periodic import PeriodicEvaluation
+from gala_mpi.train.parts.rank import Rank
 from gala_mpi.train.result import Score
-from gala_mpi.train.saving import Saver
 from gala_mpi.train.signals import StopRequest
-from gala_mpi.train.state import TrainingState
-from gala_mpi.train.stopping import Stopping
 
 # In updates of all ranks.
 NEAR_THE_END = 4

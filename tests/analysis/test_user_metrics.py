@@ -19,7 +19,7 @@ from gala_analysis.trackers import mlflow_name
 from gala_analysis.user_metrics import MEANINGS
 from gala_mpi.config import TrainConfig
 from gala_mpi.storage.run_folder import rank_file
-from gala_mpi.train.metrics import Metrics
+from gala_mpi.train.records.metrics import Metrics
 
 KEY = r"=1+1 </script><i>[b]$\frac$ é"
 CONFIG = TrainConfig()

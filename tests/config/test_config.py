@@ -15,7 +15,7 @@ from gala_mpi.config.files import load_preset, preset_names, read_config
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.storage.run_folder import as_toml
-from gala_mpi.train.checks import read_settings
+from gala_mpi.train.settings.checks import read_settings
 
 
 @pytest.mark.parametrize("preset", ["gala-atari", "cartpole"])

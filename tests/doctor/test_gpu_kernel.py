@@ -14,7 +14,7 @@ PLACES = f"""
 import torch
 from mpi4py import MPI
 from gala_mpi.errors import ConfigError
-from gala_mpi.train.preparation import place
+from gala_mpi.train.parts.preparation import place
 
 def ones(size, device):
     if device.index:

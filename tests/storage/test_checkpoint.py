@@ -48,7 +48,7 @@ from gala_mpi.storage.checkpoint import (
     read,
 )
 from gala_mpi.storage.resume import FIXED, Resumption, check_changes
-from gala_mpi.train.checkpointer import ENOUGH_EPISODES, Checkpointer, Identity, flat_tensors
+from gala_mpi.train.parts.checkpointer import ENOUGH_EPISODES, Checkpointer, Identity, flat_tensors
 
 FACTS = Facts(
     run_id="f" * 32,

@@ -15,10 +15,10 @@ import torch
 
 from gala_mpi.config import EnvironmentConfig, RecordConfig, TrainConfig
 from gala_mpi.storage.recorder import Recorder
-from gala_mpi.train.announcements import cost
-from gala_mpi.train.gauges import Gauges, gpus, processors
-from gala_mpi.train.host import commit, host, memory_limit
-from gala_mpi.train.journal import Journal
+from gala_mpi.train.records.announcements import cost
+from gala_mpi.train.records.gauges import Gauges, gpus, processors
+from gala_mpi.train.records.host import commit, host, memory_limit
+from gala_mpi.train.records.journal import Journal
 
 HASH = "0123456789abcdef0123456789abcdef01234567"
 

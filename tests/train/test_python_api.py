@@ -8,7 +8,7 @@ import pytest
 
 import gala_mpi
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.train.keywords import Keywords
+from gala_mpi.train.settings.keywords import Keywords
 
 PROGRAM = str(Path(__file__).parent / "programs" / "from_python.py")
 ROOT = Path(__file__).parents[2]

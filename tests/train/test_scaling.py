@@ -17,9 +17,9 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.schedule import clip_factor, learning_rate
 from gala_mpi.learning.envs.spaces import Actions, Observations
 from gala_mpi.storage.run_folder import rank_file, saved_config
-from gala_mpi.train.defaults import for_resuming, for_spaces
-from gala_mpi.train.pacing import MixPacer
-from gala_mpi.train.scaling import budget_warning, for_ranks, overridden
+from gala_mpi.train.control.pacing import MixPacer
+from gala_mpi.train.settings.defaults import for_resuming, for_spaces
+from gala_mpi.train.settings.scaling import budget_warning, for_ranks, overridden
 
 RATE = load_preset("ppo").learner.learning_rate
 TRAIN = ("-m", "gala_mpi", "train")

@@ -33,9 +33,9 @@ from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.policies.normalisation import NormalisedInputs, Normaliser
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.storage.spaces_file import read_spaces
-from gala_mpi.train.checks import read_settings
-from gala_mpi.train.options import parse
-from gala_mpi.train.suitability import checked_network, match_simulators, scale_warnings
+from gala_mpi.train.assembly.suitability import checked_network, match_simulators, scale_warnings
+from gala_mpi.train.settings.checks import read_settings
+from gala_mpi.train.settings.options import parse
 
 WRAPPERS = ("pitfalls:unchanged", "pitfalls:also_unchanged")
 CODE = ["--env", "pitfalls:Sensors", "--wrapper", WRAPPERS[0], "--wrapper", WRAPPERS[1]]

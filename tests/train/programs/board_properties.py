@@ -15,8 +15,8 @@ from mpi4py import MPI
 from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.mpi.waiting import wait_until
-from gala_mpi.train import board as module
-from gala_mpi.train.board import RECENT_EPISODES, Board
+from gala_mpi.train.parts import board as module
+from gala_mpi.train.parts.board import RECENT_EPISODES, Board
 
 DEADLINE_S = 240
 BEFORE = 1_000

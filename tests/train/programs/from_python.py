@@ -30,7 +30,7 @@ from gala_mpi.commands import train as command
 from gala_mpi.config import LearnerConfig, RunConfig, TrainConfig
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.storage.checkpoint import BEST, CheckpointFolder, read
-from gala_mpi.train import heartbeat
+from gala_mpi.train.control import heartbeat
 from gala_mpi.train.signals import StopRequest
 
 WORLD = MPI.COMM_WORLD

@@ -1,0 +1,171 @@
+"""The assembly of a rank: in which order its parts are made, from the configuration to the first update."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, cast
+
+import torch
+
+from gala_mpi.config import TrainConfig
+from gala_mpi.errors import UsageError
+from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.learning.algorithms.choice import learner_class
+from gala_mpi.learning.algorithms.schedule import learning_rate
+from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.envs.instance import Site
+from gala_mpi.learning.envs.tasks import make_simulators
+from gala_mpi.learning.policies.normalisation import moments_of
+from gala_mpi.learning.rollout.fused import Kernels, can_fuse
+from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
+from gala_mpi.stopwatch import Stopwatch
+from gala_mpi.storage.run_folder import complete_config
+from gala_mpi.train.assembly.instruments import make_gauges, open_records, setting_lines, stall_watch
+from gala_mpi.train.assembly.model import (
+    choose_precision,
+    make_collector,
+    make_network,
+    set_up_process,
+    with_statistics,
+)
+from gala_mpi.train.assembly.suitability import action_warnings, keep_layout, match_simulators, scale_warnings
+from gala_mpi.train.assembly.warm_start import adopt_layout, warm_start
+from gala_mpi.train.assembly.windows import open_windows
+from gala_mpi.train.evaluation.evaluator import Evaluator, make_evaluator
+from gala_mpi.train.parts.checkpointer import Checkpointer, Identity, Parts, restore_moments
+from gala_mpi.train.parts.handover import AttendedSimulators, Handover
+from gala_mpi.train.parts.origin import Origin, find_resumption, go_on
+from gala_mpi.train.parts.preparation import (
+    make_checkpoint_folder,
+    place,
+    ranks_that_count,
+    seeds_of,
+    take_process_back,
+)
+from gala_mpi.train.parts.rank import Rank, Setup
+from gala_mpi.train.records.metrics import Metrics
+from gala_mpi.train.settings.defaults import for_spaces
+from gala_mpi.train.settings.scaling import describe, for_ranks
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+log = logging.getLogger(__name__)
+
+
+def assemble(config: TrainConfig, setup: Setup) -> Rank:
+    """Make the parts of this rank. Collective.
+
+    Raises UsageError, on all ranks, if the run cannot be, or a file of it cannot be made; RankFailureError if a user's
+    code fails. Then nothing is left open: the process may train again.
+    """
+    comm, windows = setup.comm, ExitStack()
+    threads, device = on_all_ranks(comm, lambda: place(comm, config.run.device))
+    with ExitStack() as undo:
+        simulators = on_all_ranks(comm, lambda: _simulators(config, setup, threads, undo))
+        adopt_layout(config, setup, simulators)
+        match_simulators(config, comm, setup.info, simulators)
+        if config.learner.from_spaces:
+            config = for_spaces(config, simulators.observations, simulators.actions)
+            on_all_ranks(comm, lambda: complete_config(config, setup.info) if comm.rank == 0 else None)
+        # Not stored: the next start derives it again.
+        config = for_ranks(config, comm.size, simulators.agents) if simulators.agents > 1 else config
+        evaluator = on_all_ranks(comm, lambda: make_evaluator(config, setup, simulators, undo))
+        set_up_process(config, threads, device)
+        try:
+            rank = _around(simulators, evaluator, config, setup, device, windows)
+            for part in (rank.recorder, rank.journal, rank.gauges):
+                undo.callback(part.close)
+            # Later ones reach the journal as warnings.
+            for restart in simulators.take_restarts():
+                rank.journal.tell("env_restart", restart.reason)
+            _warn_of_spaces(config, comm, simulators)
+            keep_layout(config, comm, setup.info, simulators)
+        except (UsageError, RankFailureError):
+            # Freeing is collective, and only these are raised on all ranks.
+            windows.close()
+            raise
+        undo.pop_all()
+    return rank
+
+
+def _simulators(config: TrainConfig, setup: Setup, threads: int, undo: ExitStack) -> Simulators:
+    environment, rank, segment = config.environment, setup.comm.rank, setup.info.segment
+    seed = seeds_of([config.run.seed, rank, *([segment] if segment else [])])[0]
+    site = Site(rank * environment.simulators, seed, setup.info.folder)
+    # By the rank's number in the whole job, as the launch has seeded it.
+    stream = config.run.seed, rank * environment.ranks_per_simulator
+    simulators = make_simulators(environment, threads, setup.make, stream=stream, site=site)
+    undo.callback(simulators.close)
+    return simulators
+
+
+def _warn_of_spaces(config: TrainConfig, comm: Intracomm, simulators: Simulators) -> None:
+    # What is wrong with a space is mostly so on all ranks. The first that has seen it tells it.
+    if any(comm.allgather(simulators.outside is not None)[: comm.rank]):
+        simulators.looks = 0
+    if comm.rank == 0 and simulators.first is not None:
+        inputs = scale_warnings(config, simulators.observations, simulators.first)
+        for warning in (*inputs, *action_warnings(config, simulators.actions)):
+            log.warning("%s", warning)
+
+
+def _around(
+    simulators: Simulators,
+    evaluator: Evaluator | None,
+    config: TrainConfig,
+    setup: Setup,
+    device: torch.device,
+    windows: ExitStack,
+) -> Rank:
+    """Make all parts but the simulators. Collective."""
+    comm, info = setup.comm, setup.info
+    handover = Handover(setup.watchdog, 4 * config.exchange.neighbour_timeout_s)
+    policy = make_network(config, comm, simulators, device)
+    attended = cast("Simulators", AttendedSimulators(simulators, handover))
+    flat = FlatParameters(policy)
+    shown, centring = on_all_ranks(comm, lambda: with_statistics(config, attended, policy))
+    moments = moments_of(shown)
+    stopwatch = Stopwatch(torch.cuda.synchronize if config.run.profile and device.type == "cuda" else None)
+    courier, board, exchange = open_windows(config, setup, flat, moments, handover, stopwatch)
+    for part in (board, exchange, courier):
+        windows.callback(part.free)
+
+    counted = ranks_that_count(config, comm, exchange.topology)
+    rate = learning_rate(config, counted)
+    learner = learner_class(config.learner, device)(flat, config.learner, rate, exchange.average_gradient, stopwatch)
+    learner.centring = centring
+    folder = on_all_ranks(comm, lambda: make_checkpoint_folder(info.folder, comm.rank, config.record.keep_checkpoints))
+    resumption = find_resumption(config, comm, info, learner, flat, moments, exchange, rate) if info.segment else None
+    stream, lines = [config.run.seed, comm.rank], []
+    if resumption is None:
+        lines = warm_start(config, comm, flat, moments, simulators.observations)
+    else:
+        # What cannot go on begins anew, and not with what it began with before.
+        stream += [info.segment, resumption.learner.facts.update]
+        # The first observations are seen by them.
+        restore_moments(moments, resumption)
+
+    dtype, precision = choose_precision(config, comm, shown, device)
+    fused = can_fuse(policy, flat) and dtype == torch.float32 and centring is None
+    kernels = Kernels(policy, flat, simulators.actions.choices) if fused else None
+    collector = on_all_ranks(comm, lambda: make_collector(config, shown, policy, stream, dtype, stopwatch, kernels))
+    take_process_back()
+    parts = Parts(flat, moments, learner, collector, exchange, board, stopwatch)
+    identity = Identity(info.run_id, info.segment, comm.rank, comm.size, config.as_dict())
+    checkpointer = Checkpointer(folder, parts, identity, config.record.checkpoint_every_s)
+    origin = Origin(lines=lines) if resumption is None else go_on(comm, resumption, checkpointer, board)
+
+    recorder, journal, position = open_records(config, setup, parts, resumption, origin, dtype)
+    metrics = Metrics(recorder, config, flat, exchange, stopwatch, origin.time_s, stall_watch(config, comm, shown))
+    gauges = make_gauges(config, comm, courier, device, journal)
+    chosen = [
+        *setting_lines(config, comm, device),
+        *describe(config, comm.size, counted, simulators.agents),
+        *precision,
+    ]
+    return Rank(
+        config, setup, simulators, evaluator, policy, courier, handover, parts, counted,
+        checkpointer, recorder, metrics, journal, gauges, origin, position, chosen,
+    )  # fmt: skip

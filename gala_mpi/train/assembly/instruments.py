@@ -1,0 +1,102 @@
+"""Assembly of what records: the rank's file with its attributes, the journal, and resource monitoring."""
+
+from __future__ import annotations
+
+import os
+import time
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from gala_mpi.config import TrainConfig
+from gala_mpi.gossip.exchange import Exchange
+from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.learning.algorithms.stalls import StallWatch
+from gala_mpi.learning.envs.atari import describe_atari, is_atari
+from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.envs.registry import reward_threshold
+from gala_mpi.mpi.collective import on_all_ranks
+from gala_mpi.storage.recorder import Recorder
+from gala_mpi.storage.resume import Resumption
+from gala_mpi.storage.run_folder import RunInfo
+from gala_mpi.train.parts.checkpointer import Parts
+from gala_mpi.train.parts.origin import Origin
+from gala_mpi.train.parts.rank import Position, Setup
+from gala_mpi.train.records.gauges import Device, Gauges, gpus, processors, uuid_of
+from gala_mpi.train.records.host import host
+from gala_mpi.train.records.journal import Journal
+from gala_mpi.train.records.metrics import open_recorder
+from gala_mpi.units import spans
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+
+def open_records(
+    config: TrainConfig, setup: Setup, parts: Parts, resumption: Resumption | None, origin: Origin, dtype: torch.dtype
+) -> tuple[Recorder, Journal, Position]:
+    """Start the clock of training, and open this rank's file. Collective."""
+    comm, info = setup.comm, setup.info
+    # The same instant on all ranks, from which they count; from then on by a clock that is never set back.
+    comm.Barrier()
+    zero_s = time.monotonic() - origin.time_s
+    about = _about(comm, info, parts.exchange, resumption, origin, comm.bcast(time.time()) - origin.time_s)
+    about |= host(parts.flat.data.device, os.environ) | {"precision": str(dtype).removeprefix("torch.")}
+    if (threshold := reward_threshold(config.environment.env)) is not None:
+        about["reward_threshold"] = threshold
+    recorder = on_all_ranks(comm, lambda: open_recorder(config, info, about))
+    journal = Journal(recorder, comm.rank, zero_s, origin.update)
+    if info.segment:
+        journal.tell("resumed", "; ".join(origin.lines) or "starts from scratch: there was no checkpoint")
+    return recorder, journal, Position(origin.update, origin.agent_steps, zero_s, origin.time_s)
+
+
+def _about(
+    comm: Intracomm, info: RunInfo, exchange: Exchange, resumption: Resumption | None, origin: Origin, t0: float
+) -> dict[str, Any]:
+    """What this rank's file says of it, and of what it went on from."""
+    about: dict[str, Any] = {"rank": comm.rank, "size": comm.size, "t0": t0}
+    about["delivery"] = {str(target): way for target, way in exchange.ways.items()}
+    if exchange.topology is not None:
+        about["topology"] = exchange.topology.name
+        about["mixing"] = dict(enumerate(exchange.topology.rounds(comm.rank)))
+    if info.segment:
+        # Rows of earlier segments after these updates are of training that was lost.
+        about["resumed"] = {
+            "time_s": origin.time_s,
+            "update": origin.update,
+            "agent_steps": origin.agent_steps,
+            "size": resumption.size_before if resumption else comm.size,
+            "updates": resumption.updates if resumption else [0] * comm.size,
+        }
+    return about
+
+
+def stall_watch(config: TrainConfig, comm: Intracomm, simulators: Simulators) -> StallWatch | None:
+    """What watches this rank's learning, if it is this one that speaks of it: ranks that exchange stall together."""
+    watched = comm.rank == 0 or config.exchange.exchange == "none"
+    return StallWatch(config.record.record_every, max(simulators.actions.choices, default=1)) if watched else None
+
+
+def make_gauges(
+    config: TrainConfig, comm: Intracomm, courier: Courier, device: torch.device, journal: Journal
+) -> Gauges:
+    """What looks at this rank, and on the first of each host at the devices that its ranks train on. Collective."""
+    uuids = comm.allgather(uuid_of(device))
+    here = {uuid for uuid, leader in zip(uuids, courier.leaders, strict=True) if uuid and leader == comm.rank}
+
+    def devices() -> list[Device]:
+        return [*gpus(sorted(here)), *processors()]
+
+    looks = courier.leaders[comm.rank] == comm.rank
+    return Gauges(journal, config.record.machine_every_s, devices if looks else None)
+
+
+def setting_lines(config: TrainConfig, comm: Intracomm, device: torch.device) -> list[str]:
+    """Lines on the devices of all ranks, and on the rules of an Atari game. Collective."""
+    names = comm.allgather(f"cuda ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else device.type)
+    kinds = list(dict.fromkeys(names))
+    if len(kinds) > 1:
+        kinds = [f"{kind} on {spans([rank for rank, name in enumerate(names) if name == kind])}" for kind in kinds]
+    atari = [describe_atari(config.environment)] if is_atari(config.environment.env) else []
+    return [f"device: {'; '.join(kinds)}", *atari]

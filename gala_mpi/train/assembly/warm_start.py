@@ -1,0 +1,90 @@
+"""--init-from: a new run takes a trained policy and its statistics. Optimiser, counters and schedules start anew."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+
+from gala_mpi.config import TrainConfig
+from gala_mpi.errors import ConfigError
+from gala_mpi.gossip.moments import Moments
+from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.inference.parameters import AUTO, Learned, find
+from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.envs.layout import adopt
+from gala_mpi.learning.envs.spaces import Observations
+from gala_mpi.learning.policies.frames import pixels_of
+from gala_mpi.mpi.collective import on_all_ranks
+from gala_mpi.storage.checkpoint import BEST, FOLDER
+from gala_mpi.storage.run_folder import trained_config
+from gala_mpi.storage.spaces_file import read_spaces
+from gala_mpi.train.parts.rank import Setup
+from gala_mpi.train.settings.inheritance import check_meaning
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+SETTING = "init_from"
+REMEDY = "use the same spaces and network"
+log = logging.getLogger(__name__)
+
+
+def adopt_layout(config: TrainConfig, setup: Setup, simulators: Simulators) -> None:
+    """Give rank 0, which the others follow, the trained run's order of Dict keys. Collective. Raises UsageError."""
+    if (source := config.run.init_from) is None:
+        return
+
+    def arrange() -> None:
+        resumes = setup.info.segment and (setup.info.folder / FOLDER).exists()
+        if setup.comm.rank == 0 and not resumes and (layout := read_spaces(source)):
+            for warning in adopt(simulators, config.environment, layout, str(source)):
+                log.warning("%s", warning)
+
+    on_all_ranks(setup.comm, arrange)
+
+
+def warm_start(
+    config: TrainConfig, comm: Intracomm, flat: FlatParameters, moments: Moments, observations: Observations
+) -> list[str]:
+    """Load the policy that `eval` would play; a line on it, if any. Collective. Raises ConfigError on all ranks."""
+    if (source := config.run.init_from) is None:
+        return []
+    # One rank reads: the other run may still be training.
+    trained, learned = comm.bcast(on_all_ranks(comm, lambda: _read(source) if comm.rank == 0 else None))
+    views = flat.by_name(flat.data)
+    for name in {**views, **learned.tensors}:
+        here, there = (
+            f"of shape {tuple(of[name].shape)}" if name in of else "absent" for of in (views, learned.tensors)
+        )
+        if here != there:
+            raise ConfigError.because(SETTING, f"the tensor {name} is {there} in {source}, but {here} here; {REMEDY}")
+        views[name].copy_(torch.from_numpy(learned.tensors[name]))
+    check_meaning(config, trained)
+    theirs = _by_kind(trained, learned.moments, observations)
+    for kind, own in _by_kind(config, moments, observations).items():
+        if own.shape == theirs[kind].shape:
+            own[:] = theirs[kind]
+        elif kind in ("observations", "frames"):
+            raise ConfigError.because(SETTING, f"the tensor moments in {source} is of other {kind}; {REMEDY}")
+    return [f"starts from {source} ({learned.name}, update {learned.update:,}), with its network and normalisation"]
+
+
+def _read(source: Path) -> tuple[TrainConfig, Learned]:
+    trained = trained_config(source, SETTING)
+    # Ranks that share nothing have no mean, and after a short run no best one either.
+    undecided = trained.exchange.exchange == "none" and not any(source.glob(f"{FOLDER}/*/{BEST}"))
+    try:
+        return trained, find(source, ["0" if undecided else AUTO], trained)[0]
+    except ConfigError as error:
+        raise ConfigError.because(SETTING, str(error).partition(": ")[2]) from error
+
+
+def _by_kind(config: TrainConfig, moments: Moments, observations: Observations) -> dict[str, Moments]:
+    """Views of the statistics' columns."""
+    seen = len(observations.numbers) * config.learner.normalise_observations
+    ends = np.cumsum([seen, config.learner.normalise_rewards, pixels_of(config.environment, observations)])
+    return dict(zip(("observations", "returns", "frames", "layers"), np.split(moments, ends, axis=1), strict=True))

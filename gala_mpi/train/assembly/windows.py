@@ -1,0 +1,58 @@
+"""Assembly of what communicates: the progress thread, the membership table and the exchange."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from gala_mpi.config import TrainConfig
+from gala_mpi.gossip.exchange import Exchange, make_exchange, window_bytes
+from gala_mpi.gossip.membership.news import heirs_among
+from gala_mpi.gossip.membership.roster import roster_bytes
+from gala_mpi.gossip.moments import Moments
+from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.mpi.window import node_leaders
+from gala_mpi.stopwatch import Stopwatch
+from gala_mpi.storage.checkpoint import LARGEST_COUNT
+from gala_mpi.train.parts.board import Board, row_type
+from gala_mpi.train.parts.handover import Handover
+from gala_mpi.train.parts.preparation import (
+    look_ahead,
+)
+from gala_mpi.train.parts.rank import Setup
+
+if TYPE_CHECKING:
+    pass
+
+HOLDERS_OF_A_NODE = 2
+
+
+def open_windows(
+    config: TrainConfig, setup: Setup, flat: FlatParameters, moments: Moments, handover: Handover, stopwatch: Stopwatch
+) -> tuple[Courier, Board, Exchange]:
+    """Make all that sends and receives. Collective."""
+    comm, keys = setup.comm, config.environment.log_info
+    nbytes = window_bytes(config.exchange, flat, comm, moments)
+    nbytes += roster_bytes(comm.rank, node_leaders(comm), row_type(keys).itemsize)
+    look_ahead(comm, nbytes, setup.info.folder)
+    courier = Courier(comm, config.exchange.delivery)
+    here = courier.leaders.count(courier.leaders[comm.rank])
+    if courier.node_rank(comm.rank) in heirs_among(here)[:HOLDERS_OF_A_NODE]:
+        setup.lease.hold()
+    board = Board(comm, courier, config.exchange.neighbour_timeout_s, keys, config.run.total_steps)
+
+    def attend() -> None:
+        board.come_by()
+        stopwatch.lap("exchange")
+
+    settings = config.exchange
+    if settings.max_staleness and config.interleaves(comm.size):
+        # The bound is in updates, and gossip counts mixes.
+        mixes = max(config.learner.rollout_steps, config.learner.epochs * config.learner.minibatches)
+        settings = replace(settings, max_staleness=min(settings.max_staleness * mixes, LARGEST_COUNT))
+    exchange = make_exchange(settings, flat, comm, courier, attend, handover, board.roster, moments)
+    if courier.on_devices:
+        # A message is ready a moment after the update, when the simulators are at work.
+        stopwatch.between(exchange.publish, 0.0)
+    return courier, board, exchange

@@ -1,0 +1,1 @@
+"""The callback interface, the state that it sees, and the built-in callbacks."""

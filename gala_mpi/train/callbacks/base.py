@@ -1,0 +1,79 @@
+"""Callbacks: code that runs at the events of a rank's training. The built-in ones use the same events. Local."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from gala_mpi.learning.envs.environments import Episode
+    from gala_mpi.train.callbacks.state import TrainingState
+    from gala_mpi.train.result import Score
+
+
+class Callback:
+    """Override the events that you need, and pass an instance to `gala_mpi.train`.
+
+    Each rank calls its own instance, on the thread that called `train`. Ranks are not in step, so no method may make a
+    collective call. Return values are ignored: `state.stop()` ends the run. An exception ends all ranks with
+    checkpoints.
+    """
+
+    def on_start(self, state: TrainingState) -> None:
+        """Before the first update, also of a resumed run."""
+
+    def on_episode(self, state: TrainingState, episode: Episode) -> None:
+        """For each episode of this rank, after the update in whose rollout it ended."""
+
+    def on_update(self, state: TrainingState) -> None:
+        """After each update and its exchange."""
+
+    def on_evaluation(self, state: TrainingState, score: Score) -> None:
+        """After each evaluation of `eval_every`, on the rank whose policy it was."""
+
+    def on_checkpoint(self, state: TrainingState, path: Path) -> None:
+        """After this rank has written a checkpoint."""
+
+    def on_end(self, state: TrainingState) -> None:
+        """After this rank's last checkpoint, however training ended. Scalars can still be recorded."""
+
+    def on_gradient(self, state: TrainingState) -> None:
+        """Before each optimiser step, while the gradient is this rank's own and not clipped. Must be quick."""
+
+    def on_poll(self, state: TrainingState) -> None:
+        """Up to ten times a second, also within an update and while other ranks finish. Must be quick."""
+
+    def close(self) -> None:
+        """Last of all, once every rank has ended: release what the callback holds."""
+
+
+EVENTS = tuple(name for name in vars(Callback) if name.startswith("on_"))
+
+
+class Dispatcher:
+    """Calls the methods that callbacks override: other events cost nothing. Slow ones run within `away`."""
+
+    def __init__(self, state: TrainingState, away: AbstractContextManager[None]) -> None:
+        self._state, self._away = state, away
+        self.callbacks: list[Callback] = []
+        self._listeners: dict[str, list[Callback]] = {event: [] for event in EVENTS}
+
+    def add(self, callbacks: Sequence[Callback]) -> None:
+        """Call these too, in their order."""
+        self.callbacks += callbacks
+        for event, listeners in self._listeners.items():
+            idle = getattr(Callback, event)
+            listeners += [one for one in callbacks if getattr(getattr(one, event), "__func__", None) is not idle]
+
+    def emit(self, event: str, *arguments: object) -> None:
+        """An event whose listeners may take minutes."""
+        if self._listeners[event]:
+            with self._away:
+                self.emit_directly(event, *arguments)
+
+    def emit_directly(self, event: str, *arguments: object) -> None:
+        """A quick event, or one from within another."""
+        for listener in self._listeners[event]:
+            getattr(listener, event)(self._state, *arguments)

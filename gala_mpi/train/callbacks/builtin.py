@@ -1,0 +1,112 @@
+"""The callbacks that settings ask for: progress, TensorBoard, gradient sketches, a return threshold. Local."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from gala_mpi.train.callbacks.base import Callback
+from gala_mpi.train.callbacks.state import TrainingState
+from gala_mpi.train.parts.checkpointer import ENOUGH_EPISODES
+from gala_mpi.train.parts.rank import STUCK_FILES, Rank
+from gala_mpi.train.records.monitor import Monitor
+from gala_mpi.train.result import Score
+
+if TYPE_CHECKING:
+    from gala_mpi.train.records.curves import Curves
+
+
+def builtin_callbacks(rank: Rank, *, verbose: bool) -> Iterator[Callback]:
+    """Those of this run."""
+    yield LeaseHolder(rank)
+    if verbose:
+        yield ProgressDisplay(rank)
+    if rank.config.record.tensorboard:
+        yield TensorBoard(rank)
+    if rank.config.record.sketch_gradients:
+        yield GradientSketches(rank)
+    if rank.config.run.stop_at_return is not None:
+        yield StopAtReturn(rank)
+
+
+class _OfRank(Callback):
+    def __init__(self, rank: Rank) -> None:
+        self._rank, self._board = rank, rank.parts.board
+
+
+class LeaseHolder(_OfRank):
+    """The logging rank renews the lease, also one that has taken over from a lost rank."""
+
+    def on_poll(self, state: TrainingState) -> None:
+        """Hold it from now on, if this is that rank."""
+        if self._board.speaker == state.rank:
+            self._rank.setup.lease.hold()
+
+
+class _Display(_OfRank, ABC):
+    """Shows the whole run on the logging rank, which may change in the middle of it."""
+
+    _view: Monitor | Curves | None = None
+
+    @abstractmethod
+    def _open(self, every_s: float, total_steps: int) -> Monitor | Curves: ...
+
+    def on_start(self, state: TrainingState) -> None:
+        # What it needs is loaded before the first update, not in it.
+        self.on_poll(state)
+
+    def on_poll(self, state: TrainingState) -> None:
+        if self._board.speaker != state.rank:
+            return
+        self._view = self._view or self._open(state.config.record.progress_every_s, state.total_steps)
+        if self._view.due():
+            with self._rank.limit(STUCK_FILES):
+                self._view.show(self._board.overview())
+
+    def close(self) -> None:
+        if self._view is not None:
+            with self._rank.limit(STUCK_FILES):
+                self._view.close(self._board.overview())
+
+
+class ProgressDisplay(_Display):
+    """The line of progress."""
+
+    def _open(self, every_s: float, total_steps: int) -> Monitor:
+        rank = self._rank
+        return Monitor(rank.config.run, every_s, rank.position.zero_s + rank.origin.time_s, total_steps)
+
+
+class TensorBoard(_Display):
+    """--tensorboard."""
+
+    def _open(self, every_s: float, total_steps: int) -> Curves:
+        from gala_mpi.train.records.curves import Curves
+
+        return Curves(self._rank.setup.info.folder / "tensorboard" / "live", every_s, total_steps, self._rank.metrics)
+
+
+class GradientSketches(_OfRank):
+    """--sketch-gradients."""
+
+    def on_gradient(self, state: TrainingState) -> None:
+        """Sketch it, if that is due."""
+        self._rank.metrics.sketch_gradient_if_due(state.time_s, state.update + 1)
+
+
+class StopAtReturn(_OfRank):
+    """--stop-at-return."""
+
+    def on_episode(self, state: TrainingState, episode: object) -> None:
+        """Without evaluations, the mean of the progress line decides, once a few lucky episodes cannot."""
+        if state.config.run.eval_every is None and (seen := self._board.overview()).averaged >= ENOUGH_EPISODES:
+            self._judge(state, "mean", seen.mean_return)
+
+    def on_evaluation(self, state: TrainingState, score: Score) -> None:
+        """With evaluations, they alone decide."""
+        self._judge(state, "evaluation", score.mean_return)
+
+    def _judge(self, state: TrainingState, kind: str, value: float) -> None:
+        if (threshold := state.config.run.stop_at_return) is not None and value >= threshold:
+            state.stop(f"{kind} return {value:g} reached --stop-at-return {threshold:g}")

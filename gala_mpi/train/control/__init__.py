@@ -1,0 +1,1 @@
+"""When a rank mixes, saves, sends heartbeats and stops."""

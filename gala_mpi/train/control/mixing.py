@@ -1,0 +1,61 @@
+"""When a rank exchanges: after each update, and for interleaved PPO within its rollout. Local under gossip."""
+
+from __future__ import annotations
+
+import os
+
+from gala_mpi.train.control.pacing import MixPacer
+from gala_mpi.train.parts.preparation import shares_cores
+from gala_mpi.train.parts.rank import Rank
+
+STUCK = "the exchange: the MPI library has not returned"
+
+
+class Mixer:
+    """Making it is collective."""
+
+    def __init__(self, rank: Rank) -> None:
+        self._rank, self._parts, self._position = rank, rank.parts, rank.position
+        self._pacer, self._adopted = MixPacer(), False
+        self._shares_cores = shares_cores(rank.setup.comm)
+
+    def after_update(self) -> None:
+        """One step of the exchange, and what the others are to know of this rank."""
+        parts, position = self._parts, self._position
+        with self._rank.limit(STUCK):
+            self._step()
+            if self._adopted:
+                parts.collector.forget()
+                self._adopted = False
+            parts.board.report(position.agent_steps, position.update, parts.exchange.counters.staleness)
+            parts.stopwatch.lap("status")
+
+    def within_rollout(self) -> None:
+        """One step of the exchange, unless mixing takes too much of the time."""
+        # A bound on staleness is converted to mixes, so none may be left out.
+        if not self._pacer.due() and self._rank.config.exchange.max_staleness is None:
+            return
+        counters, position = self._parts.exchange.counters, self._position
+        before_s = counters.exchange_s - counters.wait_s
+        noise, position.noise = position.noise, None
+        if noise is not None:
+            self._parts.flat.data.sub_(noise)
+        try:
+            with self._rank.limit(STUCK):
+                self._step()
+        finally:
+            if noise is not None:
+                self._parts.flat.data.add_(noise)
+            position.noise = noise
+        self._pacer.note(counters.exchange_s - counters.wait_s - before_s)
+        if self._shares_cores:
+            # Else a rank takes a whole time slice of steps, in which its neighbours send nothing.
+            os.sched_yield()
+
+    def _step(self) -> None:
+        self._rank.handover.waiting = True
+        if self._parts.exchange.step(self._position.agent_steps):
+            self._parts.learner.forget()
+            self._adopted = True
+        self._parts.stopwatch.lap("exchange")
+        self._rank.handover.waiting = False

@@ -1,0 +1,108 @@
+"""When a rank writes its rows and checkpoints. Local."""
+
+from __future__ import annotations
+
+import math
+import time
+from pathlib import Path
+
+from gala_mpi.learning.algorithms.a2c import Losses
+from gala_mpi.learning.envs.environments import Episode
+from gala_mpi.train.callbacks.base import Dispatcher
+from gala_mpi.train.parts.rank import STUCK_FILES, Rank
+
+# A job that is preempted has half a minute, mostly.
+LONGEST_TURN_S = 5.0
+
+
+class Saver:
+    """The heartbeat thread may call `save` and `flush_if_due`; all else is for the loop."""
+
+    def __init__(self, rank: Rank, events: Dispatcher) -> None:
+        self._rank, self._events, self._position, self._record = rank, events, rank.position, rank.config.record
+        self._interleaves = rank.config.interleaves(rank.setup.comm.size)
+        self._recorded_s = -math.inf
+        self._saved_update = self._saved_absences = -1
+        self._unrecorded: tuple[float, int, int, Losses] | None = None
+        self._unannounced: Path | None = None
+
+    def row_due(self) -> bool:
+        """Whether the next update gets a row."""
+        position, record = self._position, self._record
+        late = position.now_s() - self._recorded_s >= record.flush_every_s
+        return late or (position.update + 1) % record.record_every == 0
+
+    def note_episodes(self, episodes: list[Episode]) -> None:
+        """Take note of the episodes that have ended, for the metrics, the checkpoints and the other ranks."""
+        if episodes:
+            rank, position, now_s = self._rank, self._position, self._position.now_s()
+            rank.metrics.note_episodes(now_s, position.update, position.agent_steps, episodes)
+            rank.checkpointer.note_episodes(episodes, now_s)
+            rank.parts.board.note_episodes(episodes)
+            rank.parts.stopwatch.lap("record")
+
+    def note_update(self, losses: Losses) -> None:
+        """Keep the row of this update: the last one gets a row, whether that is due or not."""
+        self._unrecorded = self._position.now_s(), self._position.update, self._position.agent_steps, losses
+
+    def write_row(self) -> None:
+        """Record the last whole update, unless it has its row."""
+        row, self._unrecorded = self._unrecorded, None
+        if row is not None:
+            self._recorded_s = row[0]
+            self._rank.metrics.note_update(*row)
+
+    def after_update(self, *, row_due: bool) -> None:
+        """Write what is due: a row, a sketch, the file, a checkpoint."""
+        rank, now_s = self._rank, self._position.now_s()
+        if row_due:
+            self.write_row()
+        rank.metrics.sketch_if_due(now_s, self._position.update)
+        self.flush_if_due()
+        rank.parts.stopwatch.lap("record")
+        if rank.checkpointer.due(now_s) or rank.handover.blocked_s:
+            self.save()
+            rank.parts.stopwatch.lap("checkpoint")
+        self.announce()
+
+    def flush_if_due(self) -> None:
+        """Give the recorder all events, and let it write."""
+        self._rank.journal.write(self._position.update)
+        if self._rank.recorder.due:
+            with self._rank.limit(STUCK_FILES):
+                self._rank.recorder.flush()
+
+    @property
+    def behind(self) -> bool:
+        """Whether the rank may have learned since its last checkpoint."""
+        if self._position.broken:
+            return False
+        stepped = self._rank.handover.absences > self._saved_absences
+        return self._position.update > self._saved_update or (self._interleaves and stepped)
+
+    def save(self) -> None:
+        """Write a checkpoint of the run as it is now."""
+        rank, position = self._rank, self._position
+        with rank.limit(STUCK_FILES):
+            # A run that goes on from a checkpoint then misses no row before it.
+            rank.journal.write(position.update)
+            rank.recorder.flush()
+            if path := rank.checkpointer.save(position.update, position.agent_steps, position.now_s(), position.noise):
+                self._saved_update, self._saved_absences = position.update, rank.handover.absences
+                self._unannounced = path
+                rank.journal.tell("checkpoint", f"of update {position.update}")
+
+    def save_in_turn(self) -> None:
+        """The same where all ranks do so at once: one after the other, as nearly as they can without a message."""
+        # Of a silence that short nobody makes a lost rank.
+        longest_s = min(LONGEST_TURN_S, self._rank.config.exchange.neighbour_timeout_s / 8)
+        time.sleep(self._rank.checkpointer.turn_s(longest_s))
+        self.save()
+        self._rank.parts.stopwatch.lap("checkpoint")
+        self.announce()
+
+    def announce(self) -> None:
+        """Tell the callbacks of the newest checkpoint, once."""
+        path, self._unannounced = self._unannounced, None
+        if path is not None:
+            self._events.emit("on_checkpoint", path)

@@ -1,0 +1,63 @@
+"""When a rank's training ends: its budget, its time limit, and requests from signals, callbacks and other ranks."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from gala_mpi.train.parts.rank import Rank
+    from gala_mpi.train.signals import StopRequest
+
+BY_ANOTHER = "another rank asked for it"
+
+
+class Stopping:
+    """Local: other ranks learn of a request with this rank's next heartbeat."""
+
+    def __init__(self, rank: Rank, stop: StopRequest) -> None:
+        self._rank, self._stop, self._board = rank, stop, rank.parts.board
+        self._run, self._size = rank.config.run, rank.setup.comm.size
+        # Ranks in step, and a rank alone, count for themselves: no step more than needed, the same in every run.
+        self._counts_alone = self._run.budget == "per-rank" or rank.parts.exchange.synchronous or self._size == 1
+        self._passed_on = False
+        self._early: str | None = None
+
+    def progress(self) -> float:
+        """Share of the budget that is spent."""
+        steps = self._rank.position.agent_steps * self._size if self._counts_alone else self._board.total_steps
+        return steps / self._run.total_steps
+
+    def requested(self) -> bool:
+        """Whether the run was asked to stop, here or on another rank."""
+        stop = self._stop
+        if self._rank.setup.lease.lost:
+            stop("another start has the run's folder")
+        if stop.reason and not self._passed_on:
+            self._passed_on = True
+            self._rank.journal.tell("signal", stop.reason)
+            self._board.ask_all_to_stop()
+        return self._board.stop_requested
+
+    def wanted(self) -> bool:
+        """Whether this rank is to end before its budget is spent."""
+        limit_s = self._run.time_limit_s or math.inf
+        return self.requested() or self._rank.position.now_s() - self._rank.origin.time_s >= limit_s
+
+    def finish_early(self, reason: str) -> None:
+        """Have all ranks end a run that needs no more training."""
+        if self._early is None:
+            self._early = reason
+            self._rank.journal.tell("stopped", reason)
+            self._board.ask_all_to_stop(early=True)
+
+    def reason(self) -> str | None:
+        """Why the run ended before its budget was spent; None if it did not, or by its time limit."""
+        # Who ends by an error asks all others to stop: the error is the reason, on whichever rank this is said.
+        if failed := self._board.failed:
+            return f"{'rank' if len(failed) == 1 else 'ranks'} {', '.join(map(str, failed))} ended by an error"
+        # A signal may come while the last ones finish: there is nothing left to go on with.
+        if self._board.total_steps >= self._run.total_steps:
+            return None
+        own = self._early if self._board.early else self._stop.reason
+        return own or (BY_ANOTHER if self._board.stop_requested else None)

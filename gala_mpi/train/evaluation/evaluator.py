@@ -1,0 +1,99 @@
+"""Where evaluations during training are played: in the rank itself, or in a child process. Local.
+
+A rank that paused to evaluate would hold up an all-reduce, and under gossip send an outdated policy afterwards. So only
+a rank alone does that, which keeps its run reproducible, and one whose simulators cannot leave its process.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Protocol
+
+from gala_mpi.config import TrainConfig
+from gala_mpi.inference.games import Game
+from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.envs.instance import Site
+from gala_mpi.learning.envs.layout import Layout, layout_of
+from gala_mpi.learning.policies.player import GAMES
+from gala_mpi.storage.checkpoint import Tensors
+from gala_mpi.train.evaluation.process import Arena, ChildEvaluator
+from gala_mpi.train.parts.preparation import seeds_of, take_process_back
+from gala_mpi.train.parts.rank import Setup
+from gala_mpi.train.process_state import kept_generators
+from gala_mpi.user_code import one_line
+
+log = logging.getLogger(__name__)
+
+
+class Evaluator(Protocol):
+    """Plays one policy at a time."""
+
+    def submit(self, tensors: Tensors) -> None:
+        """Take the tensors of a checkpoint."""
+
+    def result(self, cancelled: Callable[[], bool], *, wait: bool) -> list[Game] | None:
+        """Their episodes; None if these are not finished, or were `cancelled`. Raises what the simulators raise."""
+
+    def close(self) -> None:
+        """Free the simulators."""
+
+
+def make_evaluator(config: TrainConfig, setup: Setup, simulators: Simulators, undo: ExitStack) -> Evaluator | None:
+    """That of rank 0, or of each rank if they share nothing; `undo` closes it. Raises ConfigError."""
+    comm, environment = setup.comm, config.environment
+    if config.run.eval_every is None or (comm.rank > 0 and config.exchange.exchange != "none"):
+        return None
+    first = comm.size * environment.simulators + comm.rank * GAMES
+    site = Site(first, seeds_of([config.run.seed, comm.size + comm.rank])[0], setup.info.folder, evaluation=True)
+    layout = layout_of(simulators, environment)
+    made: Evaluator | None = None
+    if comm.size > 1 and environment.ranks_per_simulator == 1:
+        try:
+            made = ChildEvaluator(config, site, layout)
+        except Exception as error:
+            log.warning("this rank pauses for evaluations, as a child process cannot play them (%s)", one_line(error))
+    made = made or InlineEvaluator(config, site, layout, setup)
+    undo.callback(made.close)
+    return made
+
+
+class _CancelledError(Exception):
+    """The run is to stop."""
+
+
+class InlineEvaluator:
+    """Plays when it is asked for the result. Training draws the same random numbers as without it."""
+
+    def __init__(self, config: TrainConfig, site: Site, layout: Layout, setup: Setup) -> None:
+        timeout_s = config.environment.simulator_timeout_s
+        complaint = f"a step of an evaluation takes longer than {timeout_s:g} s (--simulator-timeout-s)"
+        self._limit = setup.watchdog.limit(timeout_s, complaint, renewed=True)
+        self._tensors: Tensors = {}
+        with kept_generators():
+            self._arena = Arena(config, site, layout, setup.make)
+
+    def submit(self, tensors: Tensors) -> None:
+        """Keep them."""
+        self._tensors = tensors
+
+    def result(self, cancelled: Callable[[], bool], *, wait: bool) -> list[Game] | None:
+        """Play now."""
+
+        def before_step() -> None:
+            if cancelled():
+                raise _CancelledError
+
+        try:
+            with self._limit, kept_generators():
+                return self._arena.play(self._tensors, before_step)
+        except _CancelledError:
+            return None
+        finally:
+            take_process_back()
+
+    def close(self) -> None:
+        """Free the simulators."""
+        with self._limit:
+            self._arena.close()

@@ -1,0 +1,211 @@
+"""The simulators of evaluations during training, and the child process that can hold them. Local; no MPI.
+
+The child is a new program, like a worker: MPI forbids forking. It answers each request with a list of episodes, or with
+an error. Meanwhile it sends its warnings, and None about once a second as a sign of life.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import gc
+import logging
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
+from multiprocessing.connection import Connection, Pipe
+
+import cloudpickle
+import gymnasium
+import torch
+
+from gala_mpi import _native
+from gala_mpi.config import TrainConfig
+from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.gossip.moments import NONE
+from gala_mpi.inference.games import Game, Rules, blocks, laid_out, play
+from gala_mpi.inference.parameters import Learned
+from gala_mpi.inference.policy import make_again
+from gala_mpi.inference.protocol import PlayOptions
+from gala_mpi.learning.envs.descendants import descendants, kill
+from gala_mpi.learning.envs.instance import Site
+from gala_mpi.learning.envs.layout import Layout, adopt
+from gala_mpi.learning.envs.tasks import MakeEnv, make_one, make_simulators
+from gala_mpi.learning.envs.worker import DIE_WITH_PARENT, HEARD
+from gala_mpi.learning.envs.workers import CLOSE_WITHIN_S, LAUNCHERS, WorkerError
+from gala_mpi.learning.policies.player import GAMES
+from gala_mpi.output import event
+from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Tensors
+from gala_mpi.user_code import PROGRESS, PROVIDED, SimulatorError, one_line
+
+PROGRAM = "import sys; sys.path[:] = sys.argv[3:]; from gala_mpi.train.evaluation.process import serve; serve()"
+# Loading torch from a busy network file system takes minutes.
+START_WITHIN_S = 600.0
+LOOK_EVERY_S = 0.01
+log = logging.getLogger(__name__)
+
+
+class Arena:
+    """Plays the episodes of `gala-mpi eval --seed SEED --episodes N`. Raises ConfigError if it cannot be made."""
+
+    def __init__(self, config: TrainConfig, site: Site, layout: Layout, make: MakeEnv = make_one) -> None:
+        self._config, self._rules = config, Rules(config.run.seed, False, PlayOptions.max_episode_steps)
+        played = laid_out(config.environment, config.run.eval_episodes)
+        try:
+            threads = max(played.workers, 1)
+            self._simulators = make_simulators(played, threads, make, stream=(config.run.seed, 0), site=site)
+        except UsageError as error:
+            raise ConfigError.because("eval_every", f"its simulators cannot be made ({error})") from error
+        adopt(self._simulators, played, layout, "training")
+        # The simulators of training give the warnings on spaces.
+        self._simulators.looks = 0
+
+    def play(self, tensors: Tensors, before_step: Callable[[], None]) -> list[Game]:
+        """All episodes, by the policy in the tensors of a checkpoint."""
+
+        def around_step(steps: int) -> AbstractContextManager[None]:
+            PROGRESS.calls += 1
+            before_step()
+            return contextlib.nullcontext()
+
+        named = {name.removeprefix(PARAMETERS): one for name, one in tensors.items() if name.startswith(PARAMETERS)}
+        simulators, learned = self._simulators, Learned("the policy", 0, named, tensors.get(MOMENTS, NONE))
+        policy = make_again(self._config, simulators.observations, simulators.actions, learned)
+        episodes = []
+        for block, count in enumerate(blocks(self._config.run.eval_episodes)):
+            episodes += play(policy, simulators, self._rules, block, count, around_step)
+        return episodes
+
+    def close(self) -> None:
+        """Free the simulators."""
+        self._simulators.close()
+
+
+class ChildEvaluator:
+    """An `Arena` in a child process. Raises what pickling the user's callables raises, or SimulatorError."""
+
+    def __init__(self, config: TrainConfig, site: Site, layout: Layout) -> None:
+        # The script may have registered the id.
+        specs = {name: spec for name, spec in gymnasium.registry.items() if name == config.environment.env}
+        request = cloudpickle.dumps((PROVIDED, specs, partial(Arena, config, site, layout)))
+        self._timeout_s = GAMES * config.environment.simulator_timeout_s + 1
+        self._pipe, theirs = Pipe()
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHERS)}
+        with ExitStack() as stack, theirs:
+            # The child takes the mask over, and hears these signals once it knows what to do.
+            stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, signal.pthread_sigmask(signal.SIG_BLOCK, HEARD))
+            self._process = subprocess.Popen(
+                [sys.executable, "-c", PROGRAM, str(theirs.fileno()), str(os.getpid()), *sys.path],
+                pass_fds=[theirs.fileno()],
+                stdin=subprocess.DEVNULL,
+                env={"OMP_NUM_THREADS": "1"} | environment,
+            )
+        self._next_look_s, self._deadline_s = 0.0, _native.running_s() + START_WITHIN_S + self._timeout_s
+        try:
+            self._pipe.send_bytes(request)
+            self.result(lambda: False, wait=True)
+        except BaseException:
+            self.close()
+            raise
+
+    def submit(self, tensors: Tensors) -> None:
+        """Send the policy. If the child has ended, `result` tells."""
+        self._deadline_s = _native.running_s() + self._timeout_s
+        with contextlib.suppress(ConnectionError):
+            self._pipe.send({name: one for name, one in tensors.items() if name.startswith((PARAMETERS, MOMENTS))})
+
+    def result(self, cancelled: Callable[[], bool], *, wait: bool) -> list[Game] | None:
+        """The episodes, if they are there. Raises SimulatorError if the child fails, ends or hangs."""
+        if not wait and time.monotonic() < self._next_look_s:
+            return None
+        self._next_look_s = time.monotonic() + LOOK_EVERY_S
+        while (episodes := self._receive()) is None and wait and not cancelled():
+            PROGRESS.calls += 1
+            self._pipe.poll(10 * LOOK_EVERY_S)
+        return episodes
+
+    def _receive(self) -> list[Game] | None:
+        while self._pipe.poll():
+            try:
+                answer: list[Game] | tuple[str, str] | dict[str, str] | None = self._pipe.recv()
+            except (EOFError, ConnectionError):
+                code = self._process.wait(CLOSE_WITHIN_S)
+                raise SimulatorError(f"evaluation: its process has ended with exit code {code}") from None
+            self._deadline_s = _native.running_s() + self._timeout_s
+            if isinstance(answer, tuple):
+                raise SimulatorError(f"evaluation: {answer[0]}") from WorkerError(f"in its process\n{answer[1]}")
+            if isinstance(answer, dict):
+                log.warning("evaluation: %s", answer["text"], extra=event(answer["event"]))
+            elif answer is not None:
+                return answer
+        if _native.running_s() > self._deadline_s:
+            raise SimulatorError("evaluation: no answer in time (--simulator-timeout-s)")
+        return None
+
+    def close(self) -> None:
+        """End the child, which closes its simulators unless it is within a long step."""
+        self._pipe.close()
+        try:
+            self._process.wait(CLOSE_WITHIN_S)
+        except subprocess.TimeoutExpired:
+            started = descendants(self._process.pid)
+            self._process.kill()
+            kill(started)
+            self._process.wait(CLOSE_WITHIN_S)
+
+
+class _ToTheRank(logging.Handler):
+    """Warnings, such as those of restarts, belong in the rank's log and file."""
+
+    def __init__(self, pipe: Connection) -> None:
+        super().__init__(logging.WARNING)
+        self._pipe = pipe
+
+    def emit(self, record: logging.LogRecord) -> None:
+        with contextlib.suppress(ConnectionError):
+            self._pipe.send({"text": record.getMessage(), "event": getattr(record, "event", "warning")})
+
+
+def serve() -> None:
+    """The child's program: answer until the rank closes the pipe."""
+    pipe, parent = Connection(int(sys.argv[1])), int(sys.argv[2])
+    ctypes.CDLL(None).prctl(DIE_WITH_PARENT, signal.SIGKILL)
+    if os.getppid() != parent:
+        return
+    for number in HEARD:
+        signal.signal(number, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
+    logging.getLogger("gala_mpi").addHandler(_ToTheRank(pipe))
+    torch.set_num_threads(1)
+    # Python would look through all of torch once more at the end.
+    gc.freeze()
+    try:
+        _answer(pipe)
+    except Exception as error:
+        with contextlib.suppress(ConnectionError):
+            pipe.send((one_line(error), traceback.format_exc()))
+
+
+def _answer(pipe: Connection) -> None:
+    provided, specs, make_arena = pickle.loads(pipe.recv_bytes())
+    PROVIDED.update(provided)
+    gymnasium.registry.update(specs)
+    next_s = 0.0
+
+    def sign_of_life() -> None:
+        nonlocal next_s
+        if time.monotonic() >= next_s:
+            next_s = time.monotonic() + 1
+            pipe.send(None)
+
+    with contextlib.closing(make_arena()) as arena:
+        pipe.send([])
+        while True:
+            pipe.send(arena.play(pipe.recv(), sign_of_life))

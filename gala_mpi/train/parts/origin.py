@@ -1,0 +1,98 @@
+"""Where a rank counts from: nothing, or the checkpoints of the run that it resumes."""
+
+from __future__ import annotations
+
+import logging
+import math
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from gala_mpi.config import TrainConfig
+from gala_mpi.errors import ConfigError
+from gala_mpi.gossip.exchange import Exchange
+from gala_mpi.gossip.moments import Moments
+from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.learning.algorithms.a2c import Learner
+from gala_mpi.storage.checkpoint import LARGEST_COUNT
+from gala_mpi.storage.resume import Resumption, find_checkpoints
+from gala_mpi.storage.run_folder import RunInfo
+from gala_mpi.train.parts.board import Board
+from gala_mpi.train.parts.checkpointer import Checkpointer, expect, largest_bytes
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+# Of training. A policy that is so far behind the others' would spoil them.
+OUTDATED_S = 600.0
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Origin:
+    """Where a rank counts from, and what there is to say of it; for a new run, nothing.
+
+    `update` and `agent_steps` are this rank's, `total_steps` those of all, `time_s` seconds of training.
+    """
+
+    update: int = 0
+    agent_steps: int = 0
+    total_steps: int = 0
+    time_s: float = 0.0
+    lines: list[str] = field(default_factory=list)
+
+
+def find_resumption(
+    config: TrainConfig,
+    comm: Intracomm,
+    info: RunInfo,
+    learner: Learner,
+    flat: FlatParameters,
+    moments: Moments,
+    exchange: Exchange,
+    rate: float,
+) -> Resumption | None:
+    """What this rank goes on from. Collective."""
+    resumption = find_checkpoints(
+        comm,
+        info.folder,
+        lambda checkpoint: expect(flat, learner, info.run_id, checkpoint, moments),
+        largest_bytes(flat),
+        log.warning,
+        synchronous=exchange.synchronous,
+        # Who shares with nobody spoils nobody.
+        outdated_s=max(OUTDATED_S, 2 * config.record.checkpoint_every_s) if exchange.topology else math.inf,
+    )
+    if resumption is None and info.before.ended:
+        # Each start writes one before its first update, and none is said to have ended in order if it could not.
+        raise ConfigError.because("resume", f"the checkpoints of {info.folder} are missing; restore them")
+    if comm.rank == 0:
+        if resumption is None:
+            log.warning("%s holds no checkpoint: the run starts from scratch", info.folder)
+        elif resumption.size_before != comm.size:
+            log.warning(
+                "changed: ranks from %d to %d: rank r resumes from rank r modulo %d; "
+                "learning rate %g (after the warm-up, before decay)",
+                resumption.size_before,
+                comm.size,
+                resumption.size_before,
+                rate,
+            )
+    return resumption
+
+
+def go_on(comm: Intracomm, resumption: Resumption, checkpointer: Checkpointer, board: Board) -> Origin:
+    """Give the parts their states back; where the rank counts from. Collective."""
+    go_on = comm.allgather(checkpointer.restore(resumption))
+    updates = [update for update in resumption.updates if update < LARGEST_COUNT]
+    between = f"updates {min(updates):,} to {max(updates):,}"
+    lines = [f"resumes from {board.total_steps:,} steps (checkpoints of {between})"]
+    if anew := [rank for rank, whether in enumerate(go_on) if not whether]:
+        which = "all ranks" if len(anew) == comm.size else f"rank {', '.join(map(str, anew))}"
+        lines += [f"simulators and their wrappers are reset on {which}"]
+    return Origin(
+        update=resumption.learner.facts.update,
+        agent_steps=resumption.agent_steps[comm.rank],
+        total_steps=board.total_steps,
+        time_s=resumption.time_s,
+        lines=lines,
+    )

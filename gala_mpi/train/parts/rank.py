@@ -1,0 +1,93 @@
+"""The parts of a rank, as `assembly` makes them and the loop uses them."""
+
+from __future__ import annotations
+
+import time
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import torch
+    from mpi4py.MPI import Intracomm
+
+    from gala_mpi.config import TrainConfig
+    from gala_mpi.gossip.transport.courier import Courier
+    from gala_mpi.learning.algorithms.a2c import Losses
+    from gala_mpi.learning.envs.environments import Simulators
+    from gala_mpi.learning.envs.tasks import MakeEnv
+    from gala_mpi.learning.policies.networks import Policy
+    from gala_mpi.mpi.waiting import Watchdog
+    from gala_mpi.storage.lease import Lease
+    from gala_mpi.storage.recorder import Recorder
+    from gala_mpi.storage.run_folder import RunInfo
+    from gala_mpi.train.evaluation.evaluator import Evaluator
+    from gala_mpi.train.parts.checkpointer import Checkpointer, Parts
+    from gala_mpi.train.parts.handover import Handover
+    from gala_mpi.train.parts.origin import Origin
+    from gala_mpi.train.records.gauges import Gauges
+    from gala_mpi.train.records.journal import Journal
+    from gala_mpi.train.records.metrics import Metrics
+
+STUCK_FILES = "writing metrics or a checkpoint: the file system has not answered"
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What exists before the parts. `comm` has the ranks that learn, and `make` makes one environment."""
+
+    comm: Intracomm
+    info: RunInfo
+    lease: Lease
+    watchdog: Watchdog
+    make: MakeEnv
+
+
+@dataclass
+class Position:
+    """Where a rank is in its run. Only the loop's thread writes it."""
+
+    update: int
+    agent_steps: int
+    zero_s: float
+    """The instant of the monotonic clock at which training time is zero."""
+    update_began_s: float
+    learning: bool = False
+    """From the end of a rollout to that of its exchange: an error leaves parameters that may be half updated."""
+    broken: bool = False
+    """After an error or a divergence: the parameters are neither saved nor evaluated again."""
+    noise: torch.Tensor | None = None
+    """What --parameter-noise has added to the parameters at present."""
+    losses: Losses | None = None
+
+    def now_s(self) -> float:
+        """Seconds of training since the run's beginning, those of earlier segments included."""
+        return time.monotonic() - self.zero_s
+
+
+@dataclass(frozen=True)
+class Rank:
+    """The parts. `simulators` are not normalised; `counted` is the number of ranks by which the learning rate goes."""
+
+    config: TrainConfig
+    setup: Setup
+    simulators: Simulators
+    evaluator: Evaluator | None
+    policy: Policy
+    courier: Courier
+    handover: Handover
+    parts: Parts
+    counted: float
+    checkpointer: Checkpointer
+    recorder: Recorder
+    metrics: Metrics
+    journal: Journal
+    gauges: Gauges
+    origin: Origin
+    position: Position
+    chosen: list[str]
+    """Lines on what was chosen: devices, Atari's rules, the precision."""
+
+    def limit(self, complaint: str) -> AbstractContextManager[None]:
+        """The deadline of what waits for nobody that long by its own rules: it is for a library that does."""
+        return self.setup.watchdog.limit(4 * self.config.exchange.neighbour_timeout_s, complaint)

@@ -1,0 +1,1 @@
+"""What a run writes and shows: metrics, events, resource use and progress."""

@@ -1,0 +1,104 @@
+"""What the logging rank prints at the start and at the end of a run."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from gala_mpi import __version__
+from gala_mpi.config import TrainConfig
+from gala_mpi.exit_codes import EXIT_OK
+from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called
+from gala_mpi.learning.envs.atari import is_atari
+from gala_mpi.stopwatch import profile_table
+from gala_mpi.storage.run_folder import (
+    RunInfo,
+)
+from gala_mpi.train.parts.rank import Rank
+from gala_mpi.train.result import TrainResult
+from gala_mpi.train.settings.scaling import budget_warning
+from gala_mpi.user_code import provided
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+
+def opening(rank: Rank, changes: Sequence[str]) -> str:
+    """What is trained and how, and the `changes` since the run that is resumed."""
+    banner = _banner(rank.config, rank.setup.comm, rank.setup.info, rank.parts.exchange.topology)
+    warning = budget_warning(rank.config, rank.setup.comm.size, rank.simulators.agents)
+    return "\n".join(
+        [banner, *rank.origin.lines, *rank.chosen, *([f"warning: {warning}"] if warning else []), *changes]
+    )
+
+
+def _banner(config: TrainConfig, comm: MPI.Intracomm, info: RunInfo, topology: Topology | None) -> str:
+    from gala_mpi.mpi.window import library_version
+
+    exchange = config.exchange.exchange
+    how = f"{exchange} over {_graph(config, topology)}" if topology is not None else f"exchange {exchange}"
+    ranks, per_simulator = "1 rank" if comm.size == 1 else f"{comm.size} ranks", config.environment.ranks_per_simulator
+    shared = f" of {per_simulator} ranks each" if per_simulator > 1 else ""
+    preset = "" if config.run.preset is None else f", preset {config.run.preset}"
+    return (
+        f"gala-mpi {__version__}: {config.environment.env}{preset}, {ranks} x {config.environment.simulators} "
+        f"simulators{shared}, {how}, {library_version()}\nmetrics in {info.folder}"
+    )
+
+
+def _graph(config: TrainConfig, topology: Topology) -> str:
+    """What it is, and that `auto` has chosen it, if so."""
+    if topology.name not in TOPOLOGIES:
+        return f"the edge list {topology.name}"
+    return f"topology {called(config.exchange.topology, topology)}"
+
+
+def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[float]) -> str:
+    """How the run has ended, what it took, and how to continue it."""
+    # Not at the top: that import starts MPI.
+    from gala_mpi.train.records.monitor import returns_line
+
+    config, new_steps, lines = rank.config, result.total_steps - rank.origin.total_steps, []
+    if config.run.profile:
+        table = profile_table(rank.parts.stopwatch.seconds, rank.position.update)
+        lines += [table, f"gradients by {rank.parts.collector.way}"]
+    if scores := result.evaluations:
+        best = max(scores, key=lambda score: score.mean_return)
+        lines += [f"best evaluation: mean return {best.mean_return:.2f} at {best.total_steps:,} steps"]
+    in_time = config.run.time_limit_s is None or result.total_steps >= config.run.total_steps
+    ended = "finished" if in_time else "time limit reached"
+    if result.stopped:
+        how = "finished early" if result.exit_code == EXIT_OK else "stopped"
+        ended = f"{how} ({result.stopped}{', see above' if result.failed else ''})"
+    steps = f"{result.total_steps:,} steps" + (f", {new_steps:,} of them" if rank.setup.info.segment else "")
+    summary = (
+        f"{ended}: {steps} in {result.seconds:,.1f} s ({new_steps / max(result.seconds, 1e-9):,.0f} steps/s), "
+        f"{returns_line(rank.parts.board.overview())}, {cost(config, new_steps, nodes * result.seconds, energy_j)}"
+    )
+    onward = "" if rank.setup.lease.lost or not result.folder.is_dir() else _onward(result, new_steps)
+    return "\n".join([*lines, *result.faults, summary, f"metrics in {result.folder}{onward}"])
+
+
+def _onward(result: TrainResult, new_steps: int) -> str:
+    budget, code = result.config.run.total_steps, result.config.code
+    if not result.stopped and result.total_steps >= budget:
+        return "" if new_steps else f"; all {budget:,} steps are done: raise --total-steps"
+    if result.stopped and result.exit_code == EXIT_OK:
+        return ""
+    if any(provided(value) for _, value in code):
+        return f"; continue with train(..., resume={str(result.folder)!r})"
+    # A module is imported only if the command line names it.
+    named = "".join(f" {option} {shlex.quote(value)}" for option, value in code)
+    return f"; continue with --resume {shlex.quote(str(result.folder))}{named}"
+
+
+def cost(config: TrainConfig, steps: int, node_s: float, energies_j: Sequence[float]) -> str:
+    """What the training of this start has taken: hours of nodes and, as far as it was measured, energy."""
+    atari = is_atari(config.environment.env)
+    millions = steps * (config.environment.frame_skip if atari else 1) / 1e6
+    parts = [f"{node_s / 3600:.3g} node hours"]
+    for whose, energy_j in zip(("GPUs", "processors"), energies_j, strict=True):
+        if energy_j > 0 and millions:
+            parts.append(f"{energy_j / millions:,.0f} J of the {whose} per million {'frames' if atari else 'steps'}")
+    return ", ".join(parts)

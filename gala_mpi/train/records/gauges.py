@@ -1,0 +1,173 @@
+"""Gauges: what a rank's memory and its host's devices are at, and the energy that they take. Local.
+
+A thread of its own looks, since a driver may take long to answer, or never does. It sleeps but for a millisecond in
+each interval, and lets go of the interpreter while it asks.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+import torch
+
+from gala_mpi.files import first_line
+from gala_mpi.storage.schema import text
+from gala_mpi.train.records.journal import Journal
+
+POWERCAP = Path("/sys/class/powercap")
+PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+# A driver that does not answer holds up the end of a run no longer.
+LAST_LOOK_S = 2.0
+log = logging.getLogger(__name__)
+
+
+class Device(Protocol):
+    """What can be looked at. `energy_j` counts from an instant before the first look."""
+
+    name: str
+    is_gpu: bool
+
+    def look(self) -> dict[str, float]:
+        """The columns of `devices` but for its name."""
+
+
+class Processor:
+    """A processor, or the memory beside it, whose energy Linux counts in a folder of its own (RAPL)."""
+
+    is_gpu = False
+
+    def __init__(self, folder: Path) -> None:
+        self.name = f"{(folder / 'name').read_text().strip()} ({folder.name})"
+        self._counter, self._range = folder / "energy_uj", int((folder / "max_energy_range_uj").read_text()) + 1
+        self._last, self._at_s, self._energy_j = int(self._counter.read_text()), time.monotonic(), 0.0
+
+    def look(self) -> dict[str, float]:
+        """Its counter begins anew after some minutes at full load."""
+        now, now_s = int(self._counter.read_text()), time.monotonic()
+        taken_j, passed_s = (now - self._last) % self._range / 1e6, now_s - self._at_s
+        self._last, self._at_s, self._energy_j = now, now_s, self._energy_j + taken_j
+        power_w = taken_j / passed_s if passed_s > 0 else math.nan
+        return {"utilisation": math.nan, "memory_bytes": math.nan, "power_w": power_w, "energy_j": self._energy_j}
+
+
+def processors(powercap: Path = POWERCAP) -> Iterator[Processor]:
+    """The processors whose energy this user may read; on most systems root alone may."""
+    for folder in sorted(powercap.glob("intel-rapl:*")):
+        try:
+            found = Processor(folder)
+        except (OSError, ValueError):
+            continue
+        # Other counters are of parts of a package, or of all the machine.
+        if found.name.startswith(("package", "dram")):
+            yield found
+
+
+class Gpu:
+    """An NVIDIA GPU, by its driver's library `nvml`."""
+
+    is_gpu = True
+
+    def __init__(self, nvml: Any, uuid: str) -> None:
+        self._nvml, self._handle = nvml, nvml.nvmlDeviceGetHandleByUUID(uuid)
+        self.name = f"GPU {nvml.nvmlDeviceGetIndex(self._handle)} ({nvml.nvmlDeviceGetName(self._handle)})"
+        self._begin_mj = self._ask(nvml.nvmlDeviceGetTotalEnergyConsumption)
+
+    def _ask(self, question: Callable[[Any], float]) -> float:
+        """NaN: this GPU does not tell."""
+        try:
+            return float(question(self._handle))
+        except self._nvml.NVMLError:
+            return math.nan
+
+    def look(self) -> dict[str, float]:
+        """The driver itself counts the energy, since Volta."""
+        nvml = self._nvml
+        return {
+            "utilisation": self._ask(lambda gpu: nvml.nvmlDeviceGetUtilizationRates(gpu).gpu / 100),
+            "memory_bytes": self._ask(lambda gpu: nvml.nvmlDeviceGetMemoryInfo(gpu).used),
+            "power_w": self._ask(nvml.nvmlDeviceGetPowerUsage) / 1e3,
+            "energy_j": (self._ask(nvml.nvmlDeviceGetTotalEnergyConsumption) - self._begin_mj) / 1e3,
+        }
+
+
+def gpus(uuids: Collection[str]) -> list[Gpu]:
+    """The GPUs of these names; none without the extra `gpu`, or if the driver does not know one of them."""
+    try:
+        import pynvml
+    except ImportError:
+        return []
+    try:
+        pynvml.nvmlInit()
+        return [Gpu(pynvml, uuid) for uuid in uuids]
+    except pynvml.NVMLError:
+        return []
+
+
+def uuid_of(device: torch.device) -> str | None:
+    """The name by which the driver knows a GPU; None for a processor."""
+    return f"GPU-{torch.cuda.get_device_properties(device).uuid}" if device.type == "cuda" else None
+
+
+def memory(own: Path = Path("/proc/self/statm"), host: Path = Path("/proc/meminfo")) -> dict[str, int]:
+    """The columns of `memory`."""
+    _, resident, shared, *_ = map(int, own.read_text().split())
+    lines = (line.split() for line in host.read_text().splitlines())
+    known = {name: int(value) * 1024 for name, value, *_ in lines}
+    return {
+        "resident_bytes": resident * PAGE_BYTES,
+        "shared_bytes": shared * PAGE_BYTES,
+        "host_free_bytes": known["MemAvailable:"],
+        "host_swap_bytes": known["SwapTotal:"] - known["SwapFree:"],
+    }
+
+
+class Gauges:
+    """Looks every `every_s` seconds, at once and at the end too; rows go to `journal`.
+
+    `devices`, if given, finds those of this host; it is called in the thread.
+    """
+
+    def __init__(self, journal: Journal, every_s: float, devices: Callable[[], Sequence[Device]] | None) -> None:
+        self._journal, self._every_s, self._find = journal, every_s, devices
+        self._energy_j = (math.nan, math.nan) if devices else (0.0, 0.0)
+        self._ending = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="gauges", daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        try:
+            devices = self._find() if self._find else []
+            while not self._ending.wait(self._look(devices)):
+                pass
+            self._look(devices)
+        except (OSError, ValueError, KeyError) as error:
+            log.warning("resource monitoring is disabled: %s", first_line(error))
+
+    def _look(self, devices: Sequence[Device]) -> float:
+        """Add a row for each thing to be looked at; seconds until the next time."""
+        self._journal.add("memory", **memory())
+        of_gpus: list[float] = []
+        of_processors: list[float] = []
+        for device in devices:
+            look = device.look()
+            self._journal.add("devices", device=text(device.name), **look)
+            (of_gpus if device.is_gpu else of_processors).append(look["energy_j"])
+        if self._find:
+            self._energy_j = sum(of_gpus) if of_gpus else math.nan, sum(of_processors) if of_processors else math.nan
+        return self._every_s
+
+    def close(self) -> tuple[float, float]:
+        """Look for the last time; joules that the host's GPUs, and its processors, have taken since the start.
+
+        NaN if that is not known, 0 if another rank looks at them.
+        """
+        self._ending.set()
+        self._thread.join(LAST_LOOK_S)
+        return self._energy_j

@@ -1,0 +1,1 @@
+"""From flags or keywords to a checked configuration."""

@@ -1,0 +1,132 @@
+"""The configuration of a run, read and checked before anything is made. Local."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+
+from gala_mpi.config import TrainConfig, arguments
+from gala_mpi.config.files import CONFIG_BYTES
+from gala_mpi.config.limits import check_limits
+from gala_mpi.errors import ConfigError, reaching
+from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
+from gala_mpi.learning.envs.atari import is_atari
+from gala_mpi.learning.envs.atari_ids import preprocessing_args
+from gala_mpi.learning.envs.seeding import seed_at_start
+from gala_mpi.learning.envs.tasks import check_environment
+from gala_mpi.storage.resume import check_changes
+from gala_mpi.storage.run_folder import (
+    LEFT_OUT,
+    as_toml,
+    holds_a_run,
+    run_id_of,
+    saved_config,
+)
+from gala_mpi.train.settings.options import parse, warn_of_unused
+from gala_mpi.train.settings.scaling import for_ranks, overridden
+
+# Of the 4,096 that a path may have; the rest is for the files of a run.
+LONGEST_FOLDER = 3900
+LOSES_STATISTICS = {
+    "NormalizeObservation": "--normalise-observations",
+    "NormalizeReward": "--normalise-rewards",
+}
+log = logging.getLogger(__name__)
+
+
+def read_settings(
+    args: list[str], size: int, base: TrainConfig | None = None, emptied: Sequence[str] = ()
+) -> tuple[TrainConfig, list[str]]:
+    """The configuration, checked, and what has changed in it since the run that it resumes. See `parse`."""
+    args = arguments.canonical(TrainConfig, args)
+    config = parse(args, base, emptied)
+    folder = config.run.resume
+    before = None if folder is None else saved_config(folder)
+    # The checks import the user's modules.
+    seed_at_start(config.run.seed, 0)
+    if more := preprocessing_args(config.environment, before.environment.env if before else None):
+        config = parse(args := [*args, *more], base, emptied)
+    given, config = config, for_ranks(config, max(size // config.environment.ranks_per_simulator, 1))
+    for warning in overridden(given, config) if folder is None else ():
+        log.warning("%s", warning)
+    check_limits(config, before)
+    config = check(config, size)
+    if before is not None:
+        config.environment.require_wrappers(before.environment.wrapper)
+    changes = []
+    if folder is not None:
+        unknown = f"{folder} holds no configuration: all settings are those given here, or the preset's"
+        changes = [unknown] if before is None else check_changes(before, config, folder)
+    warn_of_unused(args, config, size // config.environment.ranks_per_simulator)
+    return config, changes
+
+
+def check(config: TrainConfig, size: int) -> TrainConfig:
+    """The configuration, if `size` ranks can run it as far as can be told before anything is made.
+
+    It names an edge list wherever the run may go on from.
+    """
+    name, per_simulator = config.exchange.topology, config.environment.ranks_per_simulator
+    if per_simulator > 1 and is_atari(config.environment.env):
+        raise ConfigError("ranks_per_simulator", per_simulator, "1 for an Atari game: the emulator does not use MPI")
+    if per_simulator > 1 and config.environment.workers:
+        allowed = "0 with --ranks-per-simulator: worker processes cannot use MPI"
+        raise ConfigError("workers", config.environment.workers, allowed)
+    if size % per_simulator:
+        raise ConfigError("ranks_per_simulator", per_simulator, f"a divisor of the job's number of ranks, {size}")
+    make_topology(name, size // per_simulator)
+    if name not in TOPOLOGIES:
+        config = replace(config, exchange=replace(config.exchange, topology=str(Path(name).absolute())))
+    if config.run.init_from is not None:
+        config = replace(config, run=replace(config.run, init_from=config.run.init_from.absolute()))
+    if config.run.eval_every and config.environment.env == "solver" and not config.environment.env_command:
+        raise ConfigError.because("eval_every", "all ranks of an MPI solver serve training; use gala-mpi eval instead")
+    _check_kept(config)
+    _refuse_lost_statistics(config)
+    check_environment(config.environment)
+    if config.record.tensorboard and find_spec("tensorboard") is None:
+        raise ConfigError.because("tensorboard", "requires TensorBoard: pip install 'gala-mpi[tensorboard]'")
+    out, resume = config.record.out, config.run.resume
+    if out is not None and resume is not None:
+        raise ConfigError.because("out", "--out and --resume are mutually exclusive; a resumed run keeps its folder")
+    if resume is not None:
+        run_id_of(resume)
+    if out is not None:
+        with reaching("out", out):
+            if len(os.fsencode(out.absolute())) > LONGEST_FOLDER:
+                raise ConfigError("out", str(out), f"a path of at most {LONGEST_FOLDER} bytes")
+            if out.exists() and not out.is_dir():
+                raise ConfigError("out", str(out), "a folder, not a file")
+            if out.is_dir() and holds_a_run(out):
+                remedy = "continue it with --resume, remove it, or choose another folder"
+                raise ConfigError.because("out", f"{str(out)!r} already holds a run; {remedy}")
+    return config
+
+
+def _refuse_lost_statistics(config: TrainConfig) -> None:
+    """Refuse a new run that wants wrappers of Gymnasium's for what this package does itself."""
+    for wrapper in config.environment.wrapper if config.run.resume is None else ():
+        module, _, name = wrapper.partition(":")
+        if module.startswith("gymnasium.") and name in LOSES_STATISTICS:
+            why = f"the running statistics of {wrapper} are neither shared between ranks nor saved with the policy"
+            raise ConfigError.because("wrapper", f"{why}; use {LOSES_STATISTICS[name]} instead")
+
+
+def _check_kept(config: TrainConfig) -> None:
+    """Raise ConfigError if the run's folder could not keep the configuration, and give it back to --resume."""
+    kept = {
+        name: value for section in vars(config).values() for name, value in vars(section).items()
+        if name not in LEFT_OUT
+    }  # fmt: skip
+    for name, value in kept.items():
+        for text in map(str, value if isinstance(value, tuple) else [value]):
+            if text != text.encode(errors="replace").decode():
+                raise ConfigError(name.rstrip("_"), text, "a text in UTF-8: it is kept in the run's folder")
+    if len(as_toml(config).encode()) > CONFIG_BYTES:
+        name, value = max(kept.items(), key=lambda item: len(str(item[1])))
+        allowed = f"less text: all settings together may take {CONFIG_BYTES:,} bytes (pass large data in a file)"
+        raise ConfigError(name.rstrip("_"), f"{str(value)[:40]}...", allowed)

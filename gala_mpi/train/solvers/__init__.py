@@ -1,0 +1,1 @@
+"""Ranks that simulate instead of learning."""
