@@ -20,10 +20,9 @@ if TYPE_CHECKING:
 
 HELP_OF_ALL = """usage: gala-mpi [COMMAND] [OPTIONS]
 
-commands, each with a --help of its own:
+commands, each with a --help that lists its settings:
   train      train a policy; the command may be left out
              mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/pong
-             mpirun -n 4 gala-mpi train --resume runs/pong
   doctor     examine MPI, the nodes and the file system before a run
              mpirun -n 4 gala-mpi doctor
   status     show whether runs are active, or how they ended
@@ -41,11 +40,8 @@ commands, each with a --help of its own:
   bench      measure what an exchange costs, beside memcpy and all-reduce
              mpirun -n 2 gala-mpi bench
 
-  --version  print the version
-  --solver-dir
-             print the folder of the library for solvers in C, C++ and Fortran
-  --help     print this; `gala-mpi train --help` lists all settings of a run
-"""
+  --version     print the version
+  --solver-dir  print the folder of the library for solvers in C, C++ and Fortran"""
 WATCH_ENDS_WITHIN_S = 1.0
 
 

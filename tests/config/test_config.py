@@ -281,7 +281,7 @@ def test_what_the_command_line_does_not_know_is_told_in_a_line(args: str, said: 
 def test_options_of_another_algorithm_are_told(caplog: pytest.LogCaptureFixture) -> None:
     """Those that were given, and not what a preset says."""
     read_settings(["--preset", "pendulum", "--algorithm", "a2c", "--epochs", "3", "--clip-range=0.1"], 1)
-    assert "--epochs, --clip-range: without effect, as --algorithm is a2c" in caplog.text
+    assert "--epochs, --clip-range: ignored because --algorithm is a2c" in caplog.text
     caplog.clear()
     read_settings(["--preset", "pendulum", "--epochs", "3"], 1)
     read_settings(["--preset", "pendulum", "--algorithm", "a2c"], 1)
@@ -307,7 +307,7 @@ def test_wrappers_whose_statistics_would_be_lost_are_refused() -> None:
 def test_options_that_change_nothing_are_told(args: str, why: str, caplog: pytest.LogCaptureFixture) -> None:
     read_settings(args.split(), 1)
     option = args.split()[-2]
-    assert caplog.messages == [f"{option}: without effect, as {why}"]
+    assert caplog.messages == [f"{option}: ignored because {why}"]
 
 
 @pytest.mark.parametrize(
@@ -327,7 +327,7 @@ def test_a_rate_that_the_limit_hides_is_told(
 ) -> None:
     read_settings(args.split(), ranks)
     why = "the scaled rate is at --learning-rate-max, 0.01, once its warm-up is over"
-    assert caplog.messages == [f"--learning-rate: without effect, as {why}"] * told
+    assert caplog.messages == [f"--learning-rate: ignored because {why}"] * told
 
 
 def test_each_part_of_a_rollout_has_two_steps() -> None:

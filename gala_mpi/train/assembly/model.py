@@ -64,7 +64,7 @@ def make_network(config: TrainConfig, comm: Intracomm, simulators: Simulators, d
 
     policy = on_all_ranks(comm, lambda: within_memory(make))
     if comm.rank == 0 and (unused := unused_settings(config.policy, policy)):
-        log.warning("%s: without effect, as the network for an image has layers of its own", ", ".join(unused))
+        log.warning("%s: ignored because the network for an image has layers of its own", ", ".join(unused))
     return policy
 
 

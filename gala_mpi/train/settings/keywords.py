@@ -55,9 +55,9 @@ def checked_config(config: object, given: Mapping[str, Any]) -> tuple[TrainConfi
     return replace(checked, run=run, learner=_keeping_edits(checked.learner, name)), {**folders, **given}
 
 
-def _keeping_edits(learner: LearnerConfig, preset: str) -> LearnerConfig:
+def _keeping_edits(learner: LearnerConfig, preset: str | None) -> LearnerConfig:
     """The spaces do not choose a setting that the caller has changed in a built-in preset."""
-    if preset not in spellings.preset_names():
+    if preset is None or preset not in spellings.preset_names():
         return learner
     original = load_preset(preset).learner
     edited = [name for name in original.from_spaces if getattr(learner, name) != getattr(original, name)]

@@ -39,7 +39,7 @@ def warn_of_unused(args: list[str], config: TrainConfig, ranks: int) -> None:
     """Log the flags among `args` that change nothing on so many learning ranks."""
     for options, why in _idle(config, ranks):
         if given := [option for option in options if _all([*args, ""], option)]:
-            log.warning("%s: without effect, as %s", ", ".join(given), why)
+            log.warning("%s: ignored because %s", ", ".join(given), why)
 
 
 def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], str]]:
