@@ -28,7 +28,7 @@ class Alone:
 class Patient:
     """A watchdog that leaves the tests' process alone."""
 
-    def limit(self, timeout_s: float, complaint: str) -> Any:
+    def limit(self, timeout_s: float, complaint: str, *, renewed: bool = False) -> Any:
         return contextlib.nullcontext()
 
 

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 HELP = "Measure the return of a run's policy over whole episodes: gala-mpi eval runs/pong"
+# The environment's modules may come from a busy network file system.
+IMPORTS_WITHIN_S = 600.0
 log = logging.getLogger(__name__)
 
 
@@ -44,7 +46,14 @@ def run(args: list[str], comm: Intracomm) -> int:
     from gala_mpi.inference.results import caveats, summarise
 
     watchdog = Watchdog(f"[{comm.rank}/{comm.size}]")
-    contest = on_all_ranks(comm, lambda: Contest(options, job, comm.rank, comm.size, watchdog))
+
+    def start() -> Contest:
+        limit_s = IMPORTS_WITHIN_S + job.config.environment.simulator_timeout_s
+        complaint = f"a simulator has not started within {limit_s:g} s (the run's --simulator-timeout-s)"
+        with watchdog.limit(limit_s, complaint, renewed=True):
+            return Contest(options, job, comm.rank, comm.size, watchdog)
+
+    contest = on_all_ranks(comm, start)
     with contextlib.closing(contest):
         played = contest.play()
     games = comm.gather(played)

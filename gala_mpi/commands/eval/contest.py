@@ -76,13 +76,13 @@ class Contest:
 
     @contextlib.contextmanager
     def _step(self, steps: int) -> Iterator[None]:
-        """Around each step: it must end, and now and then there is a word on how far all is."""
+        """Around each step: each simulator's call must end, and now and then there is a word on how far all is."""
         if self._speaks and time.monotonic() > self._next_s:
             self._next_s = time.monotonic() + PROGRESS_EVERY_S
             all_games = sum(games for _, _, games in self._work)
             output.complain(f"{self._played:,} of {all_games:,} episodes of rank 0; {steps:,} steps into the next")
         complaint = f"a simulator: no answer within {self._timeout_s:g} s (the run's --simulator-timeout-s)"
-        with self._watchdog.limit(self._timeout_s, complaint):
+        with self._watchdog.limit(self._timeout_s, complaint, renewed=True):
             yield
 
     def close(self) -> None:
