@@ -19,7 +19,8 @@ class Fragile(gymnasium.Env):
 
     observation_space, action_space = Box(-np.inf, np.inf, (3,)), Discrete(2)
 
-    def __init__(self, faults=(), pause_s=0, **given):
+    def __init__(self, faults=(), pause_s=0, start_s=0, **given):
+        time.sleep(start_s)
         self.me, self.given, self.pause_s, self.steps = current_instance(), given, pause_s, 0
         self.fault = dict(enumerate(faults)).get(self.me.restarts) if self.me.index == 1 else None
         if self.fault == "make":
@@ -48,7 +49,9 @@ class Fragile(gymnasium.Env):
             raise KeyboardInterrupt
         if fault == "exit":
             sys.exit(0)
-        if fault == "die":
+        if fault == "orphan":
+            subprocess.run("sleep 600 & echo $! > orphan", shell=True, cwd=self.me.folder, check=True)
+        if fault in ("die", "orphan"):
             os.kill(os.getpid(), signal.SIGKILL)
         info = {"flow": {"drag": np.float32(self.steps)}, "is_success": self.me.index == 1, "text": "a"}
         info |= {"early": 7} if self.steps == 1 else {}

@@ -23,13 +23,13 @@ static void note(const char *name, int value) {
     fclose(file);
 }
 
-/* Returns once instances 0 and 1 are both within this request. */
+/* Notes a request. In the mode "meet", returns once instances 0 and 1 are both within this request. */
 static void meet(int request) {
     char name[32], other[5000];
     snprintf(name, sizeof name, "request-%d", request);
     note(name, 0);
     snprintf(other, sizeof other, "%s/../%05d/%s", gala_folder(), 1 - gala_index(), name);
-    while (access(other, F_OK)) usleep(1000);
+    while (is("meet") && access(other, F_OK)) usleep(1000);
 }
 
 int main(int argc, char **argv) {
@@ -54,7 +54,7 @@ int main(int argc, char **argv) {
     while ((request = gala_wait(action, actions, &seed)) != GALA_STOP) {
         steps = request == GALA_RESET ? 0 : steps + 1;
         const int now = request == GALA_STEP && ++all_steps == fault_at;
-        if (is("meet")) meet(requests++);
+        if (is("meet") || is("count")) meet(requests++);
         if (now) note("stepping", 1);
         if (now && rank == ranks - 1) {
             if (is("exit")) exit(3);

@@ -8,14 +8,14 @@ import sys
 
 import numpy as np
 import pytest
-from gymnasium import spaces
+from gymnasium import Wrapper, spaces
 from solver_programs import assert_all_ended, built_probe, noted, probe_of_the_next_version
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.envs.instance import Site
+from gala_mpi.learning.envs.instance import Site, current_instance
 from gala_mpi.learning.envs.tasks import make_simulators
-from gala_mpi.user_code import SimulatorError
+from gala_mpi.user_code import SimulatorError, provide, withdraw
 
 STILL = np.zeros((2, 2), np.float32)
 
@@ -147,3 +147,30 @@ def test_a_killed_rank_takes_along_what_its_solver_has_started(probe, tmp_path):
     assert subprocess.run([sys.executable, "-c", code, command], cwd=tmp_path, timeout=240).returncode == -9
     assert len(noted(tmp_path, "pids")[0]) == 2
     assert_all_ended(tmp_path)
+
+
+def test_a_dead_solver_takes_along_children_that_inherit_no_files(tmp_path):
+    code = 'import subprocess as s, sys; print(s.Popen(["sleep", "600"]).pid, file=open(sys.argv[1], "w"), flush=True)'
+    with pytest.raises(ConfigError, match="exited with code 0"):
+        started(f"{sys.executable} -c '{code}' {{folder}}/pids", tmp_path)
+    assert_all_ended(tmp_path)
+
+
+def test_a_wrapper_acts_before_the_reset_of_its_solver(probe, tmp_path):
+    served = []
+
+    class Prepares(Wrapper):
+        def __init__(self, env):
+            super().__init__(env)
+            self.folder = current_instance().folder
+
+        def reset(self, **options):
+            served.append(len(list(self.folder.glob("request-*"))))
+            return super().reset(**options)
+
+    name = provide(Prepares)
+    with started(f"{probe} count", tmp_path, wrapper=(name,), max_episode_steps=1) as simulators:
+        simulators.reset(0)
+        simulators.step(STILL)
+    withdraw(name)
+    assert served == [0, 0, 2, 2]

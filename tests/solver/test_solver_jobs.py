@@ -75,8 +75,9 @@ def test_a_signal_leaves_a_checkpoint_that_resumes_and_a_nan_is_survived(mpich, 
 )
 def test_a_failing_mpi_solver_ends_the_job_with_checkpoints(mpi, once, tmp_path, fault, said):
     run, solver = tmp_path / "run", beside(2, built_probe(once, mpi), fault, "20")
-    done = mpi.run(1, *TRAIN, "--out", str(run), "--simulator-timeout-s", "10", *solver)
+    done = mpi.run(1, *TRAIN, "--out", str(run), "--simulator-timeout-s", "10", "--max-env-restarts", "20", *solver)
     assert done.returncode != 0 and said in done.stderr and checkpointed(run), done.stderr
+    assert "MPI cannot restart" in done.stderr and "simulator restart 1" not in done.stderr
     assert "Traceback" not in done.stderr
     assert_all_ended(run)
 

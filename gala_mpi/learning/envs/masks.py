@@ -35,7 +35,7 @@ class Masked(spaces.Tuple):
         if mask is None:
             raise ValueError(
                 f"without an action mask; --action-masks requires info[{KEY!r}], an observation key {KEY!r}, or a "
-                f"method {METHOD}()"
+                f"method {METHOD}() of a Gymnasium environment"
             )
         values = self._flat(mask)
         if values is None:

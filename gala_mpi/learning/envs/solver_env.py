@@ -190,7 +190,8 @@ class SolverEnv(gymnasium.Env[Array, Any]):
 class SolverVectorEnv(SerialVectorEnv):
     """Solvers that compute at the same time: all get their request before any answer is awaited.
 
-    Behind a wrapper that may change actions they step one after the other.
+    Behind a wrapper that may change actions they step one after the other. Behind any wrapper they reset so: it may
+    read the files of the last episode, or write those of the next, before it calls `reset`.
     """
 
     def begin(self, indices: range, seeds: Sequence[int | None]) -> tuple[Array, Info]:
@@ -207,6 +208,7 @@ class SolverVectorEnv(SerialVectorEnv):
         return super().step(actions)
 
     def _reset_together(self, seeded: Sequence[tuple[SolverEnv, int | None]]) -> None:
+        seeded = [(solver, seed) for solver, seed in seeded if solver in self.envs]
         for solver, seed in seeded:
             solver.begin_reset(seed)
         for solver, _ in seeded:

@@ -6,7 +6,6 @@ The pair has no address, so no other program can connect to it.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import select
 import signal
@@ -14,6 +13,7 @@ import socket
 import subprocess
 
 from gala_mpi import _native
+from gala_mpi.learning.envs.descendants import GroupKiller
 from gala_mpi.learning.envs.solver_protocol import (
     HEADER,
     WELCOME,
@@ -44,19 +44,17 @@ class SolverProcess:
                 self._socket, other = socket.socketpair()
                 ours.enter_context(self._socket)
                 theirs.enter_context(other)
-                lifeline, held = os.pipe()
-                ours.callback(os.close, held)
-                theirs.callback(os.close, lifeline)
+                killer = ours.enter_context(contextlib.closing(GroupKiller()))
                 self._process = subprocess.Popen(
                     words,
-                    pass_fds=(other.fileno(), lifeline),
+                    pass_fds=(other.fileno(), killer.fd),
                     stdin=subprocess.DEVNULL,
                     # Our own output may be JSON.
                     stdout=STDERR,
                     env={"OMP_NUM_THREADS": "1"} | inherited | {SOCKET_VARIABLE: str(other.fileno())},
                     start_new_session=True,
                 )
-                _kill_at_hangup(lifeline, self._process.pid)
+                killer.arm(self._process.pid)
                 self._open = ours.pop_all()
         except OSError as error:
             raise SolverError(f"the solver {self.name} cannot be started ({error.strerror})") from None
@@ -145,13 +143,3 @@ class SolverProcess:
         self._open.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(CLOSE_WITHIN_S)
-
-
-def _kill_at_hangup(pipe: int, group: int) -> None:
-    """Have the kernel kill a process group when the pipe's writing end closes: so also when this process is killed.
-
-    Unlike PR_SET_PDEATHSIG, this reaches the children of a start script, and does not depend on the starting thread.
-    """
-    fcntl.fcntl(pipe, fcntl.F_SETOWN, -group)
-    fcntl.fcntl(pipe, fcntl.F_SETSIG, signal.SIGKILL)
-    fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)

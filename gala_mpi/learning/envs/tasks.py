@@ -218,10 +218,16 @@ def make_simulators(
     return simulators
 
 
+def _is_mpi_solver(config: EnvironmentConfig) -> bool:
+    return config.env == SOLVER and config.env_command is None
+
+
 def _advice(config: EnvironmentConfig, site: Site) -> str:
     """What the error of a step says about restarts."""
     if config.ranks_per_simulator > 1:
         return "with --ranks-per-simulator, --max-env-restarts covers only values that are not finite"
+    if _is_mpi_solver(config):
+        return "MPI cannot restart a solver's ranks, so --max-env-restarts covers only values that are not finite"
     return "" if config.max_env_restarts or site.evaluation else ADVICE
 
 
@@ -271,7 +277,7 @@ def _one_after_the_other(
     makers = [partial(make_one, config)] * len(numbers)
     if rendered and numbers.start == 0:
         makers[0] = partial(make_one, config, render_mode="rgb_array")
-    tolerant = config.max_env_restarts > 0
+    tolerant = config.max_env_restarts > 0 and not _is_mpi_solver(config)
     kind = SolverVectorEnv if config.env == SOLVER else SerialVectorEnv
     return kind(makers, numbers.start, site=site, keys=config.log_info, tolerant=tolerant, restarts=restarts)
 

@@ -60,7 +60,9 @@ def row_of(observations: Observations) -> np.dtype[Any]:
 def serve() -> None:
     """Answer requests until the rank closes the pipe: `(method, *arguments)` of Requests, pickled."""
     pipe_fd, memory_fd, progress_fd, parent = map(int, sys.argv[1:5])
-    ctypes.CDLL(None).prctl(DIE_WITH_PARENT, signal.SIGKILL)
+    # The leader of a group dies by its GroupKiller, whose pipe it must hold open until then.
+    if os.getpgrp() != os.getpid():
+        ctypes.CDLL(None).prctl(DIE_WITH_PARENT, signal.SIGKILL)
     if os.getppid() != parent:
         return
     faulthandler.register(signal.SIGRTMAX)

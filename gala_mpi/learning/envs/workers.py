@@ -29,7 +29,7 @@ import numpy as np
 from gymnasium.vector import AutoresetMode
 
 from gala_mpi import _native
-from gala_mpi.learning.envs.descendants import descendants, kill
+from gala_mpi.learning.envs.descendants import GroupKiller, descendants, kill
 from gala_mpi.learning.envs.rows import Failure, Info, RowVectorEnv, Stepped, successors
 from gala_mpi.learning.envs.spaces import Array, Space
 from gala_mpi.learning.envs.worker import HEARD, Made, Maker, Packed, Progress, row_of
@@ -60,9 +60,15 @@ def _unpacked(packed: Packed) -> SimulatorError:
 
 
 class Worker:
-    """A worker as the rank sees it: it steps the simulators `numbers`."""
+    """A worker as the rank sees it: it steps the simulators `numbers`.
 
-    def __init__(self, make: Maker, numbers: range, memory_fd: int, restarts: Sequence[int] = ()) -> None:
+    A `replaceable` one leads a process group, which ends with it: the job goes on, so no launcher cleans up after it.
+    """
+
+    def __init__(
+        self, make: Maker, numbers: range, memory_fd: int, restarts: Sequence[int] = (), *, replaceable: bool = False
+    ) -> None:
+        self._killer = GroupKiller() if replaceable else None
         self.numbers = numbers
         self.lost = False
         self._started: dict[int, bytes] = {}
@@ -76,7 +82,8 @@ class Worker:
         try:
             self._process = subprocess.Popen(
                 [sys.executable, "-c", PROGRAM, *map(str, fds), str(os.getpid()), *sys.path],
-                pass_fds=fds,
+                pass_fds=(*fds, self._killer.fd) if self._killer else fds,
+                start_new_session=replaceable,
                 stdin=subprocess.DEVNULL,
                 env={"OMP_NUM_THREADS": "1"} | environment,
             )
@@ -84,6 +91,8 @@ class Worker:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
             theirs.close()
             os.close(progress_fd)
+        if self._killer:
+            self._killer.arm(self._process.pid)
         self.ask("make", make, numbers, restarts)
 
     @property
@@ -151,6 +160,8 @@ class Worker:
             self._process.wait()
         if self.lost or self._process.returncode:
             kill(self._started)
+        if self._killer:
+            self._killer.close()
 
 
 class WorkerVectorEnv(RowVectorEnv):
@@ -170,7 +181,7 @@ class WorkerVectorEnv(RowVectorEnv):
         self._workers: list[Worker] = []
         try:
             for first, following in itertools.pairwise(edges):
-                self._workers.append(Worker(make, range(first, following), self._memory_fd))
+                self._workers.append(Worker(make, range(first, following), self._memory_fd, replaceable=tolerant))
             self._take_spaces(self._answers())
             self.num_envs = len(numbers) * self.agents
             row, own = row_of(self.observations), self.rows_of(numbers)
@@ -238,7 +249,7 @@ class WorkerVectorEnv(RowVectorEnv):
             return list(self._request("rebuild", indices, restarts).get("failures", ()))
         try:
             own = restarts[indices.start : indices.stop]
-            worker = self._workers[place] = Worker(self._make, old.numbers, self._memory_fd, own)
+            worker = self._workers[place] = Worker(self._make, old.numbers, self._memory_fd, own, replaceable=True)
             self._compare(worker, worker.answer(self._timeout_s))
             worker.ask("arrange", self.single_observation_space)
             worker.answer(self._timeout_s)

@@ -1,5 +1,7 @@
 """A simulator that fails is rebuilt alone, and its broken step counts nowhere. Also identity and metrics."""
 
+import subprocess
+import sys
 import time
 import weakref
 from functools import partial
@@ -82,10 +84,31 @@ def test_a_lost_worker_is_replaced_and_leaves_no_process(tmp_path):
     assert lengths(steps, 0) == [4, 4] and lengths(steps, 1) == lengths(steps, 2) == [-2, -2, 4]
     for event, said in zip(simulators.take_restarts(), ("SIGKILL", "no licence", "no answer in time"), strict=True):
         assert said in event.reason
+    assert_ended(tmp_path, "die", "hang")
+
+
+def assert_ended(root, *names):
     deadline_s = time.monotonic() + 30
-    while any(_runs(int((tmp_path / "simulators" / "00001" / name).read_text())) for name in ("die", "hang")):
+    while any(_runs(int((root / "simulators" / "00001" / name).read_text())) for name in names):
         assert time.monotonic() < deadline_s
         time.sleep(0.05)
+
+
+def test_no_program_outlives_its_worker_or_a_killed_rank(tmp_path):
+    """The first is started in the step in which its worker dies; the second runs when the rank is killed."""
+    code = f"""
+import os, pathlib, numpy
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.learning.envs.tasks import Site, make_simulators
+config = EnvironmentConfig("fragile:Fragile", ("faults=['orphan','die']",), simulators=1, workers=1, max_env_restarts=1)
+simulators = make_simulators(config, 1, site=Site(1, root=pathlib.Path({str(tmp_path)!r})))
+simulators.reset(0)
+for _ in range(3):
+    simulators.step(numpy.zeros((1, 1), int))
+os.kill(os.getpid(), 9)
+"""
+    assert subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[1], timeout=240).returncode == -9
+    assert_ended(tmp_path, "orphan", "die")
 
 
 def test_a_worker_takes_a_closure_and_has_a_deadline_for_each_simulator():
@@ -217,3 +240,14 @@ def test_an_own_vector_gives_the_same_metrics(mode):
     episodes = [episode for step in steps for episode in step.episodes]
     assert len(episodes) >= 5
     assert all(one.values == {"is_success": 0, "flow.drag": 2 + one.env_index, "early": 7} for one in episodes)
+
+
+def test_eval_has_a_deadline_for_each_call_of_a_simulator(one_mpi, tmp_path):
+    assert train(one_mpi, tmp_path, "--env fragile:Fragile --simulators 8 --simulator-timeout-s 3").returncode == 0
+    code = "from gala_mpi.commands.eval import command; from gala_mpi.commands.cli import main; {}main()"
+    args = f"eval {tmp_path} --env fragile:Fragile --episodes 8 --max-episode-steps 1 --env-kwargs".split()
+    path = {"PYTHONPATH": str(Path(__file__).parents[1])}
+    done = one_mpi.run(1, "-c", code.format(""), *args, "pause_s=0.6", env=path)
+    assert done.returncode == 0, done.stderr
+    done = one_mpi.run(1, "-c", code.format("command.IMPORTS_WITHIN_S = 0; "), *args, "start_s=600", env=path)
+    assert done.returncode == 1 and "has not started within 3 s" in done.stderr, done.stderr
