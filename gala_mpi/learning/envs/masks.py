@@ -18,7 +18,7 @@ KEY, METHOD = "action_mask", "action_masks"
 HINT = "the environment gives action masks, which are ignored; pass --action-masks to use them"
 
 
-class Masked(spaces.Tuple):
+class Masked(spaces.Tuple):  # type: ignore[type-arg]
     """The space of pairs (observation, mask), for actions whose components have so many `choices`."""
 
     def __init__(self, observations: gymnasium.Space[Any], choices: tuple[int, ...]) -> None:
