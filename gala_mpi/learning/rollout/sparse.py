@@ -50,7 +50,7 @@ def has_sparse_body(policy: Policy) -> bool:
         for one in convolutions
     )
     ordered = all(_in_memory_order(parameter).flags.c_contiguous for parameter in policy.body.parameters())
-    return plain and ordered and (_geometry(convolutions), policy.body[-2].out_features) in BODIES
+    return plain and ordered and (_geometry(convolutions), len(policy.body[-2].get_parameter("weight"))) in BODIES
 
 
 def relative_cost(stacks: npt.NDArray[np.uint8], steps: int) -> float:
