@@ -103,7 +103,9 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
     if config.learner.normalise_observations:
         if learned.moments.shape[1] < len(observations.numbers):
             raise UsageError(f"{learned.name}: it has no statistics of observations with {observations.shape} numbers")
-        policy.inputs = NormalisedInputs(observations, learned.moments, config.learner.variance_floor)
+        policy.inputs = NormalisedInputs(
+            observations, learned.moments, config.learner.variance_floor, as_numbers=len(policy.inputs.shape) == 1
+        )
     if config.environment.normalise_frames:
         _see_frames_as_trained(policy, config, observations, learned)
     return policy.eval()

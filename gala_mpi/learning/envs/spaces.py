@@ -127,8 +127,9 @@ class Observations:
 
     @property
     def numbers(self) -> npt.NDArray[np.intp]:
-        """The columns of a flat row that belong to no image."""
-        return np.flatnonzero(np.concatenate([np.full(part.size, part.sides is None) for part in self.parts]))
+        """The columns that can be normalised: those of no image, or all of a lone stack of boolean planes."""
+        taken = [np.full(part.size, part.sides is None or self.dtype.kind == "b") for part in self.parts]
+        return np.flatnonzero(np.concatenate(taken))
 
     @property
     def contents(self) -> str:

@@ -1,8 +1,8 @@
 """What a policy sees and learns from in place of raw observations and rewards: both by running statistics.
 
-Of an observation each value becomes (x - mean) / deviation; images stay as they are. Rewards are divided by the
-deviation of the discounted return so far, which begins anew with each episode; their mean stays, as it says what is
-worth doing.
+Of an observation each value becomes (x - mean) / deviation; images stay as they are, but for boolean planes. Rewards are
+divided by the deviation of the discounted return so far, which begins anew with each episode; their mean stays, as it
+says what is worth doing.
 
 All statistics of a rank are one array, `moments` (3, n), float64: the count, the mean and M2, the sum of squared
 distances to the mean, of n values. They belong to the weights that were learned with them. So an exchange takes that
@@ -206,8 +206,15 @@ class NormalisedSimulators(Simulators):
 class NormalisedInputs(Inputs):
     """Those of a policy that plays and does not learn: it normalises what it sees by itself, as `Normaliser` did."""
 
-    def __init__(self, observations: Observations, moments: npt.NDArray[np.float64], floor: str = "absolute") -> None:
-        super().__init__(observations)
+    def __init__(
+        self,
+        observations: Observations,
+        moments: npt.NDArray[np.float64],
+        floor: str = "absolute",
+        *,
+        as_numbers: bool = False,
+    ) -> None:
+        super().__init__(observations, as_numbers=as_numbers)
         columns, size = observations.numbers, math.prod(observations.shape)
         # Of the return there may be statistics as well.
         seen = RunningStatistics(moments[:, : len(columns)], floor)
@@ -218,7 +225,7 @@ class NormalisedInputs(Inputs):
     def of(self, observations: torch.Tensor) -> torch.Tensor:
         """Those of observations (N, ...) as the environment gives them, in float32."""
         apart = (observations.flatten(1).to(torch.float64) - self._mean).to(torch.float32)
-        return torch.clamp(apart * self._factor, -self._farthest, self._farthest)
+        return super().of(torch.clamp(apart * self._factor, -self._farthest, self._farthest))
 
 
 def normalised(simulators: Simulators, config: LearnerConfig, further: int = 0) -> Simulators:

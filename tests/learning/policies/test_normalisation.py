@@ -14,6 +14,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.envs.spaces import Observations
 from gala_mpi.learning.envs.vector_env import SerialVectorEnv
+from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.normalisation import (
     NormalisedInputs,
     Normaliser,
@@ -139,3 +140,15 @@ def test_numbers_beside_an_image_are_normalised_and_the_image_is_not() -> None:
     camera = Simulators(SerialVectorEnv([lambda: FilterObservation(Robot(), ["camera"])]))
     with pytest.raises(ConfigError, match=r"^--normalise-observations: .* only images; .* --image-scale"):
         normalised(camera, config)
+
+
+@pytest.mark.parametrize("as_numbers", [False, True])
+def test_boolean_planes_are_normalised_alike_in_training_and_in_play(as_numbers):
+    seen = Observations.of(spaces.Box(0, 1, (6, 7, 2), bool))
+    planes = np.random.default_rng(1).random((40, 6, 7, 2)) < 0.3
+    normaliser = Normaliser(40, seen.shape, 0.9, observations=True, rewards=False, columns=seen.numbers)
+    trained = Inputs(seen, as_numbers=as_numbers).of(torch.from_numpy(normaliser.observe(planes)))
+    expected = ((planes - planes.mean(0)) / planes.std(0)).transpose(0, 3, 1, 2)
+    np.testing.assert_allclose(trained.numpy(), expected.reshape(trained.shape), rtol=1e-5)
+    played = NormalisedInputs(seen, normaliser.moments, as_numbers=as_numbers).of(torch.from_numpy(planes))
+    assert torch.equal(played, trained)
