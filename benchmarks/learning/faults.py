@@ -59,3 +59,17 @@ class Faulty(gymnasium.Wrapper[Any, Any, Any, Any]):
             case 3:
                 os.kill(os.getpid(), signal.SIGKILL)
         return observation, reward, *rest
+
+
+class StrictTaxi(gymnasium.Wrapper[Any, Any, Any, Any]):
+    """Taxi-v4, which fails on a forbidden action."""
+
+    def __init__(self) -> None:
+        super().__init__(gymnasium.make("Taxi-v4"))
+
+    def step(self, action: Any) -> Any:
+        """Raises ValueError if the mask forbids the action."""
+        taxi: Any = self.unwrapped
+        if not taxi.action_mask(taxi.s)[action]:
+            raise ValueError(f"action {action} is forbidden")
+        return super().step(action)

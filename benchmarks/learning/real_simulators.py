@@ -1,6 +1,6 @@
-"""Returns on simulators that fail, have several agents, or are a real engine, against random play.
+"""Returns on simulators that fail, have several agents or action masks, or are a real engine, against random play.
 
-    python benchmarks/learning/real_simulators.py --tasks sound faulty spread sumo
+    python benchmarks/learning/real_simulators.py --tasks sound faulty spread sumo taxi
 
 `spread` needs mpe2, and `sumo` what examples/intersection.py names. Each run appends a row to `--out`; rows that are
 there are not run again. A return is the mean of 100 episodes (SUMO: 20) with sampled actions and without faults,
@@ -36,7 +36,7 @@ from harness.launch import MPICH_SLEEPS, ROOT, descendants
 FIRST_SEED = 10_000
 SET_CHILD_SUBREAPER = 36
 HOMING = {"env": "faults:Homing", "workers": 1, "total_steps": 20_000}
-# Ranks and settings, beside a gamma of 0.9.
+# Ranks and settings, with a gamma of 0.9 but for Taxi.
 TASKS: dict[str, tuple[int, dict[str, Any]]] = {
     "sound": (8, HOMING),
     "faulty": (8, HOMING | {"wrapper": ["faults:Faulty"], "max_env_restarts": 20}),
@@ -45,17 +45,18 @@ TASKS: dict[str, tuple[int, dict[str, Any]]] = {
         {"env": "mpe2.simple_spread_v4:parallel_env", "total_steps": 72_000, "learning_rate_decay": "cooldown"},
     ),
     "sumo": (4, {"env": "intersection:make", "simulators": 1, "total_steps": 4_800}),
+    "taxi": (2, {"env": "faults:StrictTaxi", "action_masks": True, "total_steps": 50_000}),
 }
 # All seeds of a task share one launch: the start of the ranks takes as long as a run.
 RANK = "import json, sys, gala_mpi\nfor settings in json.loads(sys.argv[1]): gala_mpi.train(**settings)"
 
 
-def episode_return(env: Any, act: Callable[[Any], Any], seed: int) -> float:
+def episode_return(env: Any, act: Callable[..., Any], seed: int) -> float:
     """That of one episode; of several agents their mean."""
-    (seen, _), total, over = env.reset(seed=seed), 0.0, False
+    (seen, info), total, over = env.reset(seed=seed), 0.0, False
     while not over:
         if isinstance(env, gymnasium.Env):
-            seen, reward, terminated, truncated, _ = env.step(act(seen))
+            seen, reward, terminated, truncated, info = env.step(act(seen, info.get("action_mask")))
             total, over = total + float(reward), terminated or truncated
         else:
             seen, rewards, *_ = env.step({agent: act(seen[agent]) for agent in env.agents})
@@ -69,19 +70,18 @@ def play(task: str, run: Path | None) -> dict[str, float]:
     actions = env.action_space(env.possible_agents[0]) if task == "spread" else env.action_space
     actions.seed(0)
     predict = partial(gala_mpi.load_policy(run, seed=0).predict, deterministic=False) if run else None
-    returns = [
-        episode_return(
-            env, lambda seen: np.asarray(predict(seen)[0])[()] if predict else actions.sample(), FIRST_SEED + number
-        )
-        for number in range(episodes)
-    ]
+
+    def act(seen: Any, mask: Any = None) -> Any:
+        return np.asarray(predict(seen, action_masks=mask)[0])[()] if predict else actions.sample(mask)
+
+    returns = [episode_return(env, act, FIRST_SEED + number) for number in range(episodes)]
     env.close()
     return {"return": round(float(np.mean(returns)), 2), "error": round(float(np.std(returns)) / episodes**0.5, 2)}
 
 
 def train(task: str, runs: dict[int, Path]) -> dict[str, Any]:
     """Train with each seed; the settings, and the number of processes that have outlived the launcher."""
-    ranks, settings = TASKS[task][0], TASKS[task][1] | {"gamma": 0.9}
+    ranks, settings = TASKS[task][0], TASKS[task][1] | ({} if task == "taxi" else {"gamma": 0.9})
     each = json.dumps([settings | {"seed": seed, "out": str(run)} for seed, run in runs.items()])
     command = [launcher(), "-n", str(ranks), sys.executable, "-m", "mpi4py", "-c", RANK, each]
     variables = os.environ | MPICH_SLEEPS | {"PYTHONPATH": f"{Path(__file__).parent}:{ROOT / 'examples'}"}
