@@ -37,7 +37,8 @@ train() {
         requeue) go_again ;;
         requeued) begins_again=1 ;;
     esac
-    tell_run
+    # After a refused start, the record of the run tells of an earlier job.
+    [[ "${retry_state[code]}" == 2 ]] || tell_run
     return "${retry_state[code]}"
 }
 

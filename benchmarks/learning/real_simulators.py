@@ -42,7 +42,7 @@ TASKS: dict[str, tuple[int, dict[str, Any]]] = {
     "faulty": (8, HOMING | {"wrapper": ["faults:Faulty"], "max_env_restarts": 20}),
     "spread": (
         2,
-        {"env": "mpe2.simple_spread_v4:parallel_env", "total_steps": 72_000, "learning_rate_decay": "cooldown"},
+        {"env": "mpe2.simple_spread_v4:parallel_env", "total_steps": 200_000, "learning_rate_decay": "cooldown"},
     ),
     "sumo": (4, {"env": "intersection:make", "simulators": 1, "total_steps": 4_800}),
     "taxi": (2, {"env": "faults:StrictTaxi", "action_masks": True, "total_steps": 50_000}),

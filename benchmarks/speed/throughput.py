@@ -231,7 +231,7 @@ def on_all_cores(*worker: str) -> list[float]:
 
 
 def limit(game: str, args: argparse.Namespace) -> dict[str, Any]:
-    """The roofline of this machine for one game."""
+    """The roofline of this machine for one game, with dense products: sparse convolutions may exceed it."""
     emulator = on_all_cores("--emulator", game, "--simulators", str(args.simulators))
     products = {precision: on_all_cores("--product", precision) for precision in args.precisions}
     work = operations(game, ALGORITHMS[args.algorithm], args.network)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import h5py
@@ -454,3 +457,11 @@ def test_cartpole_is_solved(one_mpi: Mpi, exchange: str, precision: str, tmp_pat
     assert done.returncode in (0, 75), done.stderr
     said = re.search(r"mean return ([\d.]+) over 100 episodes", done.stdout.splitlines()[-2])
     assert said is not None and float(said.group(1)) >= 475
+
+
+def test_emulator_threads_end_without_warnings(one_mpi, tmp_path):
+    options = "--simulators", "2", "--total-steps", "10", "--out", str(tmp_path / "run")
+    # A forked rank would skip the interpreter's own end.
+    command, variables = [sys.executable, "-m", "gala_mpi", *options], os.environ | {"OMP_NUM_THREADS": "2"}
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0 and "leaked" not in done.stderr, done.stderr

@@ -51,8 +51,13 @@ def make_emulators(config: EnvironmentConfig, threads: int, **frames: Any) -> An
     """
     from ale_py.vector_env import AtariVectorEnv
 
+    class Emulators(AtariVectorEnv):
+        def close_extras(self, **kwargs: Any) -> None:
+            """Free them and their threads at once: ALE prints pages of warnings if they outlive the interpreter."""
+            vars(self).pop("ale", None)
+
     count = len(config.groups[0])
-    return AtariVectorEnv(
+    return Emulators(
         _game(config.env),
         count,
         num_threads=min(threads, count),

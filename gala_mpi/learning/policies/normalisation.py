@@ -1,6 +1,6 @@
 """What a policy sees and learns from in place of raw observations and rewards: both by running statistics.
 
-Of an observation each value becomes (x - mean) / deviation; images stay as they are, but for boolean planes. Rewards are
+Of an observation each value becomes (x - mean) / deviation; images other than boolean planes stay as is. Rewards are
 divided by the deviation of the discounted return so far, which begins anew with each episode; their mean stays, as it
 says what is worth doing.
 

@@ -55,7 +55,7 @@ def _job_steps(config: TrainConfig, ranks: int, agents: int) -> int:
 def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1) -> list[str]:
     """Lines on what each rank does. `counted` is the number of ranks that the learning rate goes by."""
     learner, sharing = config.learner, _sharing(config, ranks)
-    sizes = f"{sharing} x {config.environment.simulators} x {learner.rollout_steps}" + f" x {agents} agents" * (
+    sizes = f"{sharing} x {config.environment.simulators} x {learner.rollout_steps}" + f", {agents} agents each" * (
         agents > 1
     )
     updates = math.ceil(config.run.total_steps / _job_steps(config, ranks, agents))
