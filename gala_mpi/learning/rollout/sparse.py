@@ -8,6 +8,7 @@ rollout to the next, and the choice of this path depends on no clock, so runs st
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 
 import numpy as np
 import numpy.typing as npt
@@ -24,8 +25,12 @@ KINDS = [*[nn.Conv2d, nn.ReLU] * 3, nn.Flatten, nn.Linear, nn.ReLU, nn.Linear]
 # by the share of tiles with a change, so scattered pixels cost far more than as many in one sprite.
 FIXED_COST, COST_OF_PIXELS, COST_OF_TILES = 0.25, 2.0, 0.8
 TILE = 8
+# Nearer to 1 the gain is lost in switching between the paths, and both hold their memory.
+HIGHEST_COST = 0.75
 # Stacks from which those shares are estimated.
 SAMPLE = 8
+# After so many rollouts in a row that were too costly, the buffers are freed: a busy game needs torch's instead.
+KEPT_FOR = 8
 
 
 def _in_memory_order(parameter: torch.Tensor | None) -> npt.NDArray[np.float32]:
@@ -77,7 +82,7 @@ class SparseBody:
         convolutions = [layer for layer in policy.body if isinstance(layer, nn.Conv2d)]
         self._inputs, self._steps, self._count = policy.inputs, steps, count
         _, height, width = policy.inputs.shape
-        self._chain = _native.delta_chain(steps, count, height, width, _geometry(convolutions))
+        self._shape, self._declined = (steps, count, height, width, _geometry(convolutions)), 0
         self._parameters = list(policy.body.parameters())
         self._values = [_in_memory_order(parameter) for parameter in self._parameters]
         self._features, self._hidden = features.numpy(), hidden.numpy()
@@ -88,14 +93,22 @@ class SparseBody:
         self.mean_inputs: dict[nn.Module, torch.Tensor] = dict(zip(convolutions, means, strict=True))
         """Of each convolution, the mean input (1, channels) in the first step."""
 
+    @cached_property
+    def _chain(self) -> object:
+        return _native.delta_chain(*self._shape)
+
     def suits(self, observations: torch.Tensor) -> bool:
         """Whether a rollout that begins with these observations (n, ...) should take this path."""
         if observations.dtype != torch.uint8:
             return False
         cost = relative_cost(observations.numpy().reshape(-1, *self._inputs.shape), self._steps)
         # This path has one thread. Torch's time is taken to fall with the square root of its number of threads.
-        if cost**2 * torch.get_num_threads() > 1:
+        if cost > HIGHEST_COST or cost**2 * torch.get_num_threads() > 1:
+            self._declined += 1
+            if self._declined == KEPT_FOR:
+                vars(self).pop("_chain", None)
             return False
+        self._declined = 0
         # Skipping a zero would hide a weight that is not finite.
         return all(_native.all_finite(weight) for weight in self._values[::2])
 

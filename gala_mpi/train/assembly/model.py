@@ -108,7 +108,8 @@ def make_collector(
     """The collector, with a game begun in every simulator. Raises ConfigError if one cannot begin."""
     (seed, action_seed), steps = seeds_of(stream), config.learner.rollout_steps
     generator = make_generator(action_seed, next(policy.parameters()).device)
-    if generator.device.type == "cpu" and any(part.sides for part in simulators.observations.parts):
+    images = any(part.sides for part in simulators.observations.parts)
+    if images and generator.device.type == "cpu" and config.learner.algorithm == "ppo":
         keep_freed_memory()
     with refused(config.environment.env):
         several = sees_again(config.learner)

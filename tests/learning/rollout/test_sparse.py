@@ -121,7 +121,7 @@ def test_weights_of_zero_have_a_gradient_though_no_output_changes():
 def test_each_rollout_chooses_by_its_frames_and_depends_on_no_earlier_one():
     (policy, flat), rng = make(), np.random.default_rng(0)
     tape = Tape(policy, 3, 2)
-    for share in (0.005, 1, 0.001, 0.05, 0.005):
+    for share in (0.005, 1, 0.001, *[0.05] * sparse.KEPT_FOR, 0.005):
         shown = stacks(rng, 3, 2, share=share)
         assert_is_autograd(tape, policy, flat, shown)
         assert bool(tape.sparse) == (share < 0.05)
