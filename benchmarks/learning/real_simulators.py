@@ -40,6 +40,8 @@ HOMING = {"env": "faults:Homing", "workers": 1, "total_steps": 20_000}
 TASKS: dict[str, tuple[int, dict[str, Any]]] = {
     "sound": (8, HOMING),
     "faulty": (8, HOMING | {"wrapper": ["faults:Faulty"], "max_env_restarts": 20}),
+    "sound-long": (8, HOMING | {"total_steps": 80_000}),
+    "faulty-long": (8, HOMING | {"total_steps": 80_000, "wrapper": ["faults:Faulty"], "max_env_restarts": 50}),
     "spread": (
         2,
         {"env": "mpe2.simple_spread_v4:parallel_env", "total_steps": 200_000, "learning_rate_decay": "cooldown"},

@@ -80,8 +80,8 @@ def take_turns(workload: str, args: argparse.Namespace) -> dict[str, Figures]:
     """One run of each program."""
     with tempfile.TemporaryDirectory() as scratch:
         folder, options = Path(scratch), WORKLOADS[workload].split()
-        # An update of PPO is long, so each needs its row.
-        options += ["--record-every", "1"] * (options[1] not in ("atari", "cartpole"))
+        # With long updates, a short run would have too few rows.
+        options += ["--record-every", "5" if "atari" in options else "1"] * (workload != "cartpole")
         found = {"before": train(args.before, options, folder / "before", args)}
         settings = folder / "before" / "config.toml"
         found["later"] = train(args.later, ["--preset", str(settings)], folder / "later", args)
@@ -92,6 +92,23 @@ def take_turns(workload: str, args: argparse.Namespace) -> dict[str, Figures]:
             if speed := json.loads(execute(command, args.seconds, folder).splitlines()[-1]):
                 found[peer] = {"steps_per_s": round(speed)}
     return found
+
+
+def table(results: dict[str, Any]) -> str:
+    """Markdown: the later version's medians, and its speed over each other program's in every pair."""
+    lines = [["workload", "steps/s", "over the earlier version", "over SBX", "over RLtools", "outside simulators"]]
+    lines.append(["---"] * len(lines[0]))
+    for workload in filter(results.__contains__, WORKLOADS):
+        pairs = results[workload]["pairs"]
+        speeds = [{name: run["steps_per_s"] for name, run in pair.items()} for pair in pairs]
+        ratios = [
+            ", ".join(f"{one['later'] / one[other]:.2f}" for one in speeds if other in one)
+            for other in ("before", "sbx", "rltools")
+        ]
+        speed = statistics.median(one["later"] for one in speeds)
+        outside = statistics.median(pair["later"]["outside_simulators"] for pair in pairs)
+        lines.append([workload, f"{speed:,.0f}", *ratios, f"{outside:.0%}"])
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def main() -> None:
@@ -110,11 +127,9 @@ def main() -> None:
     for workload in args.workloads:
         pairs = [take_turns(workload, args) for _ in range(args.pairs)]
         results[workload] = {"machine": machine(), "ranks": args.ranks, "seconds": args.seconds, "pairs": pairs}
-        for other in sorted(pairs[0].keys() - {"later"}):
-            ratios = (f"{pair['later']['steps_per_s'] / pair[other]['steps_per_s']:.2f}" for pair in pairs)
-            print(f"{workload}, later / {other}: {', '.join(ratios)}", flush=True)
         if args.out is not None:
             args.out.write_text(json.dumps(results, indent=1) + "\n")
+    print(table(results))
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import gymnasium
+import numpy as np
 
 Update = Callable[[], object]
 
@@ -47,7 +48,7 @@ def rltools(given: dict[str, Any], simulators: int) -> Update | None:
         "ACTIVATION_FUNCTION": given["activation"].upper(),
     }
     module = importlib.import_module("rltools").PPO(
-        lambda: gymnasium.make(given["env"]),
+        lambda: gymnasium.wrappers.RescaleAction(gymnasium.make(given["env"]), np.float32(-1), np.float32(1)),
         interface_name=given["env"].replace("-", "_"),
         enable_evaluation=False,
         TOTAL_STEP_LIMIT=10**8,

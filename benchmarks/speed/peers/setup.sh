@@ -19,7 +19,7 @@ libraries "$other" > "$(libraries "$folder")/borrowed.pth"
 # Sample Factory and CleanRL use EnvPool through the interface of Gym, which EnvPool 0.8.4 still has.
 common=(envpool==0.8.4 numpy==1.26.4 gymnasium==0.29.1 tensorboard)
 if [[ $peer == sbx ]]; then
-    install sbx-rl
+    install sbx-rl==0.28.0
 elif [[ $peer == rltools ]]; then
     install 'rltools[mkl]==2.2.1'
 elif [[ $peer == sample-factory ]]; then
