@@ -30,7 +30,16 @@ LONG = (
     "test_analysis.py::test_drawings_come_out",
     "test_analysis.py::test_runs_of_a_group",
     "test_environments.py::test_a_game_without_fire",
+    "test_examples.py::test_gossip_is_as_accurate",
+    "test_extras.py::test_box2d_mujoco",
     "test_mailbox.py::test_every_message_over_tcp",
+    "test_resume.py::test_a_run_that_still_goes_on",
+    "test_resume.py::test_ranks_that_average_the_gradients_of_ppo",
+    "test_roster.py::test_leaders_that_fall_silent",
+    "test_solver_ranks.py::test_a_killed_rank_takes",
+    "test_strangers.py::test_damaged_metrics",
+    "test_training.py::test_every_rank_ends_when_one_is_ten",
+    "test_user_code.py::test_a_start_that_is_ended",
     "test_strangers.py::test_damaged_inputs",
 )
 # Of a parametrised test that starts ranks, `make test` runs so many cases.

@@ -29,6 +29,7 @@ HERE = Path(__file__).resolve().parent
 GAMES = ("Pong", "Breakout", "Qbert", "SpaceInvaders", "Seaquest", "BeamRider")
 WORKLOADS = {game.lower(): f"--preset atari --env ALE/{game}-v5" for game in GAMES}
 WORKLOADS |= {name: f"--preset {name}" for name in ("cartpole", "cartpole-ppo", "pendulum", "halfcheetah")}
+PEERS = {"sbx": "SBX", "rltools": "RLtools"}
 START_WITHIN_S = 900
 Figures = dict[str, float]
 
@@ -94,17 +95,14 @@ def take_turns(workload: str, args: argparse.Namespace) -> dict[str, Figures]:
     return found
 
 
-def table(results: dict[str, Any]) -> str:
-    """Markdown: the later version's medians, and its speed over each other program's in every pair."""
-    lines = [["workload", "steps/s", "over the earlier version", "over SBX", "over RLtools", "outside simulators"]]
+def table(results: dict[str, Any], others: dict[str, str] = PEERS) -> str:
+    """Markdown: the later version's medians, and its speed over that of each of the `others` in every pair."""
+    lines = [["workload", "steps/s", *(f"over {name}" for name in others.values()), "outside simulators"]]
     lines.append(["---"] * len(lines[0]))
     for workload in filter(results.__contains__, WORKLOADS):
         pairs = results[workload]["pairs"]
         speeds = [{name: run["steps_per_s"] for name, run in pair.items()} for pair in pairs]
-        ratios = [
-            ", ".join(f"{one['later'] / one[other]:.2f}" for one in speeds if other in one)
-            for other in ("before", "sbx", "rltools")
-        ]
+        ratios = [", ".join(f"{one['later'] / one[other]:.2f}" for one in speeds if other in one) for other in others]
         speed = statistics.median(one["later"] for one in speeds)
         outside = statistics.median(pair["later"]["outside_simulators"] for pair in pairs)
         lines.append([workload, f"{speed:,.0f}", *ratios, f"{outside:.0%}"])
@@ -117,7 +115,7 @@ def main() -> None:
     parser.add_argument("before", type=Path)
     parser.add_argument("later", type=Path)
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
-    parser.add_argument("--peers", nargs="+", choices=("sbx", "rltools"), default=[])
+    parser.add_argument("--peers", nargs="+", choices=PEERS, default=[])
     parser.add_argument("--pairs", type=int, default=2)
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--seconds", type=float, default=8)
@@ -129,7 +127,7 @@ def main() -> None:
         results[workload] = {"machine": machine(), "ranks": args.ranks, "seconds": args.seconds, "pairs": pairs}
         if args.out is not None:
             args.out.write_text(json.dumps(results, indent=1) + "\n")
-    print(table(results))
+    print(table(results, {"before": "BEFORE"} | PEERS))
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any
 
@@ -13,6 +14,11 @@ from gala_mpi.errors import ConfigError
 
 # Given again and again, one value each time.
 Repeated = tyro.conf.UseAppendAction[tuple[str, ...]]
+
+
+def info_keys(log_info: Sequence[str]) -> tuple[str, ...]:
+    """The keys of an environment's info that are recorded, given those of --log-info."""
+    return tuple(dict.fromkeys(("is_success", *log_info)))
 
 
 @dataclass(frozen=True)

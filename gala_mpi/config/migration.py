@@ -14,11 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from gala_mpi.config.keywords import PLACEHOLDER, value_of
-from gala_mpi.formats import LEASE_FORMAT as LEASE_FORMAT
-from gala_mpi.formats import OLD_METRICS as OLD_METRICS
-from gala_mpi.formats import RUN_FORMAT as RUN_FORMAT
-from gala_mpi.formats import NewerFormatError as NewerFormatError
-from gala_mpi.formats import check_format as check_format
+from gala_mpi.formats import check_format
 
 T = TypeVar("T")
 

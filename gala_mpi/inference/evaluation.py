@@ -15,7 +15,7 @@ import torch
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.calls import Code, Codes, call_from_python, one_policy, several
 from gala_mpi.inference.games import Rules, blocks, laid_out, play
-from gala_mpi.inference.options import stored_config
+from gala_mpi.inference.options import RUN
 from gala_mpi.inference.parameters import AUTO
 from gala_mpi.inference.policy import as_trained, make_again, site_of
 from gala_mpi.inference.protocol import Job, PlayOptions, prepare
@@ -24,6 +24,7 @@ from gala_mpi.inference.trained import TrainedPolicy
 from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.envs.tasks import make_simulators, refused
 from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.user_code import kind_and_text
 
 __all__ = ["Evaluation", "evaluate", "make_policies"]
@@ -84,7 +85,7 @@ def evaluate(
         options = PlayOptions(policy=one_policy(policy), env_command=env_command, log_info=several(log_info), **given)
         borrowed = isinstance(env, gymnasium.Env)
         job = prepare(options, keywords=True, environment=not borrowed, loaded=loaded)
-        if borrowed and not wrapper and (trained := stored_config(options.run).environment.wrapper):
+        if borrowed and not wrapper and (trained := trained_config(options.run, RUN).environment.wrapper):
             log.warning("env is played as it is; make sure that it has the run's wrappers: %s", ", ".join(trained))
         return _play(job, borrowed=borrowed)
 

@@ -14,7 +14,7 @@ import tyro
 
 from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
 from gala_mpi.errors import ConfigError, at_home
-from gala_mpi.storage.run_folder import run_id_of, saved_config
+from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.storage.spaces_file import read_spaces
 from gala_mpi.user_code import provided
 
@@ -54,22 +54,13 @@ class RunOptions:
         return any((self.env, self.env_kwargs, self.import_, self.wrapper, self.env_command))
 
 
-def stored_config(run: Path) -> TrainConfig:
-    """The run's configuration. Code that it names must not be run. Raises ConfigError."""
-    run_id_of(run, RUN)
-    config = saved_config(run, RUN)
-    if config is None:
-        raise ConfigError.because(RUN, f"{run} was killed before training began; it has no policy")
-    return config
-
-
 def configuration(options: RunOptions, *, keywords: bool = False, environment: bool = True) -> TrainConfig:
     """The run's configuration, with the code that the options name. Raises ConfigError if it would run any other.
 
     `keywords`: the options are the arguments of a Python call. `environment`: whether the run's environment is to be
     made again; if not, its code is not asked for, and only `options.env` may be made.
     """
-    config = stored_config(options.run)
+    config = trained_config(options.run, RUN)
     trained, network = config.environment, config.policy.network
     if options.network not in (None, network):
         if not _stands_for(str(options.network), network):

@@ -132,7 +132,7 @@ def load_policy(
         network: The network factory, or "module:function", if the run was trained with one.
         seed: Seeds sampled actions. By default they differ from load to load.
         env: An environment to take the spaces from, as for `evaluate`. It is needed only if the run has not stored its
-            spaces (version 0.2 and older) and uses your own code.
+            spaces (version 0.1.0) and uses your own code.
         env_kwargs: As for `evaluate`, with `env`.
         wrapper: Likewise.
         import_: Likewise.

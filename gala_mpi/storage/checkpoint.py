@@ -23,14 +23,9 @@ import numpy.typing as npt
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
-from gala_mpi.config.migration import (
-    CHECKPOINT_FORMAT,
-    NewerFormatError,
-    check_format,
-    upgrade_settings,
-    upgrade_tensors,
-)
+from gala_mpi.config.migration import CHECKPOINT_FORMAT, upgrade_settings, upgrade_tensors
 from gala_mpi.files import first_line, read_file, regular_file, sync_folder, write_file
+from gala_mpi.formats import NewerFormatError, check_format
 
 FOLDER = "checkpoints"
 BEST = "best.safetensors"

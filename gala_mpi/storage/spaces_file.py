@@ -10,9 +10,9 @@ import json
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.config.migration import check_format
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line, read_file, write_file
+from gala_mpi.formats import check_format
 
 SPACES_FILE = "spaces.json"
 FORMAT = 2

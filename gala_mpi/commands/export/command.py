@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 from gala_mpi.config import TrainConfig, arguments
 from gala_mpi.errors import ConfigError, UsageError, at_home, check_writable, reaching
 from gala_mpi.files import write_file
-from gala_mpi.inference.options import ANONYMOUS, RunOptions, configuration, stored_config
+from gala_mpi.inference.options import ANONYMOUS, RUN, RunOptions, configuration
 from gala_mpi.inference.parameters import MEMBERS, find
+from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.storage.spaces_file import read_description
 from gala_mpi.user_code import kind_and_text
 
@@ -92,7 +93,7 @@ def report(args: list[str]) -> str:
 
 def _from_stored_spaces(options: ExportOptions) -> bool:
     """Whether to do without the environment: it is a solver, or a callable that the command line cannot name."""
-    trained = stored_config(options.run).environment
+    trained = trained_config(options.run, RUN).environment
     apart = trained.env == "solver" or any(ANONYMOUS.search(name) for _, name in trained.code)
     return apart and not options.names_environment and read_description(options.run) is not None
 

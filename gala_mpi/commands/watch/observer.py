@@ -23,6 +23,7 @@ from gala_mpi.commands.watch.happenings import Happenings
 from gala_mpi.commands.watch.known_rank import GAMES, KnownRank
 from gala_mpi.commands.watch.view import LOOKING, LOST, RUNNING, SILENT, UNREADABLE, View
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.environment import info_keys
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.exit_codes import MEANING
 from gala_mpi.storage.lease import LEASE_FILE, WAIT_S, End, LeaseError, Pulse
@@ -243,7 +244,7 @@ class Observer:
     def _metrics(self) -> Iterator[tuple[str, float]]:
         """The mean of each info key over the ranks' last episodes, and the return of their last evaluations."""
         all_found = [known.found for known in self._ranks.values() if known.found is not None]
-        for key in dict.fromkeys(["is_success", *self._config.environment.log_info]):
+        for key in info_keys(self._config.environment.log_info):
             each = [found.info.get(key, [])[-math.ceil(GAMES_OF_ALL / len(self._ranks)) :] for found in all_found]
             if count := sum(map(len, each)):
                 yield key, sum(map(sum, each)) / count

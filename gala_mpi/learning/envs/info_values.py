@@ -9,14 +9,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-SUCCESS = "is_success"
+from gala_mpi.config.environment import info_keys
 
 
 class InfoValues:
     """The values of `is_success` and of `keys` in the current episode of each row. A dot in a key enters a dict."""
 
     def __init__(self, keys: Sequence[str] = ()) -> None:
-        self._keys = tuple(dict.fromkeys((SUCCESS, *keys)))
+        self._keys = info_keys(keys)
         self._rows: dict[int, dict[str, float]] = {}
 
     def note(self, row: int, info: object) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -47,7 +48,7 @@ class Failure:
     in_step: bool = True
 
 
-class RowVectorEnv(VectorEnv[Any, Any, Any]):
+class RowVectorEnv(VectorEnv[Any, Any, Any], ABC):
     """A vector environment that gives observations as rows, `agents` of them for each simulator.
 
     `chain` describes the wrappers of its first simulator. An info has these keys, each only where it applies:
@@ -71,9 +72,9 @@ class RowVectorEnv(VectorEnv[Any, Any, Any]):
         """What the first simulator renders, and its frames per second. Raises SimulatorError."""
         raise SimulatorError("it cannot be rendered")
 
+    @abstractmethod
     def values_so_far(self) -> list[dict[str, float]]:
         """The user's metrics of each simulator's current episode."""
-        raise NotImplementedError
 
     def rebuild(self, indices: range, restarts: Sequence[int]) -> list[Failure]:
         """Close the simulators of a Failure and make them anew. `restarts` counts those of each of the vector's."""

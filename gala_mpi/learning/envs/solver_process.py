@@ -13,6 +13,7 @@ import socket
 import subprocess
 
 from gala_mpi import _native
+from gala_mpi.learning.envs.child_process import child_environment
 from gala_mpi.learning.envs.descendants import GroupKiller
 from gala_mpi.learning.envs.solver_protocol import (
     HEADER,
@@ -24,7 +25,7 @@ from gala_mpi.learning.envs.solver_protocol import (
     message,
     silence,
 )
-from gala_mpi.learning.envs.workers import CLOSE_WITHIN_S, LAUNCHERS
+from gala_mpi.learning.envs.workers import CLOSE_WITHIN_S
 
 SOCKET_VARIABLE = "GALA_MPI_SOLVER_FD"
 POLL_EVERY_S = 0.2
@@ -38,7 +39,6 @@ class SolverProcess:
     def __init__(self, words: list[str], timeout_s: float) -> None:
         self.name, self._timeout_s = words[0], timeout_s
         self._unsent, self._deadline_s, self._idle = memoryview(b""), 0.0, False
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHERS)}
         try:
             with contextlib.ExitStack() as ours, contextlib.ExitStack() as theirs:
                 self._socket, other = socket.socketpair()
@@ -51,7 +51,7 @@ class SolverProcess:
                     stdin=subprocess.DEVNULL,
                     # Our own output may be JSON.
                     stdout=STDERR,
-                    env={"OMP_NUM_THREADS": "1"} | inherited | {SOCKET_VARIABLE: str(other.fileno())},
+                    env=child_environment() | {SOCKET_VARIABLE: str(other.fileno())},
                     start_new_session=True,
                 )
                 killer.arm(self._process.pid)

@@ -1,4 +1,4 @@
-"""The messages between a learner and a solver. gala_mpi/solver/protocol.h is the other end.
+"""The messages between a learner and a solver. gala_mpi/solver/gala_protocol.h is the other end.
 
 A message is a header (`GALA`, version u16, kind u16, bytes of the body u64) and a body, in the machine's byte order.
 

@@ -22,16 +22,13 @@ from typing import Any
 import numpy as np
 
 from gala_mpi import user_code
+from gala_mpi.learning.envs.child_process import follow_parent
 from gala_mpi.learning.envs.rows import Info
 from gala_mpi.learning.envs.seeding import seed_globals
 from gala_mpi.learning.envs.spaces import Array, Observations, Space
 from gala_mpi.learning.envs.vector_env import SerialVectorEnv
 from gala_mpi.learning.envs.wrapper_chain import Chain
 from gala_mpi.user_code import EndedProgramError, SimulatorError, one_line
-
-# Launchers and terminals send these to all processes: the rank alone ends a run in order, and its workers with it.
-HEARD = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
-DIE_WITH_PARENT = 1
 
 Maker = Callable[[range, Sequence[int]], SerialVectorEnv]
 Made = tuple[Space, Space, int, Chain]
@@ -60,16 +57,9 @@ def row_of(observations: Observations) -> np.dtype[Any]:
 def serve() -> None:
     """Answer requests until the rank closes the pipe: `(method, *arguments)` of Requests, pickled."""
     pipe_fd, memory_fd, progress_fd, parent = map(int, sys.argv[1:5])
-    # The leader of a group dies by its GroupKiller, whose pipe it must hold open until then.
-    if os.getpgrp() != os.getpid():
-        ctypes.CDLL(None).prctl(DIE_WITH_PARENT, signal.SIGKILL)
-    if os.getppid() != parent:
+    if not follow_parent(parent):
         return
     faulthandler.register(signal.SIGRTMAX)
-    for number in HEARD:
-        # Not ignored: programs that a simulator starts would ignore them too.
-        signal.signal(number, lambda *_: None)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
     pipe, requests = Connection(pipe_fd), Requests(memory_fd)
     user_code.PROGRESS = Progress.of(progress_fd)
     with contextlib.suppress(EOFError, BrokenPipeError, ConnectionResetError):

@@ -19,7 +19,6 @@ import os
 import pickle
 import signal
 import subprocess
-import sys
 import weakref
 from collections.abc import Sequence
 from multiprocessing.connection import Pipe
@@ -29,15 +28,14 @@ import numpy as np
 from gymnasium.vector import AutoresetMode
 
 from gala_mpi import _native
+from gala_mpi.learning.envs.child_process import start_python
 from gala_mpi.learning.envs.descendants import GroupKiller, descendants, kill
 from gala_mpi.learning.envs.rows import Failure, Info, RowVectorEnv, Stepped, successors
 from gala_mpi.learning.envs.spaces import Array, Space
-from gala_mpi.learning.envs.worker import HEARD, Made, Maker, Packed, Progress, row_of
+from gala_mpi.learning.envs.worker import Made, Maker, Packed, Progress, row_of
 from gala_mpi.learning.envs.wrapper_chain import FIX_THE_ORDER
 from gala_mpi.user_code import SimulatorError, note_progress
 
-# By these a program would take itself for a rank, should the user's code begin MPI in it.
-LAUNCHERS = ("PMI", "OMPI_", "PRTE_", "HYD")
 PROGRAM = "import sys; sys.path[:] = sys.argv[5:]; from gala_mpi.learning.envs.worker import serve; serve()"
 # Of --simulator-timeout-s: the rank's own deadline cannot tell which simulators hang.
 SHARE = 0.9
@@ -76,19 +74,9 @@ class Worker:
         progress_fd = os.memfd_create("progress")
         self._progress = Progress.of(progress_fd)
         fds = (theirs.fileno(), memory_fd, progress_fd)
-        environment = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHERS)}
-        # The worker takes the mask over, and hears these signals once it knows what to do.
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, HEARD)
         try:
-            self._process = subprocess.Popen(
-                [sys.executable, "-c", PROGRAM, *map(str, fds), str(os.getpid()), *sys.path],
-                pass_fds=(*fds, self._killer.fd) if self._killer else fds,
-                start_new_session=replaceable,
-                stdin=subprocess.DEVNULL,
-                env={"OMP_NUM_THREADS": "1"} | environment,
-            )
+            self._process = start_python(PROGRAM, fds, self._killer.fd if self._killer else None)
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
             theirs.close()
             os.close(progress_fd)
         if self._killer:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.gossip.exchange import Exchange, make_exchange, window_bytes
@@ -21,9 +20,6 @@ from gala_mpi.train.parts.preparation import (
     look_ahead,
 )
 from gala_mpi.train.parts.rank import Setup
-
-if TYPE_CHECKING:
-    pass
 
 HOLDERS_OF_A_NODE = 2
 

@@ -7,18 +7,15 @@ an error. Meanwhile it sends its warnings, and None about once a second as a sig
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import gc
 import logging
-import os
 import pickle
-import signal
 import subprocess
 import sys
 import time
 import traceback
 from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager
 from functools import partial
 from multiprocessing.connection import Connection, Pipe
 
@@ -34,12 +31,12 @@ from gala_mpi.inference.games import Game, Rules, blocks, laid_out, play
 from gala_mpi.inference.parameters import Learned
 from gala_mpi.inference.policy import make_again
 from gala_mpi.inference.protocol import PlayOptions
+from gala_mpi.learning.envs.child_process import follow_parent, start_python
 from gala_mpi.learning.envs.descendants import descendants, kill
 from gala_mpi.learning.envs.instance import Site
 from gala_mpi.learning.envs.layout import Layout, adopt
 from gala_mpi.learning.envs.tasks import MakeEnv, make_one, make_simulators
-from gala_mpi.learning.envs.worker import DIE_WITH_PARENT, HEARD
-from gala_mpi.learning.envs.workers import CLOSE_WITHIN_S, LAUNCHERS, WorkerError
+from gala_mpi.learning.envs.workers import CLOSE_WITHIN_S, WorkerError
 from gala_mpi.learning.policies.player import GAMES
 from gala_mpi.output import event
 from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Tensors
@@ -97,16 +94,8 @@ class ChildEvaluator:
         request = cloudpickle.dumps((PROVIDED, specs, partial(Arena, config, site, layout)))
         self._timeout_s = GAMES * config.environment.simulator_timeout_s + 1
         self._pipe, theirs = Pipe()
-        environment = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHERS)}
-        with ExitStack() as stack, theirs:
-            # The child takes the mask over, and hears these signals once it knows what to do.
-            stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, signal.pthread_sigmask(signal.SIG_BLOCK, HEARD))
-            self._process = subprocess.Popen(
-                [sys.executable, "-c", PROGRAM, str(theirs.fileno()), str(os.getpid()), *sys.path],
-                pass_fds=[theirs.fileno()],
-                stdin=subprocess.DEVNULL,
-                env={"OMP_NUM_THREADS": "1"} | environment,
-            )
+        with theirs:
+            self._process = start_python(PROGRAM, [theirs.fileno()])
         self._next_look_s, self._deadline_s = 0.0, _native.running_s() + START_WITHIN_S + self._timeout_s
         try:
             self._pipe.send_bytes(request)
@@ -176,12 +165,8 @@ class _ToTheRank(logging.Handler):
 def serve() -> None:
     """The child's program: answer until the rank closes the pipe."""
     pipe, parent = Connection(int(sys.argv[1])), int(sys.argv[2])
-    ctypes.CDLL(None).prctl(DIE_WITH_PARENT, signal.SIGKILL)
-    if os.getppid() != parent:
+    if not follow_parent(parent):
         return
-    for number in HEARD:
-        signal.signal(number, lambda *_: None)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
     logging.getLogger("gala_mpi").addHandler(_ToTheRank(pipe))
     torch.set_num_threads(1)
     # Python would look through all of torch once more at the end.

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from gala_mpi.config.environment import info_keys
 from gala_mpi.gossip.membership.news import ROW_BYTES
 from gala_mpi.gossip.membership.roster import FINISHED, MAY_BLOCK, SETTLED, Roster
 from gala_mpi.gossip.transport.courier import Courier
@@ -37,16 +38,12 @@ POLL_EVERY_S, POLL_SHARE = 0.02, 1 / 32
 COUNTERS = ("beat", "flags", "agent_steps", "episodes")
 
 
-def _info_keys(log_info: Sequence[str]) -> list[str]:
-    return list(dict.fromkeys(["is_success", *log_info]))
-
-
 def row_type(log_info: Sequence[str]) -> np.dtype[np.void]:
     """A rank's row, in whole cache lines: one without --log-info, two for up to six keys.
 
     `sums` and `counts` are of the rank's last episodes: their returns, then their values of each info key.
     """
-    means = (1 + len(_info_keys(log_info)),)
+    means = (1 + len(info_keys(log_info)),)
     fields = [*((name, "<i8", ()) for name in COUNTERS), ("sums", "<f8", means)]
     fields += [*((name, "<u4", ()) for name in ("update", "staleness", "busy")), ("counts", "<i2", means)]
     return np.dtype([*fields, ("padding", "u1", (-np.dtype(fields).itemsize % ROW_BYTES,))])
@@ -86,7 +83,7 @@ class Board:
         self.busy = self._rows["busy"]
         """For each rank a count that rises while it works on a long update; a rank may write its own."""
         self._own = {name: self._mine[name].reshape(-1) for name in row.names or ()}
-        self._places = {key: place for place, key in enumerate(_info_keys(log_info), 1)}
+        self._places = {key: place for place, key in enumerate(info_keys(log_info), 1)}
         self._recent = [deque[float](maxlen=math.ceil(RECENT_EPISODES / comm.size)) for _ in self._own["sums"]]
         self._others_steps, self._stop, self._speaker = 0, False, 0
         self._poll_at_s, self._poll_at_steps = 0.0, 0.0
