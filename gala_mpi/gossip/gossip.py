@@ -179,9 +179,9 @@ class Gossip(ClosedTogether):
         since they were not finite: the optimiser's state is then to be reset. Raises DivergedError, and RuntimeError
         if the model's parameters were moved or replaced since this object was made.
         """
-        self._check()
-        self._update, self._agent_steps = self._update + 1, agent_steps
         with self.counters.timed():
+            self._check()
+            self._update, self._agent_steps = self._update + 1, agent_steps
             self._courier.check()
             self.come_by(REST_S)
             state = self._traffic.begin()

@@ -23,6 +23,8 @@ class Mixer:
         """One step of the exchange, and what the others are to know of this rank."""
         parts, position = self._parts, self._position
         with self._rank.limit(STUCK):
+            # The bookkeeping since the optimiser's step can take as long as the exchange of a small network.
+            parts.stopwatch.lap("status")
             self._step()
             if self._adopted:
                 parts.collector.forget()
