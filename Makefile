@@ -102,8 +102,12 @@ docs: $(VENV)/.dev
 docs-serve: $(VENV)/.dev
 	$(BIN)/mkdocs serve
 
+X86_LEVEL = $(shell ld.so --help 2> /dev/null | grep -m 1 'x86-64-v[34] .supported' | grep -o 'x86-64-v.')
+
+# A sanitized build cannot choose its kernels at run time. So it is built twice: portable, and for this processor.
 sanitize: $(VENV)/.dev
 	bash tests/sanitize.sh $(BIN)/python
+	$(if $(X86_LEVEL),CFLAGS=-march=$(X86_LEVEL) bash tests/sanitize.sh $(BIN)/python)
 
 clean:
 	rm -rf $(VENV) $(SECOND) $(MPIS:%=$(VENV)-%) build
