@@ -43,6 +43,12 @@ class Task(NamedTuple):
     threshold: float
     episodes: int = 100
 
+    @property
+    def arguments(self) -> list[str]:
+        """The options, with metrics that are recorded often enough for the length of the run."""
+        every = "20" if "ALE/" in self.options else "1"
+        return [*self.options.split(), "--record-every", every, "--flush-every-s", every]
+
 
 TASKS = {
     "pendulum": Task("--preset pendulum", -250),
@@ -55,6 +61,7 @@ TASKS = {
     "slow": Task("--preset pendulum --wrapper slow_pendulum:Slow", -250),
     "straggler": Task("--preset pendulum --wrapper slow_pendulum:with_straggler", -250),
     "pong": Task("--env ALE/Pong-v5 --total-steps 4000000", 18),
+    "breakout": Task("--env ALE/Breakout-v5 --total-steps 4000000", 30),
 }
 
 
@@ -82,6 +89,7 @@ def outcome(folder: Path, task: Task, cpu_s: float = 0.0) -> Row:
     steps = sum(float(np.interp(seconds, rows["time_s"], rows["agent_steps"])) for rows in updates)
     share = steps / sum(int(rows["agent_steps"][-1]) for rows in updates)
     figures = {"mean_return": float(means[at]), "seconds": seconds, "rank_cpu_s": cpu_s * share}
+    figures["largest_drop"] = float((np.maximum.accumulate(means) - means).max())
     return {"reached": reached, "steps": round(steps)} | {name: round(value, 1) for name, value in figures.items()}
 
 
@@ -102,11 +110,12 @@ def follow(job: subprocess.Popen[bytes], folder: Path, task: Task) -> Row:
 def train(args: argparse.Namespace, runs: list[Row]) -> Iterator[Row]:
     """The outcome of each run, all in one launch."""
     with tempfile.TemporaryDirectory() as scratch:
-        folders = [Path(scratch) / f"{run['task']}-{run['seed']}" for run in runs]
-        common = ["--record-every", "1", "--flush-every-s", "1", "--device", "cpu"]
+        parent = Path(args.keep or scratch).absolute()
+        folders = [parent / "-".join(map(str, run.values())) for run in runs]
+        common = ["--device", "cpu"]
         common += ["--exchange", "allreduce"] * (args.method == "allreduce")
         lines = [
-            [*TASKS[run["task"]].options.split(), *common, "--seed", str(run["seed"]), "--out", str(folder)]
+            [*TASKS[run["task"]].arguments, *common, "--seed", str(run["seed"]), "--out", str(folder)]
             for run, folder in zip(runs, folders, strict=True)
         ]
         launcher = shutil.which("mpirun", path=args.python.parent) or "mpirun"
@@ -130,6 +139,7 @@ def main() -> None:
     parser.add_argument("--method", choices=("gossip", "allreduce", "0.1.0", PEER), default="gossip")
     parser.add_argument("--python", type=lambda text: Path(text).absolute(), default=sys.executable)
     parser.add_argument("--out", type=Path, default=RESULTS)
+    parser.add_argument("--keep", type=Path, help="a new folder in which the runs are kept")
     args = parser.parse_args()
     if args.method == PEER and set(args.tasks) - {"slow", "straggler"}:
         parser.error(f"{PEER} runs only the tasks slow and straggler")

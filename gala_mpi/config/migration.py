@@ -40,7 +40,7 @@ ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
         "log_info": [],
         "env_command": None,
     },
-    "policy": {"image_scale": None},
+    "policy": {"image_scale": None, "probability_floor": 0.0},
     "learner": {
         "variance_floor": "absolute",
         "batch_steps": None,
@@ -49,6 +49,8 @@ ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
         "clip_range_scaling": "none",
     },
 }
+# Where the learner of the built-in preset atari differs for runs of format 1.
+ATARI_IN_FORMAT_1: dict[str, Any] = {"learning_rate_decay": "cooldown", "max_grad_norm": 0.5}
 ADDED_IN_FORMAT_1: dict[str, dict[str, Any]] = {
     "environment": {
         "env_kwargs": [],

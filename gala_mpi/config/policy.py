@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from gala_mpi.config.ranges import above_zero, at_least
+from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
 
 NETWORKS = ("auto", "mlp", "gala-cnn", "nature-cnn", "small-cnn", "impala")
@@ -27,6 +27,9 @@ class PolicyConfig:
     initial_log_std: float = 0.0
     """Continuous actions: logarithm of their standard deviation at the start. With --scale-actions its unit is half
     the range of the action."""
+    probability_floor: float = 0.0
+    """Discrete actions: push up the probability of an action that is less likely than this, as strongly as
+    --entropy-weight. The entropy bonus alone cannot revive a saturated policy. 0: no floor."""
     image_scale: float | None = None
     """Divisor of image observations. None: the upper bound of their space. For a grid of small codes in a Box(0, 255),
     give about the largest code."""
@@ -41,6 +44,7 @@ class PolicyConfig:
         if not self.hidden or not all(0 < width < 2**20 for width in self.hidden):
             raise ConfigError("hidden", self.hidden, "one or more widths from 1 to 2**20 - 1")
         above_zero(self, "image_scale")
+        fraction(self, "probability_floor")
         at_least(self, 1, "core_size", below=2**20)
         if not abs(self.initial_log_std) <= 20:
             raise ConfigError("initial_log_std", self.initial_log_std, "a number from -20 to 20")

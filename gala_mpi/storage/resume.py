@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.files import preset_names
-from gala_mpi.config.migration import ADDED_IN_FORMAT_2
+from gala_mpi.config.migration import ADDED_IN_FORMAT_2, ATARI_IN_FORMAT_1
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.checkpoint import (
@@ -251,6 +251,8 @@ def keep_old_behaviour(preset: TrainConfig, run: Path) -> TrainConfig:
         sections[section] = replace(given, **{name: getattr(before, name) for name in kept})
     if (preset.learner.learning_rate_scaling, saved.learner.learning_rate_scaling) == ("sqrt", "sqrt-all"):
         sections["learner"] = replace(sections["learner"], learning_rate_scaling="sqrt-all")
+    if preset.run.preset == "atari":
+        sections["learner"] = replace(sections["learner"], **ATARI_IN_FORMAT_1)
     return replace(preset, **sections)
 
 

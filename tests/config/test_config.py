@@ -313,7 +313,7 @@ def test_options_that_change_nothing_are_told(args: str, why: str, caplog: pytes
 @pytest.mark.parametrize(
     ("args", "ranks", "told"),
     [
-        ("--learning-rate 5e-4", 32, True),
+        ("--learning-rate 5e-4 --simulators 16", 32, True),
         ("", 32, False),
         ("--learning-rate 5e-4", 16, False),
         ("--learning-rate 0.01", 32, False),

@@ -179,6 +179,13 @@ def test_a_requeued_job_repeats_its_preset_and_keeps_the_old_behaviour(run):
     assert now.learner == dataclasses.replace(before.learner, learning_rate_scaling="none")
 
 
+def test_a_repeated_atari_preset_keeps_the_settings_of_its_release(run):
+    config = parse(["--resume", str(run), "--preset", "atari"])
+    assert (config.environment.simulators, config.environment.total_simulators) == (16, None)
+    assert (config.learner.learning_rate_decay, config.learner.max_grad_norm) == ("cooldown", 0.5)
+    assert config.policy.probability_floor == 0
+
+
 def test_a_repeated_preset_keeps_the_rate_of_independent_ranks(first):
     assert parse(["--resume", str(first), "--preset", "gala-atari"]).learner.learning_rate_scaling == "sqrt-all"
 

@@ -47,6 +47,9 @@ def table(run, name, rank=0):
         ("--simulators 500", 1, (500, 32, RATE, 0.2)),
         ("--total-simulators 12 --simulator-groups 3 --no-interleave --minibatches 64", 1, (12, 171, RATE, 0.2)),
         ("--total-steps 25600", 1, (16, 64, RATE, 0.2)),
+        ("--env ALE/Pong-v5", 2, (32, 5, 0.00198, 0.2)),
+        ("--env ALE/Pong-v5", 32, (2, 5, 0.00792, 0.2)),
+        ("--env ALE/Pong-v5 --simulators 16", 32, (16, 5, 0.01, 0.2)),
         ("--algorithm a2c", 4, (16, 5, 0.0014, 0.2)),
     ],
 )

@@ -58,6 +58,8 @@ ENDED = (EXIT_OK, EXIT_LOST, EXIT_DIVERGED)
 TABLE_TIMEOUT_S = 300
 # Between two looks at a run that is to end at a level.
 LOOK_EVERY_S = 15.0
+# The grids compare exchanges at a fixed batch per rank. These options go before a cell's own, if it has that preset.
+PINNED = {"atari": "--simulators 16 --learning-rate-decay cooldown --max-grad-norm 0.5 --probability-floor 0"}
 
 
 class Table:
@@ -144,7 +146,8 @@ class Gatherer:
             ranks = str(cell.settings[RANKS])
             shown = f"mpirun -n {ranks} gala-mpi train"
             # The options of a run that was killed before it had noted its settings must be given again.
-            options = [*cell.options, "--out" if _status(folder) is None else "--resume", str(folder)]
+            pinned = PINNED.get(cell.settings.get("preset", ""), "").split()
+            options = [*pinned, *cell.options, "--out" if _status(folder) is None else "--resume", str(folder)]
             command = [launcher(), "-n", ranks, sys.executable, "-m", "gala_mpi", "train", *options]
         say(f"{cell.name}: {shown} {' '.join(cell.options)}")
         with Path(f"{folder}.log").open("ab") as log:

@@ -19,6 +19,8 @@ from gala_mpi.learning.envs.spaces import Actions
 # Of a Gaussian's entropy, for each component beside its log_std.
 HALF_LOG_2_PI_E = 0.5 * math.log(2 * math.pi * math.e)
 HALF_LOG_2_PI = 0.5 * math.log(2 * math.pi)
+# The logit of a forbidden action. Its probability is exactly 0; with -inf, the entropy would be 0 * inf.
+FORBIDDEN = -1e30
 
 
 class Distribution(nn.Module, ABC):
@@ -30,6 +32,7 @@ class Distribution(nn.Module, ABC):
     width: int
     noise: int
     dtype: torch.dtype
+    floor = 0.0
 
     @abstractmethod
     def draw(self, noise: torch.Tensor, generator: torch.Generator) -> None:
@@ -49,13 +52,17 @@ class Distribution(nn.Module, ABC):
 
 
 class Categorical(Distribution):
-    """One choice for each component, independent of the others; outputs are logits, side by side."""
+    """One choice for each component, independent of the others; outputs are logits, side by side.
+
+    A saturated softmax gets no gradient from rewards or from its entropy. So for each allowed action whose probability
+    is below `floor`, the entropy's gradient includes that of the action's log-probability. Its value is unchanged.
+    """
 
     dtype = torch.int64
 
-    def __init__(self, choices: tuple[int, ...]) -> None:
+    def __init__(self, choices: tuple[int, ...], floor: float = 0.0) -> None:
         super().__init__()
-        self._choices = list(choices)
+        self._choices, self.floor = list(choices), floor
         self.width = self.noise = sum(choices)
 
     def draw(self, noise: torch.Tensor, generator: torch.Generator) -> None:
@@ -79,6 +86,9 @@ class Categorical(Distribution):
             log_policy = torch.log_softmax(logits, dim=-1)
             log_probs.append(log_policy.gather(-1, actions[..., component, None]).squeeze(-1))
             entropies.append(-(log_policy.exp() * log_policy).sum(-1))
+            if self.floor and logits.requires_grad:
+                rare = (log_policy < math.log(self.floor)) & (logits > FORBIDDEN)
+                entropies.append(((log_policy - log_policy.detach()) * rare).sum(-1))
         return functools.reduce(operator.add, log_probs), functools.reduce(operator.add, entropies)
 
 
@@ -114,6 +124,6 @@ class DiagonalGaussian(Distribution):
         return log_probs, (self.log_std + HALF_LOG_2_PI_E).sum().expand_as(log_probs)
 
 
-def distribution_for(actions: Actions, log_std: float = 0.0) -> Distribution:
-    """The distribution that serves a task's actions; `log_std` is where that of real numbers begins."""
-    return Categorical(actions.choices) if actions.choices else DiagonalGaussian(actions.count, log_std)
+def distribution_for(actions: Actions, log_std: float = 0.0, floor: float = 0.0) -> Distribution:
+    """The distribution that serves a task's actions; `log_std` is for real numbers, and `floor` for choices."""
+    return Categorical(actions.choices, floor) if actions.choices else DiagonalGaussian(actions.count, log_std)

@@ -19,13 +19,10 @@ from gala_mpi.config import PolicyConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.envs.spaces import Actions, Observations
 from gala_mpi.learning.policies.bodies import MLP, SideBySide, convolutions, dense, draw, fitting
-from gala_mpi.learning.policies.distributions import Distribution, distribution_for
+from gala_mpi.learning.policies.distributions import FORBIDDEN, Distribution, distribution_for
 from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.recurrence import Core
 from gala_mpi.learning.policies.user_module import is_user_module, make_user_module
-
-# The logit of a forbidden action. Its probability is exactly 0; with -inf, the entropy would be 0 * inf.
-FORBIDDEN = -1e30
 
 
 def forbid(logits: torch.Tensor, masks: torch.Tensor) -> torch.Tensor:
@@ -109,7 +106,7 @@ def make_policy(
         return policy
     observations = observations.with_image_scale(config.image_scale)
     inputs = Inputs(observations, as_numbers=config.network == MLP)
-    distribution = distribution_for(actions, config.initial_log_std)
+    distribution = distribution_for(actions, config.initial_log_std, config.probability_floor)
     body, features = _body(config, observations, inputs, generator)
     core = None
     if config.core != "none":

@@ -27,8 +27,9 @@ MOST_PARAMETERS = 300_000
 
 
 def can_fuse(policy: Policy, flat: FlatParameters) -> bool:
-    """Whether the policy is a small pair of multilayer perceptrons on a CPU, without action masks."""
-    return len(policy.heads) == 2 and flat.data.is_cpu and flat.size <= MOST_PARAMETERS and not policy.masked
+    """Whether the policy is a small pair of multilayer perceptrons on a CPU, without masks or a probability floor."""
+    plain = not policy.masked and not policy.distribution.floor
+    return len(policy.heads) == 2 and flat.data.is_cpu and flat.size <= MOST_PARAMETERS and plain
 
 
 class Kernels:

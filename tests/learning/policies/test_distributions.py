@@ -8,7 +8,13 @@ from gymnasium import spaces
 from torch import distributions
 
 from gala_mpi.learning.envs.spaces import Actions
-from gala_mpi.learning.policies.distributions import Categorical, DiagonalGaussian, Distribution, distribution_for
+from gala_mpi.learning.policies.distributions import (
+    FORBIDDEN,
+    Categorical,
+    DiagonalGaussian,
+    Distribution,
+    distribution_for,
+)
 
 MANY = 40_000
 
@@ -72,3 +78,12 @@ def test_every_choice_can_be_made(space: spaces.Space) -> None:
     taken = actions.decode(chosen.numpy())
     assert all(space.contains(action) for action in taken)
     assert len({action.tobytes() for action in taken}) == (4 if isinstance(space, spaces.Discrete) else 16)
+
+
+def test_the_floor_adds_the_gradient_of_rare_allowed_actions_and_changes_no_value():
+    outputs = torch.tensor([[0, 1, -1, 0.5, 2], [0, 1, -30, FORBIDDEN, 2], [40, 0, 0, 0, 0]], requires_grad=True)
+    actions = torch.zeros(3, 2, dtype=torch.int64)
+    plain, floored = (Categorical((2, 3), floor).evaluate(outputs, actions) for floor in (0.0, 0.001))
+    assert all(map(torch.equal, plain, floored))
+    (added,) = torch.autograd.grad((floored[1] - plain[1]).sum(), outputs)
+    torch.testing.assert_close(added, torch.tensor([[0.0, 0, 0, 0, 0], [0, 0, 1, 0, -1], [-1, 1, 0, 0, 0]]))
