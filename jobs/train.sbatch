@@ -15,7 +15,7 @@
 # <The account to charge, and the partition, if your site wants them.>
 ##SBATCH --account=...
 ##SBATCH --partition=...
-# <Nodes, ranks on each, cores of each rank, memory of each core. A rank has 16 simulators and fills a core.>
+# <Nodes, ranks on each, cores of each rank, memory of each core. A rank fills a core.>
 #SBATCH --nodes=1
 #SBATCH --ntasks-per-node=16
 #SBATCH --cpus-per-task=1

@@ -111,7 +111,7 @@ def train(args: argparse.Namespace, runs: list[Row]) -> Iterator[Row]:
     """The outcome of each run, all in one launch."""
     with tempfile.TemporaryDirectory() as scratch:
         parent = Path(args.keep or scratch).absolute()
-        folders = [parent / "-".join(map(str, run.values())) for run in runs]
+        folders = [parent / "-".join(map(str, run.values())).replace(".", "_") for run in runs]
         common = ["--device", "cpu"]
         common += ["--exchange", "allreduce"] * (args.method == "allreduce")
         lines = [

@@ -78,7 +78,7 @@ if ((${#dry[@]})); then
     learns=(--env CartPole-v1 --device cpu) learning_s=3 stand_in=(tests/gossip/programs/on_device.py)
 else
     all=(16 8 4 2 1) alone=(256 128 64 32) grouped=(16 1) profiled=(1 8) seconds=7 sizes=() ranks=32
-    learns=(--env ALE/Pong-v5 --device cuda) stand_in=()
+    learns=(--env ALE/Pong-v5 --simulators 16 --device cuda) stand_in=()
 fi
 run=$(mktemp -d)
 trap 'rm -rf "$run"' EXIT

@@ -48,6 +48,8 @@ FIXED = (
 )
 MEANING = {
     "total_steps": "the learning rate schedule follows the new budget",
+    "learning_rate": "applies from now on, scaled by the run's --learning-rate-scaling",
+    "clip_range": "applies from now on, scaled by the run's --clip-range-scaling",
     "budget": "applies to the remaining steps",
     "simulators": "the batch size changes, and the learning rate may scale with it",
     "simulator_groups": "the same simulators are regrouped",

@@ -19,6 +19,7 @@ from gala_mpi.learning.envs.spaces import Actions, Observations
 from gala_mpi.storage.run_folder import rank_file, saved_config
 from gala_mpi.train.control.pacing import MixPacer
 from gala_mpi.train.settings.defaults import for_resuming, for_spaces
+from gala_mpi.train.settings.inheritance import inheriting
 from gala_mpi.train.settings.scaling import budget_warning, for_ranks, overridden
 
 RATE = load_preset("ppo").learner.learning_rate
@@ -50,6 +51,8 @@ def table(run, name, rank=0):
         ("--env ALE/Pong-v5", 2, (32, 5, 0.00198, 0.2)),
         ("--env ALE/Pong-v5", 32, (2, 5, 0.00792, 0.2)),
         ("--env ALE/Pong-v5 --simulators 16", 32, (16, 5, 0.01, 0.2)),
+        ("--preset atari --algorithm ppo --no-centre-gradients", 64, (2, 5, 0.01, 0.2)),
+        ("--preset atari --algorithm ppo --no-centre-gradients --core lstm", 32, (4, 5, 0.01, 0.2)),
         ("--algorithm a2c", 4, (16, 5, 0.0014, 0.2)),
     ],
 )
@@ -96,6 +99,12 @@ def test_a_budget_of_few_updates_gets_a_warning_with_the_remedy():
 def test_what_the_spaces_choose(args, shown, actions, expected):
     learner = for_spaces(configured(args), Observations.of(shown), Actions.of(actions)).learner
     assert (learner.learning_rate, learner.entropy_weight, learner.normalise_observations) == expected
+
+
+def test_the_probability_floor_is_not_inherited_with_a_network():
+    ours, papers = load_preset("atari"), load_preset("gala-atari")
+    assert inheriting(ours, papers).policy.probability_floor == 0.001
+    assert inheriting(papers, ours).policy.probability_floor == 0
 
 
 def test_a_run_of_classic_ppo_stays_one_when_its_job_repeats_the_preset():

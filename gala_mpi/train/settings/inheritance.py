@@ -23,7 +23,8 @@ def inheriting(preset: TrainConfig, trained: TrainConfig) -> TrainConfig:
     }
     derived = tuple(name for name in preset.learner.from_spaces if name not in MEANING["learner"])
     learner = replace(sections["learner"], from_spaces=derived)
-    return replace(preset, policy=trained.policy, environment=sections["environment"], learner=learner)
+    policy = replace(trained.policy, probability_floor=preset.policy.probability_floor)
+    return replace(preset, policy=policy, environment=sections["environment"], learner=learner)
 
 
 def check_meaning(config: TrainConfig, trained: TrainConfig) -> None:

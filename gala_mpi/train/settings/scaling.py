@@ -20,6 +20,15 @@ def _sharing(config: TrainConfig, ranks: int) -> int:
     return 1 if config.exchange.exchange == "none" else ranks
 
 
+def _fewest_simulators(config: TrainConfig) -> float:
+    """What a rank needs to fill the minibatches of classic PPO: a whole sequence each, or two steps."""
+    learner = config.learner
+    if learner.algorithm != "ppo" or learner.interleave:
+        return 1
+    sequences = 1 if config.policy.core == "none" else learner.minibatches
+    return sequences if learner.batch_steps else max(sequences, 2 * learner.minibatches / learner.rollout_steps)
+
+
 def for_ranks(config: TrainConfig, ranks: int, agents: int = 1) -> TrainConfig:
     """The configuration of each of `ranks` learning ranks, whose simulators have so many `agents`.
 
@@ -28,7 +37,8 @@ def for_ranks(config: TrainConfig, ranks: int, agents: int = 1) -> TrainConfig:
     environment, learner, sharing = config.environment, config.learner, _sharing(config, ranks)
     if environment.total_simulators is not None:
         unit = environment.simulator_groups * max(environment.workers, 1)
-        environment = replace(environment, simulators=unit * math.ceil(environment.total_simulators / sharing / unit))
+        wanted = max(environment.total_simulators / sharing, _fewest_simulators(config))
+        environment = replace(environment, simulators=unit * math.ceil(wanted / unit))
     if learner.batch_steps is not None:
         steps = math.ceil(learner.batch_steps / sharing / environment.simulators / agents)
         learner = replace(learner, rollout_steps=max(steps, SHORTEST_ROLLOUT[learner.algorithm]))
