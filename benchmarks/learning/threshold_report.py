@@ -15,12 +15,14 @@ PRESETS = ("pendulum", "lunarlander", "halfcheetah", "minatar")
 OF_PRESETS = [("0.1.0", 2), ("gossip", 2), ("gossip", 8), ("gossip", 32)]
 OF_SLOW = [("gossip", 2), ("gossip", 8), ("gossip", 32), (PEER, 32)]
 UNTUNED, OF_UNTUNED = ("acrobot", "invertedpendulum", "reacher"), [("gossip", 1), ("gossip", 4), ("gossip", 32)]
+GAMES, OF_GAMES = ("pong", "breakout"), [("gossip", 2), ("gossip", 32)]
 # By title: the key that is shown, its unit, the tasks and the methods.
 TABLES = {
     "seconds to the threshold": ("seconds", 1, ("slow", "straggler"), OF_SLOW),
     "thousand steps": ("steps", 1000, PRESETS, OF_PRESETS),
     "processor seconds of a rank": ("rank_cpu_s", 1, PRESETS, OF_PRESETS),
     "thousand steps, untuned": ("steps", 1000, UNTUNED, OF_UNTUNED),
+    "thousand steps, Atari": ("steps", 1000, GAMES, OF_GAMES),
 }
 
 
