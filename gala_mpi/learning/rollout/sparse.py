@@ -7,6 +7,8 @@ rollout to the next, and the choice of this path depends on no clock, so runs st
 
 from __future__ import annotations
 
+import contextlib
+import mmap
 from collections.abc import Sequence
 from functools import cached_property
 
@@ -29,7 +31,7 @@ TILE = 8
 HIGHEST_COST = 0.75
 # Stacks from which those shares are estimated.
 SAMPLE = 8
-# After so many rollouts in a row that were too costly, the buffers are freed: a busy game needs torch's instead.
+# After so many rollouts in a row on one path, the other's memory is freed.
 KEPT_FOR = 8
 
 
@@ -70,6 +72,25 @@ def relative_cost(stacks: npt.NDArray[np.uint8], steps: int) -> float:
 
     in_time, between_simulators = cost(stacks[:, -1] != stacks[:, -2]), cost(stacks[:, -1] != stacks[0, -1])
     return FIXED_COST + (steps * in_time + between_simulators) / (steps + 1)
+
+
+class DenseInputs:
+    """Inputs for the rollouts that torch computes, laid out `like` a CPU tensor. They take memory only while in use.
+
+    Every run has such a rollout: its first, in which whole frames replace the blank ones of a reset.
+    """
+
+    def __init__(self, like: torch.Tensor) -> None:
+        self._pages, self._unused = mmap.mmap(-1, like.nbytes, mmap.MAP_PRIVATE), 0
+        self.tensor = torch.frombuffer(self._pages, dtype=like.dtype).as_strided(like.shape, like.stride())
+
+    def begin(self, *, used: bool) -> None:
+        """Note that a rollout begins. Unless they are `used`, the values may be lost."""
+        self._unused = 0 if used else self._unused + 1
+        if self._unused == KEPT_FOR:
+            # Refused if the process has locked its memory.
+            with contextlib.suppress(OSError):
+                self._pages.madvise(mmap.MADV_DONTNEED)
 
 
 class SparseBody:

@@ -22,7 +22,7 @@ import torch
 from torch import nn
 
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.sparse import SparseBody, has_sparse_body
+from gala_mpi.learning.rollout.sparse import DenseInputs, SparseBody, has_sparse_body
 
 WEIGHTED = (nn.Conv2d, nn.Linear)
 ACTIVATIONS = (nn.ReLU, nn.Tanh)
@@ -165,6 +165,12 @@ class Tape:
         if any(sum(isinstance(layer, WEIGHTED) for layer in layers) == 1 for layers in chains):
             dtype = torch.float32
         self._inputs = policy.inputs.make(rows, dtype, device)
+        may_be_sparse = device.type == "cpu" and dtype == torch.float32 and has_sparse_body(policy)
+        if may_be_sparse:
+            self._dense_inputs = DenseInputs(self._inputs)
+            self._inputs = self._dense_inputs.tensor
+        else:
+            self._inputs.zero_()
         self._outputs = torch.zeros(rows, policy.distribution.width + 1, device=device)
         self.memory = torch.zeros(count, 0)
         """What the policy remembers of each game: nothing."""
@@ -178,12 +184,9 @@ class Tape:
             layer.module: layer.inputs[:count] for network in self._networks for layer in network
         }
         self._sparse_body: SparseBody | None = None
-        if device.type == "cpu" and dtype == torch.float32 and has_sparse_body(policy):
+        if may_be_sparse:
             linear = self._networks[0][-2]
             self._sparse_body = SparseBody(policy, steps, count, linear.inputs, linear.outputs)
-        else:
-            # Otherwise its pages stay untouched until a rollout needs them.
-            self._inputs.zero_()
         self.sparse: SparseBody | None = None
         """What computes the body in the current rollout, unless torch does."""
         self._passes = 0
@@ -208,6 +211,7 @@ class Tape:
         outputs = self._turns[t][1]
         if t == 0 and self._sparse_body:
             self.sparse = self._sparse_body if self._sparse_body.suits(observations) else None
+            self._dense_inputs.begin(used=not self.sparse)
         if self.sparse:
             self.sparse.forward(t, observations)
         else:

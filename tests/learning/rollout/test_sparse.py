@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+import sys
 
 import gymnasium
 import numpy as np
@@ -126,6 +127,19 @@ def test_each_rollout_chooses_by_its_frames_and_depends_on_no_earlier_one():
         assert_is_autograd(tape, policy, flat, shown)
         assert bool(tape.sparse) == (share < 0.05)
         assert all(map(torch.equal, run(tape, flat, shown), run(Tape(policy, 3, 2), flat, shown)))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux clears the pages that it takes back")
+def test_sparse_rollouts_free_the_dense_inputs_which_can_be_used_again():
+    (policy, flat), rng = make(), np.random.default_rng(0)
+    tape = Tape(policy, 3, 2)
+    for _ in range(2):
+        assert_is_autograd(tape, policy, flat, stacks(rng, 3, 2, share=1))
+        inputs = tape.layer_inputs[policy.body[0]]
+        for _ in range(sparse.KEPT_FOR):
+            assert inputs.any()
+            assert_is_autograd(tape, policy, flat, stacks(rng, 3, 2, share=0.001))
+        assert not inputs.any()
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
