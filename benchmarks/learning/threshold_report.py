@@ -12,8 +12,8 @@ from time_to_threshold import HERE, PEER, RESULTS, TASKS, Row, read_rows
 PAGE = HERE.parent.parent / "docs" / "results" / "scaling.md"
 Cell = tuple[str, int]
 PRESETS = ("pendulum", "lunarlander", "halfcheetah", "minatar")
-OF_PRESETS = [("0.1.0", 2), ("gossip", 2), ("gossip", 8), ("gossip", 32)]
-OF_SLOW = [("gossip", 2), ("gossip", 8), ("gossip", 32), (PEER, 32)]
+OF_PRESETS = [("0.1.0", 2), ("gossip", 2), ("gossip", 8), ("gossip", 32), ("allreduce", 8), ("allreduce", 32)]
+OF_SLOW = [("gossip", 2), ("gossip", 8), ("gossip", 32), ("allreduce", 32), (PEER, 32)]
 UNTUNED, OF_UNTUNED = ("acrobot", "invertedpendulum", "reacher"), [("gossip", 1), ("gossip", 4), ("gossip", 32)]
 GAMES, OF_GAMES = ("pong", "breakout"), [("gossip", 2), ("gossip", 32)]
 # By title: the key that is shown, its unit, the tasks and the methods.

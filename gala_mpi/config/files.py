@@ -55,6 +55,8 @@ def load_preset(preset: str) -> TrainConfig:
 def _read_preset(preset: str) -> str:
     path = at_home("preset", Path(preset))
     with reaching("preset", preset):
+        if path.suffix.lower() == ".toml" and not path.exists():
+            raise ConfigError.because("preset", f"{preset} does not exist; check the path")
         if path.suffix.lower() != ".toml" or not path.is_file():
             raise ConfigError("preset", preset, f"one of {', '.join(preset_names())}, or the path of a .toml file")
     try:

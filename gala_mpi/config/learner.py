@@ -76,8 +76,8 @@ class LearnerConfig:
     epochs: int = 4
     """PPO: passes of an update over its rollout."""
     minibatches: int = 4
-    """PPO: parts of a rollout. Each part gives one optimiser step. With a recurrent core this must not exceed
-    --simulators."""
+    """PPO: parts of a rollout. Each part gives one optimiser step. With a recurrent core and without --interleave,
+    this must not exceed --simulators."""
     clip_range: float = 0.2
     """PPO: how far an update may change the probability of an action, as a share of its probability in the rollout."""
     clip_range_scaling: Literal["none", "ranks"] = "none"

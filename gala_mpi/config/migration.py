@@ -40,7 +40,7 @@ ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
         "log_info": [],
         "env_command": None,
     },
-    "policy": {"image_scale": None, "probability_floor": 0.0},
+    "policy": {"image_scale": None, "probability_floor": 0.0, "initial_value_gain": 1.0},
     "learner": {
         "variance_floor": "absolute",
         "batch_steps": None,

@@ -37,6 +37,9 @@ class PolicyConfig:
     """A recurrent layer, with which the policy remembers the episode: gru, lstm, or none."""
     core_size: int = 128
     """Units of the recurrent layer."""
+    initial_value_gain: float = 1.0
+    """Gain of the orthogonal initialisation of the value head, from 0 to 1. With a small one, the first advantages
+    come from rewards and not from a random critic."""
 
     def __post_init__(self) -> None:
         if self.network not in NETWORKS and ":" not in self.network:
@@ -44,7 +47,7 @@ class PolicyConfig:
         if not self.hidden or not all(0 < width < 2**20 for width in self.hidden):
             raise ConfigError("hidden", self.hidden, "one or more widths from 1 to 2**20 - 1")
         above_zero(self, "image_scale")
-        fraction(self, "probability_floor")
+        fraction(self, "probability_floor", "initial_value_gain")
         at_least(self, 1, "core_size", below=2**20)
         if not abs(self.initial_log_std) <= 20:
             raise ConfigError("initial_log_std", self.initial_log_std, "a number from -20 to 20")

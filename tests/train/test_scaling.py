@@ -7,6 +7,7 @@ import math
 import h5py
 import numpy as np
 import pytest
+import torch
 from gymnasium import spaces
 from several import train_all
 from test_determinism import ends, same
@@ -16,6 +17,7 @@ from gala_mpi.config.files import load_preset
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.schedule import clip_factor, learning_rate
 from gala_mpi.learning.envs.spaces import Actions, Observations
+from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.storage.run_folder import rank_file, saved_config
 from gala_mpi.train.control.pacing import MixPacer
 from gala_mpi.train.settings.defaults import for_resuming, for_spaces
@@ -85,6 +87,37 @@ def test_a_value_that_a_preset_sets_in_vain_is_named():
 def test_a_budget_of_few_updates_gets_a_warning_with_the_remedy():
     assert budget_warning(configured("--total-steps 100k", 32), 32) is None
     assert "at least 819200, or use fewer ranks" in budget_warning(configured("--total-steps 100k", 1024), 1024)
+
+
+@pytest.mark.parametrize(
+    ("options", "flag"),
+    [
+        ("", "--total-simulators"),
+        ("--simulators 8", "--simulators"),
+        ("--rollout-steps 100", "--rollout-steps"),
+        ("--batch-steps 4096", "--batch-steps"),
+    ],
+)
+def test_the_flag_that_the_warning_names_shrinks_the_batch(options, flag):
+    before, after = (configured(f"--total-steps 4k {options} {more}", 4) for more in ("", f"{flag} 4"))
+    assert budget_warning(before, 4).endswith(f"or lower {flag}")
+    larger, smaller = (one.environment.simulators * one.learner.rollout_steps for one in (before, after))
+    assert smaller < larger
+
+
+def test_the_smallest_batch_leaves_only_the_budget_to_change():
+    assert budget_warning(configured("--total-steps 100 --simulators 1", 1), 1).endswith("at least 800")
+
+
+@pytest.mark.parametrize("core", ["none", "gru"])
+def test_the_default_critic_starts_flat_beside_the_same_actor(core):
+    task = Observations.of(spaces.Box(-1, 1, (3,))), Actions.of(spaces.Discrete(2))
+    configs = (configured(f"--core {core} {more}", 1).policy for more in ("", "--initial-value-gain 1"))
+    flat, plain = (
+        torch.cat([head[-1].weight for head in make_policy(config, *task, drawn_by(1)).heads]) for config in configs
+    )
+    assert torch.equal(flat[:-1], plain[:-1])
+    assert [rows[-1].norm().item() for rows in (flat, plain)] == pytest.approx([0.01, 1], rel=1e-5)
 
 
 @pytest.mark.parametrize(

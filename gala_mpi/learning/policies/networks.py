@@ -2,7 +2,7 @@
 
     observations -> inputs -> body -> core, if there is one -> heads -> outputs and value
 
-The heads are orthogonal, of gain 0.01 at the outputs and 1 at the value. See `bodies` for what lies below.
+The heads are orthogonal, of gain 0.01 at the outputs and `initial_value_gain` at the value. `bodies` has the rest.
 """
 
 from __future__ import annotations
@@ -114,13 +114,13 @@ def make_policy(
         features = core.size
     if body or core is not None:
         # One matrix product serves both heads; the last row is the value's.
-        head = draw(nn.Linear(features, distribution.width + 1), 1.0, generator)
+        head = draw(nn.Linear(features, distribution.width + 1), config.initial_value_gain, generator)
         with torch.no_grad():
             nn.init.orthogonal_(head.get_parameter("weight")[: distribution.width], 0.01, generator)
         return Policy(inputs, body, [[head]], distribution, core)
     # Two networks that share nothing: values of hundreds would drown the policy's gradient in a shared body.
     heads = []
-    for outputs, gain in ((distribution.width, 0.01), (1, 1.0)):
+    for outputs, gain in ((distribution.width, 0.01), (1, config.initial_value_gain)):
         hidden = [*dense(features, config.hidden, config.activation, generator)]
         heads.append([*hidden, draw(nn.Linear(config.hidden[-1], outputs), gain, generator)])
     return Policy(inputs, [], heads, distribution)

@@ -29,6 +29,12 @@ def _fewest_simulators(config: TrainConfig) -> float:
     return sequences if learner.batch_steps else max(sequences, 2 * learner.minibatches / learner.rollout_steps)
 
 
+def _simulators(config: TrainConfig, wanted: float) -> int:
+    """The `wanted` simulators of a rank, rounded up to fill its groups, workers and minibatches."""
+    unit = config.environment.simulator_groups * max(config.environment.workers, 1)
+    return unit * math.ceil(max(wanted, _fewest_simulators(config)) / unit)
+
+
 def for_ranks(config: TrainConfig, ranks: int, agents: int = 1) -> TrainConfig:
     """The configuration of each of `ranks` learning ranks, whose simulators have so many `agents`.
 
@@ -36,9 +42,7 @@ def for_ranks(config: TrainConfig, ranks: int, agents: int = 1) -> TrainConfig:
     """
     environment, learner, sharing = config.environment, config.learner, _sharing(config, ranks)
     if environment.total_simulators is not None:
-        unit = environment.simulator_groups * max(environment.workers, 1)
-        wanted = max(environment.total_simulators / sharing, _fewest_simulators(config))
-        environment = replace(environment, simulators=unit * math.ceil(wanted / unit))
+        environment = replace(environment, simulators=_simulators(config, environment.total_simulators / sharing))
     if learner.batch_steps is not None:
         steps = math.ceil(learner.batch_steps / sharing / environment.simulators / agents)
         learner = replace(learner, rollout_steps=max(steps, SHORTEST_ROLLOUT[learner.algorithm]))
@@ -84,18 +88,24 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1) -
     ]
 
 
+def _smaller_batch(config: TrainConfig, ranks: int) -> str | None:
+    """What would shrink the batch of a derived configuration, short of very short rollouts."""
+    environment, learner = config.environment, config.learner
+    if learner.rollout_steps > SHORTEST_ROLLOUT[learner.algorithm]:
+        return "lower --rollout-steps" if learner.batch_steps is None else "lower --batch-steps"
+    if environment.simulators > _simulators(config, 1):
+        return "lower --simulators" if environment.total_simulators is None else "lower --total-simulators"
+    return "use fewer ranks" if ranks > 1 else None
+
+
 def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | None:
     """What to change if the budget leaves too few updates to learn; None if it leaves enough."""
     learner = config.learner
     steps, fewest = _job_steps(config, ranks, agents), FEWEST_UPDATES[learner.algorithm]
     if (updates := math.ceil(config.run.total_steps / steps)) >= fewest:
         return None
-    smaller = "lower --simulators or --rollout-steps"
-    if learner.batch_steps is not None and learner.rollout_steps > SHORTEST_ROLLOUT[learner.algorithm]:
-        smaller = "lower --batch-steps"
-    elif ranks > 1:
-        smaller = "use fewer ranks" + (" or --simulators" if config.environment.simulators > 1 else "")
+    remedy = _smaller_batch(config, ranks)
     return (
         f"the budget ends after update {updates}, which may be too early to learn: raise --total-steps to at least "
-        f"{fewest * steps}, or {smaller}"
+        f"{fewest * steps}{f', or {remedy}' if remedy else ''}"
     )
