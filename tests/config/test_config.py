@@ -84,6 +84,7 @@ def test_the_reference_preset_holds_the_settings_of_the_reference() -> None:
         (["--resume", ""], "--resume", "''"),
         (["--out", "~nobody-of-this-name/x"], "--out", "'~nobody-of-this-name/x'"),
         (["--resume", "a" * 300], "--resume", "File name too long"),
+        (["--preset", "absent.toml"], "--preset", "absent.toml does not exist"),
         (["--preset", "a" * 300 + ".toml"], "--preset", "File name too long"),
         (["--seed", "-3"], "--seed", "-3"),
         (["--preset", "nope"], "--preset", "nope"),

@@ -105,6 +105,12 @@ def test_the_flag_that_the_warning_names_shrinks_the_batch(options, flag):
     assert smaller < larger
 
 
+def test_the_warning_names_every_setting_that_holds_the_batch_up():
+    assert budget_warning(configured("--total-steps 4k", 16), 16).endswith("fewer ranks and --total-simulators")
+    at_the_floor = configured("--total-steps 4k --batch-steps 512", 4)
+    assert budget_warning(at_the_floor, 4).endswith("lower --total-simulators and --batch-steps")
+
+
 def test_the_smallest_batch_leaves_only_the_budget_to_change():
     assert budget_warning(configured("--total-steps 100 --simulators 1", 1), 1).endswith("at least 800")
 

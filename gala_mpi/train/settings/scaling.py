@@ -93,9 +93,14 @@ def _smaller_batch(config: TrainConfig, ranks: int) -> str | None:
     environment, learner = config.environment, config.learner
     if learner.rollout_steps > SHORTEST_ROLLOUT[learner.algorithm]:
         return "lower --rollout-steps" if learner.batch_steps is None else "lower --batch-steps"
+    # The job's own settings would fill up a batch that is halved otherwise.
+    simulators = ranks * environment.simulators
+    batch = ["--batch-steps"] * (2 * (learner.batch_steps or 0) > simulators * learner.rollout_steps)
     if environment.simulators > _simulators(config, 1):
-        return "lower --simulators" if environment.total_simulators is None else "lower --total-simulators"
-    return "use fewer ranks" if ranks > 1 else None
+        flag = "--simulators" if environment.total_simulators is None else "--total-simulators"
+        return " and ".join([f"lower {flag}", *batch])
+    total = ["--total-simulators"] * (2 * (environment.total_simulators or 0) > simulators)
+    return " and ".join(["use fewer ranks", *total, *batch]) if ranks > 1 else None
 
 
 def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | None:
