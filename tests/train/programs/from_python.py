@@ -316,7 +316,12 @@ def signal_within_a_step():
         run = f"signal-{number}"
 
         def outlast(step, run=run):
-            if step == 20 and WORLD.rank == 0:
+            if step == 12 and WORLD.rank == 0:
+                Path(f"{run}.mixed").touch()
+            elif step == 12:
+                # If its second message overwrote the first, rank 0 would wait for a third under max_staleness.
+                assert wait_until(Path(f"{run}.mixed").exists, 60)
+            elif step == 20 and WORLD.rank == 0:
                 Path(f"{run}.learned").touch()
             elif step == 20:
                 assert wait_until(Path(f"{run}.learned").exists, 60)
