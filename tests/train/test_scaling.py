@@ -111,6 +111,19 @@ def test_the_warning_names_every_setting_that_holds_the_batch_up():
     assert budget_warning(at_the_floor, 4).endswith("lower --total-simulators and --batch-steps")
 
 
+@pytest.mark.parametrize(
+    ("options", "agents", "remedy"),
+    [
+        ("--exchange none --batch-steps 512", 1, "lower --total-simulators and --batch-steps"),
+        ("--exchange none --batch-steps 32 --total-simulators 1", 1, "use fewer ranks"),
+        ("--batch-steps 512", 3, "lower --total-simulators"),
+    ],
+)
+def test_the_warning_counts_the_ranks_and_agents_that_share_a_batch(options, agents, remedy):
+    config = for_ranks(configured(f"--total-steps 1k {options}"), 4, agents)
+    assert budget_warning(config, 4, agents).endswith(f"or {remedy}")
+
+
 def test_the_smallest_batch_leaves_only_the_budget_to_change():
     assert budget_warning(configured("--total-steps 100 --simulators 1", 1), 1).endswith("at least 800")
 

@@ -88,19 +88,21 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1) -
     ]
 
 
-def _smaller_batch(config: TrainConfig, ranks: int) -> str | None:
+def _smaller_batch(config: TrainConfig, ranks: int, agents: int) -> str | None:
     """What would shrink the batch of a derived configuration, short of very short rollouts."""
     environment, learner = config.environment, config.learner
     if learner.rollout_steps > SHORTEST_ROLLOUT[learner.algorithm]:
         return "lower --rollout-steps" if learner.batch_steps is None else "lower --batch-steps"
     # The job's own settings would fill up a batch that is halved otherwise.
-    simulators = ranks * environment.simulators
-    batch = ["--batch-steps"] * (2 * (learner.batch_steps or 0) > simulators * learner.rollout_steps)
+    sharing = _sharing(config, ranks)
+    batch = ["--batch-steps"] * (2 * (learner.batch_steps or 0) > _job_steps(config, sharing, agents))
     if environment.simulators > _simulators(config, 1):
         flag = "--simulators" if environment.total_simulators is None else "--total-simulators"
         return " and ".join([f"lower {flag}", *batch])
-    total = ["--total-simulators"] * (2 * (environment.total_simulators or 0) > simulators)
-    return " and ".join(["use fewer ranks", *total, *batch]) if ranks > 1 else None
+    if sharing == 1:
+        return "use fewer ranks" if ranks > 1 else None
+    total = ["--total-simulators"] * (2 * (environment.total_simulators or 0) > ranks * environment.simulators)
+    return " and ".join(["use fewer ranks", *total, *batch])
 
 
 def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | None:
@@ -109,7 +111,7 @@ def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | No
     steps, fewest = _job_steps(config, ranks, agents), FEWEST_UPDATES[learner.algorithm]
     if (updates := math.ceil(config.run.total_steps / steps)) >= fewest:
         return None
-    remedy = _smaller_batch(config, ranks)
+    remedy = _smaller_batch(config, ranks, agents)
     return (
         f"the budget ends after update {updates}, which may be too early to learn: raise --total-steps to at least "
         f"{fewest * steps}{f', or {remedy}' if remedy else ''}"
