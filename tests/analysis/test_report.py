@@ -97,7 +97,7 @@ def test_the_answer_is_the_known_one(
 
 def test_a_run_without_events_went_well(found: Callable[[str], Findings]) -> None:
     well = found("well")
-    assert verdicts.wrong(replace(well, events=well.events[:0])).head == "No problems were found"
+    assert verdicts.wrong(replace(well, events=well.events[:0])).head == "No errors or warnings were recorded"
 
 
 @pytest.mark.parametrize(

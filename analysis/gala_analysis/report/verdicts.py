@@ -209,7 +209,7 @@ def one_policy(found: Findings) -> Verdict:
     if found.run.size < 2:
         return Verdict("good", "The run has a single rank")
     if data.empty or data["instant"].nunique() < 3:
-        return Verdict("unknown", "Too early to tell", "Fewer than three snapshots of the parameters.")
+        return Verdict("unknown", "Too early to tell", "Measuring consensus takes three snapshots of the parameters.")
     end = late(data)
     radius, share = end["relative_distance"].max(), _own_share(end)
     numbers = f"In the last fifth of the run, the parameters of each rank were within {radius:.2%} of their mean."
@@ -297,7 +297,7 @@ def wrong(found: Findings) -> Verdict:
     if not said:
         warnings = found.events[found.events["kind"] == "warning"]
         if warnings.empty:
-            return Verdict("good", "No problems were found")
+            return Verdict("good", "No errors or warnings were recorded")
         count = f"{len(warnings)} warnings" if len(warnings) > 1 else "a warning"
         return Verdict("look", f"Nothing but {count}", f"The first: {warnings['what'].iloc[0]}")
     grave = {"missing", "failed", "silent", "diverged"} & set(found.events["kind"])
