@@ -8,6 +8,7 @@ import h5py
 import numpy as np
 import pytest
 import torch
+from conftest import ROOT
 from gymnasium import spaces
 from several import train_all
 from test_determinism import ends, same
@@ -185,6 +186,16 @@ def test_eight_ranks_learn_from_the_budget_of_two(one_mpi, tmp_path):
     assert episodes["episode_return"][-50:].mean() > -500
     last = table(tmp_path / "run", "updates")[-1]
     assert last["wait_s"] == 0 and last["messages_sent"] > 32 * last["update"]
+
+
+@pytest.mark.slow
+def test_the_default_learns_short_truncated_episodes_from_a_small_budget(one_mpi, tmp_path):
+    """Runs end near -6, and random play gets -27. With this seed, a critic that does not start flat mostly fails."""
+    args = ("--env", "tank:Tank-v0", "--total-steps", "20k", "--seed", "1", "--max-staleness", "0")
+    programs = {"PYTHONPATH": str(ROOT / "tests" / "train" / "programs")}
+    done = one_mpi.run(3, *TRAIN, *args, "--out", str(tmp_path / "run"), env=programs)
+    assert done.returncode == 0, done.stderr
+    assert np.mean([table(tmp_path / "run", "episodes", rank)["episode_return"][-30:] for rank in range(3)]) > -9
 
 
 def test_a_resume_is_exact_on_one_rank_and_derives_anew_on_more(one_mpi, tmp_path):
