@@ -50,7 +50,7 @@ ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
     },
 }
 # Where the learner of the built-in preset atari differs for runs of format 1.
-ATARI_IN_FORMAT_1: dict[str, Any] = {"learning_rate_decay": "cooldown", "max_grad_norm": 0.5}
+ATARI_IN_FORMAT_1: dict[str, Any] = {"learning_rate_max": 0.01, "learning_rate_decay": "cooldown", "max_grad_norm": 0.5}
 ADDED_IN_FORMAT_1: dict[str, dict[str, Any]] = {
     "environment": {
         "env_kwargs": [],

@@ -316,7 +316,7 @@ def test_options_that_change_nothing_are_told(args: str, why: str, caplog: pytes
     [
         ("--learning-rate 5e-4", 32, True),
         ("", 32, False),
-        ("--learning-rate 5e-4", 16, False),
+        ("--learning-rate 5e-4", 7, False),
         ("--learning-rate 0.01", 32, False),
         ("--learning-rate 5e-4 --exchange allreduce", 32, False),
         ("--learning-rate 0.005 --exchange none", 32, False),
@@ -327,7 +327,7 @@ def test_a_rate_that_the_limit_hides_is_told(
     args: str, ranks: int, told: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     read_settings([*args.split(), "--simulators", "16"], ranks)
-    why = "the scaled rate is at --learning-rate-max, 0.01, once its warm-up is over"
+    why = "the scaled rate is at --learning-rate-max, 0.004, once its warm-up is over"
     assert caplog.messages == [f"--learning-rate: ignored because {why}"] * told
 
 

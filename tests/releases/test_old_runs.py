@@ -183,7 +183,7 @@ def test_a_repeated_atari_preset_keeps_the_settings_of_its_release(run):
     config = parse(["--resume", str(run), "--preset", "atari"])
     assert (config.environment.simulators, config.environment.total_simulators) == (16, None)
     assert (config.learner.learning_rate_decay, config.learner.max_grad_norm) == ("cooldown", 0.5)
-    assert config.policy.probability_floor == 0
+    assert (config.policy.probability_floor, config.learner.learning_rate_max) == (0, 0.01)
 
 
 def test_a_repeated_preset_keeps_the_rate_of_independent_ranks(first):

@@ -59,7 +59,10 @@ TABLE_TIMEOUT_S = 300
 # Between two looks at a run that is to end at a level.
 LOOK_EVERY_S = 15.0
 # The grids compare exchanges at a fixed batch per rank. These options go before a cell's own, if it has that preset.
-PINNED = {"atari": "--simulators 16 --learning-rate-decay cooldown --max-grad-norm 0.5 --probability-floor 0"}
+PINNED = {
+    "atari": "--simulators 16 --learning-rate-max 0.01 --learning-rate-decay cooldown --max-grad-norm 0.5 "
+    "--probability-floor 0"
+}
 
 
 class Table:

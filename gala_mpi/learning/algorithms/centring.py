@@ -23,13 +23,14 @@ import torch
 from torch import nn
 
 from gala_mpi import _native
-from gala_mpi.config import LearnerConfig
+from gala_mpi.config import LearnerConfig, TrainConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.tape import WEIGHTED, serves
 
 # The weight of a rollout in the means. They must keep up with the layers below, which learn.
 NEWEST = 0.2
+ENOUGH_SIMULATORS = 16
 
 
 def _layers(policy: Policy) -> list[nn.Conv2d | nn.Linear]:
@@ -55,14 +56,23 @@ def means_of(config: LearnerConfig, policy: Policy) -> int:
     return sum(layer.weight.shape[1] for layer in _layers(policy))
 
 
+def rollout_weight(config: TrainConfig, ranks: int) -> float:
+    """The weight of a rollout in the means, for a job of so many `ranks`. It is lower with few simulators per gradient.
+
+    If m leans towards the samples of a step, taking W m off the bias moves the layer's mean output up its gradient.
+    """
+    simulators = config.environment.simulators * (ranks if config.exchange.exchange == "allreduce" else 1)
+    return NEWEST * min(simulators / ENOUGH_SIMULATORS, 1)
+
+
 class Centring:
     """Centres the steps of a policy's layers. `moments` (3, `means_of`) may be changed by others.
 
-    From the first step on, the parameters and their gradients must stay where they are.
+    `newest` is the `rollout_weight`. From the first step on, the parameters and their gradients must stay in place.
     """
 
-    def __init__(self, policy: Policy, moments: npt.NDArray[np.float64]) -> None:
-        self._layers = _layers(policy)
+    def __init__(self, policy: Policy, moments: npt.NDArray[np.float64], newest: float = NEWEST) -> None:
+        self._layers, self._newest = _layers(policy), newest
         self._count, self._means, self._squares = moments
         self._widths = [layer.weight.shape[1] for layer in self._layers]
 
@@ -71,7 +81,7 @@ class Centring:
         """Take in some inputs of each layer: (N, features) or (N, channels, H, W)."""
         sums = [inputs[layer].mean(0, dtype=torch.float32) for layer in self._layers]
         means = torch.cat([one.mean((1, 2)) if one.ndim == 3 else one for one in sums]).cpu().numpy()
-        kept = (1 - NEWEST) * self._count.round()
+        kept = (1 - self._newest) * self._count.round()
         # Those of parameters that are not finite would outlast them.
         np.copyto(self._means, kept * self._means + (1 - kept) * means, where=np.isfinite(means))
         self._count[:], self._squares[:] = 1, 0

@@ -125,7 +125,7 @@ def _around(
     policy = make_network(config, comm, simulators, device)
     attended = cast("Simulators", AttendedSimulators(simulators, handover))
     flat = FlatParameters(policy)
-    shown, centring = on_all_ranks(comm, lambda: with_statistics(config, attended, policy))
+    shown, centring = on_all_ranks(comm, lambda: with_statistics(config, attended, policy, comm.size))
     moments = moments_of(shown)
     stopwatch = Stopwatch(torch.cuda.synchronize if config.run.profile and device.type == "cuda" else None)
     courier, board, exchange = open_windows(config, setup, flat, moments, handover, stopwatch)

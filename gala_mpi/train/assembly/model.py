@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from gala_mpi.config import TrainConfig
-from gala_mpi.learning.algorithms.centring import Centring, means_of
+from gala_mpi.learning.algorithms.centring import Centring, means_of, rollout_weight
 from gala_mpi.learning.algorithms.choice import sees_again
 from gala_mpi.learning.envs.atari import is_atari
 from gala_mpi.learning.envs.environments import Simulators
@@ -68,7 +68,9 @@ def make_network(config: TrainConfig, comm: Intracomm, simulators: Simulators, d
     return policy
 
 
-def with_statistics(config: TrainConfig, simulators: Simulators, policy: Policy) -> tuple[Simulators, Centring | None]:
+def with_statistics(
+    config: TrainConfig, simulators: Simulators, policy: Policy, ranks: int
+) -> tuple[Simulators, Centring | None]:
     """What keeps the statistics that go with the parameters; the policy gets its part too. Raises ConfigError."""
     pixels, means = pixels_of(config.environment, simulators.observations), means_of(config.learner, policy)
     shown = normalised(simulators, config.learner, pixels + means)
@@ -76,7 +78,7 @@ def with_statistics(config: TrainConfig, simulators: Simulators, policy: Policy)
     _, of_pixels, of_layers = np.split(moments_of(shown), [own, own + pixels], axis=1)
     if pixels:
         normalise_frames(policy, simulators.observations, of_pixels)
-    return shown, Centring(policy, of_layers) if means else None
+    return shown, Centring(policy, of_layers, rollout_weight(config, ranks)) if means else None
 
 
 def choose_precision(

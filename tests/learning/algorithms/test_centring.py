@@ -13,11 +13,12 @@ from policies import policy_for
 from test_a2c import Eager
 from torch import nn
 
+from gala_mpi.commands.train import parse
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.a2c import GpuLearner, Learner
-from gala_mpi.learning.algorithms.centring import NEWEST, Centring, means_of
+from gala_mpi.learning.algorithms.centring import NEWEST, Centring, means_of, rollout_weight
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
@@ -84,6 +85,34 @@ def test_means_begin_with_the_first_rollout_follow_later_ones_and_stay_finite() 
     for value, mean in ((2.0, 2), (3.0, 2 + NEWEST), (torch.nan, 2 + NEWEST), (torch.inf, 2 + NEWEST)):
         centring.observe({layer: torch.full((3, layer.in_features), value) for layer in layers(policy)})
         np.testing.assert_allclose(moments, np.broadcast_to([[1], [mean], [0]], moments.shape))
+
+
+@pytest.mark.parametrize(
+    ("exchange", "count", "weight"), [("gossip", 2, 0.025), ("gossip", 32, 0.2), ("allreduce", 2, 0.1)]
+)
+def test_the_weight_of_a_rollout_goes_by_the_simulators_of_one_gradient(exchange, count, weight):
+    assert rollout_weight(parse(["--exchange", exchange, "--simulators", str(count)]), 4) == weight
+
+
+def offset_after_fitting(weight):
+    """The mean output of a wide layer that is fitted to 0 from a bias of 1, on two samples a step."""
+    layer, generator = nn.Linear(256, 1), torch.Generator().manual_seed(0)
+    nn.init.zeros_(layer.weight)
+    nn.init.ones_(layer.bias)
+    centring = Centring(layer, np.zeros((3, 256)), weight)
+    centring.observe({layer: torch.full((1, 256), 0.5)})
+    optimiser = torch.optim.Adam(layer.parameters(), 0.004)
+    for inputs in torch.rand((1000, 2, 256), generator=generator):
+        optimiser.zero_grad(set_to_none=False)
+        layer(inputs).square().mean().backward()
+        centring.observe({layer: inputs})
+        with centring.centred():
+            optimiser.step()
+    return abs(layer(torch.full((256,), 0.5)).item())
+
+
+def test_few_samples_do_not_drive_the_mean_output_up_its_gradient():
+    assert offset_after_fitting(rollout_weight(parse(["--simulators", "2"]), 32)) < 1 < offset_after_fitting(NEWEST)
 
 
 @pytest.mark.parametrize("kind", [Learner, GpuLearner])
