@@ -28,7 +28,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.tape import WEIGHTED, serves
 
-# The weight of a rollout in the means. They must keep up with the layers below, which learn.
+# The weight of a rollout in the means, given enough simulators. They must keep up with the layers below, which learn.
 NEWEST = 0.2
 ENOUGH_SIMULATORS = 16
 
@@ -71,7 +71,7 @@ class Centring:
     `newest` is the `rollout_weight`. From the first step on, the parameters and their gradients must stay in place.
     """
 
-    def __init__(self, policy: Policy, moments: npt.NDArray[np.float64], newest: float = NEWEST) -> None:
+    def __init__(self, policy: Policy, moments: npt.NDArray[np.float64], newest: float) -> None:
         self._layers, self._newest = _layers(policy), newest
         self._count, self._means, self._squares = moments
         self._widths = [layer.weight.shape[1] for layer in self._layers]

@@ -64,7 +64,7 @@ def test_the_step_is_that_of_layers_that_take_the_mean_off_their_inputs(space: s
         layer.register_forward_pre_hook(partial(lambda mean, _, given: given[0] - mean, mean))
     before = policy(shown)[1]
     torch.testing.assert_close(plain(shown)[1], before, atol=1e-5, rtol=0)
-    centring = Centring(policy, np.zeros((3, means_of(CONFIG, policy))))
+    centring = Centring(policy, np.zeros((3, means_of(CONFIG, policy))), NEWEST)
     centring.observe(inputs_of(policy, shown))
     for one in (policy, plain):
         loss(one, shown).backward()
@@ -81,7 +81,7 @@ def test_the_step_is_that_of_layers_that_take_the_mean_off_their_inputs(space: s
 def test_means_begin_with_the_first_rollout_follow_later_ones_and_stay_finite() -> None:
     policy = made(NUMBERS)
     moments = np.zeros((3, means_of(CONFIG, policy)))
-    centring = Centring(policy, moments)
+    centring = Centring(policy, moments, NEWEST)
     for value, mean in ((2.0, 2), (3.0, 2 + NEWEST), (torch.nan, 2 + NEWEST), (torch.inf, 2 + NEWEST)):
         centring.observe({layer: torch.full((3, layer.in_features), value) for layer in layers(policy)})
         np.testing.assert_allclose(moments, np.broadcast_to([[1], [mean], [0]], moments.shape))
@@ -124,7 +124,7 @@ def test_a_learner_centres_by_what_its_layers_saw_and_tells_how_far_the_paramete
     policy, simulators = made(NUMBERS), make_simulators(EnvironmentConfig("CartPole-v1", simulators=4), 1)
     flat, moments = FlatParameters(policy), np.zeros((3, means_of(CONFIG, policy)))
     learner = kind(flat, CONFIG, 0.01)
-    learner.centring = Centring(policy, moments)
+    learner.centring = Centring(policy, moments, NEWEST)
     first = torch.from_numpy(simulators.reset(1).copy())
     means = torch.cat([given.mean(0) for given in inputs_of(policy, first).values()])
     before = flat.data.clone()
