@@ -18,6 +18,9 @@ from gala_mpi.config.record import RecordConfig
 from gala_mpi.config.run import RunConfig
 from gala_mpi.errors import ConfigError
 
+# A rank's settings, and those of the job that determine them if set.
+DERIVED_FROM = {"simulators": "total_simulators", "rollout_steps": "batch_steps"}
+
 
 @dataclass(frozen=True)
 class TrainConfig:

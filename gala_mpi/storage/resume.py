@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.files import preset_names
 from gala_mpi.config.migration import ADDED_IN_FORMAT_2, ATARI_IN_FORMAT_1
+from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.checkpoint import (
@@ -260,12 +261,17 @@ def keep_old_behaviour(preset: TrainConfig, run: Path) -> TrainConfig:
     return replace(preset, **sections)
 
 
+def _as_chosen(section: dict[str, Any]) -> dict[str, Any]:
+    """A section without the values that the scaling rule derives: they vary with the ranks and the agents."""
+    return section | {name: "derived" for name, source in DERIVED_FROM.items() if section.get(source) is not None}
+
+
 def check_changes(before: TrainConfig, now: TrainConfig, run: Path) -> list[str]:
     """A line for each setting that is no longer as it was in the run. Raises ConfigError for one that must be."""
     lines = []
     for section, old in before.as_dict().items():
-        new: dict[str, Any] = now.as_dict()[section]
-        for name, value in old.items():
+        new = _as_chosen(now.as_dict()[section])
+        for name, value in _as_chosen(old).items():
             if name in LEFT_OUT or new[name] == value:
                 continue
             if name in FIXED:

@@ -19,6 +19,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.schedule import clip_factor, learning_rate
 from gala_mpi.learning.envs.spaces import Actions, Observations
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
+from gala_mpi.storage.resume import check_changes
 from gala_mpi.storage.run_folder import rank_file, saved_config
 from gala_mpi.train.control.pacing import MixPacer
 from gala_mpi.train.settings.defaults import for_resuming, for_spaces
@@ -166,6 +167,20 @@ def test_a_run_of_classic_ppo_stays_one_when_its_job_repeats_the_preset():
     saved = configured("--preset gala-atari --algorithm ppo --simulators 4")
     found = for_ranks(for_resuming(load_preset("pendulum"), saved, built_in=True), 32)
     assert (found.environment, found.policy, found.learner) == (saved.environment, saved.policy, saved.learner)
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "expected"),
+    [
+        ("", "", []),
+        ("", "--batch-steps 4096", ["--batch-steps from 2048 to 4096"]),
+        ("--simulators 2", "--simulators 3", ["--simulators from 2 to 3"]),
+        ("", "--rollout-steps 128", ["--batch-steps from 2048 to None", "--rollout-steps from derived to 128"]),
+    ],
+)
+def test_a_resume_on_more_ranks_reports_only_the_changes_that_were_chosen(before, now, expected, tmp_path):
+    lines = check_changes(configured(before, 2), configured(now, 32), tmp_path)
+    assert sorted(line.split(": ")[1] for line in lines) == expected
 
 
 @pytest.mark.parametrize(("costs_s", "mixes"), [([2e-4], 3000), ([2e-4, 2e-4, 0.5], 3000), ([0.1], 12)])

@@ -9,6 +9,7 @@ from typing import Any
 from gymnasium import spaces
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.envs.spaces import Actions, Observations, Space
 from gala_mpi.train.settings.scaling import FEWEST_UPDATES
@@ -26,7 +27,7 @@ def respecting(config: TrainConfig, given: Collection[str], *, built_in: bool) -
     On a `built_in` preset, a given learning rate or clip range is also exempt from scaling with the ranks, and
     the batch shrinks to fit a small budget.
     """
-    for of_rank, of_job in (("simulators", "total_simulators"), ("rollout_steps", "batch_steps")):
+    for of_rank, of_job in DERIVED_FROM.items():
         if of_rank in given and of_job in given:
             raise ConfigError.because(of_job, f"it determines --{of_rank.replace('_', '-')}; give only one of the two")
     environment = replace(config.environment, total_simulators=None) if "simulators" in given else config.environment

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.learning.algorithms.schedule import clip_factor, learning_rate
 
 # Advantages of shorter rollouts would rest on the critic alone. From here on the batch grows with the ranks.
@@ -53,10 +54,8 @@ def for_ranks(config: TrainConfig, ranks: int, agents: int = 1) -> TrainConfig:
 
 def overridden(config: TrainConfig, derived: TrainConfig) -> Iterator[str]:
     """Warnings on values for a rank that a preset sets in vain."""
-    for section, name, by in (
-        ("environment", "simulators", "total_simulators"),
-        ("learner", "rollout_steps", "batch_steps"),
-    ):
+    for name, by in DERIVED_FROM.items():
+        section = "learner" if hasattr(config.learner, name) else "environment"
         given, found, default = (getattr(getattr(one, section), name) for one in (config, derived, TrainConfig()))
         if given not in (found, default):
             yield f"the preset's {name} = {given} becomes {found}, as it also sets {by}; delete that to keep {given}"
