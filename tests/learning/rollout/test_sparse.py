@@ -70,7 +70,19 @@ def assert_close(found, expected):
     torch.testing.assert_close(found.double(), expected, rtol=0, atol=3e-5 * max(expected.abs().max().item(), 0.1))
 
 
+@torch.no_grad()
+def avoid_kinks(policy, shown):
+    """Shift biases until no ReLU's input is within rounding of 0, where its gradient would depend on the processor."""
+    x = policy.inputs.of(shown.flatten(0, 1))
+    for layer in policy.chains[0]:
+        if isinstance(layer, nn.Conv2d | nn.Linear):
+            while (near := layer(x).transpose(0, 1).flatten(1).abs().amin(1) < 1e-5).any():
+                layer.bias[near] += 2e-5
+        x = layer(x)
+
+
 def assert_is_autograd(tape, policy, flat, shown, groups=1):
+    avoid_kinks(policy, shown)
     outputs, _ = run(tape, flat, shown, groups)
     exact, count = copy.deepcopy(policy).double(), shown.shape[1]
     exact.zero_grad()
