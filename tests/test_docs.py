@@ -283,9 +283,9 @@ DESCRIBES = {
     "troubleshooting.md": ("jobs/*.sh",),
     "using-a-policy.md": ("gala_mpi/commands/eval/*.py", "gala_mpi/commands/export/*.py", "gala_mpi/inference/*.py"),
 }
-# Names that Gymnasium, the schedulers and EasyBuild define.
+# Names that Gymnasium, Linux, the schedulers and EasyBuild define.
 FOREIGN = {"render_mode", "rgb_array", "reward_threshold", "slurm_job_id", "cray_shasta", "pbs_tmrsh", "exts_list"}
-FOREIGN |= {"is_success", "possible_agents"}
+FOREIGN |= {"is_success", "possible_agents", "sched_runtime", "sched_setattr"}
 
 
 # The names in from-sb3.md are those of other libraries.
