@@ -157,6 +157,15 @@ def test_what_the_spaces_choose(args, shown, actions, expected):
     assert (learner.learning_rate, learner.entropy_weight, learner.normalise_observations) == expected
 
 
+@pytest.mark.parametrize(
+    ("preset", "dtype", "expected"),
+    [("minatar", bool, True), ("minatar-long", bool, True), ("minatar", np.uint8, False), ("ppo", bool, False)],
+)
+def test_of_images_only_boolean_planes_into_a_dense_network_are_normalised(preset, dtype, expected):
+    task = Observations.of(spaces.Box(0, 1, (10, 10, 4), dtype)), Actions.of(spaces.Discrete(3))
+    assert for_spaces(load_preset(preset), *task).learner.normalise_observations is expected
+
+
 def test_the_probability_floor_is_not_inherited_with_a_network():
     ours, papers = load_preset("atari"), load_preset("gala-atari")
     assert inheriting(ours, papers).policy.probability_floor == 0.001

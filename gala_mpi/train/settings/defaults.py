@@ -12,6 +12,7 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.envs.spaces import Actions, Observations, Space
+from gala_mpi.learning.policies.bodies import MLP
 from gala_mpi.train.settings.scaling import FEWEST_UPDATES
 
 # The presets' learning rates suit hidden layers of this width. Adam moves a unit in proportion to its inputs.
@@ -46,12 +47,14 @@ def respecting(config: TrainConfig, given: Collection[str], *, built_in: bool) -
 def for_spaces(config: TrainConfig, observations: Observations, actions: Actions) -> TrainConfig:
     """The configuration with the settings that `from_spaces` names chosen, and that list empty."""
     policy, learner = config.policy, config.learner
-    custom = ":" in policy.network
+    custom, images = ":" in policy.network, any(part.sides is not None for part in observations.parts)
+    # Most pixels of boolean planes are rarely set. On many ranks a dense network learns little from them as they are.
+    dense_planes = images and policy.network == MLP
     width = max(*policy.hidden, REFERENCE_WIDTH, 0 if policy.core == "none" else policy.core_size)
-    if custom or any(part.sides is not None for part in observations.parts):
+    if custom or images:
         width = max(width, LARGE_WIDTH)
     # One-hot codes are well scaled as they are, and a custom network may read its inputs as indices.
-    plain = custom or not len(observations.numbers) or _is_discrete(observations.space)
+    plain = custom or not len(observations.numbers) or (_is_discrete(observations.space) and not dense_planes)
     chosen: dict[str, Any] = {
         "learning_rate": learner.learning_rate * REFERENCE_WIDTH / width,
         "entropy_weight": DISCRETE_ENTROPY_WEIGHT if actions.choices else 0.0,
