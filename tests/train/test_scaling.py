@@ -49,6 +49,8 @@ def table(run, name, rank=0):
         ("--exchange none", 32, (16, 128, RATE, 0.2)),
         ("--num-envs 3 --rollout-steps 5 --lr 0.01 --clip-range 0.1", 32, (3, 5, 0.01, 0.1)),
         ("--workers 2 --simulator-groups 2 --lr 1 --learning-rate-scaling ranks", 32, (4, 32, math.sqrt(32), 0.4)),
+        ("--clip-range-final 0.1", 32, (1, 64, RATE * math.sqrt(32), 0.2)),
+        ("--rollout-steps 8 --batch-steps None --simulators 2 --total-simulators None", 1, (2, 8, RATE, 0.2)),
         ("--simulators 500", 1, (500, 32, RATE, 0.2)),
         ("--total-simulators 12 --simulator-groups 3 --no-interleave --minibatches 64", 1, (12, 171, RATE, 0.2)),
         ("--total-steps 25600", 1, (16, 64, RATE, 0.2)),
@@ -176,6 +178,12 @@ def test_a_run_of_classic_ppo_stays_one_when_its_job_repeats_the_preset():
     saved = configured("--preset gala-atari --algorithm ppo --simulators 4")
     found = for_ranks(for_resuming(load_preset("pendulum"), saved, built_in=True), 32)
     assert (found.environment, found.policy, found.learner) == (saved.environment, saved.policy, saved.learner)
+
+
+@pytest.mark.parametrize(("first", "rate"), [("--lr 0.001", 0.001), ("", RATE * math.sqrt(32))])
+def test_a_run_keeps_its_learning_rate_when_its_job_repeats_the_preset(first, rate):
+    resumed = for_resuming(load_preset("ppo"), configured(first, 2), built_in=True)
+    assert learning_rate(for_ranks(resumed, 32), 32) == pytest.approx(rate)
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,11 @@ REFERENCE_WIDTH = 64
 # What a convolutional or custom network counts as.
 LARGE_WIDTH = 256
 DISCRETE_ENTROPY_WEIGHT = 0.01
+SCALED_BY = {
+    "learning_rate": "learning_rate_scaling",
+    "clip_range": "clip_range_scaling",
+    "clip_range_final": "clip_range_scaling",
+}
 
 
 def respecting(config: TrainConfig, given: Collection[str], *, built_in: bool) -> TrainConfig:
@@ -28,8 +33,9 @@ def respecting(config: TrainConfig, given: Collection[str], *, built_in: bool) -
     On a `built_in` preset, a given learning rate or clip range is also exempt from scaling with the ranks, and
     the batch shrinks to fit a small budget.
     """
+    values = vars(config.environment) | vars(config.learner)
     for of_rank, of_job in DERIVED_FROM.items():
-        if of_rank in given and of_job in given:
+        if of_rank in given and of_job in given and values[of_job] is not None:
             raise ConfigError.because(of_job, f"it determines --{of_rank.replace('_', '-')}; give only one of the two")
     environment = replace(config.environment, total_simulators=None) if "simulators" in given else config.environment
     changes: dict[str, Any] = {"from_spaces": tuple(name for name in config.learner.from_spaces if name not in given)}
@@ -37,8 +43,7 @@ def respecting(config: TrainConfig, given: Collection[str], *, built_in: bool) -
         changes["batch_steps"] = None
     elif built_in and "batch_steps" not in given and (batch := config.learner.batch_steps):
         changes["batch_steps"] = min(batch, max(config.run.total_steps // FEWEST_UPDATES["ppo"], 1))
-    for name in ("learning_rate", "clip_range") if built_in else ():
-        scaling = f"{name}_scaling"
+    for name, scaling in SCALED_BY.items() if built_in else ():
         if name in given and scaling not in given and getattr(config.learner, scaling) == "ranks":
             changes[scaling] = "none"
     return replace(config, environment=environment, learner=replace(config.learner, **changes))
@@ -79,4 +84,7 @@ def for_resuming(preset: TrainConfig, saved: TrainConfig, *, built_in: bool) -> 
         environment = replace(saved.environment, env=preset.environment.env)
         return replace(preset, environment=environment, policy=saved.policy, learner=saved.learner)
     chosen = {name: getattr(saved.learner, name) for name in preset.learner.from_spaces}
+    if built_in and "learning_rate" in chosen:
+        # The run's rate may have come from a flag, which exempts it from scaling.
+        chosen["learning_rate_scaling"] = saved.learner.learning_rate_scaling
     return replace(preset, learner=replace(preset.learner, from_spaces=saved.learner.from_spaces, **chosen))
