@@ -51,6 +51,7 @@ def table(run, name, rank=0):
         ("--workers 2 --simulator-groups 2 --lr 1 --learning-rate-scaling ranks", 32, (4, 32, math.sqrt(32), 0.4)),
         ("--clip-range-final 0.1", 32, (1, 64, RATE * math.sqrt(32), 0.2)),
         ("--rollout-steps 8 --batch-steps None --simulators 2 --total-simulators None", 1, (2, 8, RATE, 0.2)),
+        ("--workers 600", 1, (16, 128, RATE, 0.2)),
         ("--simulators 500", 1, (500, 32, RATE, 0.2)),
         ("--total-simulators 12 --simulator-groups 3 --no-interleave --minibatches 64", 1, (12, 171, RATE, 0.2)),
         ("--total-steps 25600", 1, (16, 64, RATE, 0.2)),

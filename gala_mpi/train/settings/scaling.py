@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.limits import WORKERS
 from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.learning.algorithms.schedule import clip_factor, learning_rate
 
@@ -32,7 +33,9 @@ def _fewest_simulators(config: TrainConfig) -> float:
 
 def _simulators(config: TrainConfig, wanted: float) -> int:
     """The `wanted` simulators of a rank, rounded up to fill its groups, workers and minibatches."""
-    unit = config.environment.simulator_groups * max(config.environment.workers, 1)
+    groups, workers = config.environment.simulator_groups, config.environment.workers
+    # More workers than a rank may have stand for one per simulator.
+    unit = groups * workers if 0 < groups * workers <= WORKERS else groups
     return unit * math.ceil(max(wanted, _fewest_simulators(config)) / unit)
 
 
