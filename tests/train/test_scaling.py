@@ -97,6 +97,21 @@ def test_a_budget_of_few_updates_gets_a_warning_with_the_remedy():
 
 
 @pytest.mark.parametrize(
+    ("args", "ranks", "updates", "budget"),
+    [("--preset lunarlander", 512, "37", 3_276_800), ("--env ALE/Pong-v5", 1024, "1,954", 51_200_000)],
+)
+def test_a_batch_that_grows_with_the_ranks_gets_a_warning_that_its_remedies_end(args, ranks, updates, budget):
+    warning = budget_warning(configured(args, ranks), ranks)
+    assert f"leaves {updates} updates" in warning and warning.endswith(f"at least {budget}, or use fewer ranks")
+    assert budget_warning(configured(f"{args} --total-steps {budget}", ranks), ranks) is None
+    assert budget_warning(configured(args, 64), 64) is None
+
+
+def test_a_preset_of_a_rank_is_not_warned_of_for_its_growing_batch():
+    assert budget_warning(configured("--preset gala-atari --total-steps 1M", 32), 32) is None
+
+
+@pytest.mark.parametrize(
     ("options", "flag"),
     [
         ("", "--total-simulators"),

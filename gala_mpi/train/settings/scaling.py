@@ -15,6 +15,8 @@ from gala_mpi.learning.algorithms.schedule import clip_factor, learning_rate
 SHORTEST_ROLLOUT = {"ppo": 32, "a2c": 5}
 # With fewer updates than these, even the easiest environments are seldom learned.
 FEWEST_UPDATES = {"ppo": 25, "a2c": 250}
+# About what the harder tasks of benchmarks/learning/time_to_threshold.py take on 32 ranks.
+USUAL_UPDATES = {"ppo": 200, "a2c": 10_000}
 
 
 def _sharing(config: TrainConfig, ranks: int) -> int:
@@ -107,14 +109,22 @@ def _smaller_batch(config: TrainConfig, ranks: int, agents: int) -> str | None:
     return " and ".join(["use fewer ranks", *total, *batch])
 
 
+def _has_outgrown_its_settings(config: TrainConfig, ranks: int, agents: int) -> bool:
+    """Whether the minimum of each rank makes the batch at least twice what the job's settings ask for."""
+    learner = config.learner
+    asked = learner.batch_steps or (config.environment.total_simulators or math.inf) * agents * learner.rollout_steps
+    return _job_steps(config, _sharing(config, ranks), agents) >= 2 * asked
+
+
 def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | None:
     """What to change if the budget leaves too few updates to learn; None if it leaves enough."""
-    learner = config.learner
-    steps, fewest = _job_steps(config, ranks, agents), FEWEST_UPDATES[learner.algorithm]
-    if (updates := math.ceil(config.run.total_steps / steps)) >= fewest:
+    algorithm, steps = config.learner.algorithm, _job_steps(config, ranks, agents)
+    updates = math.ceil(config.run.total_steps / steps)
+    if updates < (fewest := FEWEST_UPDATES[algorithm]):
+        fault = f"the budget ends after update {updates}, which may be too early to learn"
+    elif updates < (fewest := USUAL_UPDATES[algorithm]) and _has_outgrown_its_settings(config, ranks, agents):
+        fault = f"the batch has grown to {steps:,} steps, which leaves {updates:,} updates; harder tasks need more"
+    else:
         return None
     remedy = _smaller_batch(config, ranks, agents)
-    return (
-        f"the budget ends after update {updates}, which may be too early to learn: raise --total-steps to at least "
-        f"{fewest * steps}{f', or {remedy}' if remedy else ''}"
-    )
+    return f"{fault}: raise --total-steps to at least {fewest * steps}{f', or {remedy}' if remedy else ''}"
