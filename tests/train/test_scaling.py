@@ -21,7 +21,7 @@ from gala_mpi.learning.envs.spaces import Actions, Observations
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.storage.resume import check_changes
 from gala_mpi.storage.run_folder import rank_file, saved_config
-from gala_mpi.train.control.pacing import MixPacer
+from gala_mpi.train.control.pacing import REMEMBERED, MixPacer
 from gala_mpi.train.settings.defaults import for_resuming, for_spaces
 from gala_mpi.train.settings.inheritance import inheriting
 from gala_mpi.train.settings.scaling import budget_warning, for_ranks, overridden
@@ -226,6 +226,26 @@ def test_only_mixes_that_are_always_slow_become_rare(costs_s, mixes):
             now_s, made = now_s + (cost_s := costs_s[made % len(costs_s)]), made + 1
             pacer.note(cost_s)
     assert made == mixes
+
+
+# Each mix is booked as an hour long.
+SLOW_MIXES = """
+from gala_mpi.gossip.gossip import Gossip
+step = Gossip.step
+def slow(self, agent_steps):
+    self.counters.exchange_s += 3600
+    return step(self, agent_steps)
+Gossip.step = slow
+"""
+
+
+def test_slow_mixes_leave_one_per_rollout(one_mpi, tmp_path):
+    args = ("--preset", "ppo", "--batch-steps", "512", "--total-steps", "4096", "--budget", "per-rank")
+    train_all(one_mpi, 2, {"run": (*args, "--record-every", "1")}, tmp_path, first=SLOW_MIXES)
+    for rank in range(2):
+        updates = table(tmp_path / "run", "updates", rank)
+        assert (updates["messages_sent"] == updates["update"] + REMEMBERED).all() and not updates["wait_s"].any()
+        assert np.isfinite(updates["policy_loss"]).all()
 
 
 @pytest.mark.slow

@@ -176,6 +176,19 @@ def test_survivors_of_a_killed_rank_finish(mpi: Mpi, victim: int, tmp_path: Path
         assert {"0.67", "1.0"} <= set(shares.split(", "))
 
 
+@pytest.mark.slow
+def test_survivors_of_interleaved_ppo_keep_mixing_within_their_rollouts(one_mpi: Mpi, tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    with started(one_mpi.surviving(), run, 3, "--preset", "ppo") as process:
+        os.kill(rank_process(process.pid, 1), signal.SIGKILL)
+        assert_survived(finish(process, 90), run, 3, {1})
+    # Rank 2 heard only the victim, and now hears rank 0.
+    heard, updates = rows(run, 2, "neighbours"), rows(run, 2, "updates")
+    since = updates[updates["update"] >= heard["update"][heard["rank"] == 0][0]]
+    assert np.ptp(since["messages_mixed"]) > 0 and np.isfinite(since["policy_loss"]).all()
+    assert np.ptp(rows(run, 0, "updates")["messages_sent"][-6:]) > 5 * 4
+
+
 def test_a_staleness_bound_does_not_hold_survivors_up(mpi: Mpi, tmp_path: Path) -> None:
     with started(mpi.surviving(), tmp_path / "run", 3, "--max-staleness", "0") as process:
         os.kill(rank_process(process.pid, 1), signal.SIGKILL)
