@@ -4,6 +4,7 @@
 #include "dense.h"
 #include "module.h"
 
+#include <math.h>
 #include <string.h>
 
 struct network {
@@ -34,7 +35,8 @@ static int take_network(struct held *held, PyObject *object, struct network *net
     struct taken *data, *table, *choices;
     Py_ssize_t log_std;
     int relu;
-    if (!PyArg_ParseTuple(object, "OOpOn", &data_object, &layers_object, &relu, &choices_object, &log_std) ||
+    float least = 0.0f;
+    if (!PyArg_ParseTuple(object, "OOpOn|f", &data_object, &layers_object, &relu, &choices_object, &log_std, &least) ||
         (data = take_float32(held, data_object, "data", READ)) == NULL ||
         (table = take_int64(held, layers_object, "layers")) == NULL ||
         (choices = take_int64(held, choices_object, "choices")) == NULL)
@@ -55,7 +57,8 @@ static int take_network(struct held *held, PyObject *object, struct network *net
     if (layers[2 * depth - 1].outputs != 1 || (components ? left != 0 : !fits(log_std, width, 1, size)))
         return refuse("layers: expected one value, and an output for each option of choices or each log_std");
     *network = (struct network){{data->view.buf, layers, depth, relu, components ? options : NULL,
-                                 components ? components : (size_t)width, (size_t)log_std},
+                                 components ? components : (size_t)width, (size_t)log_std,
+                                 least > 0.0f ? logf(least) : -INFINITY},
                                 size, (size_t)layers->inputs, (size_t)width};
     return 0;
 }
@@ -85,10 +88,10 @@ static float *take_scratch(struct held *held, const struct dense *policy, size_t
 PyDoc_STRVAR(values_doc,
 "dense_values(network, observations, values, /)\n--\n\n"
 "values (n,) <- the critic on observations (n, features); both float32.\n\n"
-"network: (data, layers, relu, choices, log_std). data: the flat float32 parameters. layers: int64 (2, depth, 4), for\n"
-"actor and critic the offsets of weight and bias, inputs and outputs. choices: int64, the options of each component of\n"
-"an action; empty for Gaussian actions, whose log_std is at that offset. Raises TypeError for a wrong type, ValueError\n"
-"for a wrong size, index, layout or overlap. Local.");
+"network: (data, layers, relu, choices, log_std[, probability_floor]). data: the flat float32 parameters. layers: int64\n"
+"(2, depth, 4), for actor and critic the offsets of weight and bias, inputs and outputs. choices: int64, the options of\n"
+"each component of an action; empty for Gaussian actions, whose log_std is at that offset. Raises TypeError for a wrong\n"
+"type, ValueError for a wrong size, index, layout or overlap. Local.");
 
 static PyObject *py_values(PyObject *Py_UNUSED(module), PyObject *args)
 {

@@ -204,11 +204,15 @@ static float differentiate(const struct dense *policy, size_t n, float *out, con
     for (size_t c = 0; c < policy->components; c++) {
         if (policy->choices) {
             size_t options = (size_t)policy->choices[c];
-            float entropy = 0.0f;
-            for (size_t o = 0; o < options; o++)
+            float entropy = 0.0f, rare = 0.0f;
+            for (size_t o = 0; o < options; o++) {
                 entropy -= expf(out[o * n]) * out[o * n];
-            for (size_t o = 0; o < options; o++)
-                out[o * n] = -expf(out[o * n]) * (by_log_prob + by_entropy * (out[o * n] + entropy));
+                rare += out[o * n] < policy->log_floor ? 1.0f : 0.0f;
+            }
+            for (size_t o = 0; o < options; o++) {
+                float lift = out[o * n] < policy->log_floor ? by_entropy : 0.0f;
+                out[o * n] = lift - expf(out[o * n]) * (by_log_prob + by_entropy * (out[o * n] + entropy + rare));
+            }
             out[(size_t)((const int64_t *)actions)[row * policy->components + c] * n] += by_log_prob;
             out += options * n;
             sum += entropy;

@@ -19,6 +19,8 @@ struct dense {
     /* The options of each component of an action; NULL for Gaussian actions, with deviations at offset `log_std`. */
     const int64_t *choices;
     size_t components, log_std;
+    /* Below this log-probability, an option's own gradient is added to the entropy's. */
+    float log_floor;
 };
 
 /* Transitions, of which the loss takes `count` by their numbers in `rows`. Actions are int64 or float. */

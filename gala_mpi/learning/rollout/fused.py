@@ -27,9 +27,8 @@ MOST_PARAMETERS = 300_000
 
 
 def can_fuse(policy: Policy, flat: FlatParameters) -> bool:
-    """Whether the policy is a small pair of multilayer perceptrons on a CPU, without masks or a probability floor."""
-    plain = not policy.masked and not policy.distribution.floor
-    return len(policy.heads) == 2 and flat.data.is_cpu and flat.size <= MOST_PARAMETERS and plain
+    """Whether the policy is a small pair of multilayer perceptrons on a CPU, without masks."""
+    return len(policy.heads) == 2 and flat.data.is_cpu and flat.size <= MOST_PARAMETERS and not policy.masked
 
 
 class Kernels:
@@ -47,7 +46,7 @@ class Kernels:
         relu = isinstance(policy.chains[0][1], nn.ReLU)
         log_std = 0 if choices else int(policy.distribution.get_parameter("log_std").storage_offset())
         table = np.array(layers, np.int64).reshape(2, -1, 4)
-        self.network = flat.data.numpy(), table, relu, np.array(choices, np.int64), log_std
+        self.network = flat.data.numpy(), table, relu, np.array(choices, np.int64), log_std, policy.distribution.floor
         self._grad = flat.grad.numpy()
 
     def values(self, inputs: torch.Tensor) -> torch.Tensor:

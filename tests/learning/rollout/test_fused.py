@@ -36,6 +36,19 @@ def test_gradients_and_terms_are_those_of_autograd(algorithm, seed, case):
     torch.testing.assert_close(*found, rtol=1e-3, atol=2e-5, equal_nan=True)
 
 
+@pytest.mark.parametrize("algorithm", LEARNERS)
+def test_the_probability_floor_has_the_gradient_of_autograd(algorithm):
+    """It lies between the even odds of two options and those of nine."""
+    config, found = replace(LEARNERS[algorithm], optimiser="rmsprop-tf", learning_rate=0.2, entropy_weight=0.5), []
+    for fused, floor in ((True, 0.2), (False, 0.2), (True, 0.0)):
+        rank = toy_rank(config, PolicyConfig(probability_floor=floor), actions=ACTIONS[1], fused=fused)
+        rank.flat.data.add_(0.1 * torch.randn(rank.flat.size, generator=torch.Generator().manual_seed(1)))
+        rank.update()
+        found.append(torch.stack(rank.gradients))
+    torch.testing.assert_close(found[0], found[1], rtol=1e-3, atol=2e-5)
+    assert (found[0] - found[2]).abs().max() > 0.01
+
+
 @pytest.mark.parametrize("activation", ["tanh", "relu"])
 @pytest.mark.parametrize("actions", ACTIONS)
 def test_a_parameter_that_is_not_finite_spoils_the_gradient_but_no_action(actions, activation):
