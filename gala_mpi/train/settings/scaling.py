@@ -87,7 +87,7 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1) -
     how += [f"entropy weight {learner.entropy_weight:g}"]
     how += ["normalised observations"] * learner.normalise_observations
     return [
-        f"batch: {batch:,} steps (ranks x simulators x rollout = {sizes}), {updates:,} updates",
+        f"batch: {batch:,} steps (ranks x simulators x rollout = {sizes}), {updates:,} update{'s' * (updates != 1)}",
         f"learner: {', '.join(how)}",
     ]
 
@@ -123,7 +123,8 @@ def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | No
     if updates < (fewest := FEWEST_UPDATES[algorithm]):
         fault = f"the budget ends after update {updates}, which may be too early to learn"
     elif updates < (fewest := USUAL_UPDATES[algorithm]) and _has_outgrown_its_settings(config, ranks, agents):
-        fault = f"the batch has grown to {steps:,} steps, which leaves {updates:,} updates; harder tasks need more"
+        fault = f"each rank's minimum raises the batch to {steps:,} steps and leaves {updates:,} updates"
+        fault += ", which may be too few for a hard task"
     else:
         return None
     remedy = _smaller_batch(config, ranks, agents)
