@@ -8,7 +8,8 @@ from typing import Literal
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
 
-NETWORKS = ("auto", "mlp", "gala-cnn", "nature-cnn", "small-cnn", "impala")
+MLP = "mlp"
+NETWORKS = ("auto", MLP, "gala-cnn", "nature-cnn", "small-cnn", "impala")
 
 
 @dataclass(frozen=True)

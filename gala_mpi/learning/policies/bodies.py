@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import nn
 
+from gala_mpi.config.policy import MLP
 from gala_mpi.learning.envs.spaces import Part
 
 # Channels, side of the kernel and stride of each convolution, and the units after them.
@@ -26,7 +27,6 @@ CHAINS: dict[str, tuple[tuple[tuple[int, int, int], ...], int]] = {
     "small-cnn": (((16, 3, 1),), 128),
 }
 STAGES, IMPALA_UNITS = (16, 32, 32), 256
-MLP = "mlp"
 ACTIVATIONS: dict[str, type[nn.Module]] = {"tanh": nn.Tanh, "relu": nn.ReLU}
 
 

@@ -9,10 +9,10 @@ from typing import Any
 from gymnasium import spaces
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.policy import MLP
 from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.envs.spaces import Actions, Observations, Space
-from gala_mpi.learning.policies.bodies import MLP
 from gala_mpi.train.settings.scaling import FEWEST_UPDATES
 
 # The presets' learning rates suit hidden layers of this width. Adam moves a unit in proportion to its inputs.
