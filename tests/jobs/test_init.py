@@ -65,7 +65,9 @@ def test_bad_arguments_write_nothing(args, tmp_path, monkeypatch):
     assert contents(tmp_path) == {"file": b""}
 
 
-@pytest.mark.parametrize(("release", "updated"), [("58a1182", False), ("58a1182", True), ("95fbe65", False)])
+@pytest.mark.parametrize(
+    ("release", "updated"), [("58a1182", False), ("58a1182", True), ("95fbe65", False), ("899859e", False)]
+)
 def test_templates_of_a_release_still_train(release, updated, mpich, tmp_path):
     unpack(release, tmp_path)
     if updated:

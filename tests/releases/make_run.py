@@ -1,7 +1,7 @@
 """RELEASE/bin/python tests/releases/make_run.py COMMIT: writes COMMIT.tar.xz, with that release's own code.
 
 `run` is a run of 2 ranks that was resumed once. `outputs.npz` has what the policy of rank 0 gives for some
-observations. `continued` has the checkpoints after four more updates.
+observations. `continued` has the checkpoints after four more updates. `source` has the solver library, from 899859e on.
 """
 
 import shutil
@@ -20,7 +20,10 @@ TASKS = {
     "95fbe65": "--preset cartpole --learning-rate-scaling sqrt --learning-rate-warmup 0",
     "58a1182": "--preset ppo --env Pendulum-v1 --normalise-observations --normalise-rewards --simulators 2 "
     "--rollout-steps 32 --epochs 1 --minibatches 2",
+    "899859e": "--preset ppo --env Pendulum-v1 --simulators 2 --rollout-steps 32 --epochs 2 --minibatches 2",
 }
+# What a user of that release has compiled into a solver, and the tests' solver of that time.
+SOLVER = ("gala_mpi/solver", "tests/solver/probe.c")
 # The metrics record the command, which is to have no path of this machine.
 MAIN = "import sys, gala_mpi.cli; sys.argv[0] = 'gala-mpi'; gala_mpi.cli.main()"
 
@@ -38,6 +41,13 @@ def outputs(commit, run):
         policy, width = MLPPolicy(4, (5, 3), 2, generator), 4
         stored = load_file(max(run.glob("checkpoints/rank-00000/segment-*")))
         policy.load_state_dict({name: stored[f"parameters.{name}"] for name in policy.state_dict()})
+    elif commit == "899859e":
+        from gala_mpi.inference.parameters import find
+        from gala_mpi.inference.policy import make_again, stored_spaces
+        from gala_mpi.storage.run_folder import saved_config
+
+        config = saved_config(run)
+        policy, width = make_again(config, *stored_spaces(run, config), *find(run, ["0"], config)), 3
     else:
         from gala_mpi.learning.tasks import make_simulators
         from gala_mpi.trained.parameters import find
@@ -67,6 +77,10 @@ def main(commit):
         train(folder, "--resume continued --total-steps 4608")
         for part in ("run", "outputs.npz", "continued/checkpoints"):
             tar.add(folder / part, part)
+        if commit == "899859e":
+            archive = subprocess.check_output(["git", "archive", "--prefix=source/", commit, *SOLVER])
+            subprocess.run(["tar", "x"], input=archive, cwd=folder, check=True)
+            tar.add(folder / "source", "source")
 
 
 if __name__ == "__main__":

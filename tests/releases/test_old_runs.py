@@ -33,7 +33,8 @@ from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.storage import checkpoint
 from gala_mpi.storage.run_folder import as_toml, saved_config
 
-FIRST, SECOND = "95fbe65", "58a1182"
+FIRST, SECOND, THIRD = "95fbe65", "58a1182", "899859e"
+of_format_1 = pytest.mark.parametrize("run", [FIRST, SECOND], indirect=True)
 NEWER = r"written by a newer gala-mpi \(format 99; this version reads up to \d\); upgrade"
 
 
@@ -45,7 +46,7 @@ def unpack(commit, folder):
     return folder / commit / "run"
 
 
-@pytest.fixture(params=[FIRST, SECOND])
+@pytest.fixture(params=[FIRST, SECOND, THIRD])
 def run(request, tmp_path):
     return unpack(request.param, tmp_path)
 
@@ -156,6 +157,7 @@ def test_every_setting_has_a_value_for_old_runs(first):
         assert all(defaults[name] is None for name, value in stored[section].items() if value is None)
 
 
+@of_format_1
 def test_an_old_configuration_is_a_preset_with_or_without_its_header(run):
     path, config = run / "config.1.toml", saved_config(run)
     assert not config.environment.scale_actions and config.policy.hidden == (5, 3)
@@ -171,6 +173,7 @@ def test_a_hand_written_preset_has_the_current_defaults_unless_it_names_format_1
     assert not read_config(f"format = 1\n{text}", "preset", "mine").environment.scale_actions
 
 
+@of_format_1
 def test_a_requeued_job_repeats_its_preset_and_keeps_the_old_behaviour(run):
     (run / "config.2.toml").write_text(as_toml(saved_config(run)))
     options = TASKS[run.parent.name].replace("--learning-rate-scaling sqrt", "")
@@ -179,11 +182,20 @@ def test_a_requeued_job_repeats_its_preset_and_keeps_the_old_behaviour(run):
     assert now.learner == dataclasses.replace(before.learner, learning_rate_scaling="none")
 
 
+@of_format_1
 def test_a_repeated_atari_preset_keeps_the_settings_of_its_release(run):
     config = parse(["--resume", str(run), "--preset", "atari"])
     assert (config.environment.simulators, config.environment.total_simulators) == (16, None)
     assert (config.learner.learning_rate_decay, config.learner.max_grad_norm) == ("cooldown", 0.5)
     assert (config.policy.probability_floor, config.learner.learning_rate_max) == (0, 0.01)
+
+
+def test_a_run_of_format_2_keeps_its_settings_as_a_preset_and_when_requeued(tmp_path):
+    run = unpack(THIRD, tmp_path)
+    before = saved_config(run)
+    assert as_toml(load_preset(str(run / "config.1.toml"))) == as_toml(before)
+    now = parse(["--resume", str(run), *TASKS[THIRD].split(), *SMALL.split()])
+    assert (now.environment, now.policy, now.learner) == (before.environment, before.policy, before.learner)
 
 
 def test_a_repeated_preset_keeps_the_rate_of_independent_ranks(first):

@@ -1,0 +1,37 @@
+"""A solver that was built against protocol 1, from that release's library, trains and is evaluated."""
+
+import subprocess
+
+from solver_programs import beside, mpicc
+from test_old_runs import THIRD, unpack
+
+from gala_analysis.runs import read_run
+
+TRAIN = ("-m", "gala_mpi", "train", "--simulators=1", "--rollout-steps=10", "--total-steps=20", "--out=run")
+
+
+def build(folder, compiler, *more):
+    source = unpack(THIRD, folder).with_name("source")
+    command = [compiler, "-I.", *more, "gala_solver.c", source / "tests/solver/probe.c", "-o", folder / "probe"]
+    subprocess.run(command, cwd=source / "gala_mpi/solver", check=True, timeout=300)
+    return str(folder / "probe")
+
+
+def check(done, folder):
+    assert done.returncode == 0, done.stderr
+    # The probe's reward is its action, and the action 2 ends its episode.
+    episodes = read_run(folder / "run").table("episodes")
+    assert 15 < episodes["length"].sum() <= 20 and episodes["length"].max() <= 5
+    assert (episodes["episode_return"][episodes["length"] < 5] >= 2).all()
+
+
+def test_a_serial_solver(one_mpi, tmp_path):
+    command = "--env-command", f"{build(tmp_path, 'cc')} discrete"
+    check(one_mpi.run(1, *TRAIN, *command, cwd=tmp_path), tmp_path)
+    done = one_mpi.run(1, "-m", "gala_mpi", "eval", "run", "--episodes", "2", *command, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+
+
+def test_an_mpi_solver(mpi, tmp_path):
+    probe = build(tmp_path, mpicc(mpi), "-DWITH_MPI", "gala_solver_mpi.c")
+    check(mpi.run(1, *TRAIN, *beside(2, probe, "discrete"), cwd=tmp_path), tmp_path)
