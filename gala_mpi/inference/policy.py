@@ -69,8 +69,7 @@ def closed_simulator(options: RunOptions, config: TrainConfig) -> tuple[Simulato
 def as_trained(simulators: Simulators, config: TrainConfig, layout: Layout | None) -> list[str]:
     """Give the simulators the run's `layout`; returns warnings on what differs from training. Raises ConfigError."""
     warnings = [] if layout is None else adopt(simulators, config.environment, layout, "the run")
-    if lost := simulators.chain.lost_statistics:
-        warnings.append(lost)
+    warnings += simulators.chain.warnings
     if is_user_module(config.policy.network):
         torch.set_default_dtype(torch.float32)
         policy = make_policy(config.policy, simulators.observations, simulators.actions, drawn_by(config.run.seed))

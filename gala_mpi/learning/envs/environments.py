@@ -29,6 +29,10 @@ from gala_mpi.user_code import SimulatorError, note_progress, summary
 Bools = npt.NDArray[np.bool_]
 Integers = npt.NDArray[np.int64]
 FIRE = 1
+BOTH_FLAGS = (
+    "the environment sets both terminated and truncated, which counts as terminated: no value is bootstrapped. At a "
+    "time limit set only truncated, unless the task itself ends there"
+)
 log = logging.getLogger(__name__)
 
 
@@ -102,6 +106,8 @@ class Simulators:
         self.restarts, self._awaited, self._advice = restarts or Restarts(0, Site()), keys, advice
         self.hints = False
         """Whether the next reset is to warn of action masks that are not used."""
+        self.checks_flags, self._both_flags = False, 0
+        """Whether truncations are still to be checked for a `terminated` beside them."""
         self.after_close: Callable[[], object] = lambda: None
         self.observations = Observations.of(one.single_observation_space)
         self.actions = Actions.of(one.single_action_space, scaled=scale_actions)
@@ -222,6 +228,7 @@ class Simulators:
         if ended := info.get("ended"):
             step.episodes = self._finish(self._first(group), ended)
             if np.count_nonzero(truncated):
+                self._check_flags(terminated, truncated)
                 step.over, step.truncated = terminated | truncated, truncated & ~terminated
                 step.final_observations = self._finals(info.get("final_obs"), step.truncated, numbers)
         return step
@@ -237,6 +244,7 @@ class Simulators:
         learned = np.sign(rewards) if self._clip_rewards else rewards
         self._check("rewards", learned, numbers)
         self._check("observations", observations, numbers)
+        self._check_flags(terminated, truncated)
         terminated, truncated = terminated & playing, truncated & ~terminated & playing
         over, ended, present = terminated | truncated, info.get("ended", {}), None
         final = self._finals(observations if self._resets_next_step else info.get("final_obs"), truncated, numbers)
@@ -259,6 +267,15 @@ class Simulators:
         return Step(
             observations, learned.astype(np.float32), terminated, truncated, valid, begun, final, episodes, present
         )
+
+    def _check_flags(self, terminated: Bools, truncated: Bools) -> None:
+        """Warn if the first truncations all terminate too. A single episode may do both by chance."""
+        if self.checks_flags:
+            self.checks_flags = bool(terminated[truncated].all())
+            self._both_flags += int(truncated.sum())
+            if self.checks_flags and self._both_flags > self.agents:
+                self.checks_flags = False
+                log.warning(BOTH_FLAGS)
 
     def _cut_off(self, stepped: Stepped, broken: list[int]) -> Bools:
         """Turn the step of these simulators into a truncation without reward; which rows are of the others."""

@@ -11,12 +11,14 @@ from typing import Any
 
 import gymnasium
 import numpy as np
-from gymnasium.vector import AutoresetMode, VectorEnv
+from gymnasium.vector import AutoresetMode, SyncVectorEnv, VectorEnv
 from gymnasium.vector.utils import iterate
 
 from gala_mpi.learning.envs.info_values import InfoValues
 from gala_mpi.learning.envs.masks import offers_mask
+from gala_mpi.learning.envs.ownership import claim
 from gala_mpi.learning.envs.rows import FLAGS, NUMBERS, RESET, STEP, MisfitError, Playing, RowVectorEnv, parts
+from gala_mpi.learning.envs.signatures import adapt_resets
 from gala_mpi.learning.envs.spaces import Array, Observations, SpaceError, fitted
 from gala_mpi.learning.envs.wrapper_chain import Chain
 from gala_mpi.user_code import SimulatorError, summary
@@ -35,6 +37,9 @@ class OwnVectorEnv(RowVectorEnv):
     """
 
     def __init__(self, env: VectorEnv[Any, Any, Any], keys: Sequence[str] = ()) -> None:
+        adapt_resets(env)
+        for one in getattr(env.unwrapped, "envs", ()) if isinstance(env.unwrapped, SyncVectorEnv) else ():
+            claim(one, self)
         self._values, self._all = InfoValues(keys), np.ones(env.num_envs, np.bool_)
         self._env, self.num_envs, self.spec = env, env.num_envs, env.spec
         self.single_observation_space, self.single_action_space = env.single_observation_space, env.single_action_space

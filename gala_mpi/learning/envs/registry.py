@@ -17,6 +17,8 @@ from gymnasium.envs.registration import EnvSpec
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
+from gala_mpi.learning.envs.rows import OLD_GYM
+from gala_mpi.learning.envs.spaces import SpaceError
 from gala_mpi.learning.envs.teams import is_parallel
 from gala_mpi.user_code import import_named, provided
 
@@ -51,6 +53,9 @@ def check_name(env: str) -> None:
 
 def _unknown(env: str, error: Exception) -> ConfigError:
     module, colon, name = env.rpartition(":")
+    old = getattr(sys.modules.get("gym.envs.registration"), "registry", {})
+    if name in getattr(old, "env_specs", old):
+        return ConfigError.because("env", f"{name} is registered with gym, not with Gymnasium; {OLD_GYM}")
     if like := _like(name, _parallel_ids() if colon else ()):
         return ConfigError("env", env, like)
     if re.match(r"(pettingzoo|mpe2?)\b", env) or hasattr(sys.modules.get(module), "parallel_env"):
@@ -116,7 +121,12 @@ def make_named(env: str, options: dict[str, Any]) -> Any:
     """
     if (factory := _factory(env)) is None:
         # What Gymnasium's checker warns of does no harm here, or is checked with the simulator's number.
-        return gymnasium.make(env, **{"disable_env_checker": True} | options)
+        try:
+            return gymnasium.make(env, **{"disable_env_checker": True} | options)
+        except TypeError as error:
+            if "gym" in sys.modules and "gymnasium.Env" in str(error):
+                raise SpaceError(f"it is no gymnasium.Env; {OLD_GYM}") from error
+            raise
     limit = options.get("max_episode_steps")
     made = factory(**{name: value for name, value in options.items() if name != "max_episode_steps"})
     if inspect.isfunction(made):
@@ -125,5 +135,7 @@ def make_named(env: str, options: dict[str, Any]) -> Any:
     if is_parallel(made):
         return made
     if not isinstance(made, gymnasium.Env):
+        if any(base.__module__.partition(".")[0] == "gym" for base in type(made).__mro__):
+            raise SpaceError(f"{type(made).__name__} is no gymnasium.Env; {OLD_GYM}")
         raise TypeError(f"{env} gave {type(made).__name__}; it must give a single gymnasium.Env or a ParallelEnv")
     return made if limit is None else gymnasium.wrappers.TimeLimit(made, limit)

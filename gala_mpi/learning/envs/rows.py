@@ -17,6 +17,10 @@ from gala_mpi.user_code import SimulatorError, UserCode
 FLAGS, NUMBERS = "biu", "biuf"
 # What Gymnasium's methods give.
 RESET, STEP = ("observation", "info"), ("observation", "reward", "terminated", "truncated", "info")
+OLD_GYM = (
+    "wrap an environment of the old gym package in a factory with shimmy.GymV26CompatibilityV0(env=...), or "
+    "GymV21CompatibilityV0 if its step gives 4 values"
+)
 
 Info = dict[str, Any]
 Stepped = tuple[Array, Array, Array, Array, Info]
@@ -98,7 +102,8 @@ def parts(found: object, method: str, names: tuple[str, ...]) -> tuple[Any, ...]
     """What a method gave, if it is what Gymnasium's interface says. Raises MisfitError."""
     if not isinstance(found, tuple) or len(found) != len(names):
         what = f"{len(found)} values" if isinstance(found, tuple) else f"{type(found).__name__}"
-        raise MisfitError(f"gave {what} from {method}; expected ({', '.join(names)}), Gymnasium's interface since 0.26")
+        expected = f"({', '.join(names)}), Gymnasium's interface since 0.26 (shimmy converts the old gym's)"
+        raise MisfitError(f"gave {what} from {method}; expected {expected}")
     return found
 
 

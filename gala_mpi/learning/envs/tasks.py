@@ -35,6 +35,7 @@ from gala_mpi.learning.envs.own_vector import OwnVectorEnv
 from gala_mpi.learning.envs.registry import check_name, make_named, spec_of
 from gala_mpi.learning.envs.restarts import Restarts
 from gala_mpi.learning.envs.seeding import seed_at_start
+from gala_mpi.learning.envs.signatures import adapt_resets
 from gala_mpi.learning.envs.simulator_state import SAVABLE
 from gala_mpi.learning.envs.solver_env import SOLVER, SolverVectorEnv, check_solver, make_solver
 from gala_mpi.learning.envs.spaces import SpaceError, masked_space
@@ -159,14 +160,16 @@ def make_one(config: EnvironmentConfig, **given: Any) -> Env:
 
 
 def _wrapped(env: Env, config: EnvironmentConfig, limit: int | None) -> Env:
+    adapt_resets(env)
     if config.env.startswith(MINATAR):
         env = _ForgetsTheLastGame(env)
     for name in config.wrapper:
         env = _wrapper(name)(env)
         if not isinstance(env, gymnasium.Env) and not is_parallel(env):
             raise TypeError(f"--wrapper {name} gave {env!r:.80}; expected an environment")
+        adapt_resets(env)
     if is_parallel(env):
-        return Team(env, limit, masks=config.action_masks)
+        return Team(env, limit, masks=config.action_masks, warns=current_instance().index == 0)
     return WithMasks(env, masked_space(env.observation_space, env.action_space)) if config.action_masks else env
 
 
@@ -214,6 +217,7 @@ def make_simulators(
                     made.close()
             remove()
             raise
+    simulators.checks_flags = not (site.first or site.evaluation)
     simulators.after_close = weakref.finalize(simulators, remove)
     return simulators
 

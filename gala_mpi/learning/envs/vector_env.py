@@ -18,6 +18,7 @@ from gymnasium.vector import AutoresetMode
 from gala_mpi.learning.envs.info_values import InfoValues
 from gala_mpi.learning.envs.instance import Site, making
 from gala_mpi.learning.envs.masks import offers_mask
+from gala_mpi.learning.envs.ownership import claim, release
 from gala_mpi.learning.envs.rows import (
     NUMBERS,
     RESET,
@@ -34,7 +35,7 @@ from gala_mpi.learning.envs.rows import (
     successors,
 )
 from gala_mpi.learning.envs.spaces import Array, Observations, SpaceError
-from gala_mpi.learning.envs.teams import Team
+from gala_mpi.learning.envs.teams import ABSENT, Team
 from gala_mpi.learning.envs.wrapper_chain import Chain
 from gala_mpi.user_code import SimulatorError, note_progress, summary, user_code
 
@@ -93,7 +94,9 @@ class SerialVectorEnv(RowVectorEnv):
         note_progress()
         try:
             with making(self._site.instance(self._first + index, restarts)), user_code(lambda: f"making {name}"):
-                env = self.envs[index] = self._makers[index]()
+                env = self._makers[index]()
+                claim(env, self)
+                self.envs[index] = env
                 spaces = env.observation_space, env.action_space, len(env.names) if isinstance(env, Team) else 1
         except SimulatorError:
             raise
@@ -211,7 +214,7 @@ class SerialVectorEnv(RowVectorEnv):
                 row = first + place
                 seen, rewards[row], terminated[row], truncated[row], told = found
                 self._values.note(row, told)
-                if not terminated[row]:
+                if seen is not ABSENT:
                     self._keep(observations, row, "step", seen)
                     if truncated[row]:
                         self._keep_final(row, observations, info)
@@ -266,6 +269,7 @@ class SerialVectorEnv(RowVectorEnv):
 
     def _close(self, index: int) -> None:
         note_progress()
+        release(self.envs[index], self)
         with user_code(lambda: f"closing {self._name(index)}"):
             self.envs[index].close()
 

@@ -11,6 +11,7 @@ import gymnasium
 from gymnasium import spaces, wrappers
 from gymnasium.vector import VectorWrapper
 
+from gala_mpi.learning.envs.signatures import UNSEEDED, is_unseeded
 from gala_mpi.learning.envs.spaces import Space, part_names
 
 # They change neither observations nor actions.
@@ -26,12 +27,15 @@ class Chain:
 
     `wrappers` may change observations or actions. `normalising` keep running statistics, and `suspected` look as if
     they did. `flattened` names the parts of Dict spaces that a wrapper joins into one array, in their order.
+    `step_limit` is that of a TimeLimit, else 0. `unseeded`: a `reset` takes no seed.
     """
 
     wrappers: tuple[str, ...] = ()
     normalising: tuple[str, ...] = ()
     suspected: tuple[str, ...] = ()
     flattened: tuple[str, ...] = ()
+    step_limit: int = 0
+    unseeded: bool = False
 
     @classmethod
     def of(cls, env: Any) -> Chain:
@@ -44,7 +48,14 @@ class Chain:
             _names([layer for layer in updating if _normalises(layer)]),
             _names([layer for layer in updating if _is_wrapper(layer) and _seems_to_normalise(layer)]),
             tuple(name for layer in layers if isinstance(layer, gymnasium.Wrapper) for name in _flattened(layer)),
+            min((layer._max_episode_steps for layer in layers if isinstance(layer, wrappers.TimeLimit)), default=0),
+            is_unseeded(env),
         )
+
+    @property
+    def warnings(self) -> list[str]:
+        """What a user should know of the chain."""
+        return [text for text in (self.lost_statistics, UNSEEDED * self.unseeded) if text]
 
     @property
     def lost_statistics(self) -> str:

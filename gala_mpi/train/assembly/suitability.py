@@ -47,7 +47,7 @@ def match_simulators(config: TrainConfig, comm: Intracomm, info: RunInfo, simula
         chain = simulators.chain
         if chain.normalising and not info.segment:
             raise ConfigError.because("wrapper" if config.environment.wrapper else "env", chain.lost_statistics)
-        return [*adopt(simulators, config.environment, layout, whose), chain.lost_statistics]
+        return [*adopt(simulators, config.environment, layout, whose), *chain.warnings]
 
     warnings = comm.gather(on_all_ranks(comm, match)) or []
     for warning in dict.fromkeys(text for of_rank in warnings for text in of_rank if text):

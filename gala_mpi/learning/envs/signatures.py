@@ -1,0 +1,64 @@
+"""Environments whose `reset` does not take Gymnasium's `seed` and `options` as optional keywords. Local."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+KEYWORDS = ("seed", "options")
+UNSEEDED = (
+    "the environment's reset takes no seed, so its episodes are unseeded: --seed may not repeat them, and simulators "
+    "with a fixed seed of their own all play the same ones; write reset(self, seed=None, options=None)"
+)
+
+
+@dataclass(frozen=True)
+class _Reset:
+    """Calls `method` without the keywords that it `lacks`, and with those that it `needs`."""
+
+    method: Callable[..., Any]
+    lacks: tuple[str, ...]
+    needs: tuple[str, ...]
+
+    def __call__(self, *args: Any, **given: Any) -> Any:
+        given = given if args else dict.fromkeys(self.needs) | given
+        return self.method(*args, **{name: value for name, value in given.items() if name not in self.lacks})
+
+
+def layers_of(env: Any) -> Iterator[Any]:
+    """An environment and those that it wraps, the outermost first: Gymnasium's, PettingZoo's or shimmy's."""
+    seen = set()
+    while id(env) not in seen and callable(getattr(env, "reset", None)):
+        seen.add(id(env))
+        yield env
+        held = getattr(env, "__dict__", {})
+        env = held.get("env", held.get("gym_env"))
+
+
+def adapt_resets(env: Any) -> None:
+    """Let `env` and all that it wraps take both keywords.
+
+    The method is replaced on the instance: wrappers pass both keywords on, and a factory may have applied some.
+    """
+    for layer in layers_of(env):
+        try:
+            taken = inspect.signature(layer.reset).parameters
+        except (TypeError, ValueError):
+            continue
+        takes_any = any(one.kind is one.VAR_KEYWORD for one in taken.values())
+        lacks = tuple(name for name in KEYWORDS if name not in taken and not takes_any)
+        needs = tuple(name for name in KEYWORDS if name in taken and taken[name].default is inspect.Parameter.empty)
+        if (lacks or needs) and _is_environment(layer):
+            layer.reset = _Reset(layer.reset, lacks, needs)
+
+
+def _is_environment(layer: object) -> bool:
+    """Not so a simulator that an environment drives by an interface of its own."""
+    return any(base.__module__.startswith(("gymnasium.", "pettingzoo.")) for base in type(layer).__mro__)
+
+
+def is_unseeded(env: Any) -> bool:
+    """Whether a seed is dropped on its way into `env`, after `adapt_resets`."""
+    return any(isinstance(layer.reset, _Reset) and "seed" in layer.reset.lacks for layer in layers_of(env))
