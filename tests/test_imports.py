@@ -17,6 +17,7 @@ PACKAGE = Path(__file__).resolve().parent.parent / "gala_mpi"
 GROUND = {
     "_moved",
     "_native",
+    "episode_means",
     "errors",
     "exit_codes",
     "files",

@@ -19,6 +19,7 @@ from gala_analysis.step_counts import step_counts
 from gala_analysis.tables import Table, tables_of
 from gala_analysis.throughput import speeds, until_the_next_start
 from gala_analysis.user_metrics import MEANINGS, finite
+from gala_mpi.episode_means import SUCCESS
 from gala_mpi.storage.reader import RunError
 
 POINTS = 500
@@ -46,6 +47,12 @@ def curves(run: Run) -> Iterator[tuple[str, pd.DataFrame]]:
     found = pd.concat(
         [_intervals(table, edges_s[1]) for table in tables.values() if any(p.rows for p in table.parts)], axis=1
     )
+    if (success := f"episode_info/{SUCCESS}") in found and "episodes/length" in found:
+        # From the key's first appearance on, an episode without it has failed.
+        intervals = found.index.get_level_values("interval")
+        since = intervals >= intervals[found[success, "count"] > 0].min()
+        found[success, "sum"] = found[success, "sum"].fillna(0)
+        found[success, "count"] = found["episodes/length", "count"].where(since)
     together = _means(found.groupby("interval").sum())
     yield ALL, axes.join(together.assign(**{SPEED: pd.Series(speeds(run, edges_s))}))
     for rank, own in found.groupby("rank"):

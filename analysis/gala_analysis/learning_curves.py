@@ -8,14 +8,16 @@ Writes a figure and a table to --out (default: the first run's folder). Dotted l
 
 learning-curve.csv has one row per episode (2,000 rows for a long run): run (the folder's name, with parent folders if
 needed to tell runs apart), group, time_s (training time), agent_steps (sum over ranks), updates (mean over ranks),
-episodes (finished so far), episode_return, mean_return (over the last --window episodes of all ranks),
-episodes_in_window (fewer at the start).
+episodes (finished so far), episode_return, mean_return (over about --window episodes, an equal share of the last from
+each simulator), episodes_in_window, provisional (some simulator has yet to finish one), decisive (each has its share
+of 20).
 
 With --by, a line is the mean of a group's runs, and its band spans their minimum and maximum. Both end with the group's
 shortest run. They are in learning-curve-groups.csv: group, runs, the column of --x, mean_return, low, high.
 
 Info keys (is_success, --log-info), evaluations and the scalars of callbacks go to learning-curve-metrics.png (the first
-36) and learning-curve-metrics.csv: run, group, table, name, time_s, agent_steps, updates, value.
+36) and learning-curve-metrics.csv: run, group, table, name, time_s, agent_steps, updates, value, and for the
+info keys of training, given (episodes that gave the key) and episodes_in_window.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from matplotlib.axes import Axes
 
 from gala_analysis import user_metrics
 from gala_analysis.command_line import Given, count, options, output, outputs, read_runs, say, write
+from gala_analysis.running_means import RunningMeans
 from gala_analysis.runs import Run
 from gala_analysis.style import clock, drawing, look, plain, scale
 
@@ -89,18 +92,23 @@ def unseen(run: Run) -> float:
 def curve(run: Run, window: int, name: str = "", points: int = POINTS) -> pd.DataFrame:
     """Episodes in the order of their ends over all ranks; columns as in the module's docstring, but for the group."""
     every, seen = max(-(-run.rows("episodes") // points), 1), 0
-    table = pd.DataFrame(columns=["time_s", "episodes", "episode_return", "mean_return"], dtype=float)
-    kept, before = [table], np.zeros(0)
-    for piece in run.by_time("episodes", ["time_s", "update", "episode_return"]):
-        returns = np.concatenate([before, piece["episode_return"]])
-        means = pd.Series(returns).rolling(window, min_periods=1).mean().to_numpy()[len(before) :]
-        before = returns[max(len(returns) - window + 1, 0) :]
-        table = piece[["time_s", "episode_return"]].assign(mean_return=means, episodes=np.arange(len(piece)) + seen + 1)
-        seen += len(piece)
-        kept.append(table[table["episodes"] % every == 0])
+    running, rows, last = RunningMeans(run, window), [], None
+
+    def note(time_s: float, number: int, value: float) -> None:
+        (mean,), provisional, decisive = running.at(time_s)
+        rows.append((time_s, number, value, mean.value, mean.episodes, provisional, decisive))
+
+    for piece in run.by_time("episodes", ["time_s", "update", "env_index", "episode_return"]):
+        numbers, seen = np.arange(len(piece)) + seen, seen + len(piece)
+        for one in running.needed(piece.assign(number=numbers + 1, point=numbers // every), "point").itertuples():
+            running.add(one.segment, one.rank, one.env_index, one.episode_return)
+            last = one.time_s, one.number, one.episode_return
+            if one.number % every == 0:
+                note(*last)
     if seen % every:
-        kept.append(table[-1:])
-    found = pd.concat([one for one in kept if len(one)] or kept, ignore_index=True)
+        note(*last)
+    columns = ["time_s", "episodes", "episode_return", "mean_return", "averaged", "provisional", "decisive"]
+    found = pd.DataFrame(rows, columns=columns, dtype=float)
     time_s = found["time_s"].to_numpy(float)
     return pd.DataFrame(
         {
@@ -111,9 +119,21 @@ def curve(run: Run, window: int, name: str = "", points: int = POINTS) -> pd.Dat
             "episodes": found["episodes"].astype(np.int64),
             "episode_return": found["episode_return"],
             "mean_return": found["mean_return"],
-            "episodes_in_window": found["episodes"].clip(upper=window).astype(np.int64),
+            "episodes_in_window": found["averaged"].astype(np.int64),
+            "provisional": found["provisional"].astype(bool),
+            "decisive": found["decisive"].astype(bool),
         }
     )
+
+
+def trusted(data: pd.DataFrame) -> pd.DataFrame:
+    """The rows of a `curve` from which its best mean is taken: decisive ones, else the last."""
+    return data[data["decisive"]] if data["decisive"].any() else data[-1:]
+
+
+def unbiased(data: pd.DataFrame) -> pd.DataFrame:
+    """The rows of a `curve` that its line goes through: no provisional ones, unless there are no others."""
+    return data if data["provisional"].all() else data[~data["provisional"]]
 
 
 def metric_curves(run: Run, window: int) -> pd.DataFrame:
@@ -122,7 +142,7 @@ def metric_curves(run: Run, window: int) -> pd.DataFrame:
     time_s, known = found["time_s"].to_numpy(float), found["total_steps"].to_numpy(float)
     steps = np.where(np.isnan(known), total(run, "agent_steps", time_s), known).round().astype(np.int64)
     found = found.assign(agent_steps=steps, updates=total(run, "update", time_s, mean=True))
-    return found[["table", "name", "time_s", "agent_steps", "updates", "value"]]
+    return found[["table", "name", "time_s", "agent_steps", "updates", "value", "given", "episodes_in_window"]]
 
 
 def seams(run: Run) -> pd.DataFrame:
@@ -134,6 +154,7 @@ def seams(run: Run) -> pd.DataFrame:
 
 def band(curves: Sequence[pd.DataFrame], along: str) -> pd.DataFrame:
     """The mean of several curves, the least and the greatest, where all of them are known."""
+    curves = [unbiased(data) for data in curves]
     begin, end = max(data[along].iloc[0] for data in curves), min(data[along].iloc[-1] for data in curves)
     grid = np.linspace(begin, max(begin, end), GRID)
     lines = np.array([np.interp(grid, data[along], data["mean_return"]) for data in curves])
@@ -154,7 +175,8 @@ def draw_runs(axes: Axes, curves: dict[Given, pd.DataFrame], along: str, unit: f
         draw_seams(axes, seams(given.run)[along] / unit, style["color"])
         dots = {"color": style["color"], "alpha": 0.3, "markersize": 3.5, "markeredgewidth": 0}
         axes.plot(data[along] / unit, data["episode_return"], ".", **dots)
-        axes.plot(data[along] / unit, data["mean_return"], linewidth=1.8, label=plain(given.name), **style)
+        line = unbiased(data)
+        axes.plot(line[along] / unit, line["mean_return"], linewidth=1.8, label=plain(given.name), **style)
 
 
 def draw_groups(axes: Axes, runs: Collection[Given], bands: dict[str, pd.DataFrame], along: str, unit: float) -> None:
@@ -233,10 +255,10 @@ def main(arguments: Sequence[str]) -> None:
         if data.empty:
             say(f"{given}: no episode has ended yet")
             continue
-        last, full = data.iloc[-1], data[data["episodes_in_window"] == min(args.window, data["episodes"].iloc[-1])]
+        last, full = data.iloc[-1], trusted(data)
         say(
             f"{given}: {last['episodes']:,.0f} episodes, {last['agent_steps']:,.0f} agent steps in "
             f"{last['time_s']:,.0f} s to the last of them; mean return {last['mean_return']:.2f} at the end, "
-            f"{full['mean_return'].max():.2f} at best"
+            f"{full['mean_return'].max():.2f} at best{' (provisional)' * bool(last['provisional'])}"
         )
     say(*results)

@@ -5,12 +5,15 @@ A metric is identified by its table and its name, which may be any text. Values 
 
 from __future__ import annotations
 
+import itertools
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 
+from gala_analysis.running_means import RunningMeans
 from gala_analysis.runs import Run
 from gala_analysis.style import drawing, look, plain
 
@@ -21,7 +24,7 @@ MEANINGS = {
     "evaluation_info": "mean of an evaluation's episodes",
     "scalars": "from a callback, mean of all ranks' values",
 }
-COLUMNS = ["table", "name", "time_s", "total_steps", "value"]
+COLUMNS = ["table", "name", "time_s", "total_steps", "value", "given", "episodes_in_window"]
 NAMED = ["time_s", "update", "name", "value"]
 # Points of a curve, and panels of a figure or a page.
 POINTS, PANELS = 200, 36
@@ -55,17 +58,35 @@ def _interval_s(run: Run, table: str) -> float:
 
 
 def _moving_means(run: Run, window: int) -> Iterator[pd.DataFrame]:
-    """For each key the mean of the last `window` episodes of all ranks that gave it, at the end of each interval."""
-    width_s, before, kept = _interval_s(run, "episode_info"), dict[str, np.ndarray](), []
-    for piece in run.by_time("episode_info", NAMED):
-        for name, rows in finite(piece).groupby("name"):
-            values = np.concatenate([before.get(name, []), rows["value"]])
-            before[name] = values[-window:].copy()
-            means = pd.Series(values).rolling(window, min_periods=1).mean().to_numpy()[-len(rows) :]
-            marked = rows.assign(value=means, interval=rows["time_s"] // width_s)
-            kept.append(marked.drop_duplicates("interval", keep="last"))
-    if kept:
-        yield pd.concat(kept).drop_duplicates(["name", "interval"], keep="last")
+    """Each key's mean as in the progress line, at the end of each interval."""
+    episodes, infos = _last_episodes(run, window), defaultdict[tuple[int, int, int], dict[str, float]](dict)
+    if episodes.empty:
+        return
+    keys: dict[str, None] = {}
+    for piece in map(finite, run.pieces("episode_info", [*NAMED, "episode"])):
+        keys |= dict.fromkeys(piece["name"].unique())
+        for one in piece.merge(episodes[["segment", "rank", "episode"]]).itertuples():
+            infos[one.segment, one.rank, one.episode][one.name] = one.value
+    # Files of schema 1 have no info keys, which does not make failures of their episodes.
+    episodes = episodes[episodes["segment"] >= min(infos, default=(0,))[0]]
+    running, rows = RunningMeans(run, window, list(keys)), []
+    for _, interval in itertools.groupby(episodes.itertuples(), lambda one: one.interval):
+        for one in interval:
+            running.add(one.segment, one.rank, one.env_index, 0.0, infos[one.segment, one.rank, one.episode])
+        (whole, *means), *_ = running.at(one.time_s)
+        rows += [(one.time_s, key, m.value, m.episodes, whole.episodes) for key, m in zip(keys, means, strict=True)]
+    yield pd.DataFrame(rows, columns=["time_s", "name", "value", "given", "episodes_in_window"])
+
+
+def _last_episodes(run: Run, window: int) -> pd.DataFrame:
+    """Those that are in a mean at the end of their `interval`, by time; `episode` is the number in their file."""
+    width_s, running, seen, kept = _interval_s(run, "episodes"), RunningMeans(run, window), Counter[object](), []
+    for piece in filter(len, run.pieces("episodes", ["time_s", "update", "env_index"])):
+        file = piece["segment"].iat[0], piece["rank"].iat[0]
+        marked = piece.assign(episode=seen[file] + np.arange(len(piece)), interval=piece["time_s"] // width_s)
+        seen[file] += len(piece)
+        kept.append(running.needed(marked, "interval"))
+    return pd.concat(kept).sort_values("time_s", kind="stable") if kept else pd.DataFrame()
 
 
 def _interval_means(run: Run) -> Iterator[pd.DataFrame]:

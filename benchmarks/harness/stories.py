@@ -124,6 +124,7 @@ def _rows(rank: int, story: Story, common: np.ndarray) -> dict[str, np.ndarray]:
     episodes = np.zeros(int(story.episodes * end_s / (60 * story.minutes)), DTYPES["episodes"])
     at = np.sort(rng.uniform(0, end_s, len(episodes)))
     episodes["time_s"], episodes["length"] = at, 800
+    episodes["env_index"] = np.arange(len(at)) % TrainConfig().environment.simulators
     episodes["update"] = np.interp(at, time_s, updates["update"]) + 1
     episodes["agent_steps"] = np.interp(at, time_s, updates["agent_steps"])
     level = 38 / (1 + np.exp(-12 * (at / (60 * story.minutes) - 0.5))) if story.learns else 0.0

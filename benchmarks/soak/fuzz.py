@@ -47,7 +47,6 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import NONE
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.a2c import Learner
-from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import make_policy
 from gala_mpi.learning.rollout.collector import Collector
@@ -190,20 +189,16 @@ class Rank:
         self.exchange = SimpleNamespace(
             counters=Counters(), in_neighbours=[], synchronous=False, go_on_from=self.take_heard
         )
-        self.board = SimpleNamespace(go_on_from=self.take_steps, note_episodes=self.take_episodes, total_steps=0)
+        self.board = SimpleNamespace(go_on_from=self.take_steps, total_steps=0)
         self.counts = np.zeros(4, np.int64)
 
     def take_heard(self, update: int, heard: dict[int, int]) -> None:
         """As an exchange does."""
         self.counts[0] = max([update, *heard.values()])
 
-    def take_steps(self, agent_steps: list[int], update: int, episodes: int) -> None:
+    def take_steps(self, agent_steps: list[int], episodes: int, *_: object) -> None:
         """As a board does, in integers of 64 bits."""
-        self.counts[1:] = agent_steps[0], update, episodes
-
-    def take_episodes(self, episodes: list[Episode]) -> None:
-        """As a board does."""
-        np.zeros(1)[0] = sum(episode.episode_return for episode in episodes)
+        self.counts[1:3] = agent_steps[0], episodes
 
 
 @functools.cache

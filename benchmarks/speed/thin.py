@@ -140,7 +140,7 @@ def thin(setting: Setting, folder: Path) -> int:
         update += 1
         gossip.step(update)
         # In place of steps the time, which tells how old news is.
-        board.report(int(1e3 * time.time()), update, gossip.counters.staleness)
+        board.report(int(1e3 * time.time()), gossip.counters.staleness)
         stale = gossip.counters.staleness
         mixing_updates, stale_sum, stale_most = mixing_updates + (not stale), stale_sum + stale, max(stale_most, stale)
         saving.save_if_due(values, update)

@@ -19,7 +19,7 @@ from gala_mpi.formats import check_format
 T = TypeVar("T")
 
 CONFIG_FORMAT = 2
-CHECKPOINT_FORMAT = 2
+CHECKPOINT_FORMAT = 3
 
 CONFIG_HEADER = "# The effective configuration of this run; `--preset` reads it."
 # Every run stores these. Together they identify a run's configuration whose header was removed.

@@ -14,7 +14,7 @@ import torch
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.calls import Code, Codes, call_from_python, one_policy, several
-from gala_mpi.inference.games import Rules, blocks, laid_out, play
+from gala_mpi.inference.games import LONGEST_EPISODE, Rules, blocks, laid_out, longest_episode, play
 from gala_mpi.inference.options import RUN
 from gala_mpi.inference.parameters import AUTO
 from gala_mpi.inference.policy import as_trained, make_again, site_of
@@ -31,6 +31,13 @@ __all__ = ["Evaluation", "evaluate", "make_policies"]
 log = logging.getLogger(__name__)
 
 
+class _DefaultLimit(int):
+    """The limit where the environment has none, as distinct from the same number from a caller."""
+
+
+DEFAULT_LIMIT = _DefaultLimit(LONGEST_EPISODE)
+
+
 def evaluate(
     run: str | os.PathLike[str] | TrainedPolicy,
     env: Code | gymnasium.Env[Any, Any] | None = None,
@@ -45,7 +52,7 @@ def evaluate(
     import_: str | Sequence[str] = (),
     env_command: str | None = None,
     log_info: str | Sequence[str] = (),
-    max_episode_steps: int = PlayOptions.max_episode_steps,
+    max_episode_steps: int | None = DEFAULT_LIMIT,
     simulators: int | None = None,
     noop_max: int | None = None,
     sticky_actions: float | None = None,
@@ -66,7 +73,8 @@ def evaluate(
         import_: Modules to import first.
         env_command: The command that starts an external solver.
         log_info: Info keys to report, beside the run's and `is_success`.
-        max_episode_steps: Steps after which an episode is truncated, and counts with its return so far.
+        max_episode_steps: Steps after which an episode is truncated, and counts with its return so far. The
+            default gives way to a longer limit of the run or of its environment.
         simulators: Instances that play side by side: at most 8, and by default no more than in training.
         noop_max: Atari: replaces the run's setting.
         sticky_actions: Likewise.
@@ -74,7 +82,7 @@ def evaluate(
     Raises:
         UsageError: As for `load_policy`, or the environment cannot be made. What it raises in a step is passed on.
     """
-    loaded = None
+    loaded, max_episode_steps = None, None if max_episode_steps is DEFAULT_LIMIT else max_episode_steps
     if isinstance(run, TrainedPolicy):
         if policy != AUTO or network is not None:
             raise ConfigError.because("policy", "a loaded policy takes no policy= or network=; pass the run's folder")
@@ -96,11 +104,12 @@ def _play(job: Job, *, borrowed: bool) -> Evaluation:
     played = laid_out(config.environment, options.episodes, options.simulators)
     if borrowed:
         played = replace(played, simulators=1, workers=0, max_env_restarts=0)
-    rules, threads = Rules(options.seed, options.greedy, options.max_episode_steps), len(os.sched_getaffinity(0))
+    threads = len(os.sched_getaffinity(0))
     simulators = make_simulators(
         played, threads, stream=(config.run.seed, 0), site=site_of(options.run, config, options.seed)
     )
     with contextlib.closing(simulators):
+        rules = Rules(options.seed, options.greedy, options.max_episode_steps or longest_episode(played, simulators))
         (policy,) = make_policies(job, simulators, log.warning)
         for block, count in enumerate(blocks(options.episodes)):
             games += play(policy, simulators, rules, block, count)

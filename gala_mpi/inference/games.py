@@ -9,16 +9,21 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 
 import numpy as np
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.episode_means import SUCCESS, info_means
 from gala_mpi.learning.envs.environments import Episode, Simulators
+from gala_mpi.learning.envs.tasks import rules_of
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.player import GAMES, Player
+
+# Agent steps of an episode without a known limit: half an hour of an Atari game.
+LONGEST_EPISODE = 27_000
 
 
 @dataclass(frozen=True)
@@ -53,6 +58,23 @@ def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None =
     processes = min(trained.workers * trained.simulator_groups, trained.simulators)
     workers = max(processes, math.ceil(count * processes / trained.simulators))
     return replace(trained, simulators=count, simulator_groups=1, workers=min(workers, count))
+
+
+def longest_episode(config: EnvironmentConfig, simulators: Simulators) -> int:
+    """The default of `Rules.max_steps`: it cuts no episode short of a limit of the run or of its environment."""
+    rules = rules_of(config)
+    of_atari = math.ceil(rules.get("max_frames", 0) / config.frame_skip)
+    return int(max(LONGEST_EPISODE, of_atari, rules.get("truncated_after", 0), simulators.chain.step_limit))
+
+
+def shortfalls(games: Sequence[Game]) -> Iterator[tuple[str, str]]:
+    """Subject and text of a warning on episodes that were cut, and on each info key that only some gave."""
+    if cut := [game.length for game in games if game.cut]:
+        fault = f"{len(cut):,} of {len(games):,} episodes were cut after {cut[0]:,} steps"
+        yield "--max-episode-steps", f"{fault}, and count with their return so far; raise --max-episode-steps"
+    for key, mean in info_means([game.values for game in games]).items():
+        if mean.episodes < len(games) and key != SUCCESS:
+            yield key, f"the mean of info[{key!r}] covers the {mean.episodes:,} of {len(games):,} episodes that gave it"
 
 
 def blocks(episodes: int) -> list[int]:

@@ -32,8 +32,8 @@ from gala_mpi.storage.checkpoint import (
     ranks_with_checkpoints,
     read,
     read_facts,
-    task_of,
 )
+from gala_mpi.storage.comparable import task_of
 from gala_mpi.storage.run_folder import run_id_of
 from gala_mpi.units import spans
 

@@ -25,9 +25,9 @@ class PlayOptions(RunOptions):
     """Take the likeliest action each time, rather than a sampled one as in training."""
     seed: int = 1
     """The same seed gives the same episodes, on any number of ranks."""
-    max_episode_steps: int = 27_000
-    """Agent steps after which an episode is truncated, and counts with its return so far.
-    The limits of the environment and of the run still hold."""
+    max_episode_steps: int | None = None
+    """Agent steps after which an episode is truncated, and counts with its return so far. The limits of the
+    environment and of the run still hold. By default those alone, or 27,000 steps if none is known."""
     noop_max: int | None = None
     """Atari: greatest number of random no-op emulator frames before an episode; by default that of the run."""
     sticky_actions: float | None = None

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
+from gala_mpi.episode_means import info_means
 from gala_mpi.inference.estimates import Estimate, estimate
-from gala_mpi.inference.games import Game
+from gala_mpi.inference.games import Game, shortfalls
 from gala_mpi.inference.parameters import Learned
 from gala_mpi.inference.protocol import Job
 from gala_mpi.learning.envs.atari import is_atari
@@ -43,10 +43,13 @@ class Evaluation:
 
     @property
     def info(self) -> dict[str, float]:
-        """The mean of `is_success` and of each `log_info` key, over the episodes that gave it."""
-        given = [game.values for game in self.episodes]
-        keys = sorted({key for values in given for key in values})
-        return {key: statistics.mean(float(values[key]) for values in given if key in values) for key in keys}
+        """The mean of each `log_info` key over the episodes that gave it, and the share of all with `is_success`."""
+        return {key: mean.value for key, mean in info_means([game.values for game in self.episodes]).items()}
+
+    @property
+    def info_episodes(self) -> dict[str, int]:
+        """The number of episodes that gave each key of `info`."""
+        return {key: mean.episodes for key, mean in info_means([game.values for game in self.episodes]).items()}
 
 
 def summarise(learned: Learned, games: Iterable[Game], seed: int) -> Evaluation:
@@ -63,6 +66,9 @@ def caveats(job: Job, one: Evaluation) -> Iterator[str]:
     for key in job.config.environment.log_info:
         if key not in one.info:
             yield f"--log-info: no episode of {one.policy} gave a number as info[{key!r}]; check the key"
+    for subject, text in shortfalls(one.episodes):
+        if subject != "--max-episode-steps" or job.options.max_episode_steps is None:
+            yield f"{one.policy}: {text}"
     if job.options.greedy and (distinct := len({game.trace for game in one.episodes})) < len(one.episodes):
         sticky = ", or add --sticky-actions 0.25" if is_atari(job.config.environment.env) else ""
         yield (

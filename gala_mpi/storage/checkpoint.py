@@ -13,6 +13,7 @@ import hashlib
 import json
 import math
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,7 +24,9 @@ import numpy.typing as npt
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
+from gala_mpi.config.limits import SIMULATORS
 from gala_mpi.config.migration import CHECKPOINT_FORMAT, upgrade_settings, upgrade_tensors
+from gala_mpi.episode_means import WINDOW
 from gala_mpi.files import first_line, read_file, regular_file, sync_folder, write_file
 from gala_mpi.formats import NewerFormatError, check_format
 
@@ -41,10 +44,7 @@ NO_CHECKPOINT = "it is truncated, or not a safetensors file"
 LARGEST_COUNT, MOST_RANKS = 2**43, 2**20
 # Distances between parameters in float32 stay far below it.
 LARGEST_SUM = 1e100
-RECENT_EPISODES = 100
-# Of the environment's settings those that returns depend on.
-TASK = ("env", "env_kwargs", "wrapper", "max_episode_steps", "env_command")
-ATARI_TASK = (*TASK, "frame_skip", "noop_max", "sticky_actions", "max_frames")
+RECENT_EPISODES = WINDOW + SIMULATORS
 
 Tensors = Mapping[str, npt.NDArray[Any]]
 
@@ -73,7 +73,7 @@ class Facts:
     time_s: float
     best_return: float
     recent: list[list[float]]
-    """Seconds and return of this rank's last episodes, as far as RECENT_EPISODES."""
+    """Simulator and return of this rank's last episodes."""
     counters: dict[str, float]
     seconds: dict[str, float]
     neighbours: dict[str, int]
@@ -111,6 +111,11 @@ class Facts:
                 or not all(math.isfinite(_check_number("recent", value, float)) for value in pair)
             ):
                 raise ValueError("recent is not a list of pairs of numbers")
+        if max(Counter(pair[0] if version >= 3 else 0 for pair in recent).values(), default=0) > WINDOW:
+            raise ValueError(f"recent has more than {WINDOW} episodes of one simulator")
+        if version < 3:
+            # Those formats have the time in place of the simulator, so episodes are dealt out in turn.
+            values["recent"] = [[number, pair[1]] for number, pair in enumerate(recent)]
         for name in ("counters", "seconds"):
             for value in values[name].values():
                 if LARGEST_SUM < abs(_check_number(name, value, float)) < math.inf:
@@ -124,26 +129,6 @@ class Facts:
     def to_json(self) -> str:
         """What `from_json` reads."""
         return json.dumps({"format": CHECKPOINT_FORMAT, **dataclasses.asdict(self)})
-
-
-def evaluates(config: dict[str, Any]) -> bool:
-    """Whether evaluations choose the best checkpoint, and not the returns in training."""
-    run = config.get("run")
-    return isinstance(run, dict) and run.get("eval_every") is not None
-
-
-def task_of(config: dict[str, Any]) -> str:
-    """What must be equal for the `best_return` of two checkpoints to be comparable."""
-    return environment_of(config) + " evaluated" * evaluates(config)
-
-
-def environment_of(config: dict[str, Any]) -> str:
-    """The settings that returns depend on: those of one task cannot be compared with those of another."""
-    environment = config.get("environment")
-    if not isinstance(environment, dict):
-        return "[]"
-    names = ATARI_TASK if str(environment.get("env")).startswith("ALE/") else TASK
-    return json.dumps([environment.get(name) for name in names])
 
 
 def _check(values: dict[str, Any], kind: type, *names: str) -> None:

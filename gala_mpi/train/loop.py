@@ -45,7 +45,7 @@ def _update(trainer: Trainer, progress: float) -> Rollout:
             position.noise = None
     position.update += 1
     position.agent_steps += rollout.rewards.numel()
-    saver.note_episodes(rollout.episodes)
+    saver.note_episodes([episode for episode in rollout.episodes if not episode.broken])
     try:
         trainer.mixer.after_update()
     finally:

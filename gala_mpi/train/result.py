@@ -17,6 +17,8 @@ class Score:
     mean_return: float
     returns: tuple[float, ...]
     values: dict[str, float]
+    cut: int = 0
+    """Episodes that the evaluation ended before the environment did."""
 
 
 @dataclass(frozen=True)

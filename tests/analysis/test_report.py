@@ -138,6 +138,7 @@ def curve_of(returns: np.ndarray) -> pd.DataFrame:
     """The curve of a run with an episode each second."""
     rolling = pd.Series(returns).rolling(WINDOW, min_periods=1)
     columns = {"episode_return": returns, "mean_return": rolling.mean(), "episodes_in_window": rolling.count()}
+    columns |= {"provisional": False, "decisive": rolling.count() >= 20, "agent_steps": 10**9}
     return pd.DataFrame({"time_s": np.arange(len(returns), dtype=float), **columns})
 
 

@@ -17,12 +17,12 @@ from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.trackers import mlflow_name
 from gala_analysis.user_metrics import MEANINGS
-from gala_mpi.config import TrainConfig
+from gala_mpi.config import EnvironmentConfig, TrainConfig
 from gala_mpi.storage.run_folder import rank_file
 from gala_mpi.train.records.metrics import Metrics
 
 KEY = r"=1+1 </script><i>[b]$\frac$ é"
-CONFIG = TrainConfig()
+CONFIG = TrainConfig(environment=EnvironmentConfig(simulators=1))
 
 
 def metrics_of(recorder):
@@ -79,11 +79,11 @@ def test_values_belong_to_their_episodes(folder):
 def test_curves_have_the_known_values(folder, tmp_path, monkeypatch):
     monkeypatch.setattr(runs, "HELD_BYTES", 800)
     monkeypatch.setattr(runs, "LEAST_BYTES", 800)
-    learning_curves.main([str(folder), "--window", "4", "--out", str(tmp_path / "a.svg")])
+    learning_curves.main([str(folder), "--window", "8", "--out", str(tmp_path / "a.svg")])
     groups = pd.read_csv(tmp_path / "a-metrics.csv").groupby(["table", "name"])
     assert {key: dict(zip(rows["agent_steps"] / 16, rows["value"], strict=True)) for key, rows in groups} == {
         ("episode_info", "is_success"): dict.fromkeys(range(11, 31), 0.5),
-        ("episode_info", f"'{KEY}"): {n: max(n - 1, 12) for n in range(12, 31, 2)},
+        ("episode_info", f"'{KEY}"): {n: max(n - n % 2 - 1, 12) for n in range(12, 31)},
         ("evaluations", "mean_return"): {n: -n for n in (15, 20, 25, 30)},
         ("evaluation_info", f"'{KEY}"): dict.fromkeys((15, 20, 25, 30), 0.5),
         ("scalars", f"'{KEY}"): {n: n + 1 for n in range(26, 31)},
@@ -96,7 +96,9 @@ def test_the_report_has_them_as_text_and_counts_every_restart(folder):
     assert verdicts.wrong(found).head == "Rank 1 had 40 simulator restarts, from 21 s on"
     shown = page([found])
     assert shown.count('data-spec="metric-') == 5 and "</script><i>" not in shown
-    assert "é, last training episodes</th><td>21<" in shown and "<td>a late warning" in shown
+    assert (
+        "é, last training episodes</th><td>21 (given by 20 of 40 episodes)<" in shown and "<td>a late warning" in shown
+    )
     assert "evaluation return, best</th><td>\N{MINUS SIGN}15<" in shown
     for end_s, head in ((19.9, "It finished"), (30.0, "It finished early")):
         stop = pd.DataFrame({"kind": ["stopped"], "end_s": end_s})

@@ -30,6 +30,7 @@ from safetensors.numpy import load, save
 
 from gala_mpi import files
 from gala_mpi.config import LearnerConfig, PolicyConfig, TrainConfig
+from gala_mpi.episode_means import ENOUGH_EPISODES
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import NONE
 from gala_mpi.gossip.parameters import FlatParameters
@@ -48,7 +49,7 @@ from gala_mpi.storage.checkpoint import (
     read,
 )
 from gala_mpi.storage.resume import FIXED, Resumption, check_changes
-from gala_mpi.train.parts.checkpointer import ENOUGH_EPISODES, Checkpointer, Identity, flat_tensors
+from gala_mpi.train.parts.checkpointer import Checkpointer, Identity, flat_tensors
 
 FACTS = Facts(
     run_id="f" * 32,
@@ -372,13 +373,13 @@ def test_a_checkpoint_that_failed_is_tried_again_and_the_best_needs_some_episode
     mine.save(1, 0, 10.0)
     assert mine.failing and "free disk space, or restore the folder" in caplog.text and not mine.due(299.0)
     run.mkdir()
-    mine.note_episodes([Episode(0, 7.0, 1)] * (ENOUGH_EPISODES - 1), 20.0)
+    mine.note_episodes([Episode(0, 7.0, 1)] * (ENOUGH_EPISODES - 1))
     assert mine.due(300.0)
     mine.save(2, 0, 300.0)
     folder = CheckpointFolder(run, 0)
     assert not mine.failing and not (folder.path / BEST).exists()
     for number, episode_return in enumerate((7.0, 1.0, 9.0), start=3):
-        mine.note_episodes([Episode(0, episode_return, 1)] * 100, 400.0)
+        mine.note_episodes([Episode(0, episode_return, 1)] * 100)
         mine.save(number, 0, 400.0)
     assert read(folder.path / BEST, 10**6).facts.update == 5 and folder.best_return(10**6, accept) == 9.0
 

@@ -13,7 +13,7 @@ import numpy as np
 import pandas as pd
 
 from gala_analysis.gradients import smooth
-from gala_analysis.learning_curves import band
+from gala_analysis.learning_curves import band, unbiased
 from gala_analysis.report.findings import SIGNALS, Findings
 from gala_analysis.report.series import Figure, lines, numbers, places, thinned
 from gala_analysis.report.single import of_run
@@ -64,7 +64,7 @@ def learning(all_found: Sequence[Findings], along: str, unit: float, axis: Figur
         curve = found.curve
         if curve.empty:
             continue
-        part = thinned(curve, POINTS)
+        part = thinned(unbiased(curve), POINTS)
         groups = min(BANDS, -(-len(curve) // 20))
         band = curve["episode_return"].groupby(np.arange(len(curve)) * groups // len(curve)).quantile([0.05, 0.95])
         middles = (np.arange(groups) + 0.5) * len(curve) / groups

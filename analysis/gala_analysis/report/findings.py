@@ -21,12 +21,12 @@ import pandas as pd
 from gala_analysis import consensus, efficiency, gradients, health, learning_curves, staleness, throughput
 from gala_analysis.runs import Run
 from gala_analysis.user_metrics import by_metric
+from gala_mpi.episode_means import WINDOW
 from gala_mpi.storage.growing_file import left_open
 from gala_mpi.storage.reader import read_file
 
 WHEN = ("time_s", "update")
 INTERVALS = 120
-WINDOW = 100
 # At devices, of a long run.
 MOST_LOOKS = 100_000
 # A run touches its lease each second.

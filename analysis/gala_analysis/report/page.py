@@ -17,7 +17,7 @@ from gala_analysis.command_line import rounded
 from gala_analysis.efficiency import frames_per_step
 from gala_analysis.events import RESTART
 from gala_analysis.health import foremost, told
-from gala_analysis.learning_curves import unseen
+from gala_analysis.learning_curves import trusted, unseen
 from gala_analysis.report import verdicts
 from gala_analysis.report.figures import figures, label, looks, metric_keys
 from gala_analysis.report.findings import INTERVALS, SIGNALS, WINDOW, Findings
@@ -25,6 +25,7 @@ from gala_analysis.report.machines import machines
 from gala_analysis.style import clock
 from gala_analysis.throughput import STRAGGLES, speed
 from gala_analysis.user_metrics import MEANINGS, PANELS
+from gala_mpi.episode_means import coverage
 from gala_mpi.storage.reader import RunError
 
 HERE = files(__package__)
@@ -105,10 +106,11 @@ def _measures(found: Findings) -> Iterator[tuple[str, str]]:
             yield name, rounded(found.cost[measure])
     if len(found.curve):
         last = found.curve.iloc[-1]
+        caveat = " (provisional)" * bool(last["provisional"])
         yield "episodes", f"{last['episodes']:,}"
-        yield f"mean return, last {int(last['episodes_in_window'])} episodes", rounded(last["mean_return"])
-        full = found.curve[found.curve["episodes_in_window"] == last["episodes_in_window"]]
-        yield "best mean return", rounded(full["mean_return"].max())
+        yield f"mean return, last {int(last['episodes_in_window'])} episodes", rounded(last["mean_return"]) + caveat
+        if found.curve["decisive"].any():
+            yield "best mean return", rounded(trusted(found.curve)["mean_return"].max())
     if found.threshold is not None:
         yield "reward threshold", f"{found.threshold:,g}"
     yield from _user_measures(found)
@@ -125,8 +127,13 @@ def _user_measures(found: Findings) -> Iterator[tuple[str, str]]:
         if table == "evaluations":
             yield "evaluation return, last", last
             yield "evaluation return, best", rounded(data["value"].max())
+        elif table == "episode_info":
+            yield (
+                f"{name}, last training episodes",
+                last + coverage(*map(int, data[["given", "episodes_in_window"]].iloc[-1])),
+            )
         elif table != "scalars":
-            yield f"{name}, {'last training episodes' if table == 'episode_info' else 'last evaluation'}", last
+            yield f"{name}, last evaluation", last
     if restarts := (found.events["kind"] == RESTART).sum():
         yield "simulator restarts", f"{restarts:,}"
 

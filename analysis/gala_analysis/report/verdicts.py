@@ -14,10 +14,11 @@ import pandas as pd
 from gala_analysis.command_line import rounded
 from gala_analysis.report.findings import WINDOW, Findings
 from gala_analysis.throughput import OWN, PARTS, profiled, speed, stragglers, where
+from gala_mpi.episode_means import ENOUGH_EPISODES
 from gala_mpi.storage.reader import RunError
 
-# Fewer episodes than this say nothing of learning.
-FEWEST_EPISODES = 20
+# With fewer updates, and over half of its budget left, a run that shows no gain may still learn.
+FEWEST_UPDATES = 25
 # By so many of its own standard errors a difference of returns is none of chance, and by so many standard deviations of
 # single episodes it is large.
 SURE, LARGE = 4.0, 1.0
@@ -27,6 +28,8 @@ KEPT = 0.7
 DROPPED = 0.8
 # Intervals whose median is taken; shorter drops are none.
 SMOOTHED = 5
+# A drop, or a run, that is shorter says nothing of speed: start-up and other programs cause as much.
+SHORTEST_S = 10.0
 # Of a rank, for a speed to be held and then lost.
 FEWEST_RECORDS = 3
 # A speed is the usual one once it was held for so many intervals, or for so long in a run of hours.
@@ -36,6 +39,7 @@ APART = 0.25
 # In units of the median rank's distance to the mean.
 FAR = 3.0
 NAMED = 5
+TOO_EARLY, NOT_LEARNED = "Too early to tell", "It has not learned"
 BEGINS_LATE = "The files of the first start are missing"
 
 
@@ -51,17 +55,18 @@ class Verdict:
 def learned(found: Findings) -> Verdict:
     """Whether the return improved, and whether its mean reached the environment's reward threshold."""
     verdict, curve, threshold = _improved(found), found.curve, found.threshold
-    if threshold is None or curve.empty:
+    if threshold is None or (full := curve[curve["decisive"]]).empty:
         return verdict
-    window, end = int(curve["episodes_in_window"].iloc[-1]), curve["mean_return"].iloc[-1]
-    # A lucky first episode is no mean.
-    full = curve[curve["episodes_in_window"] == window]
-    above = full[full["mean_return"] >= threshold]
+    end, above = full["mean_return"].iloc[-1], full[full["mean_return"] >= threshold]
     if above.empty:
-        how = f"not reached: the best mean of {window} episodes is {full['mean_return'].max():,g}"
+        best = full.loc[full["mean_return"].idxmax()]
+        how = f"not reached: the best mean of {best['episodes_in_window']:.0f} episodes is {best['mean_return']:,g}"
     else:
-        how = f"reached after {above['agent_steps'].iloc[0]:,.0f} steps (mean of {window} episodes)"
+        first = above.iloc[0]
+        how = f"reached after {first['agent_steps']:,.0f} steps (mean of {first['episodes_in_window']:.0f} episodes)"
         how += "" if end >= threshold else ", but the final mean is below it"
+    if end >= threshold and verdict.head in (NOT_LEARNED, TOO_EARLY):
+        verdict = Verdict("good", "It meets the reward threshold", verdict.more)
     tone = "look" if verdict.tone == "good" and end < threshold else verdict.tone
     return Verdict(tone, verdict.head, f"{verdict.more} The reward threshold of {threshold:,g} was {how}.")
 
@@ -74,20 +79,20 @@ def _improved(found: Findings) -> Verdict:
             "unknown", BEGINS_LATE, f"The mean return is {rounded(curve['mean_return'].iloc[-1])} at the end."
         )
     returns = curve["episode_return"].to_numpy(float)
-    if len(returns) < FEWEST_EPISODES:
-        return Verdict("unknown", "Too early to tell", f"Episodes so far: {len(returns)} of {FEWEST_EPISODES} needed.")
-    first = returns[: int(np.clip(len(returns) // 20, 10, WINDOW))]
+    if len(returns) < ENOUGH_EPISODES:
+        return Verdict("unknown", TOO_EARLY, f"Episodes so far: {len(returns)} of {ENOUGH_EPISODES} needed.")
+    if (full := curve[curve["decisive"]]).empty:
+        return Verdict("unknown", TOO_EARLY, "Some simulators have finished too few episodes for a fair mean.")
+    closing, fair = full.iloc[-1], curve[~curve["provisional"]]
+    fewest = min(np.clip(len(returns) // 20, 10, WINDOW), closing["episodes_in_window"])
+    opening = fair[fair["episodes_in_window"] >= fewest].iloc[0]
+    begin, end = opening["mean_return"], closing["mean_return"]
+    # Of a long run the curve has but some of the episodes; but the means are of all.
+    first = returns[: max(curve.index.get_loc(opening.name) + 1, int(fewest))]
     last = returns[-min(WINDOW, len(returns) // 2) :]
-    begin, end = first.mean(), last.mean()
-    if len(returns) >= 2 * WINDOW:
-        # Of a long run the curve has but some of the first and of the last episodes; but the means are of all.
-        end = curve["mean_return"].iloc[-1]
-        if curve["episodes_in_window"].iloc[0] > 1:
-            begin = curve.loc[curve["episodes_in_window"] >= WINDOW, "mean_return"].iloc[0]
-    error = np.sqrt(first.var(ddof=1) / len(first) + last.var(ddof=1) / len(last))
-    spread = np.sqrt((first.var(ddof=1) + last.var(ddof=1)) / 2)
-    gained = end - begin
-    full = curve[curve["episodes_in_window"] >= min(WINDOW, len(returns) // 2)]
+    variances = np.array([first.var(ddof=1), last.var(ddof=1)])
+    error = np.sqrt(variances[0] / opening["episodes_in_window"] + variances[1] / closing["episodes_in_window"])
+    spread, gained = np.sqrt(variances.mean()), end - begin
     peak = full.loc[full["mean_return"].idxmax()]
     best = float(peak["mean_return"])
     way = f"The mean return went from {rounded(begin)} to {rounded(end)}"
@@ -99,7 +104,9 @@ def _improved(found: Findings) -> Verdict:
             f"{rounded(end)} at the end.",
         )
     if abs(gained) <= SURE * error:
-        return Verdict("bad", "It has not learned", f"{way}, which is within noise.")
+        # The final mean may still hold the first episodes.
+        early = _has_just_begun(found) or len(returns) - closing["episodes_in_window"] < len(first)
+        return Verdict(*(("unknown", TOO_EARLY) if early else ("bad", NOT_LEARNED)), f"{way}, which is within noise.")
     if gained < 0:
         return Verdict("bad", "It got worse", f"{way}.")
     if gained < LARGE * spread:
@@ -112,17 +119,27 @@ def _improved(found: Findings) -> Verdict:
     return Verdict("good", "It learned", f"{way}.{still}")
 
 
+def _has_just_begun(found: Findings) -> bool:
+    last = found.curve.iloc[-1]
+    try:
+        return 2 * last["agent_steps"] < found.run.number("total_steps") and last["updates"] < FEWEST_UPDATES
+    except RunError:
+        return False
+
+
 def slow(found: Findings) -> Verdict:
     """Whether one rank is slower than the others."""
     if found.speed.empty:
-        return Verdict("unknown", "Too early to tell", "No update has been recorded yet.")
+        return Verdict("unknown", TOO_EARLY, "No update has been recorded yet.")
     if found.speed["rank"].nunique() < 2:
         return Verdict("good", "The run has a single rank")
     if profiled(found.speed)["rank"].nunique() < 2:
         return Verdict("unknown", "Too few records to compare ranks", "A smaller --record-every gives more.")
+    if found.last_s < SHORTEST_S:
+        return Verdict("unknown", "Too short a run to compare ranks", f"That takes {lasting(SHORTEST_S)}.")
     ranks = stragglers(found.speed)
     if not ranks:
-        return Verdict("good", "No rank is slow", "An update takes about the same time on all.")
+        return Verdict("good", "No rank is slow", "Over the whole run, an update takes about the same time on all.")
     held = {"allreduce": " All others wait for it." if len(ranks) == 1 else " All others wait for them."}
     rank, why = next(iter(ranks.items()))
     more = f"{why[0].upper()}{why[1:]}." if len(ranks) == 1 else f"Rank {rank}: {why}."
@@ -134,12 +151,14 @@ def slow(found: Findings) -> Verdict:
 def dropped(found: Findings) -> Verdict:
     """When the speed of all ranks together fell, and what changed then."""
     if found.speed.empty:
-        return Verdict("unknown", "Too early to tell", "No update has been recorded yet.")
+        return Verdict("unknown", TOO_EARLY, "No update has been recorded yet.")
     whole, overall = _before_the_ends(found), f"All ranks together made {speed(found.speed):,.0f} steps/s."
     # Intervals between two records of a rank: nothing is known of changes within them.
     apart = found.alive["usual_s"].median() / (found.speed["end_s"] - found.speed["begin_s"]).iat[0]
     if len(whole) < 10 or not len(whole) >= FEWEST_RECORDS * apart:
         return Verdict("unknown", "Too few records to show changes in throughput", overall)
+    if found.last_s < 3 * SHORTEST_S:
+        return Verdict("unknown", "Too short a run to show changes in throughput", overall)
     # A median of some intervals, which a checkpoint alone cannot lower.
     smooth = whole["steps_per_s"].rolling(SMOOTHED, center=True, min_periods=3).median()
     # What it had held before for a while, at best.
@@ -148,15 +167,15 @@ def dropped(found: Findings) -> Verdict:
     low = smooth < DROPPED * held
     spell = (low != low.shift()).cumsum()
     spells = [rows.index for _, rows in smooth[low].groupby(spell[low]) if len(rows) >= max(SMOOTHED, 2 * apart)]
+    spells = [rows for rows in spells if np.ptp(whole["begin_s"][rows]) >= SHORTEST_S]
     if not spells:
         return Verdict("good", "Throughput was steady", overall)
     worst = max(spells, key=lambda rows: float((held - smooth)[rows].sum()))
     begin, end = worst[0], worst[-1]
     begin_s, lasting = float(whole["begin_s"][begin]), end >= len(smooth) - 2
     level = float(smooth[worst].median())
-    when = (
-        f"at {clock_time(begin_s)}" if lasting else f"from {clock_time(begin_s)} to {clock_time(whole['begin_s'][end])}"
-    )
+    since, until = clock_time(begin_s), clock_time(whole["begin_s"][end])
+    when = f"at {since}" if lasting or since == until else f"from {since} to {until}"
     begins = [clock_time(whole["begin_s"][rows[0]]) for rows in spells if rows is not worst]
     others = (
         f" It also dropped at {', '.join(begins[:NAMED])}{' and later' if begins[NAMED:] else ''}." if begins else ""
@@ -209,7 +228,7 @@ def one_policy(found: Findings) -> Verdict:
     if found.run.size < 2:
         return Verdict("good", "The run has a single rank")
     if data.empty or data["instant"].nunique() < 3:
-        return Verdict("unknown", "Too early to tell", "Measuring consensus takes three snapshots of the parameters.")
+        return Verdict("unknown", TOO_EARLY, "Measuring consensus takes three snapshots of the parameters.")
     end = late(data)
     radius, share = end["relative_distance"].max(), _own_share(end)
     numbers = f"In the last fifth of the run, the parameters of each rank were within {radius:.2%} of their mean."
@@ -223,7 +242,8 @@ def one_policy(found: Findings) -> Verdict:
     far = each.index[each > FAR * each.median()]
     if len(far) and len(each) > 2:
         return Verdict("look", f"{listed(far)} {'is' if len(far) == 1 else 'are'} far from the others", numbers)
-    return Verdict("good", "The ranks are in consensus", numbers)
+    absent = set(range(found.run.size)) - set(each.index)
+    return Verdict("good", f"The {'remaining ' * bool(absent)}ranks are in consensus", numbers)
 
 
 def late(data: pd.DataFrame) -> pd.DataFrame:
@@ -296,6 +316,8 @@ def wrong(found: Findings) -> Verdict:
             said.append(text.format(listed(ranks), clock_time(events["begin_s"].min()), **verbs))
     if not said:
         warnings = found.events[found.events["kind"] == "warning"]
+        if (end := ended(found)).tone in ("bad", "look") and found.end.get("code") != 75:
+            return Verdict(end.tone, end.head, "The metrics do not say why; see the job's output.")
         if warnings.empty:
             return Verdict("good", "No errors or warnings were recorded")
         count = f"{len(warnings)} warnings" if len(warnings) > 1 else "a warning"

@@ -66,6 +66,7 @@ def run(args: list[str], comm: Intracomm) -> int:
     shown = contest.shown
     for warning in (text for one in results for text in caveats(job, one)):
         log.warning("%s", warning)
+    job = replace(job, options=replace(options, max_episode_steps=contest.rules.max_steps))
     output.say(report.as_json(job, results) if options.json else report.as_text(job, results, shown, options.video))
     written = shown is not None or options.video is None
     if options.csv is not None:

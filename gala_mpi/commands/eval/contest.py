@@ -14,7 +14,7 @@ from gala_mpi.commands.eval.pictures import shown
 from gala_mpi.commands.eval.screens import find_display
 from gala_mpi.commands.eval.showing import Showing
 from gala_mpi.inference.evaluation import make_policies
-from gala_mpi.inference.games import Game, Rules, blocks, laid_out, play
+from gala_mpi.inference.games import Game, Rules, blocks, laid_out, longest_episode, play
 from gala_mpi.inference.policy import site_of
 from gala_mpi.inference.protocol import Job
 from gala_mpi.learning.envs.tasks import make_simulators
@@ -30,7 +30,6 @@ class Contest:
 
     def __init__(self, options: EvalOptions, job: Job, rank: int, size: int, watchdog: Watchdog) -> None:
         environment = job.config.environment
-        self._rules = Rules(options.seed, options.greedy, options.max_episode_steps)
         self._watchdog, self._timeout_s = watchdog, environment.simulator_timeout_s
         sizes = blocks(options.episodes)
         work = [(number, block, games) for number in range(len(job.policies)) for block, games in enumerate(sizes)]
@@ -45,6 +44,8 @@ class Contest:
             find_display(needed=options.watch)
             seen = shown(played, threads, stream, site)
         self._simulators = seen.simulators if seen else make_simulators(played, threads, stream=stream, site=site)
+        longest = options.max_episode_steps or longest_episode(played, self._simulators)
+        self.rules = Rules(options.seed, options.greedy, longest)
         self.shown: Game | None = None
         """The first game of the first policy, once it has been shown whole."""
         try:
@@ -65,10 +66,10 @@ class Contest:
     def _block(self, policy: Policy, block: int, games: int) -> list[Game]:
         showing, self._showing = self._showing, None
         if showing is None:
-            return play(policy, self._simulators, self._rules, block, games, self._step)
+            return play(policy, self._simulators, self.rules, block, games, self._step)
         played: list[Game] = []
         try:
-            played = play(policy, self._simulators, self._rules, block, games, self._step, showing.show)
+            played = play(policy, self._simulators, self.rules, block, games, self._step, showing.show)
         finally:
             showing.close(whole=bool(played))
         self.shown = None if showing.broken else played[0]

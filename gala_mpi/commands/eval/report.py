@@ -10,6 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from gala_mpi.episode_means import coverage
 from gala_mpi.inference.estimates import Estimate
 from gala_mpi.inference.games import Game
 from gala_mpi.inference.protocol import Job
@@ -59,7 +60,7 @@ def as_json(job: Job, found: Sequence[Evaluation]) -> str:
             "episodes": len(one.episodes),
             "cut": sum(game.cut for game in one.episodes),
             **{name: asdict(value) for name, value in one.estimates.items()},
-            **({"info": one.info} if one.info else {}),
+            **({"info": one.info, "info_episodes": one.info_episodes} if one.info else {}),
         }
         for one in found
     ]
@@ -72,14 +73,19 @@ def as_text(job: Job, found: Sequence[Evaluation], shown: Game | None, video: Pa
     # A limit that has ended no game is told with none; below, with those that it has.
     told = {name: value for name, value in protocol(job).items() if name != "max_episode_steps"}
     rules = ", ".join(f"{name.replace('_', ' ')} {_words(value)}" for name, value in told.items())
-    lines = [f"{job.config.environment.env}: {_games(job.options.episodes, 'whole ')}, unclipped returns; {rules}", ""]
+    cut = sum(game.cut for one in found for game in one.episodes)
+    played = _games(job.options.episodes, "" if cut else "whole ")
+    lines = [f"{job.config.environment.env}: {played}, unclipped returns; {rules}", ""]
     rows = [["policy", *(name.replace("_", " ") for name in found[0].estimates), "longest episode", "update"]]
     keys = _info_keys(found)
     rows[0] += [f"mean {key}" for key in keys]
     for one in found:
         longest = max(game.length for game in one.episodes)
         rows.append([one.policy, *map(_with_interval, one.estimates.values()), f"{longest:,}", f"{one.update:,}"])
-        rows[-1] += [_number(one.info[key]) if key in one.info else "-" for key in keys]
+        info, given = one.info, one.info_episodes
+        rows[-1] += [
+            _number(info[key]) + coverage(given[key], len(one.episodes)) if key in info else "-" for key in keys
+        ]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines += ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
     lines += (
@@ -87,7 +93,7 @@ def as_text(job: Job, found: Sequence[Evaluation], shown: Game | None, video: Pa
         if len(found[0].episodes) > 1
         else [""]
     )
-    if cut := sum(game.cut for one in found for game in one.episodes):
+    if cut:
         lines.append(
             f"The limit of {job.options.max_episode_steps:,} steps truncated {_games(cut)}; the return so far counts."
         )

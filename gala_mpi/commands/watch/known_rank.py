@@ -10,9 +10,10 @@ import numpy as np
 
 from gala_mpi.commands.watch.rank_file import Found
 from gala_mpi.commands.watch.view import ENDED, LOST, RUNNING, SILENT, STARTING, UNREADABLE, Rank
+from gala_mpi.episode_means import Mean, RecentEpisodes
 
-# A speed is that over so many seconds, a mean return that of a rank's last games.
-SPEED_OVER_S, GAMES = 30.0, 20
+# A speed is that over so many seconds.
+SPEED_OVER_S = 30.0
 # A rank writes when its flush interval is over and it has a row; a file system may show it later.
 LATE, LATE_S = 4, 30.0
 # Half of what was written last may be there: so often in a row a file is damaged.
@@ -28,10 +29,15 @@ class KnownRank:
     failures: int = 0
     visited: bool = False
     state: str = STARTING
+    means: list[Mean] = field(default_factory=list)
+    provisional: bool = False
     _marks: deque[tuple[float, int]] = field(default_factory=deque)
 
-    def note(self, found: Found, touched: tuple[int, int]) -> None:
-        """Take what a visit has found."""
+    def note(self, found: Found, touched: tuple[int, int], recent: RecentEpisodes) -> None:
+        """Take what a visit has found. `recent` is empty, and makes the means of its episodes."""
+        for (*_, simulator, value), info in zip(found.episodes.tolist(), found.info, strict=False):
+            recent.add(simulator, value, info)
+        self.means, self.provisional = recent.means(), recent.provisional and found.all_episodes
         self.found, self.touched, self.failures = found, touched, 0
         for row in found.updates[-1:] if self._marks else found.updates:
             self._marks.append((float(row["time_s"]), int(row["agent_steps"])))
@@ -77,13 +83,12 @@ class KnownRank:
         """Its line; `distance` is that to the mean of all ranks."""
         if self.found is None:
             return Rank(rank, self.state)
-        games = self.found.episodes["episode_return"][-GAMES:]
         last = self.found.updates[-1] if len(self.found.updates) else None
         return Rank(
             rank,
             self.state,
             steps_per_s=self.steps_per_s if self.state == RUNNING else math.nan,
-            mean_return=float(games.mean()) if len(games) else math.nan,
+            mean_return=self.means[0].value,
             staleness=math.nan if last is None else float(last["staleness"]),
             distance=distance,
             node=self.found.node,

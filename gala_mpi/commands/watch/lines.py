@@ -25,9 +25,7 @@ def cells(rank: Rank) -> tuple[str, ...]:
 def summary(view: View) -> str:
     """How the run stands, in one line."""
     games = (
-        f"mean return {view.mean_return:.2f} over {view.games} episodes"
-        if view.games
-        else "no episode since this start"
+        f"mean return {view.mean_return:.2f} over {view.episodes_text}" if view.games else "no episode since this start"
     )
     parts = [
         clock(view.time_s),

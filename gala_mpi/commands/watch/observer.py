@@ -20,10 +20,11 @@ from gala_mpi.commands.watch import rank_file as reading
 from gala_mpi.commands.watch.consensus import distances
 from gala_mpi.commands.watch.course import Course
 from gala_mpi.commands.watch.happenings import Happenings
-from gala_mpi.commands.watch.known_rank import GAMES, KnownRank
+from gala_mpi.commands.watch.known_rank import KnownRank
 from gala_mpi.commands.watch.view import LOOKING, LOST, RUNNING, SILENT, UNREADABLE, View
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.environment import info_keys
+from gala_mpi.episode_means import RecentEpisodes, coverage, pooled
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.exit_codes import MEANING
 from gala_mpi.storage.lease import LEASE_FILE, WAIT_S, End, LeaseError, Pulse
@@ -32,8 +33,8 @@ from gala_mpi.storage.reader import Rows
 from gala_mpi.storage.run_folder import config_file, ranks_with_metrics, run_id_of, saved_config, stored_rank_file
 
 RUN, KILLED = "RUN", "killed"
-# The mean return of the run is that of so many games, the last of each rank.
-GAMES_OF_ALL = 100
+# Simulators finish episodes unevenly, so this many times a rank's share of the mean return is read.
+SPARE = 4
 # Without a touch of the lease, of a run that was seen to go on.
 KILLED_AFTER_S = 20.0
 # Until each file was read once.
@@ -156,21 +157,22 @@ class Observer:
             touched = about.st_size, about.st_mtime_ns
             if touched == known.touched and not known.failures:
                 return
-            games = max(GAMES, math.ceil(GAMES_OF_ALL / len(self._ranks)))
-            found = reading.look(path, games, 1 + len(self._config.environment.log_info))
+            simulators, keys = self._config.environment.simulators, info_keys(self._config.environment.log_info)
+            recent = RecentEpisodes(simulators, len(self._ranks), keys)
+            found = reading.look(path, SPARE * simulators * recent.length, len(keys))
         except FileNotFoundError:
             return
         except reading.UNREADABLE:
             known.failures += 1
             return
         before = known.found
-        known.note(found, touched)
+        known.note(found, touched, recent)
         self._now_ns = max(self._now_ns, about.st_mtime_ns)
         self._happenings.note_rows(before, found)
         if rank < FOLLOWED:
             # What was there at the first visit belongs to the past.
             since_s = math.inf if before is None else before.episodes["time_s"].max(initial=0)
-            self._returns.add((time_s, value) for time_s, _, value in found.episodes.tolist() if time_s > since_s)
+            self._returns.add((time_s, value) for time_s, *_, value in found.episodes.tolist() if time_s > since_s)
 
     def _read_past(self) -> None:
         """Read the next part of what was written before the first look. Each rank stands for all."""
@@ -213,8 +215,8 @@ class Observer:
 
     def _view(self, state: str, over: bool) -> View:
         config, size = self._config, len(self._ranks)
-        last = [known.found.episodes["episode_return"] for known in self._ranks.values() if known.found is not None]
-        returns = np.concatenate([np.zeros(0), *(games[-math.ceil(GAMES_OF_ALL / size) :] for games in last)])
+        heard = [known for known in self._ranks.values() if known.means and known.state != LOST]
+        returns = pooled(known.means[0] for known in heard)
         sketches = {
             rank: known.found.sketches for rank, known in self._ranks.items() if known.found and known.state != LOST
         }
@@ -231,25 +233,25 @@ class Observer:
             steps=self._steps or sum(known.steps for known in self._ranks.values()),
             total_steps=config.run.total_steps,
             steps_per_s=self._steps_per_s,
-            mean_return=float(returns.mean()) if len(returns) else math.nan,
-            games=len(returns),
+            mean_return=returns.value,
+            games=returns.episodes,
+            provisional=any(known.provisional for known in heard),
             ranks=ranks,
             stalest=self._stalest(),
             events=self._happenings.newest_last(),
             returns=self._returns.points(),
             speeds=self._speeds.points(),
-            metrics=tuple(self._metrics()),
+            metrics=tuple(self._metrics(heard, returns.episodes)),
         )
 
-    def _metrics(self) -> Iterator[tuple[str, float]]:
+    def _metrics(self, heard: list[KnownRank], episodes: int) -> Iterator[tuple[str, float, str]]:
         """The mean of each info key over the ranks' last episodes, and the return of their last evaluations."""
         all_found = [known.found for known in self._ranks.values() if known.found is not None]
-        for key in info_keys(self._config.environment.log_info):
-            each = [found.info.get(key, [])[-math.ceil(GAMES_OF_ALL / len(self._ranks)) :] for found in all_found]
-            if count := sum(map(len, each)):
-                yield key, sum(map(sum, each)) / count
+        for place, key in enumerate(info_keys(self._config.environment.log_info), 1):
+            if (mean := pooled(known.means[place] for known in heard)).episodes:
+                yield key, mean.value, coverage(mean.episodes, episodes)
         if returns := [float(value) for found in all_found for value in found.evaluations["mean_return"]]:
-            yield "evaluation return", sum(returns) / len(returns)
+            yield "evaluation return", sum(returns) / len(returns), ""
 
     def _stalest(self) -> tuple[int, int, int] | None:
         """The edge with the oldest message, among ranks that run."""

@@ -45,7 +45,9 @@ class Found:
     sketches: Rows
     events: Rows
     events_in_all: int
-    info: dict[str, list[float]]
+    info: list[dict[str, float]]
+    """For each of `episodes`."""
+    all_episodes: bool
     evaluations: Rows
 
 
@@ -55,9 +57,11 @@ def look(path: Path, games: int, info_keys: int) -> Found:
         head = head_of(path, file)
         neighbours = _tail(file, "neighbours", ("rank", "staleness", "lost"), EDGES)
         events, events_in_all = last_rows(file, "events", (*WHEN, "kind", "rank", "text"), EVENTS_AT_ONCE)
-        info: dict[str, list[float]] = {}
-        for *_, name, value in _tail(file, "episode_info", ("name", "value"), games * info_keys).tolist():
-            info.setdefault(name.decode(errors="replace"), []).append(value)
+        episodes, count = last_rows(file, "episodes", (*WHEN, "env_index", "episode_return"), games)
+        info: dict[int, dict[str, float]] = {number: {} for number in range(count - len(episodes), count)}
+        named = _tail(file, "episode_info", ("episode", "name", "value"), games * info_keys)
+        for *_, number, name, value in named.tolist():
+            info.get(number, {})[name.decode(errors="replace")] = value
         return Found(
             size=head["size"],
             node=head["node"],
@@ -65,12 +69,13 @@ def look(path: Path, games: int, info_keys: int) -> Found:
             begin_steps=int(_before(head, "agent_steps")),
             closed=closed,
             updates=_tail(file, "updates", ("agent_steps", "staleness"), TAIL),
-            episodes=_tail(file, "episodes", ("episode_return",), games),
+            episodes=_written(episodes),
             neighbours=neighbours[neighbours["update"] == neighbours["update"].max(initial=0)],
             sketches=_tail(file, "sketches", ("sketch",), SKETCHES),
             events=events,
             events_in_all=events_in_all,
-            info=info,
+            info=list(info.values()),
+            all_episodes=count <= games,
             evaluations=last_rows(file, "evaluations", ("mean_return",), 1)[0],
         )
 

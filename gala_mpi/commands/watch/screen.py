@@ -342,7 +342,7 @@ class WatchApp(App[None]):
         self._head.view, self._head.silent_s = view, 0.0
         self._head.refresh()
         games = (
-            f"{number(view.mean_return, 2)} over {view.games} episodes" if view.games else "no episode since this start"
+            f"{number(view.mean_return, 2)} over {view.episodes_text}" if view.games else "no episode since this start"
         )
         self._returns.show(view.returns, games)
         self._speeds.show(view.speeds, f"{number(view.steps_per_s)} now" if view.steps_per_s > 0 else "")

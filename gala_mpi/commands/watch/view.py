@@ -71,13 +71,19 @@ class View:
     """The newest last."""
     returns: Numbers
     speeds: Numbers
-    metrics: tuple[tuple[str, float], ...] = ()
-    """Names and recent means of the user's own metrics."""
+    metrics: tuple[tuple[str, float, str], ...] = ()
+    """Names, recent means and coverage of the user's own metrics."""
+    provisional: bool = False
+
+    @property
+    def episodes_text(self) -> str:
+        """What the mean return covers."""
+        return f"{self.games} episodes{' (provisional)' * self.provisional}"
 
     @property
     def metrics_text(self) -> str:
         """Those in words; empty without any."""
-        return ", ".join(f"{name} {value:.4g}" for name, value in self.metrics)
+        return ", ".join(f"{name} {value:.4g}{covered}" for name, value, covered in self.metrics)
 
     @property
     def known(self) -> bool:

@@ -37,6 +37,8 @@ LEAST_VARIANCE = 1e-8
 RELATIVE_VARIANCE = 1e-12
 # Of a value that has always been zero. Its inverse root fits float32 with room to spare.
 VARIANCE_OF_ZERO = 1e-50
+# Merging the statistics of a constant leaves a deviation below this share of it, far below float32's resolution.
+ROUNDING = 1e-12
 
 
 class RunningStatistics:
@@ -52,6 +54,12 @@ class RunningStatistics:
         """The square root of the variances, (n,), above 0."""
         found = np.empty(len(self.mean))
         _native.deviations(self._count, self.mean, self._squares, found, self._floor)
+        return found
+
+    @property
+    def constant(self) -> npt.NDArray[np.bool_]:
+        """Which values (n,) have never varied. A policy has seen them as 0, and its weights on them are untrained."""
+        found: npt.NDArray[np.bool_] = self._squares <= self._count * (ROUNDING * self.mean) ** 2
         return found
 
     def update(self, rows: Array) -> None:
@@ -102,15 +110,20 @@ class Normaliser:
         if self._seen is not None:
             rows = observations.reshape(-1, self._size)[:, self._columns]
             self._seen.update(rows if present is None else rows[present])
-        return self.normalise(observations)
+        return self._normalised(observations, False)
 
     def normalise(self, observations: Array) -> Array:
         """The same without taking it in, for any number of observations: final ones, say. float32."""
+        return self._normalised(observations, True)
+
+    def _normalised(self, observations: Array, unseen: bool) -> Array:
         if self._seen is None:
             return observations
         rows = observations.reshape(-1, self._size)
         numbers = (rows[:, self._columns] - self._seen.mean).astype(np.float32)
         numbers *= (1 / self._seen.deviation).astype(np.float32)
+        if unseen:
+            numbers[:, self._seen.constant] = 0
         found = rows.astype(np.float32)
         found[:, self._columns] = _clipped(numbers)
         return found.reshape(observations.shape)
@@ -219,7 +232,7 @@ class NormalisedInputs(Inputs):
         # Of the return there may be statistics as well.
         seen = RunningStatistics(moments[:, : len(columns)], floor)
         mean, factor, farthest = np.zeros(size), np.ones(size, np.float32), np.full(size, np.inf, np.float32)
-        mean[columns], factor[columns], farthest[columns] = seen.mean, 1 / seen.deviation, FARTHEST
+        mean[columns], factor[columns], farthest[columns] = seen.mean, ~seen.constant / seen.deviation, FARTHEST
         self._mean, self._factor, self._farthest = map(torch.from_numpy, (mean, factor, farthest))
 
     def of(self, observations: torch.Tensor) -> torch.Tensor:

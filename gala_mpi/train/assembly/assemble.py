@@ -20,6 +20,7 @@ from gala_mpi.learning.policies.normalisation import moments_of
 from gala_mpi.learning.rollout.fused import Kernels, can_fuse
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
 from gala_mpi.stopwatch import Stopwatch
+from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.run_folder import complete_config
 from gala_mpi.train.assembly.instruments import make_gauges, open_records, setting_lines, stall_watch
 from gala_mpi.train.assembly.model import (
@@ -30,7 +31,7 @@ from gala_mpi.train.assembly.model import (
     with_statistics,
 )
 from gala_mpi.train.assembly.suitability import action_warnings, keep_layout, match_simulators, scale_warnings
-from gala_mpi.train.assembly.warm_start import adopt_layout, warm_start
+from gala_mpi.train.assembly.warm_start import adopt_layout, forget_environment, warm_start
 from gala_mpi.train.assembly.windows import open_windows
 from gala_mpi.train.evaluation.evaluator import Evaluator, make_evaluator
 from gala_mpi.train.parts.checkpointer import Checkpointer, Identity, Parts, restore_moments
@@ -154,8 +155,12 @@ def _around(
     take_process_back()
     parts = Parts(flat, moments, learner, collector, exchange, board, stopwatch)
     identity = Identity(info.run_id, info.segment, comm.rank, comm.size, config.as_dict())
-    checkpointer = Checkpointer(folder, parts, identity, config.record.checkpoint_every_s)
+    checkpointer = Checkpointer(
+        folder, parts, identity, config.record.checkpoint_every_s, config.environment.simulators
+    )
     origin = Origin(lines=lines) if resumption is None else go_on(comm, resumption, checkpointer, board)
+    if resumption and environment_of(resumption.learner.facts.config) != environment_of(identity.config):
+        forget_environment(config, moments, simulators.observations)
 
     recorder, journal, position = open_records(config, setup, parts, resumption, origin, dtype)
     metrics = Metrics(recorder, config, flat, exchange, stopwatch, origin.time_s, stall_watch(config, comm, shown))

@@ -36,7 +36,9 @@ def open_windows(
     here = courier.leaders.count(courier.leaders[comm.rank])
     if courier.node_rank(comm.rank) in heirs_among(here)[:HOLDERS_OF_A_NODE]:
         setup.lease.hold()
-    board = Board(comm, courier, config.exchange.neighbour_timeout_s, keys, config.run.total_steps)
+    board = Board(
+        comm, courier, config.exchange.neighbour_timeout_s, keys, config.run.total_steps, config.environment.simulators
+    )
 
     def attend() -> None:
         board.come_by()

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
-from gala_mpi.train.parts.checkpointer import ENOUGH_EPISODES
 from gala_mpi.train.parts.rank import STUCK_FILES, Rank
 from gala_mpi.train.records.monitor import Monitor
 from gala_mpi.train.result import Score
@@ -98,14 +97,22 @@ class GradientSketches(_OfRank):
 class StopAtReturn(_OfRank):
     """--stop-at-return."""
 
+    _due = False
+
     def on_episode(self, state: TrainingState, episode: object) -> None:
-        """Without evaluations, the mean of the progress line decides, once a few lucky episodes cannot."""
-        if state.config.run.eval_every is None and (seen := self._board.overview()).averaged >= ENOUGH_EPISODES:
+        """The mean has changed."""
+        self._due = state.config.run.eval_every is None
+
+    def on_update(self, state: TrainingState) -> None:
+        """Without evaluations, the mean of the progress line decides, once lucky or short episodes cannot."""
+        due, self._due = self._due, False
+        if due and (seen := self._board.overview()).decisive:
             self._judge(state, "mean", seen.mean_return)
 
     def on_evaluation(self, state: TrainingState, score: Score) -> None:
-        """With evaluations, they alone decide."""
-        self._judge(state, "evaluation", score.mean_return)
+        """With evaluations, they alone decide. Not by costs that were cut short: the whole ones are higher."""
+        if not (score.cut and score.mean_return < 0):
+            self._judge(state, "evaluation", score.mean_return)
 
     def _judge(self, state: TrainingState, kind: str, value: float) -> None:
         if (threshold := state.config.run.stop_at_return) is not None and value >= threshold:

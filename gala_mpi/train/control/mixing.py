@@ -29,7 +29,7 @@ class Mixer:
             if self._adopted:
                 parts.collector.forget()
                 self._adopted = False
-            parts.board.report(position.agent_steps, position.update, parts.exchange.counters.staleness)
+            parts.board.report(position.agent_steps, parts.exchange.counters.staleness)
             parts.stopwatch.lap("status")
 
     def within_rollout(self) -> None:

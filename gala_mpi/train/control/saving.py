@@ -37,7 +37,7 @@ class Saver:
         if episodes:
             rank, position, now_s = self._rank, self._position, self._position.now_s()
             rank.metrics.note_episodes(now_s, position.update, position.agent_steps, episodes)
-            rank.checkpointer.note_episodes(episodes, now_s)
+            rank.checkpointer.note_episodes(episodes)
             rank.parts.board.note_episodes(episodes)
             rank.parts.stopwatch.lap("record")
 

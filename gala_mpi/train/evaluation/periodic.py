@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 from statistics import fmean
 
-from gala_mpi.inference.games import Game
+from gala_mpi.episode_means import SUCCESS, info_means
+from gala_mpi.inference.games import Game, shortfalls
 from gala_mpi.storage.checkpoint import Checkpoint
 from gala_mpi.train.callbacks.base import Callback, Dispatcher
 from gala_mpi.train.callbacks.state import TrainingState
@@ -27,7 +28,7 @@ class PeriodicEvaluation(Callback):
         self._scores, self._every = scores, rank.config.run.eval_every or 1
         self._period, self._update = rank.origin.total_steps // self._every, rank.origin.update
         self._snapshot: Checkpoint | None = None
-        self._steps, self._warned = 0, False
+        self._steps, self._warned = 0, set[str]()
 
     def on_update(self, state: TrainingState) -> None:
         """Take a finished evaluation, and begin the next if it is due."""
@@ -36,11 +37,14 @@ class PeriodicEvaluation(Callback):
         if periods > 0 and self._snapshot is None:
             self._begin(state)
             self._collect(wait=False)
-        elif periods > 1 and not self._warned:
-            self._warned = True
-            log.warning(
-                "training outruns evaluation, so some are skipped; raise --eval-every, or lower --eval-episodes"
-            )
+        elif periods > 1:
+            remedy = "raise --eval-every, or lower --eval-episodes"
+            self._warn_once("--eval-every", f"training outruns evaluation, so some are skipped; {remedy}")
+
+    def _warn_once(self, subject: str, text: str) -> None:
+        if subject not in self._warned:
+            self._warned.add(subject)
+            log.warning("%s", text)
 
     def on_end(self, state: TrainingState) -> None:
         """A run that was asked to stop waits for no evaluation."""
@@ -73,9 +77,13 @@ class PeriodicEvaluation(Callback):
     def _record(self, snapshot: Checkpoint, episodes: list[Game]) -> None:
         rank, facts = self._rank, snapshot.facts
         returns, lengths = tuple(one.episode_return for one in episodes), [one.length for one in episodes]
-        keys = dict.fromkeys(key for one in episodes for key in one.values)
-        values = {key: fmean(one.values[key] for one in episodes if key in one.values) for key in keys}
-        score = Score(self._steps, fmean(returns), returns, values)
+        means = info_means([one.values for one in episodes])
+        values = {key: mean.value for key, mean in means.items()}
+        if self._scores and SUCCESS in self._scores[-1].values:
+            values.setdefault(SUCCESS, 0.0)
+        score = Score(self._steps, fmean(returns), returns, values, sum(one.cut for one in episodes))
+        for subject, text in shortfalls(episodes):
+            self._warn_once(subject, f"evaluation: {text}")
         with rank.handover.locked(), rank.limit(STUCK_FILES):
             rank.metrics.note_evaluation(facts.time_s, facts.update, self._steps, returns, lengths, values)
             rank.checkpointer.keep_if_best(snapshot, score.mean_return)

@@ -27,10 +27,9 @@ from gala_mpi import _native
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.moments import NONE
-from gala_mpi.inference.games import Game, Rules, blocks, laid_out, play
+from gala_mpi.inference.games import Game, Rules, blocks, laid_out, longest_episode, play
 from gala_mpi.inference.parameters import Learned
 from gala_mpi.inference.policy import make_again
-from gala_mpi.inference.protocol import PlayOptions
 from gala_mpi.learning.envs.child_process import follow_parent, start_python
 from gala_mpi.learning.envs.descendants import descendants, kill
 from gala_mpi.learning.envs.instance import Site
@@ -53,13 +52,14 @@ class Arena:
     """Plays the episodes of `gala-mpi eval --seed SEED --episodes N`. Raises ConfigError if it cannot be made."""
 
     def __init__(self, config: TrainConfig, site: Site, layout: Layout, make: MakeEnv = make_one) -> None:
-        self._config, self._rules = config, Rules(config.run.seed, False, PlayOptions.max_episode_steps)
+        self._config = config
         played = laid_out(config.environment, config.run.eval_episodes)
         try:
             threads = max(played.workers, 1)
             self._simulators = make_simulators(played, threads, make, stream=(config.run.seed, 0), site=site)
         except UsageError as error:
             raise ConfigError.because("eval_every", f"its simulators cannot be made ({error})") from error
+        self._rules = Rules(config.run.seed, False, longest_episode(played, self._simulators))
         adopt(self._simulators, played, layout, "training")
         # The simulators of training give the warnings on spaces.
         self._simulators.looks = 0

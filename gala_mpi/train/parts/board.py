@@ -7,9 +7,7 @@ how all of it grows. No call in the training loop is collective, and none waits.
 
 from __future__ import annotations
 
-import math
 import time
-from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -17,6 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from gala_mpi.config.environment import info_keys
+from gala_mpi.episode_means import Mean, RecentEpisodes, pooled
 from gala_mpi.gossip.membership.news import ROW_BYTES
 from gala_mpi.gossip.membership.roster import FINISHED, MAY_BLOCK, SETTLED, Roster
 from gala_mpi.gossip.transport.courier import Courier
@@ -26,12 +25,13 @@ if TYPE_CHECKING:
 
     from gala_mpi.learning.envs.environments import Episode
 
-# Of all ranks together, or a few more.
-RECENT_EPISODES = 100
 STOP, DIVERGED, FAILED, UNWRITTEN, EARLY = 2, 4, 8, 16, 128
+# The rank's mean return is no longer provisional; it may decide. Like all flags, they are only ever set.
+UNBIASED, DECISIVE = 1024, 2048
+LARGEST_WEIGHT = 2**16 - 1
 # Above the flags: which error has ended a rank.
 ERROR_AT = 16
-assert not (FINISHED | MAY_BLOCK | SETTLED) & (STOP | DIVERGED | FAILED | UNWRITTEN | EARLY)
+assert not (FINISHED | MAY_BLOCK | SETTLED) & (STOP | DIVERGED | FAILED | UNWRITTEN | EARLY | UNBIASED | DECISIVE)
 
 # Short updates read the others' rows this often, and whenever they have spent this share of the remaining budget.
 POLL_EVERY_S, POLL_SHARE = 0.02, 1 / 32
@@ -39,19 +39,19 @@ COUNTERS = ("beat", "flags", "agent_steps", "episodes")
 
 
 def row_type(log_info: Sequence[str]) -> np.dtype[np.void]:
-    """A rank's row, in whole cache lines: one without --log-info, two for up to six keys.
+    """A rank's row, in whole cache lines: one without --log-info, two for up to five keys.
 
-    `sums` and `counts` are of the rank's last episodes: their returns, then their values of each info key.
+    `value`, `simulators` and `given` are the fields of a `Mean`: of the rank's last returns, then of each info key.
     """
     means = (1 + len(info_keys(log_info)),)
-    fields = [*((name, "<i8", ()) for name in COUNTERS), ("sums", "<f8", means)]
-    fields += [*((name, "<u4", ()) for name in ("update", "staleness", "busy")), ("counts", "<i2", means)]
+    fields = [*((name, "<i8", ()) for name in COUNTERS), ("value", "<f8", means)]
+    fields += [("staleness", "<u4", ()), ("busy", "<u4", ()), ("simulators", "<u2", means), ("given", "<u2", means)]
     return np.dtype([*fields, ("padding", "u1", (-np.dtype(fields).itemsize % ROW_BYTES,))])
 
 
 @dataclass(frozen=True)
 class Overview:
-    """What a rank knows of the whole run; `mean_return` is over the last episodes of each rank, `averaged` in all."""
+    """What a rank knows of the whole run; the means are those of `episode_means`, over `averaged` episodes."""
 
     agent_steps: int
     episodes: int
@@ -59,7 +59,10 @@ class Overview:
     averaged: int
     staleness: int
     values: Mapping[str, float] = field(default_factory=dict)
-    """The mean of each info key, over each rank's last episodes that gave it."""
+    given: Mapping[str, int] = field(default_factory=dict)
+    """Of each info key the mean, and the number of episodes that gave it."""
+    provisional: bool = False
+    decisive: bool = True
 
 
 class Board:
@@ -67,10 +70,17 @@ class Board:
 
     A rank is lost when its row has not changed for `timeout_s` seconds, and back when it does. One that is done may
     fall silent, but not before it meets the others. `log_info` and `budget` are the run's --log-info and --total-steps.
+    Each rank has so many `simulators`.
     """
 
     def __init__(
-        self, comm: Intracomm, courier: Courier, timeout_s: float, log_info: Sequence[str] = (), budget: int = 0
+        self,
+        comm: Intracomm,
+        courier: Courier,
+        timeout_s: float,
+        log_info: Sequence[str] = (),
+        budget: int = 0,
+        simulators: int = 1,
     ) -> None:
         row = row_type(log_info)
         self.roster = Roster(comm, courier, timeout_s, row.itemsize)
@@ -83,8 +93,8 @@ class Board:
         self.busy = self._rows["busy"]
         """For each rank a count that rises while it works on a long update; a rank may write its own."""
         self._own = {name: self._mine[name].reshape(-1) for name in row.names or ()}
-        self._places = {key: place for place, key in enumerate(info_keys(log_info), 1)}
-        self._recent = [deque[float](maxlen=math.ceil(RECENT_EPISODES / comm.size)) for _ in self._own["sums"]]
+        self._keys, self._seen_keys = info_keys(log_info), set[str]()
+        self._recent = RecentEpisodes(simulators, comm.size, self._keys)
         self._others_steps, self._stop, self._speaker = 0, False, 0
         self._poll_at_s, self._poll_at_steps = 0.0, 0.0
 
@@ -139,10 +149,13 @@ class Board:
         """The rank that speaks for the run: the lowest that is not lost."""
         return self._speaker
 
-    def go_on_from(self, agent_steps: Sequence[int], update: int, episodes: int) -> None:
-        """Begin with the steps that each rank had taken, and this rank's updates and episodes."""
-        self._rows["agent_steps"] = agent_steps
-        self._mine["update"], self._mine["episodes"] = update % 2**32, episodes
+    def go_on_from(
+        self, agent_steps: Sequence[int], episodes: int, recent: Sequence[Sequence[float]] = (), reset: bool = True
+    ) -> None:
+        """Begin with the steps that each rank had taken, and this rank's episodes; see `RecentEpisodes.restore`."""
+        self._rows["agent_steps"], self._mine["episodes"] = agent_steps, episodes
+        self._recent.restore(recent, reset=reset)
+        self.note_episodes([])
         self._sum_up()
 
     def ask_all_to_stop(self, *, failed: bool = False, early: bool = False) -> None:
@@ -160,25 +173,22 @@ class Board:
         return int(np.argmax(self._rows["flags"] >> ERROR_AT == error))
 
     def note_episodes(self, episodes: list[Episode]) -> None:
-        """Add finished episodes to this rank's last ones."""
-        if not episodes:
-            return
-        own = self._own
+        """Add whole episodes to this rank's last ones."""
+        own, recent = self._own, self._recent
         own["episodes"][0] += len(episodes)
         for episode in episodes:
-            self._recent[0].append(episode.episode_return)
-            for key, value in episode.values.items():
-                self._recent[self._places[key]].append(value)
-        for place, recent in enumerate(self._recent):
-            if recent:
-                own["sums"][place], own["counts"][place] = sum(recent), len(recent)
+            recent.add(episode.env_index, episode.episode_return, episode.values)
+        for place, (value, simulators, given) in enumerate(recent.means()):
+            own["value"][place] = value if simulators else 0.0
+            own["simulators"][place], own["given"][place] = min(simulators, LARGEST_WEIGHT), min(given, LARGEST_WEIGHT)
+        own["flags"][0] |= (not recent.provisional) * UNBIASED | recent.decisive * DECISIVE
 
-    def report(self, agent_steps: int, update: int, staleness: int) -> None:
+    def report(self, agent_steps: int, staleness: int) -> None:
         """Publish this rank's row, and read the others' if that is due: near the end of the budget it always is."""
         own = self._own
         own["flags"][0] |= SETTLED
         own["agent_steps"][0] = agent_steps
-        own["update"][0], own["staleness"][0] = update % 2**32, min(staleness, 2**32 - 1)
+        own["staleness"][0] = min(staleness, 2**32 - 1)
         if agent_steps >= self._poll_at_steps or time.monotonic() >= self._poll_at_s:
             self.come_by()
         else:
@@ -197,14 +207,23 @@ class Board:
     def overview(self) -> Overview:
         """The run as this rank knows it."""
         heard = self._rows[~self.roster.lost]
-        sums, counts = heard["sums"].sum(axis=0).tolist(), heard["counts"].sum(axis=0).tolist()
+        columns = zip(*(heard[name].T.tolist() for name in ("value", "simulators", "given")), strict=True)
+        returns, *of_keys = (pooled(map(Mean, *column)) for column in columns)
+        means = dict(zip(self._keys, of_keys, strict=True))
+        self._seen_keys.update(key for key, mean in means.items() if mean.episodes)
+        means = {key: mean for key, mean in means.items() if key in self._seen_keys and mean.simulators}
+        # A rank that has diverged finishes no further episode.
+        common = int(np.bitwise_and.reduce(heard["flags"][heard["flags"] & DIVERGED == 0]))
         return Overview(
             agent_steps=self.total_steps,
             episodes=int(self._rows["episodes"].sum()),
-            mean_return=sums[0] / counts[0] if counts[0] else math.nan,
-            averaged=counts[0],
+            mean_return=returns.value,
+            averaged=returns.episodes,
             staleness=int(heard["staleness"].max(initial=0)),
-            values={key: sums[place] / counts[place] for key, place in self._places.items() if counts[place]},
+            values={key: mean.value for key, mean in means.items()},
+            given={key: mean.episodes for key, mean in means.items()},
+            provisional=not common & UNBIASED,
+            decisive=bool(common & DECISIVE),
         )
 
     def finish(self, *, diverged: bool = False, failed: bool = False, unwritten: bool = False) -> None:

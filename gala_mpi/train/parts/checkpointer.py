@@ -7,7 +7,6 @@ import dataclasses
 import errno
 import logging
 import math
-from collections import deque
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from gala_mpi.episode_means import RecentEpisodes
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
 from gala_mpi.gossip.moments import NONE, Moments
@@ -28,15 +28,12 @@ from gala_mpi.storage.checkpoint import (
     LARGEST_COUNT,
     MOMENTS,
     PARAMETERS,
-    RECENT_EPISODES,
     Checkpoint,
     CheckpointError,
     CheckpointFolder,
     Facts,
-    environment_of,
-    evaluates,
-    task_of,
 )
+from gala_mpi.storage.comparable import environment_of, evaluates, task_of
 from gala_mpi.storage.resume import Resumption
 from gala_mpi.storage.run_folder import run_id_of
 from gala_mpi.storage.turns import next_turn_s, turn_s
@@ -47,8 +44,6 @@ if TYPE_CHECKING:
 
 OPTIMISER = "optimiser."
 STEPS = f"{OPTIMISER}steps"
-# Fewer episodes do not tell which policy is the best.
-ENOUGH_EPISODES = 20
 log = logging.getLogger(__name__)
 
 
@@ -79,18 +74,21 @@ class Identity:
 class Checkpointer:
     """Writes this rank's checkpoints every `every_s` seconds; ranks do so one after the other, not all at once."""
 
-    def __init__(self, folder: CheckpointFolder, parts: Parts, identity: Identity, every_s: float) -> None:
+    def __init__(
+        self, folder: CheckpointFolder, parts: Parts, identity: Identity, every_s: float, simulators: int = 1
+    ) -> None:
         self._folder, self._parts, self._identity, self._every_s = folder, parts, identity, every_s
         self._next_s = -math.inf
         self._best_return = -math.inf
-        self._recent: deque[list[float]] = deque(maxlen=RECENT_EPISODES)
-        self._episodes = 0
+        self._recent = RecentEpisodes(simulators)
+        self._episodes = self._judged = 0
         self.failing = False
 
-    def note_episodes(self, episodes: list[Episode], time_s: float) -> None:
-        """Add finished episodes of this rank."""
+    def note_episodes(self, episodes: list[Episode]) -> None:
+        """Add whole episodes of this rank."""
         self._episodes += len(episodes)
-        self._recent.extend([time_s, episode.episode_return] for episode in episodes)
+        for episode in episodes:
+            self._recent.add(episode.env_index, episode.episode_return)
 
     def due(self, time_s: float) -> bool:
         """Whether the interval has passed."""
@@ -120,8 +118,9 @@ class Checkpointer:
         # Ranks in step would each wait for all the others' checkpoints: there all write at once.
         phase = 0.0 if self._parts.exchange.synchronous else identity.rank / identity.size
         self._next_s = next_turn_s(time_s, self._every_s, phase)
-        mean = sum(pair[1] for pair in self._recent) / max(len(self._recent), 1)
-        best = len(self._recent) >= ENOUGH_EPISODES and mean > self._best_return and not evaluates(identity.config)
+        mean = self._recent.means()[0].value
+        news = self._episodes > self._judged and self._recent.decisive
+        best = news and mean > self._best_return and not evaluates(identity.config)
         facts = self._facts(update, agent_steps, time_s, mean if best else self._best_return)
         try:
             self._check_whose_folder()
@@ -167,7 +166,7 @@ class Checkpointer:
             episodes=self._episodes,
             time_s=time_s,
             best_return=best_return,
-            recent=list(self._recent),
+            recent=self._recent.state(),
             counters=vars(parts.exchange.counters).copy(),
             seconds=dict(parts.stopwatch.seconds),
             neighbours={str(neighbour.rank): neighbour.update for neighbour in parts.exchange.in_neighbours},
@@ -209,10 +208,6 @@ class Checkpointer:
         # Returns of another task say nothing of this one.
         task = task_of(self._identity.config)
         same = environment_of(facts.config) == environment_of(self._identity.config)
-        recent = facts.recent if same else []
-        # Those that are kept are noted below.
-        episodes = max(facts.episodes - len(recent), 0) if resumption.own else 0
-        parts.board.go_on_from(resumption.agent_steps, learner.facts.update, episodes)
         neighbours = {int(other): update for other, update in facts.neighbours.items()}
         parts.exchange.go_on_from(learner.facts.update, neighbours if resumption.own else {})
 
@@ -223,6 +218,7 @@ class Checkpointer:
 
         self._best_return = self._folder.best_return(largest_bytes(parts.flat), check)
         if not resumption.own:
+            parts.board.go_on_from(resumption.agent_steps, 0)
             return False
         counters = parts.exchange.counters
         for field in dataclasses.fields(counters):
@@ -231,12 +227,14 @@ class Checkpointer:
             if kind is float or 0 <= value <= LARGEST_COUNT:
                 setattr(counters, field.name, kind(value))
         parts.stopwatch.seconds.update({p: s for p, s in facts.seconds.items() if p in parts.stopwatch.seconds})
-        self._episodes = facts.episodes
-        self._recent.extend(recent)
-        parts.board.note_episodes([Episode(0, episode_return, 0) for _, episode_return in recent])
+        self._episodes = self._judged = facts.episodes
         # Nor can its games be gone on with, but for the streams of actions.
         tensors = resumption.checkpoint.tensors
-        return parts.collector.restore({name: tensors[name] for name in tensors if same or name != "observations"})
+        go_on = parts.collector.restore({name: tensors[name] for name in tensors if same or name != "observations"})
+        recent = facts.recent if same else []
+        self._recent.restore(recent, reset=not go_on)
+        parts.board.go_on_from(resumption.agent_steps, facts.episodes, recent, not go_on)
+        return go_on
 
 
 def restore_moments(moments: Moments, resumption: Resumption) -> None:

@@ -12,6 +12,7 @@ from rich.text import Text
 
 from gala_mpi import output
 from gala_mpi.config import RunConfig
+from gala_mpi.episode_means import coverage
 from gala_mpi.train.parts.board import Overview
 
 LIVE_EVERY_S = 0.5
@@ -91,5 +92,9 @@ def returns_line(overview: Overview) -> str:
     """The mean return and the means of the info keys, in words."""
     if not overview.averaged:
         return "no episode yet"
-    values = "".join(f", {key} {value:.4g}" for key, value in overview.values.items())
-    return f"mean return {overview.mean_return:.2f} over {overview.averaged} episodes{values}"
+    values = "".join(
+        f", {key} {value:.4g}{coverage(overview.given[key], overview.averaged)}"
+        for key, value in overview.values.items()
+    )
+    caveat = " (provisional)" * overview.provisional
+    return f"mean return {overview.mean_return:.2f} over {overview.averaged} episodes{caveat}{values}"

@@ -35,7 +35,9 @@ class SimulatedRun:
     def __init__(self, folder: Path, size: int, total_steps: int = 10_000_000, log_info: tuple[str, ...] = ()) -> None:
         record = RecordConfig(out=folder, sketch_dimension=2)
         self.config = TrainConfig(
-            RunConfig(total_steps=total_steps), EnvironmentConfig("ALE/Pong-v5", log_info=log_info), record=record
+            RunConfig(total_steps=total_steps),
+            EnvironmentConfig("ALE/Pong-v5", simulators=1, log_info=log_info),
+            record=record,
         )
         self.folder, self.size = folder, size
         self.info = create_run(self.config, ALONE)

@@ -179,8 +179,9 @@ def test_a_curve_covers_the_whole_run_however_many_points_there_were() -> None:
 def test_info_keys_are_means_of_the_last_episodes_of_all_ranks(tmp_path, capsys):
     run = SimulatedRun(tmp_path / "run", 2, log_info=("[b]drag", "never given"))
     for rank, episode in np.ndindex(2, 200):
+        run.append(rank, "episodes", {"update": 1})
         for name, value in (("is_success", rank), ("[b]drag", episode)):
-            run.append(rank, "episode_info", {"update": 1, "name": name, "value": value})
+            run.append(rank, "episode_info", {"update": 1, "episode": episode, "name": name, "value": value})
         run.append(0, "evaluations", {"update": 1, "mean_return": episode})
     run.end(0)
     assert command.run([str(run.folder), "--once"]) == 0

@@ -12,11 +12,12 @@ from collections.abc import Callable
 
 from mpi4py import MPI
 
+from gala_mpi.episode_means import WINDOW
 from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.train.parts import board as module
-from gala_mpi.train.parts.board import RECENT_EPISODES, Board
+from gala_mpi.train.parts.board import Board
 
 DEADLINE_S = 240
 BEFORE = 1_000
@@ -47,13 +48,13 @@ def come_by_until(board: Board, done: Callable[[], bool]) -> None:
 
 def check_the_end(board: Board) -> None:
     """All is known exactly."""
-    kept = [returns_of(rank)[-math.ceil(RECENT_EPISODES / size) :] for rank in range(size)]
+    kept = [returns_of(rank)[-math.ceil(WINDOW / size) :] for rank in range(size)]
     overview = board.overview()
     assert board.total_steps == overview.agent_steps == sum(map(steps_of, range(size)))
     assert overview.episodes == sum(len(returns_of(rank)) for rank in range(size))
     assert overview.averaged == sum(map(len, kept))
-    assert math.isclose(overview.mean_return, sum(map(sum, kept)) / overview.averaged)
-    means = {"is_success": len(kept[0]) / overview.averaged} | {key: 1e100 * n for n, key in enumerate(KEYS) if n}
+    assert math.isclose(overview.mean_return, sum(sum(own) / len(own) for own in kept) / size)
+    means = {"is_success": 1 / size} | {key: 1e100 * n for n, key in enumerate(KEYS) if n}
     assert overview.values.keys() == means.keys()
     assert all(math.isclose(overview.values[key], mean) for key, mean in means.items())
     assert overview.staleness == size - 1
@@ -66,12 +67,12 @@ courier.leaders = [rank - rank % per_node for rank in range(size)]
 board = Board(world, courier, 60.0, KEYS, budget=10**9)
 rank = world.rank
 assert math.isnan(board.overview().mean_return) and board.overview().averaged == 0
-board.go_on_from([BEFORE] * size, 7, 0)
+board.go_on_from([BEFORE] * size, 0)
 assert board.total_steps == BEFORE * size
 for update in range(1, UPDATES + 1):
     values = {"is_success": float(rank == 0)} | {key: 1e100 * n for n, key in enumerate(KEYS) if n and rank == size - 1}
     board.note_episodes([Episode(0, value, 1, values) for value in returns_of(rank)[update - 1 : update]])
-    board.report(BEFORE + update * (rank + 1), update, rank)
+    board.report(BEFORE + update * (rank + 1), rank)
 assert not (rank == 4 and board.stop_requested)
 if rank == 4:
     board.ask_all_to_stop()
@@ -88,10 +89,10 @@ if per_node == size:
     module.POLL_EVERY_S = math.inf
     for budget, known in ((10**9, 10), (20 * size, 10 * size)):
         other = Board(world, courier, 60.0, budget=budget)
-        other.go_on_from([0] * size, 0, 0)
+        other.go_on_from([0] * size, 0)
         for turn in [*range(size), 0]:
             if turn == rank:
-                other.report(9 + (rank > 0 or other.total_steps > 0), 1, 0)
+                other.report(9 + (rank > 0 or other.total_steps > 0), 0)
             world.Barrier()
         assert rank or other.total_steps == known
         come_by_until(other, lambda other=other: other.total_steps == 10 * size)

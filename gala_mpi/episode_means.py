@@ -1,0 +1,116 @@
+"""A run's mean return, and the means of its info keys: the one definition for training, `watch` and the analysis.
+
+Each simulator has the mean of its last whole episodes, and all simulators count equally. Pooling the episodes instead
+would favour short ones, of which more have ended at any time. Until every simulator has finished an episode that bias
+remains, and the mean is *provisional*. All is local.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+# Episodes of all simulators together; each simulator's share is rounded up.
+WINDOW = 100
+# Fewer than these decide nothing.
+ENOUGH_EPISODES = 20
+SUCCESS = "is_success"
+
+
+class Mean(NamedTuple):
+    """A mean over so many `simulators`, of whose last episodes so many gave a value. NaN over none."""
+
+    value: float = math.nan
+    simulators: int = 0
+    episodes: int = 0
+
+
+def pooled(means: Iterable[Mean]) -> Mean:
+    """The mean over the simulators of all `means`."""
+    total, count, given = 0.0, 0, 0
+    for value, simulators, episodes in means:
+        if simulators:
+            total, count, given = total + value * simulators, count + simulators, given + episodes
+    return Mean(total / count, count, given) if count else Mean()
+
+
+def info_mean(key: str, episodes: Collection[Mapping[str, float]]) -> Mean:
+    """The mean of an info key over the episodes that gave it. An episode without `is_success` counts as a failure."""
+    given = [values[key] for values in episodes if key in values]
+    count = len(episodes) if key == SUCCESS else len(given)
+    return Mean(sum(given) / count, 1, len(given)) if count else Mean()
+
+
+def info_means(episodes: Collection[Mapping[str, float]]) -> dict[str, Mean]:
+    """The `info_mean` of each key that some episode gave, sorted by key."""
+    return {key: info_mean(key, episodes) for key in sorted({key for values in episodes for key in values})}
+
+
+def coverage(given: int, episodes: int) -> str:
+    """What follows a mean in a text, if only some episodes gave a value."""
+    return f" (given by {given:,} of {episodes:,} episodes)" if given < episodes else ""
+
+
+class RecentEpisodes:
+    """The last episodes of a rank's `simulators`, where so many `ranks` share the `window`. `keys`: the info keys."""
+
+    def __init__(self, simulators: int, ranks: int = 1, keys: Sequence[str] = (), window: int = WINDOW) -> None:
+        self.length = math.ceil(window / (simulators * ranks))
+        """Episodes that are kept of each simulator."""
+        self._enough = min(math.ceil(ENOUGH_EPISODES / (simulators * ranks)), self.length)
+        self._returns = [deque[float](maxlen=self.length) for _ in range(simulators)]
+        self._infos = [deque[Mapping[str, float]](maxlen=self.length) for _ in range(simulators * bool(keys))]
+        self._keys, self._changed = keys, set[int]()
+        self._each = [[Mean()] * simulators for _ in range(1 + len(keys))]
+        self._means = [Mean()] * len(self._each)
+        self._awaited, self._short = set(range(simulators)), set(range(simulators))
+
+    def add(self, simulator: int, episode_return: float, info: Mapping[str, float] | None = None) -> None:
+        """Take in a whole episode. `info` is None if its values are not known."""
+        simulator %= len(self._returns)
+        self._returns[simulator].append(episode_return)
+        if self._keys and info is not None:
+            self._infos[simulator].append(info)
+        self._changed.add(simulator)
+        self._awaited.discard(simulator)
+        if len(self._returns[simulator]) >= self._enough:
+            self._short.discard(simulator)
+
+    def note_reset(self) -> None:
+        """All simulators begin an episode at once, so short ones come first again."""
+        self._awaited = set(range(len(self._returns)))
+
+    def state(self) -> list[list[float]]:
+        """Simulator and return of each episode that is kept."""
+        return [[simulator, value] for simulator, kept in enumerate(self._returns) for value in kept]
+
+    def restore(self, state: Iterable[Sequence[float]], *, reset: bool) -> None:
+        """Take in what `state` gave. `reset`: whether the simulators have been reset since."""
+        for simulator, value in state:
+            self.add(int(simulator), value)
+        if reset:
+            self.note_reset()
+
+    @property
+    def provisional(self) -> bool:
+        """Whether some simulator has yet to finish an episode."""
+        return bool(self._awaited)
+
+    @property
+    def decisive(self) -> bool:
+        """Whether the mean may decide something: every simulator has its share of ENOUGH_EPISODES."""
+        return not (self._awaited or self._short)
+
+    def means(self) -> list[Mean]:
+        """That of the returns, then that of each key."""
+        if self._changed:
+            for simulator in self._changed:
+                returns = self._returns[simulator]
+                self._each[0][simulator] = Mean(sum(returns) / len(returns), 1, len(returns))
+                for place, key in enumerate(self._keys, 1):
+                    self._each[place][simulator] = info_mean(key, self._infos[simulator])
+            self._changed.clear()
+            self._means = [pooled(each) for each in self._each]
+        return self._means

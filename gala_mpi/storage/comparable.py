@@ -1,0 +1,30 @@
+"""Which stored settings must be equal for two returns to be comparable. Local."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+# Of the environment's settings those that returns depend on.
+TASK = ("env", "env_kwargs", "wrapper", "max_episode_steps", "env_command")
+ATARI_TASK = (*TASK, "frame_skip", "noop_max", "sticky_actions", "max_frames")
+
+
+def evaluates(config: dict[str, Any]) -> bool:
+    """Whether evaluations choose the best checkpoint, and not the returns in training."""
+    run = config.get("run")
+    return isinstance(run, dict) and run.get("eval_every") is not None
+
+
+def task_of(config: dict[str, Any]) -> str:
+    """What must be equal for the `best_return` of two checkpoints to be comparable."""
+    return environment_of(config) + " evaluated" * evaluates(config)
+
+
+def environment_of(config: dict[str, Any]) -> str:
+    """The settings that returns depend on: those of one task cannot be compared with those of another."""
+    environment = config.get("environment")
+    if not isinstance(environment, dict):
+        return "[]"
+    names = ATARI_TASK if str(environment.get("env")).startswith("ALE/") else TASK
+    return json.dumps([environment.get(name) for name in names])
