@@ -28,7 +28,7 @@ from gala_mpi.config.files import load_preset
 from gala_mpi.config.spellings import ALIASES
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.topology import TOPOLOGIES
-from gala_mpi.learning.algorithms.a2c import Learner
+from gala_mpi.learning.algorithms.a2c.learner import Learner
 from gala_mpi.storage.resume import FIXED
 from gala_mpi.storage.schema import READING, TABLES
 
@@ -275,7 +275,7 @@ DESCRIBES = {
     "analysis.md": ("gala_mpi/train/records/host.py", "gala_mpi/train/records/metrics.py", "analysis/**/*.py"),
     "clusters.md": ("jobs/*.sh",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
-    "fault-tolerance.md": ("gala_mpi/learning/algorithms/interleaved.py",),
+    "fault-tolerance.md": ("gala_mpi/learning/algorithms/ppo/interleaved.py",),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
     "python.md": ("gala_mpi/train/**/*.py", "gala_mpi/inference/*.py"),
     "simulators.md": ("gala_mpi/learning/envs/*.py", "gala_mpi/storage/schema.py"),

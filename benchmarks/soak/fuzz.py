@@ -46,7 +46,7 @@ from gala_mpi.config.files import load_preset, read_config
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import NONE
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c import Learner
+from gala_mpi.learning.algorithms.a2c.learner import Learner
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import make_policy
 from gala_mpi.learning.rollout.collector import Collector

@@ -15,7 +15,7 @@ from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line
 from gala_mpi.inference.options import RunOptions, stored_layout
 from gala_mpi.inference.parameters import Learned
-from gala_mpi.learning.algorithms.centring import means_of
+from gala_mpi.learning.algorithms.a2c.centring import means_of
 from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.envs.instance import Site
 from gala_mpi.learning.envs.layout import Layout, adopt

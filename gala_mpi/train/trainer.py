@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from gala_mpi.learning.algorithms.a2c import Supervisor
-from gala_mpi.learning.algorithms.interleaved import InterleavedLearner
+from gala_mpi.learning.algorithms.a2c.learner import Supervisor
+from gala_mpi.learning.algorithms.ppo.interleaved import InterleavedLearner
 from gala_mpi.learning.algorithms.schedule import clip_factor, rate_of_share
 from gala_mpi.train.callbacks.base import Callback, Dispatcher
 from gala_mpi.train.callbacks.builtin import builtin_callbacks

@@ -27,7 +27,7 @@ from torch.utils._pytree import tree_leaves
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c import Learner
+from gala_mpi.learning.algorithms.a2c.learner import Learner
 from gala_mpi.learning.algorithms.choice import learner_class, sees_again
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import make_policy

@@ -34,7 +34,7 @@ from gala_mpi.episode_means import ENOUGH_EPISODES
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import NONE
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c import Learner
+from gala_mpi.learning.algorithms.a2c.learner import Learner
 from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.storage import checkpoint
 from gala_mpi.storage.checkpoint import (

@@ -5,9 +5,9 @@ from __future__ import annotations
 import torch
 
 from gala_mpi.config import LearnerConfig
-from gala_mpi.learning.algorithms.a2c import GpuLearner, Learner
-from gala_mpi.learning.algorithms.interleaved import GpuInterleavedLearner, InterleavedLearner
-from gala_mpi.learning.algorithms.ppo import GpuProximalLearner, ProximalLearner
+from gala_mpi.learning.algorithms.a2c.learner import GpuLearner, Learner
+from gala_mpi.learning.algorithms.ppo.interleaved import GpuInterleavedLearner, InterleavedLearner
+from gala_mpi.learning.algorithms.ppo.learner import GpuProximalLearner, ProximalLearner
 
 ALGORITHMS: dict[str, tuple[type[Learner], type[Learner]]] = {
     "a2c": (Learner, GpuLearner),

@@ -11,7 +11,7 @@ import torch
 from gala_mpi.config import TrainConfig
 from gala_mpi.gossip.exchange import Exchange
 from gala_mpi.gossip.transport.courier import Courier
-from gala_mpi.learning.algorithms.stalls import StallWatch
+from gala_mpi.learning.algorithms.on_policy.stalls import StallWatch
 from gala_mpi.learning.envs.atari import describe_atari, is_atari
 from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.envs.registry import reward_threshold

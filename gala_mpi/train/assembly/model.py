@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from gala_mpi.config import TrainConfig
-from gala_mpi.learning.algorithms.centring import Centring, means_of, rollout_weight
+from gala_mpi.learning.algorithms.a2c.centring import Centring, means_of, rollout_weight
 from gala_mpi.learning.algorithms.choice import sees_again
 from gala_mpi.learning.envs.atari import is_atari
 from gala_mpi.learning.envs.environments import Simulators

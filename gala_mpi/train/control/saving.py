@@ -6,7 +6,7 @@ import math
 import time
 from pathlib import Path
 
-from gala_mpi.learning.algorithms.a2c import Losses
+from gala_mpi.learning.algorithms.a2c.learner import Losses
 from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.train.callbacks.base import Dispatcher
 from gala_mpi.train.parts.rank import STUCK_FILES, Rank

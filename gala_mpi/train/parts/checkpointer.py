@@ -20,7 +20,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
 from gala_mpi.gossip.moments import NONE, Moments
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c import Learner
+from gala_mpi.learning.algorithms.a2c.learner import Learner
 from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.stopwatch import Stopwatch

@@ -12,7 +12,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.exchange import Exchange
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c import Learner
+from gala_mpi.learning.algorithms.a2c.learner import Learner
 from gala_mpi.storage.checkpoint import LARGEST_COUNT
 from gala_mpi.storage.resume import Resumption, find_checkpoints
 from gala_mpi.storage.run_folder import RunInfo

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from gala_mpi.config import TrainConfig
     from gala_mpi.gossip.transport.courier import Courier
-    from gala_mpi.learning.algorithms.a2c import Losses
+    from gala_mpi.learning.algorithms.a2c.learner import Losses
     from gala_mpi.learning.envs.environments import Simulators
     from gala_mpi.learning.envs.tasks import MakeEnv
     from gala_mpi.learning.policies.networks import Policy

@@ -23,8 +23,8 @@ from gala_mpi.storage.schema import stored_name
 if TYPE_CHECKING:
     from gala_mpi.gossip.exchange import Exchange
     from gala_mpi.gossip.parameters import FlatParameters
-    from gala_mpi.learning.algorithms.a2c import Losses
-    from gala_mpi.learning.algorithms.stalls import StallWatch
+    from gala_mpi.learning.algorithms.a2c.learner import Losses
+    from gala_mpi.learning.algorithms.on_policy.stalls import StallWatch
     from gala_mpi.learning.envs.environments import Episode
 
 # Of what an exchange counts, these are no sums.

@@ -20,8 +20,8 @@ from test_rollout import rollout_of
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, TrainConfig
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms import a2c as learner_module
-from gala_mpi.learning.algorithms.a2c import GpuLearner, Learner, actor_critic_loss
+from gala_mpi.learning.algorithms.a2c import learner as learner_module
+from gala_mpi.learning.algorithms.a2c.learner import GpuLearner, Learner, actor_critic_loss
 from gala_mpi.learning.algorithms.choice import ALGORITHMS, sees_again
 from gala_mpi.learning.algorithms.schedule import learning_rate, rate_of_share
 from gala_mpi.learning.envs.environments import Simulators, Step

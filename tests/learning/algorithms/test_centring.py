@@ -17,8 +17,8 @@ from gala_mpi.commands.train import parse
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c import GpuLearner, Learner
-from gala_mpi.learning.algorithms.centring import NEWEST, Centring, means_of, rollout_weight
+from gala_mpi.learning.algorithms.a2c.centring import NEWEST, Centring, means_of, rollout_weight
+from gala_mpi.learning.algorithms.a2c.learner import GpuLearner, Learner
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
@@ -120,7 +120,7 @@ def test_a_learner_centres_by_what_its_layers_saw_and_tells_how_far_the_paramete
     kind: type[Learner], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The bound on the distance between ranks goes by that norm."""
-    monkeypatch.setattr("gala_mpi.learning.algorithms.a2c.CudaGraph", Eager)
+    monkeypatch.setattr("gala_mpi.learning.algorithms.a2c.learner.CudaGraph", Eager)
     policy, simulators = made(NUMBERS), make_simulators(EnvironmentConfig("CartPole-v1", simulators=4), 1)
     flat, moments = FlatParameters(policy), np.zeros((3, means_of(CONFIG, policy)))
     learner = kind(flat, CONFIG, 0.01)

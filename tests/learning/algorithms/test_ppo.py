@@ -14,8 +14,8 @@ from test_rollout import rollout_of
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.ppo import ProximalLearner, Taken, proximal_loss
-from gala_mpi.learning.algorithms.returns import returns_of
+from gala_mpi.learning.algorithms.on_policy.returns import returns_of
+from gala_mpi.learning.algorithms.ppo.learner import ProximalLearner, Taken, proximal_loss
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.rollout.collector import Collector
 

@@ -6,7 +6,7 @@ import torch
 from gala_mpi.config import EnvironmentConfig, PolicyConfig
 from gala_mpi.config.files import load_preset
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c import Learner
+from gala_mpi.learning.algorithms.a2c.learner import Learner
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.rollout.collector import Collector

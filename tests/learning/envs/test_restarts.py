@@ -20,7 +20,7 @@ from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig
 from gala_mpi.config.files import read_config
 from gala_mpi.config.keywords import keyword
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.returns import returns_of
+from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.envs import restarts
 from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.envs.instance import Instance, Site, current_instance

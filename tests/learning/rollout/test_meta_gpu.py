@@ -9,7 +9,7 @@ import torch
 from meta_gpu import DEVICE, GpuFault, agent, meta_gpu
 
 from gala_mpi.config import LearnerConfig, PolicyConfig
-from gala_mpi.learning.algorithms.a2c import GpuLearner
+from gala_mpi.learning.algorithms.a2c.learner import GpuLearner
 from gala_mpi.learning.algorithms.choice import ALGORITHMS
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph

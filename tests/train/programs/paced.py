@@ -20,7 +20,7 @@ from mpi4py import MPI
 from gala_mpi import Callback
 from gala_mpi.commands import cli
 from gala_mpi.commands import train as command
-from gala_mpi.learning.algorithms import a2c as learner
+from gala_mpi.learning.algorithms.a2c import learner
 
 pause_s, args = float(sys.argv[1]), sys.argv[2:]
 update = learner.Learner.update

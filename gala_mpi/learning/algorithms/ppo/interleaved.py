@@ -20,9 +20,9 @@ from functools import cached_property
 import numpy as np
 import torch
 
-from gala_mpi.learning.algorithms.a2c import UNKNOWN, GpuLearner, Learner, Losses, Terms, explained_variance
-from gala_mpi.learning.algorithms.ppo import clipped_loss, mean_terms
-from gala_mpi.learning.algorithms.returns import lambda_returns
+from gala_mpi.learning.algorithms.a2c.learner import UNKNOWN, GpuLearner, Learner, Losses, Terms, explained_variance
+from gala_mpi.learning.algorithms.on_policy.returns import lambda_returns
+from gala_mpi.learning.algorithms.ppo.learner import clipped_loss, mean_terms
 from gala_mpi.learning.rollout.collector import Collector, Rollout
 from gala_mpi.learning.rollout.fused import Array
 from gala_mpi.learning.rollout.recomputation import Recomputation

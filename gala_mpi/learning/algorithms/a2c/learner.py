@@ -14,9 +14,9 @@ import torch
 
 from gala_mpi.config import LearnerConfig
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.centring import Centring
+from gala_mpi.learning.algorithms.a2c.centring import Centring
+from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS, Optimiser
-from gala_mpi.learning.algorithms.returns import returns_of
 from gala_mpi.learning.algorithms.schedule import decayed, scheduled
 from gala_mpi.learning.rollout.collector import Rollout
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph

@@ -12,8 +12,8 @@ import numpy as np
 import torch
 
 from gala_mpi.config import LearnerConfig
-from gala_mpi.learning.algorithms.a2c import GpuLearner, Learner, Losses, Terms, explained_variance
-from gala_mpi.learning.algorithms.returns import returns_of
+from gala_mpi.learning.algorithms.a2c.learner import GpuLearner, Learner, Losses, Terms, explained_variance
+from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.rollout.collector import Rollout
 
 # Added to the standard deviation of advantages, which may be zero.

@@ -1,0 +1,1 @@
+"""What actor-critics share that learn from fresh rollouts."""
