@@ -6,10 +6,8 @@ waits for it; with --profile each part is waited for.
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 
 PARTS = {
     "emulator": "the simulators' steps",
@@ -28,29 +26,13 @@ ROLLOUT = ("emulator", "transfer", "forward", "sampling")
 LEARN = ("loss", "backward", "optimiser")
 
 
-@dataclass
-class Visit:
-    """What is called between two parts, and when it is due."""
-
-    call: Callable[[], object]
-    every_s: float
-    next_s: float
-
-
 class Stopwatch:
     """Sums of seconds for each of PARTS. `settle`, if given, is called first, to wait for what a device still does."""
 
     def __init__(self, settle: Callable[[], object] | None = None) -> None:
         self.seconds = dict.fromkeys(PARTS, 0.0)
         self._settle = settle
-        self._visits: list[Visit] = []
-        self._next_visit_s = math.inf
         self.start()
-
-    def between(self, visit: Callable[[], object], every_s: float) -> None:
-        """Call `visit` between two parts, each time that so many seconds have passed: an update may be long."""
-        self._visits.append(Visit(visit, every_s, time.perf_counter() + every_s))
-        self._next_visit_s = min(found.next_s for found in self._visits)
 
     def start(self) -> None:
         """Count from now on."""
@@ -63,12 +45,6 @@ class Stopwatch:
         now = time.perf_counter()
         self.seconds[part] += now - self._since
         self._since = now
-        if now >= self._next_visit_s:
-            for visit in self._visits:
-                if now >= visit.next_s:
-                    visit.next_s = now + visit.every_s
-                    visit.call()
-            self._next_visit_s = min(visit.next_s for visit in self._visits)
 
     def sum(self, *parts: str) -> float:
         """Seconds of some parts together."""

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from choices import LEARNERS
 from conftest import ROOT
+from learners import make_learner
 from torch import nn
 
 from gala_mpi.commands.bench.command import BenchOptions
@@ -28,7 +29,6 @@ from gala_mpi.config.files import load_preset
 from gala_mpi.config.spellings import ALIASES
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.topology import TOPOLOGIES
-from gala_mpi.learning.algorithms.a2c.learner import Learner
 from gala_mpi.storage.resume import FIXED
 from gala_mpi.storage.schema import READING, TABLES
 
@@ -249,7 +249,9 @@ def test_the_page_on_resuming_names_all_that_a_run_keeps_and_no_more() -> None:
 
 def test_the_page_on_resuming_names_each_state_of_an_optimiser() -> None:
     states = {
-        name for choice in LEARNERS for name in Learner(FlatParameters(nn.Linear(1, 1)), choice, 1.0).optimiser.state
+        name
+        for choice in LEARNERS
+        for name in make_learner(FlatParameters(nn.Linear(1, 1)), choice, 1.0).optimiser.state
     }
     named = set(re.findall(r"`optimiser\.(\w+)\.\*`", (ROOT / "docs" / "fault-tolerance.md").read_text("utf-8")))
     assert named == states, "docs/fault-tolerance.md, Checkpoints: name each state of an optimiser, and no other"

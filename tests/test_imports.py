@@ -23,6 +23,7 @@ GROUND = {
     "files",
     "formats",
     "output",
+    "poller",
     "stopwatch",
     "text_files",
     "units",

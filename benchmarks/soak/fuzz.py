@@ -41,15 +41,15 @@ import numpy as np
 import torch
 from harness.host import machine
 
-from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RecordConfig
+from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RecordConfig, TrainConfig
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.files import load_preset, read_config
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import NONE
-from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c.learner import Learner
+from gala_mpi.learning.algorithms.base import Context, Controls
 from gala_mpi.learning.envs.tasks import make_simulators
+from gala_mpi.learning.policies.model import Model
 from gala_mpi.learning.policies.networks import make_policy
-from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.storage import lease
 from gala_mpi.storage.checkpoint import Checkpoint, CheckpointError, Facts, Tensors, decode, encode
@@ -182,10 +182,12 @@ class Rank:
         self.simulators = make_simulators(EnvironmentConfig(env="Acrobot-v1", simulators=2), 1)
         config = PolicyConfig(hidden=(8,))
         policy = make_policy(config, self.simulators.observations, self.simulators.actions, generator)
-        self.flat = FlatParameters(policy)
-        self.collector = Collector(self.simulators, policy, 2, 1, generator)
-        self.learner, self.moments = Learner(self.flat, LearnerConfig(), 1e-3), NONE
-        self.stopwatch = Stopwatch()
+        model, whole = Model(policy, None, torch.device("cpu")), TrainConfig(learner=LearnerConfig(rollout_steps=2))
+        self.flat, self.moments, self.stopwatch = model.flat, NONE, Stopwatch()
+        context = Context(whole, 1, model, self.simulators, NONE, lambda: 1e-3, Controls(), self.stopwatch)
+        self.algorithm = spec_for("a2c").build(context)
+        self.algorithm.start(1, generator, torch.float32)
+        self.collector = self.algorithm._collector
         self.exchange = SimpleNamespace(
             counters=Counters(), in_neighbours=[], synchronous=False, go_on_from=self.take_heard
         )
@@ -251,7 +253,7 @@ def try_restore(chance: random.Random) -> str:
     try:
         facts, found = decode(encode(tensors, forged))
         checkpoint = Checkpoint(facts, found, Path("forged"))
-        expect(rank.flat, rank.learner, FACTS.run_id, checkpoint)
+        expect(rank.flat, rank.algorithm, FACTS.run_id, checkpoint)
     except (ValueError, CheckpointError):
         return "refused"
     steps = [facts.agent_steps, facts.agent_steps]

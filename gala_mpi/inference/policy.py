@@ -11,11 +11,11 @@ import numpy as np
 import torch
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line
 from gala_mpi.inference.options import RunOptions, stored_layout
 from gala_mpi.inference.parameters import Learned
-from gala_mpi.learning.algorithms.a2c.centring import means_of
 from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.envs.instance import Site
 from gala_mpi.learning.envs.layout import Layout, adopt
@@ -23,8 +23,9 @@ from gala_mpi.learning.envs.space_json import spaces_from
 from gala_mpi.learning.envs.spaces import Actions, Observations
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.frames import normalise_frames, pixels_of
+from gala_mpi.learning.policies.model import AUXILIARY
 from gala_mpi.learning.policies.network_checks import flaw_of
-from gala_mpi.learning.policies.networks import Policy, drawn_by, make_policy
+from gala_mpi.learning.policies.networks import Policy, drawn_by
 from gala_mpi.learning.policies.normalisation import NormalisedInputs
 from gala_mpi.learning.policies.player import GAMES
 from gala_mpi.learning.policies.user_module import is_user_module
@@ -72,10 +73,14 @@ def as_trained(simulators: Simulators, config: TrainConfig, layout: Layout | Non
     warnings += simulators.chain.warnings
     if is_user_module(config.policy.network):
         torch.set_default_dtype(torch.float32)
-        policy = make_policy(config.policy, simulators.observations, simulators.actions, drawn_by(config.run.seed))
+        policy = _actor(config, simulators.observations, simulators.actions)
         if flaw := flaw_of(policy.body, policy.inputs.shape):
             warnings.append(f"--network: {config.policy.network}: {flaw}")
     return warnings
+
+
+def _actor(config: TrainConfig, observations: Observations, actions: Actions) -> Policy:
+    return spec_for(config.learner.algorithm).make_actor(config, observations, actions, drawn_by(config.run.seed))
 
 
 def make_again(config: TrainConfig, observations: Observations, actions: Actions, learned: Learned) -> Policy:
@@ -86,7 +91,7 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
     # An environment may have set another.
     torch.set_default_dtype(torch.float32)
     # A network of the user's may have drawn more than its parameters.
-    policy = make_policy(config.policy, observations, actions, drawn_by(config.run.seed))
+    policy = _actor(config, observations, actions)
     for name, parameter in policy.requires_grad_(False).named_parameters():
         values = learned.tensors.get(name)
         if values is None or values.shape != tuple(parameter.shape):
@@ -96,7 +101,8 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
                 "observations or actions than this environment has"
             )
         parameter.copy_(torch.from_numpy(values))
-    if unused := sorted(learned.tensors.keys() - dict(policy.named_parameters())):
+    others = learned.tensors.keys() - dict(policy.named_parameters())
+    if unused := sorted(name for name in others if not name.startswith(f"{AUXILIARY}.")):
         raise UsageError(f"{learned.name}: this network lacks {unused[0]}; use the one that the run was trained with")
     observations = observations.unmasked
     if config.learner.normalise_observations:
@@ -114,7 +120,7 @@ def _see_frames_as_trained(policy: Policy, config: TrainConfig, observations: Ob
     """Have the policy see frames as it did in training. Raises UsageError if this environment does not allow that."""
     learner, pixels = config.learner, pixels_of(config.environment, observations)
     first = len(observations.numbers) * learner.normalise_observations + learner.normalise_rewards
-    if learned.moments.shape[1] != first + pixels + means_of(learner, policy):
+    if learned.moments.shape[1] != first + pixels + spec_for(learner.algorithm).statistics(learner, policy):
         raise UsageError(
             f"{learned.name}: its statistics do not fit {config.environment.env}; --normalise-frames acts on ids that "
             "begin with ALE/, and on no others"

@@ -77,6 +77,19 @@ _WHEN = (
 )
 _STEPS = Column("agent_steps", "<i8", "steps", "steps of this rank's simulators")
 _TOTAL_STEPS = Column("total_steps", "<i8", "steps", "steps of all ranks, as far as this rank knew them")
+_OF_ALGORITHM = (
+    Column("policy_loss", "<f4", "1", "policy gradient term of the loss"),
+    Column("value_loss", "<f4", "reward^2", "mean squared error of the value"),
+    Column("entropy", "<f4", "nat", "mean entropy of the policy"),
+    Column("grad_norm", "<f4", "1", "norm of the gradient before clipping"),
+    Column("update_norm", "<f4", "1", "norm of the optimiser's change of the parameters at this update"),
+    Column("explained_variance", "<f4", "1", "1 - var(returns - values) / var(returns), over the valid rows"),
+    Column("policy_divergence", "<f4", "nat", "PPO: divergence from the rollout's policy, mean over the steps"),
+    Column("clip_fraction", "<f4", "1", "PPO: share of rows whose probability has moved beyond the clip range"),
+    Column("dead_units", "<f4", "1", "share of hidden units and filters with ReLU that were 0 in all the rollout"),
+)
+LEARNED = tuple(column.name for column in _OF_ALGORITHM)
+"""The columns of `updates` that an algorithm may fill."""
 
 EVENTS = {
     "resumed": "this rank goes on with a run",
@@ -101,17 +114,7 @@ TABLES = (
         (
             *_WHEN,
             _STEPS,
-            Column("policy_loss", "<f4", "1", "policy gradient term of the loss"),
-            Column("value_loss", "<f4", "reward^2", "mean squared error of the value"),
-            Column("entropy", "<f4", "nat", "mean entropy of the policy"),
-            Column("grad_norm", "<f4", "1", "norm of the gradient before clipping"),
-            Column("update_norm", "<f4", "1", "norm of the optimiser's change of the parameters at this update"),
-            Column("explained_variance", "<f4", "1", "1 - var(returns - values) / var(returns), over the valid rows"),
-            Column("policy_divergence", "<f4", "nat", "PPO: divergence from the rollout's policy, mean over the steps"),
-            Column("clip_fraction", "<f4", "1", "PPO: share of rows whose probability has moved beyond the clip range"),
-            Column(
-                "dead_units", "<f4", "1", "share of hidden units and filters with ReLU that were 0 in all the rollout"
-            ),
+            *_OF_ALGORITHM,
             Column("rollout_s", "<f8", "s", "sum: collecting rollouts"),
             Column("learn_s", "<f8", "s", "sum: gradient and optimiser, without the exchange"),
             Column("exchange_s", "<f8", "s", "sum: exchange, waits included"),
@@ -157,7 +160,7 @@ TABLES = (
     ),
     Table(
         "scalars",
-        "one value that a callback recorded",
+        "one value that a callback or the algorithm recorded",
         (
             *_WHEN,
             _STEPS,

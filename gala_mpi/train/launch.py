@@ -35,6 +35,8 @@ from gala_mpi.train.signals import StopRequest, settle
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
+    from gala_mpi.learning.algorithms.base import Controls
+
 # Between the first rank that starts and the last: loading torch from a busy network file system takes minutes.
 START_WITHIN_S = 900.0
 LATE = "the start of the run: a rank did not arrive within {:g} s"
@@ -91,8 +93,9 @@ class Launch:
                 from gala_mpi.train.records import announcements
                 from gala_mpi.train.trainer import Trainer
 
-            rank = _set_up(config, comm, watchdog, make)
-            trainer = Trainer(rank, self.stop, self.callbacks, verbose=self.verbose)
+            assemble = partial(_set_up, config, comm, watchdog, make)
+            trainer = Trainer(assemble, self.stop, self.callbacks, verbose=self.verbose)
+        rank = trainer.rank
         try:
             if comm.rank == 0 and self.verbose:
                 output.say(announcements.opening(rank, changes))
@@ -117,7 +120,7 @@ class Launch:
         return result.exit_code
 
 
-def _set_up(config: TrainConfig, comm: Intracomm, watchdog: Watchdog, make: MakeEnv) -> Rank:
+def _set_up(config: TrainConfig, comm: Intracomm, watchdog: Watchdog, make: MakeEnv, controls: Controls) -> Rank:
     """Take the run's folder, and make this rank's parts. Collective."""
     from gala_mpi.train.assembly.assemble import assemble
 
@@ -126,7 +129,7 @@ def _set_up(config: TrainConfig, comm: Intracomm, watchdog: Watchdog, make: Make
     if comm.rank == 0:
         lease.hold()
     try:
-        return assemble(config, Setup(comm, info, lease, watchdog, make))
+        return assemble(config, Setup(comm, info, lease, watchdog, make), controls)
     except BaseException as error:
         lease.let_go()
         if isinstance(error, UsageError | RankFailureError):

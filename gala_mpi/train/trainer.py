@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
-from gala_mpi.learning.algorithms.a2c.learner import Supervisor
-from gala_mpi.learning.algorithms.ppo.interleaved import InterleavedLearner
-from gala_mpi.learning.algorithms.schedule import clip_factor, rate_of_share
+from gala_mpi.learning.algorithms.base import Controls
 from gala_mpi.train.callbacks.base import Callback, Dispatcher
 from gala_mpi.train.callbacks.builtin import builtin_callbacks
 from gala_mpi.train.callbacks.state import TrainingState
@@ -15,6 +14,7 @@ from gala_mpi.train.control.mixing import Mixer
 from gala_mpi.train.control.saving import Saver
 from gala_mpi.train.control.stopping import Stopping
 from gala_mpi.train.evaluation.periodic import PeriodicEvaluation
+from gala_mpi.train.parts.preparation import take_process_back
 from gala_mpi.train.parts.rank import Rank
 from gala_mpi.train.result import Score
 from gala_mpi.train.signals import StopRequest
@@ -23,11 +23,17 @@ from gala_mpi.train.signals import StopRequest
 NEAR_THE_END = 4
 
 
-class Trainer(Supervisor):
-    """What `loop` and `shutdown` work on. Making it is collective. `verbose`: whether progress is shown."""
+class Trainer(Controls):
+    """What `loop` and `shutdown` work on, and the algorithm's controls. Making it is collective.
 
-    def __init__(self, rank: Rank, stop: StopRequest, callbacks: Sequence[Callback], *, verbose: bool) -> None:
-        config, size, learner = rank.config, rank.setup.comm.size, rank.parts.learner
+    `assemble` makes the rank with these controls. `verbose`: whether progress is shown.
+    """
+
+    def __init__(
+        self, assemble: Callable[[Controls], Rank], stop: StopRequest, callbacks: Sequence[Callback], *, verbose: bool
+    ) -> None:
+        rank = assemble(self)
+        config, size, self._parts = rank.config, rank.setup.comm.size, rank.parts
         self.rank, self.stopping, self.mixer = rank, Stopping(rank, stop), Mixer(rank)
         self.state = TrainingState(rank, self.stopping)
         self.events = Dispatcher(self.state, rank.handover)
@@ -41,23 +47,38 @@ class Trainer(Supervisor):
         self.near_the_end = 1 - NEAR_THE_END * batch / config.run.total_steps
         timeout_s = config.environment.simulator_timeout_s
         complaint = f"a step of a rollout takes longer than {timeout_s:g} s (--simulator-timeout-s)"
-        self.step_limit = rank.setup.watchdog.limit(timeout_s, complaint, renewed=True)
-        learner.supervisor = self
-        if isinstance(learner, InterleavedLearner):
-            learner.attach(rank.parts.collector, self.mixer.within_rollout if config.interleaves(size) else None)
+        self._step_limit = rank.setup.watchdog.limit(timeout_s, complaint, renewed=True)
 
-    def rate_for(self, share: float, full_rate: float) -> float:
-        """As the configuration scales it."""
-        return rate_of_share(self.rank.config, self.state.size, self.rank.counted, share)
+    def average_gradient(self, enough: bool = False) -> bool:
+        parts = self._parts
+        parts.poller.poll()
+        self.events.emit_directly("on_gradient")
+        ends = parts.exchange.average_gradient(parts.flat.grad, enough)
+        parts.stopwatch.lap("exchange")
+        return ends
 
-    def clip_factor(self, share: float) -> float:
-        """As the configuration scales it."""
-        return clip_factor(self.rank.config, share * self.state.size)
+    def mix(self) -> bool:
+        return self.mixer.within_rollout()
 
-    def leaves_off(self) -> bool:
-        """Whether this rank is to end."""
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        self._parts.stopwatch.lap("status")
+        self.rank.position.learning = False
+        try:
+            with self._step_limit:
+                yield
+        finally:
+            take_process_back()
+        self.rank.position.learning = True
+
+    def poll(self) -> None:
+        self._parts.poller.poll()
+
+    def should_stop(self) -> bool:
         return self.stopping.wanted()
 
-    def has_gradient(self) -> None:
-        """Tell the callbacks."""
-        self.events.emit_directly("on_gradient")
+    def progress(self) -> float:
+        return self.stopping.progress()
+
+    def share(self) -> float:
+        return self._parts.exchange.share

@@ -14,7 +14,7 @@ PLACES = f"""
 import torch
 from mpi4py import MPI
 from gala_mpi.errors import ConfigError
-from gala_mpi.train.parts.preparation import place
+from gala_mpi.train.assembly.device import choose_device
 
 def ones(size, device):
     if device.index:
@@ -25,7 +25,7 @@ torch.ones, torch.cuda.is_available, torch.cuda.device_count = ones, lambda: Tru
 comm, found = MPI.COMM_WORLD, []
 for asked in ("cpu", "auto", "cuda"):
     try:
-        found.append(str(place(comm, asked)[1]))
+        found.append(str(choose_device(comm, asked)))
     except ConfigError as error:
         found.append("cu126; or use --device cpu" in str(error) and "refused")
 assert found == [["cpu", "cuda:0", "cuda:0"], ["cpu", "cpu", "refused"]][comm.rank], found

@@ -22,13 +22,13 @@ from typing import Any
 from unittest import mock
 
 import torch
+from learners import make_learner, sees_again
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c.learner import Learner
-from gala_mpi.learning.algorithms.choice import learner_class, sees_again
+from gala_mpi.learning.algorithms.on_policy.learner import Learner
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import make_policy
 from gala_mpi.learning.rollout import collector as rollout
@@ -177,12 +177,12 @@ def meta_gpu() -> Iterator[MetaGpu]:
 
 
 def agent(
-    config: LearnerConfig, network: PolicyConfig | None = None, **environment: Any
+    config: LearnerConfig, network: PolicyConfig | None = None, mix=None, **environment: Any
 ) -> tuple[rollout.Collector, Learner]:
     """A collector and a learner on DEVICE; on two simulators of CartPole, unless `environment` says otherwise."""
     simulators = make_simulators(EnvironmentConfig(**{"env": "CartPole-v1", "simulators": 2} | environment), threads=1)
     generator, network = torch.Generator().manual_seed(1), network or PolicyConfig(hidden=(4,))
     policy = make_policy(network, simulators.observations, simulators.actions, generator).to(DEVICE)
-    learner = learner_class(config, DEVICE)(FlatParameters(policy), config, config.learning_rate)
+    learner = make_learner(FlatParameters(policy), config, config.learning_rate, mix=mix)
     several = sees_again(config)
     return rollout.Collector(simulators, policy, config.rollout_steps, 1, generator, several=several), learner

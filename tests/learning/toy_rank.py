@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import gymnasium
 import torch
 from gymnasium import spaces
+from learners import make_learner, sees_again
 
 from gala_mpi.config import PolicyConfig
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.choice import learner_class, sees_again
 from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.policies.networks import make_policy
 from gala_mpi.learning.rollout.collector import Collector
@@ -39,8 +39,7 @@ def toy_rank(config, network=None, shown=None, actions=None, *, count=2, groups=
         return Random(shown or spaces.Box(-1, 1, (3,)), actions or spaces.Box(-1, 1, (2,)))
 
     def update():
-        learner.begin(0.0, measure=True)
-        return learner.update(collector.collect(), 0.0, measure=True)
+        return learner.update(learner.collect(collector, 0.0, measure=True), 0.0, measure=True)
 
     simulators = Simulators(*(gymnasium.vector.SyncVectorEnv([make] * count) for _ in range(groups)))
     generator, gradients = torch.Generator().manual_seed(1), []
@@ -50,8 +49,10 @@ def toy_rank(config, network=None, shown=None, actions=None, *, count=2, groups=
     collector = Collector(
         simulators, policy, config.rollout_steps, 1, generator, several=sees_again(config), kernels=kernels
     )
-    learner = learner_class(config, flat.data.device)(flat, config, config.learning_rate)
-    learner.supervisor.has_gradient = lambda: gradients.append(flat.grad.clone())
-    if config.interleave:
-        learner.attach(collector, mix)
+
+    def note(grad, enough):
+        gradients.append(grad.clone())
+        return enough
+
+    learner = make_learner(flat, config, config.learning_rate, note, mix)
     return SimpleNamespace(update=update, learner=learner, collector=collector, flat=flat, gradients=gradients)

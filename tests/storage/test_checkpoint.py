@@ -25,6 +25,7 @@ from choices import LEARNERS, choices, named, with_another
 from gymnasium.spaces import Box, Discrete, Tuple
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from learners import make_learner
 from policies import mlp, policy_for
 from safetensors.numpy import load, save
 
@@ -34,7 +35,8 @@ from gala_mpi.episode_means import ENOUGH_EPISODES
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import NONE
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c.learner import Learner
+from gala_mpi.learning.algorithms.on_policy.algorithm import OnPolicy
+from gala_mpi.learning.algorithms.on_policy.learner import Learner
 from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.storage import checkpoint
 from gala_mpi.storage.checkpoint import (
@@ -49,7 +51,7 @@ from gala_mpi.storage.checkpoint import (
     read,
 )
 from gala_mpi.storage.resume import FIXED, Resumption, check_changes
-from gala_mpi.train.parts.checkpointer import Checkpointer, Identity, flat_tensors
+from gala_mpi.train.parts.checkpointer import Checkpointer, Identity, named_tensors
 
 FACTS = Facts(
     run_id="f" * 32,
@@ -320,7 +322,15 @@ def test_numbers_of_a_run_that_blows_up_can_be_read() -> None:
 
 def learner_of(config: LearnerConfig, seed: int = 1) -> tuple[FlatParameters, Learner]:
     flat = FlatParameters(mlp(4, (64, 64), 2, torch.Generator().manual_seed(seed)))
-    return flat, Learner(flat, config, 1e-2)
+    return flat, make_learner(flat, config, 1e-2)
+
+
+def around(learner):
+    """Its algorithm, without simulators."""
+    simulators = SimpleNamespace(actions=SimpleNamespace(choices=()))
+    algorithm = OnPolicy(SimpleNamespace(config=TrainConfig(), simulators=simulators), learner)
+    algorithm._collector = SimpleNamespace(state=dict)
+    return algorithm
 
 
 def checkpointer(
@@ -332,16 +342,14 @@ def checkpointer(
     learner: tuple[FlatParameters, Learner] | None = None,
 ) -> Checkpointer:
     """One of a rank without a network, or with that of a learner. Checkpoints are due every 300 s."""
-    optimiser = SimpleNamespace(state={}, steps=torch.tensor(0))
     plain = SimpleNamespace(data=torch.zeros(2), by_name=lambda values: {"w": values})
-    flat, learning = learner or (plain, SimpleNamespace(optimiser=optimiser, state=dict))
+    flat, learning = learner or (plain, None)
     exchange = SimpleNamespace(
         synchronous=synchronous, counters=SimpleNamespace(), in_neighbours=[], go_on_from=lambda *_: None
     )
     parts: Any = SimpleNamespace(
         flat=flat,
-        learner=learning,
-        collector=SimpleNamespace(state=dict),
+        algorithm=around(learning) if learning else SimpleNamespace(optimisers={}, state=dict),
         moments=NONE,
         exchange=exchange,
         board=SimpleNamespace(total_steps=0, go_on_from=lambda *_: None),
@@ -412,7 +420,8 @@ def test_the_optimiser_goes_on_from_a_checkpoint_as_if_nothing_had_been(choice: 
     for flat, learner in (before, after):
         step(flat, learner, gradient)
     tensors = [
-        flat_tensors(flat, learner) | {"updates": torch.tensor(learner.updates), "steps": learner.optimiser.steps}
+        named_tensors(flat, around(learner))
+        | {"updates": torch.tensor(learner.updates), "steps": learner.optimiser.steps}
         for flat, learner in (before, after)
     ]
     for name, values in tensors[0].items():
@@ -425,11 +434,7 @@ def held(section: LearnerConfig | PolicyConfig) -> dict[str, torch.Size]:
     network = section if isinstance(section, PolicyConfig) else PolicyConfig()
     task = Tuple((Box(0, 255, (8, 8, 3), np.uint8), Box(-1, 1, (4,))))
     flat = FlatParameters(policy_for(task, Discrete(2), torch.Generator(), **vars(network)))
-    return {
-        prefix + name: value.shape
-        for prefix, values in flat_tensors(flat, Learner(flat, learning, 1e-2)).items()
-        for name, value in flat.by_name(values).items()
-    }
+    return {name: one.shape for name, one in named_tensors(flat, around(make_learner(flat, learning, 1e-2))).items()}
 
 
 def test_a_setting_that_changes_what_a_checkpoint_holds_is_fixed() -> None:

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from gala_mpi.train.assembly import allocator
+from gala_mpi.learning.rollout import allocator
 
 PROGRAM = """
 import runpy, sys

@@ -476,7 +476,7 @@ LATE = """
 import sys
 from mpi4py import MPI
 from gala_mpi.commands import cli
-from gala_mpi.learning.algorithms.a2c.learner import Learner
+from gala_mpi.learning.algorithms.on_policy.learner import Learner
 step, steps = Learner._step, []
 def faulty(self, *args, **options):
     steps.append(1)

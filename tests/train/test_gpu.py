@@ -13,6 +13,7 @@ import pytest
 import torch
 from choices import LEARNERS, named
 from conftest import ROOT, Mpi
+from learners import make_learner
 from policies import atari
 from test_determinism import check_same, make_runs
 from test_device_exchange import survivors_go_on
@@ -20,7 +21,7 @@ from test_resume import CARTPOLE, assert_goes_on_to_the_bit, assert_same_paramet
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c.learner import GpuLearner, Learner, actor_critic_loss
+from gala_mpi.learning.algorithms.a2c.learner import actor_critic_loss
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
@@ -125,7 +126,7 @@ def test_updates_on_a_gpu_are_those_on_the_cpu(choice: LearnerConfig) -> None:
     simulators = make_simulators(EnvironmentConfig(simulators=4), threads=1)
     own = policy("cuda")
     flat, twin = FlatParameters(own), FlatParameters(policy("cpu"))
-    learner, expected = GpuLearner(flat, choice, 7e-4), Learner(twin, choice, 7e-4)
+    learner, expected = make_learner(flat, choice, 7e-4, graphs=True), make_learner(twin, choice, 7e-4)
     collector = Collector(simulators, own, 5, 1, torch.Generator("cuda").manual_seed(1))
     for _ in range(3):
         # Each begins where the one on the GPU is.

@@ -86,7 +86,7 @@ def report(args: list[str]) -> str:
     for title, arrays in (("takes", inputs), ("gives", found)):
         lines += [f"  {title} {name}: {values.dtype} (N{_axes(values.shape)})" for name, values in arrays.items()]
     lines += [f"  {note}" for note in notes]
-    if config.learner.normalise_rewards:
+    if config.learner.normalise_rewards and "values" in found:
         lines.append("  values are returns of normalised rewards, not of the environment's own")
     return "\n".join(lines)
 

@@ -21,16 +21,14 @@ import torch
 from gymnasium import spaces
 from torch import nn
 
-from gala_mpi.learning.envs.spaces import Actions, Observations, Space
+from gala_mpi.learning.envs.random_env import likely
+from gala_mpi.learning.envs.spaces import Actions, Observations
 from gala_mpi.learning.policies.networks import Policy, forbid
 
 OBSERVATIONS, STATE, MASKS = "observations", "state", "action_masks"
 ACTIONS, OUTPUTS, VALUES, NEW_STATE = "actions", "outputs", "values", "new_state"
 # Of an observation without bounds, so many are looked at.
 EXAMPLES = 16
-# Bounds beyond it are those of a type. Of such numbers a network makes infinite ones, which are like no others. Not a
-# float: float16 cannot hold it.
-FARTHEST = np.float64(1e15)
 
 Arrays = Mapping[str, npt.NDArray[Any]]
 
@@ -54,14 +52,14 @@ class Program(nn.Module):
     def names(self) -> tuple[list[str], list[str]]:
         """Those of what goes in and comes out."""
         inputs = [OBSERVATIONS, *[STATE] * self.recurrent, *[MASKS] * self._masked]
-        return inputs, [ACTIONS, OUTPUTS, VALUES, *[NEW_STATE] * self.recurrent]
+        return inputs, [ACTIONS, OUTPUTS, *[VALUES] * self._policy.critic, *[NEW_STATE] * self.recurrent]
 
     def forward(self, observations: torch.Tensor, *others: torch.Tensor) -> tuple[torch.Tensor, ...]:
         """See above."""
         outputs, *rest = self._policy.step(observations, others[0]) if self.recurrent else self._policy(observations)
         if self._masked:
             outputs = forbid(outputs, others[-1])
-        return self._taken(outputs), outputs, *rest
+        return self._taken(outputs), outputs, *(rest if self._policy.critic else rest[1:])
 
     def _taken(self, outputs: torch.Tensor) -> torch.Tensor:
         """The likeliest actions, as `Actions.decode` gives them."""
@@ -80,7 +78,7 @@ class Program(nn.Module):
 
 def examples(observations: Observations, state_size: int, seed: int = 0) -> dict[str, npt.NDArray[Any]]:
     """Inputs at random, by name: observations of the space, and states if there are any."""
-    space = _likely(observations.space)
+    space = likely(observations.space)
     space.seed(seed)
     rows = np.stack([observations.encode(space.sample()) for _ in range(EXAMPLES)])
     generator = np.random.default_rng(seed)
@@ -93,18 +91,6 @@ def example_masks(choices: tuple[int, ...]) -> npt.NDArray[np.bool_]:
     generator = np.random.default_rng(0)
     drawn = [generator.random((EXAMPLES, count)) for count in choices]
     return np.concatenate([part >= np.median(part, 1, keepdims=True) for part in drawn], 1)
-
-
-def _likely(space: Space) -> Space:
-    """The space without bounds that say nothing of what is seen."""
-    if isinstance(space, spaces.Dict):
-        return spaces.Dict({name: _likely(part) for name, part in space.items()})
-    if isinstance(space, spaces.Tuple):
-        return spaces.Tuple([_likely(part) for part in space])
-    if isinstance(space, spaces.Box) and space.dtype.kind == "f":
-        low = np.where(space.low < -FARTHEST, -np.inf, space.low)
-        return spaces.Box(low, np.where(space.high > FARTHEST, np.inf, space.high), dtype=space.dtype.type)
-    return space
 
 
 def _same_actions(actions: Actions, found: npt.NDArray[Any], taken: npt.NDArray[Any]) -> bool:

@@ -40,7 +40,7 @@ class Policy(nn.Module):
     """What acts and is learned.
 
     The outputs of `heads`, which all work on the same features, stand side by side: those of the distribution, and last
-    the value.
+    the value. Without a `critic` there is none, and values are empty, (N, 0).
     """
 
     def __init__(
@@ -50,9 +50,11 @@ class Policy(nn.Module):
         heads: Sequence[Sequence[nn.Module]],
         distribution: Distribution,
         core: Core | None = None,
+        *,
+        critic: bool = True,
     ) -> None:
         super().__init__()
-        self.inputs = inputs
+        self.inputs, self.critic = inputs, critic
         self.body = nn.Sequential(*body)
         self.core = core
         self.heads = nn.ModuleList(nn.Sequential(*head) for head in heads)
@@ -94,15 +96,20 @@ class Policy(nn.Module):
     def judge(self, features: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Outputs and values of features (N, F), as the body or the core gives them."""
         out = torch.cat([head(features) for head in self.heads], 1)
-        return out[:, :-1], out[:, -1]
+        return (out[:, :-1], out[:, -1]) if self.critic else (out, out[:, :0])
 
 
 def make_policy(
-    config: PolicyConfig, observations: Observations, actions: Actions, generator: torch.Generator
+    config: PolicyConfig,
+    observations: Observations,
+    actions: Actions,
+    generator: torch.Generator,
+    *,
+    critic: bool = True,
 ) -> Policy:
     """The policy that the configuration describes for a task, drawn from `generator`. Raises ConfigError."""
     if observations.inner is not None:
-        policy = make_policy(config, observations.inner, actions, generator)
+        policy = make_policy(config, observations.inner, actions, generator, critic=critic)
         policy.masked = True
         return policy
     observations = observations.with_image_scale(config.image_scale)
@@ -115,16 +122,16 @@ def make_policy(
         features = core.size
     if body or core is not None:
         # One matrix product serves both heads; the last row is the value's.
-        head = draw(nn.Linear(features, distribution.width + 1), config.initial_value_gain, generator)
+        head = draw(nn.Linear(features, distribution.width + critic), config.initial_value_gain, generator)
         with torch.no_grad():
             nn.init.orthogonal_(head.get_parameter("weight")[: distribution.width], 0.01, generator)
-        return Policy(inputs, body, [[head]], distribution, core)
+        return Policy(inputs, body, [[head]], distribution, core, critic=critic)
     # Two networks that share nothing: values of hundreds would drown the policy's gradient in a shared body.
     heads = []
-    for outputs, gain in ((distribution.width, 0.01), (1, config.initial_value_gain)):
+    for outputs, gain in ((distribution.width, 0.01), (1, config.initial_value_gain))[: 1 + critic]:
         hidden = [*dense(features, config.hidden, config.activation, generator)]
         heads.append([*hidden, draw(nn.Linear(config.hidden[-1], outputs), gain, generator)])
-    return Policy(inputs, [], heads, distribution)
+    return Policy(inputs, [], heads, distribution, critic=critic)
 
 
 def unused_settings(config: PolicyConfig, policy: Policy) -> list[str]:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -14,7 +14,8 @@ import torch
 
 from gala_mpi.learning.envs.environments import Episode, Simulators
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.fused import Array, Fused, Kernels
+from gala_mpi.learning.rollout.engine import Array, Choices, Engine
+from gala_mpi.learning.rollout.fused import Fused, Kernels
 from gala_mpi.learning.rollout.recomputation import Recomputation
 from gala_mpi.learning.rollout.staging import OnCpu, OnGpu, Staging
 from gala_mpi.learning.rollout.tape import Tape, serves
@@ -33,10 +34,8 @@ class Rollout:
     it is called when one of them is first asked for, which raises RuntimeError after the next rollout. `taken` gives
     log-probabilities and values as they were in the rollout. `split` deals out all rows, in an order that is drawn, to
     so many parts of about equal size. `truncated_values` holds the value of the final observation where an episode was
-    truncated, 0 elsewhere; `last_values` (N,) that of the observation after the last step. `dead_units` gives the share
-    of hidden units that were 0 throughout; NaN where that is not known. `layer_inputs` has what each layer was given in
-    the first step, if a tape has kept it. On the fused path `kernels` compute gradients from `arrays`: the policy's
-    inputs, the actions and their log-probabilities.
+    truncated, 0 elsewhere; `last_values` (N,) that of the observation after the last step. `engine` has made the
+    passes, and `arrays` are what its `finish` gave.
     """
 
     evaluate: Callable[[torch.Tensor | None], tuple[torch.Tensor, torch.Tensor, torch.Tensor]]
@@ -50,9 +49,7 @@ class Rollout:
     truncated_values: torch.Tensor
     last_values: torch.Tensor
     episodes: list[Episode]
-    dead_units: Callable[[], torch.Tensor] = lambda: torch.tensor(torch.nan)
-    layer_inputs: Mapping[torch.nn.Module, torch.Tensor] = field(default_factory=dict)
-    kernels: Kernels | None = None
+    engine: Engine
     arrays: tuple[Array, ...] = ()
 
     def check(self) -> None:
@@ -94,10 +91,19 @@ def _within_its_words(stream: torch.Tensor) -> bool:
 
 
 def make_passes(
-    policy: Policy, steps: int, observations: torch.Tensor, dtype: torch.dtype, groups: int = 1, *, several: bool
-) -> Tape | Recomputation:
+    policy: Policy,
+    steps: int,
+    observations: torch.Tensor,
+    dtype: torch.dtype,
+    groups: int = 1,
+    *,
+    several: bool,
+    kernels: Kernels | None = None,
+) -> Engine:
     """What computes a policy's passes over rollouts of observations like these (N, ...); the rest as `Collector`."""
     count = len(observations)
+    if kernels is not None:
+        return Fused(policy, kernels, steps, count, groups)
     if serves(policy) and not several:
         return Tape(policy, steps, count, dtype, groups)
     return Recomputation(policy, steps, count, observations.shape[1:], observations.dtype, dtype, groups)
@@ -111,7 +117,8 @@ class Collector:
     the turns of a step lie side by side, as if all simulators had stepped at once.
 
     several: whether a learner evaluates a rollout several times, or parts of it: a tape serves one whole pass alone.
-    kernels: those of the fused path, if it is to be taken.
+    kernels: those of the fused path, if it is to be taken. poll: called before and after each step of the simulators.
+    A `generator` of the CPU gives the same draws on any device.
     """
 
     def __init__(
@@ -126,29 +133,26 @@ class Collector:
         *,
         several: bool = False,
         kernels: Kernels | None = None,
+        poll: Callable[[], None] = lambda: None,
     ) -> None:
         self._simulators, self._policy, self._steps = simulators, policy, steps
         self._stopwatch = stopwatch or Stopwatch()
-        self._generator = generator
+        self._generator, self._poll = generator, poll
         self._device = next(policy.parameters()).device
         self._groups = len(simulators.groups)
         observations = simulators.reset(seed)
         # An environment may have changed it, and all buffers below are float32.
         torch.set_default_dtype(torch.float32)
-        self.kernels, self.distribution = kernels, policy.distribution
-        self.after_step: Callable[[int], None] | None = None
-        """Called within a rollout with the number of steps taken, once the next actions are chosen. It may learn."""
+        self.distribution = policy.distribution
         distribution, width = policy.distribution, simulators.actions.count
         turns = steps * self._groups, simulators.count // self._groups
         self._actions = torch.zeros(steps, simulators.count, width, dtype=distribution.dtype, device=self._device)
         self._chosen = self._actions.view(*turns, width)
-        self._noise = torch.zeros(*turns, distribution.noise, device=self._device)
-        self._log_probs = torch.zeros(turns, device=self._device)
-        if kernels is None:
-            shown = torch.from_numpy(observations)
-            self.passes = make_passes(policy, steps, shown, dtype, self._groups, several=several)
-        else:
-            self.passes = Fused(policy, kernels, self._groups, self._noise, self._chosen, self._log_probs)
+        noise = torch.zeros(*turns, distribution.noise, device=self._device)
+        self._drawn = noise.to(generator.device)
+        self._choices = Choices(noise, self._chosen, torch.zeros(turns, device=self._device))
+        shown = torch.from_numpy(observations)
+        self.passes = make_passes(policy, steps, shown, dtype, self._groups, several=several, kernels=kernels)
         self._on_host = {name: torch.zeros(turns, dtype=dtype).numpy() for name, dtype in COLUMNS.items()}
         self._truncated_values = torch.zeros(turns, device=self._device)
         # On a CPU these are the very same memory.
@@ -156,8 +160,7 @@ class Collector:
         if self._device.type == "cpu":
             self._staging: Staging = OnCpu(self._chosen)
         else:
-            # A graph for each turn: too many for the long rollouts of those that go over them again.
-            self._staging = OnGpu(self._chosen, graphs=isinstance(self.passes, Tape))
+            self._staging = OnGpu(self._chosen, graphs=self.passes.graphs)
         self._rollouts, self._within_rollout = 0, False
         self._observations = self._show_all(observations)
 
@@ -166,9 +169,9 @@ class Collector:
         self.passes.memory.zero_()
 
     @property
-    def way(self) -> str:
-        """How gradients are found: by the tape, by recomputation or by fused kernels."""
-        return "fused kernels" if self.kernels else type(self.passes).__name__.lower()
+    def rereading(self) -> Recomputation:
+        """The engine, with what only one for `several` passes offers."""
+        return cast("Recomputation", self.passes)
 
     def state(self) -> dict[str, npt.NDArray[Any]]:
         """What the next rollout depends on, by names; the simulators' part only if they can be saved."""
@@ -215,9 +218,12 @@ class Collector:
         """What each group shows, of the observations of all."""
         return [self._staging.up(observations[self._simulators.rows(group)], group) for group in range(self._groups)]
 
-    def collect(self) -> Rollout:
-        """Take T steps in every simulator."""
-        self._within_rollout = True
+    def collect(self, after_step: Callable[[int], None] | None = None) -> Rollout:
+        """Take T steps in every simulator.
+
+        `after_step` is called with the number of steps taken, once the next actions are chosen. It may learn.
+        """
+        self._within_rollout, self._choices.drifting = True, after_step is not None
         self._rollouts += 1
         number = self._rollouts
         self.passes.begin()
@@ -225,7 +231,9 @@ class Collector:
         self._truncated_values.zero_()
         episodes: list[Episode] = []
         lap = self._stopwatch.lap
-        self._policy.distribution.draw(self._noise, self._generator)
+        self._policy.distribution.draw(self._drawn, self._generator)
+        if self._drawn is not self._choices.noise:
+            self._choices.noise.copy_(self._drawn)
         lap("sampling")
         for group in range(self._groups):
             self._act(group)
@@ -233,9 +241,11 @@ class Collector:
         for turn in range(len(self._chosen)):
             group, following = turn % self._groups, turn + self._groups
             actions = self._staging.down(turn)
+            self._poll()
             lap("sampling")
             step = self._simulators.step(actions, group)
             lap("emulator")
+            self._poll()
             for name, column in self._on_host.items():
                 column[turn] = getattr(step, name)
             if step.final_observations is not None:
@@ -243,18 +253,17 @@ class Collector:
                 values = self.passes.value(following, cut, self._upload(step.final_observations))
                 self._truncated_values[turn, cut] = values
                 lap("forward")
-            # Chains of layers remember no game.
-            if self._policy.state_size and isinstance(self.passes, Recomputation) and step.over.any():
+            if self._policy.state_size and step.over.any():
                 self.passes.restart(following, self._upload(step.over))
             episodes += step.episodes
             self._observations[group] = self._staging.up(step.observations, group)
             lap("transfer")
             self._act(following)
             lap("forward")
-            if self.after_step is not None and group == self._groups - 1:
-                self.after_step(following // self._groups)
+            if after_step is not None and group == self._groups - 1:
+                after_step(following // self._groups)
         self._within_rollout = False
-        arrays = self.passes.finish() if isinstance(self.passes, Fused) else ()
+        arrays = self.passes.finish(self._choices)
         lap("forward")
         if self._device.type != "cpu":
             for name, column in self._on_host.items():
@@ -269,17 +278,14 @@ class Collector:
             truncated_values=self._truncated_values.view(self._steps, -1),
             last_values=self.passes.last_values,
             episodes=episodes,
-            dead_units=self.passes.dead_units,
-            layer_inputs=self.passes.layer_inputs if isinstance(self.passes, Tape) else {},
-            kernels=self.kernels,
+            engine=self.passes,
             arrays=arrays,
         )
 
     def transitions(self, begin: int, end: int) -> Transitions:
         """Steps that the current rollout has taken, as views. Needs `several`."""
-        assert isinstance(self.passes, Recomputation)
-        observations, states, begins = (tensor[begin : end + 1] for tensor in self.passes.seen)
-        log_probs = self._taken()[0] if self.after_step is None else self._log_probs.view(self._steps, -1)
+        observations, states, begins = (tensor[begin : end + 1] for tensor in self.rereading.seen)
+        log_probs = self.passes.log_probs(self._choices).view(self._steps, -1)
         return Transitions(
             observations,
             states,
@@ -292,41 +298,21 @@ class Collector:
 
     def shuffled(self, count: int) -> torch.Tensor:
         """The numbers below `count` in a random order, from the stream that a checkpoint holds."""
-        return torch.randperm(count, generator=self._generator, device=self._device)
+        return torch.randperm(count, generator=self._generator, device=self._drawn.device).to(self._device)
 
     def _act(self, turn: int) -> None:
         """Have the policy see what the group of this turn shows, and choose its actions unless the rollout is over."""
-        if isinstance(self.passes, Fused):
-            self.passes.act(turn, self._observations[turn % self._groups])
-        else:
-            self._staging.work(turn, partial(self._choose, turn))
-
-    @torch.no_grad()
-    def _choose(self, turn: int) -> None:
-        outputs, _ = self.passes.forward(turn, self._observations[turn % self._groups])
-        if turn < len(self._chosen):
-            self._policy.distribution.choose(outputs, self._noise[turn], self._chosen[turn])
-            if self.after_step is not None:
-                # Later the distribution's own parameters will have changed.
-                self._log_probs[turn] = self.distribution.evaluate(outputs, self._chosen[turn])[0]
+        self._staging.work(turn, partial(self.passes.act, turn, self._observations[turn % self._groups], self._choices))
 
     def _evaluate(self, rows: torch.Tensor | None) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Log-probabilities of the actions, values, and entropies, of the last rollout."""
-        if isinstance(self.passes, Tape):
-            assert rows is None, "a tape serves one whole pass"
-            outputs, values = self.passes.replay()
-        else:
-            outputs, values = self.passes.replay(rows)
+        outputs, values = self.passes.replay(rows)
         actions = self._actions if rows is None else self._actions.flatten(0, 1)[rows]
         log_probs, entropies = self._policy.distribution.evaluate(outputs, actions)
         return log_probs, values, entropies
 
-    @torch.no_grad()
     def _taken(self) -> tuple[torch.Tensor, torch.Tensor]:
-        outputs, values = self.passes.taken()
-        if self.kernels is not None:
-            return self._log_probs.view(self._steps, -1), values
-        return self._policy.distribution.evaluate(outputs, self._actions)[0], values
+        return self.passes.log_probs(self._choices).view(self._steps, -1), self.passes.taken()[1]
 
     def _split(self, parts: int) -> Iterator[torch.Tensor]:
         """Rows (n,); if the policy remembers its games those of whole simulators, (T, n)."""

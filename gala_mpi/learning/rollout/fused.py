@@ -6,22 +6,19 @@ and the reference of the tests. All calls are local.
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from torch import nn
 
 from gala_mpi import _native
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.rollout.engine import Array, Choices, Minibatch, Terms
 from gala_mpi.learning.rollout.recomputation import Recomputation
 
-Array = npt.NDArray[Any]
 TERMS = ("policy_loss", "value_loss", "entropy", "policy_divergence", "clip_fraction")
-# The clip range that selects A2C's loss.
-UNCLIPPED = -1.0
 # Larger networks are bound by matrix products, which torch's BLAS blocks for the caches.
 MOST_PARAMETERS = 300_000
 
@@ -55,52 +52,46 @@ class Kernels:
         _native.dense_values(self.network, inputs.contiguous().numpy(), values)
         return torch.from_numpy(values)
 
-    def gradient(self, batch: list[Array], rows: Array, loss: tuple[float, float, float, float]) -> dict[str, float]:
-        """Overwrite the flat gradient with that of some `rows`, and return the TERMS.
-
-        batch: inputs, actions, log-probabilities, advantages, returns and validity of all rows. loss: the weight of a
-        row, the clip range, and the weights of value loss and entropy.
-        """
-        return dict(zip(TERMS, _native.dense_gradient(self.network, *batch, rows, self._grad, loss), strict=True))
+    def gradient(self, minibatch: Minibatch) -> Terms:
+        """Overwrite the flat gradient with that of the minibatch, and return the TERMS."""
+        columns, rows, weights = minibatch
+        return dict(zip(TERMS, _native.dense_gradient(self.network, *columns, rows, self._grad, weights), strict=True))
 
 
 class Fused(Recomputation):
-    """Passes by `kernels`. Keeps the policy's inputs in place of observations, and runs the critic after the rollout.
+    """Passes by `kernels`. Keeps the policy's inputs in place of observations, and runs the critic afterwards."""
 
-    `noise`, `actions` and `log_probs` are the collector's, with the rows of each turn: (turns, n, ...).
-    """
+    name = "fused kernels"
 
-    def __init__(
-        self,
-        policy: Policy,
-        kernels: Kernels,
-        groups: int,
-        noise: torch.Tensor,
-        actions: torch.Tensor,
-        log_probs: torch.Tensor,
-    ) -> None:
-        turns, rows = log_probs.shape
-        super().__init__(policy, turns // groups, rows * groups, policy.inputs.shape, torch.float32, groups=groups)
-        self.kernels = kernels
-        self._inputs, self._noise, self._actions, self._log_probs = (
-            tensor.numpy() for tensor in (self._observations, noise, actions, log_probs)
-        )
+    def __init__(self, policy: Policy, kernels: Kernels, steps: int, count: int, groups: int) -> None:
+        super().__init__(policy, steps, count, policy.inputs.shape, torch.float32, groups=groups)
+        self.kernels, self._inputs = kernels, self._observations.numpy()
         self._images = any(part.sides is not None for part in policy.inputs.parts)
 
-    def act(self, turn: int, observations: torch.Tensor) -> None:
+    def act(self, t: int, observations: torch.Tensor, choices: Choices) -> None:
         """Keep the inputs of a turn and, unless the rollout is over, write its actions and log-probabilities."""
-        inputs = self._inputs[turn]
+        inputs, (noise, actions, log_probs) = self._inputs[t], choices.arrays
         shown = self._policy.inputs.of(observations) if self._images else observations
         inputs[:] = shown.numpy().reshape(inputs.shape)
-        if turn < len(self._noise):
-            _native.dense_act(
-                self.kernels.network, inputs, self._noise[turn], self._actions[turn], self._log_probs[turn]
-            )
+        if t < len(noise):
+            _native.dense_act(self.kernels.network, inputs, noise[t], actions[t], log_probs[t])
 
-    def finish(self) -> tuple[Array, ...]:
+    def finish(self, choices: Choices) -> tuple[Array, ...]:
         """Compute the values of all T + 1 steps; returns inputs, actions and log-probabilities of the first T."""
         _native.dense_values(self.kernels.network, self._inputs, self._values.numpy())
-        return self._inputs[: len(self._noise)], self._actions, self._log_probs
+        return self._inputs[: -self._groups], *choices.arrays[1:]
+
+    def log_probs(self, choices: Choices) -> torch.Tensor:
+        """The kernel has written them."""
+        return choices.log_probs
+
+    def values_of(self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
+        """Values (S, N) of inputs like those of `seen`."""
+        return self.kernels.values(observations)
+
+    def gradient(self, grad: torch.Tensor, loss: object, minibatch: Callable[[], Minibatch]) -> Terms:
+        """In one call of the kernel."""
+        return self.kernels.gradient(minibatch())
 
     def begin(self) -> None:
         """There is no recurrent state to carry over."""

@@ -10,9 +10,8 @@ import torch
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import make_passes
-from gala_mpi.learning.rollout.recomputation import Recomputation
+from gala_mpi.learning.rollout.engine import Engine
 from gala_mpi.learning.rollout.sparse import has_sparse_body
-from gala_mpi.learning.rollout.tape import Tape
 
 # Of a trial: A2C's usual rollout. PPO's minibatches are mostly larger, so for PPO the trial is an estimate.
 STEPS = 5
@@ -48,7 +47,7 @@ def _moving(like: torch.Tensor) -> list[torch.Tensor]:
     return shown
 
 
-def _ratio(ways: Sequence[Tape | Recomputation], shown: Sequence[torch.Tensor]) -> float:
+def _ratio(ways: Sequence[Engine], shown: Sequence[torch.Tensor]) -> float:
     """The best time of the first way over that of the second."""
     best_s = [float("inf")] * 2
     for trial in range(TRIALS):

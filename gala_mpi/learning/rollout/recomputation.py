@@ -15,17 +15,20 @@ from functools import cached_property
 import torch
 
 from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.rollout.engine import Engine
 
 # Of a pass without gradients: bounds the memory of its activations.
 ROWS_AT_ONCE = 256
 
 
-class Recomputation:
+class Recomputation(Engine):
     """Passes of a policy over T + 1 batches of N observations (N, *shape) of a type, and again over the first T.
 
     The body computes in `precision`, float32 or bfloat16. The observations of a step may come in so many `groups`, one
     turn each.
     """
+
+    name = "recomputation"
 
     def __init__(
         self,
@@ -108,10 +111,6 @@ class Recomputation:
     def last_values(self) -> torch.Tensor:
         """Values (N,) of what follows the last step."""
         return self._by_step(self._values)[self._steps]
-
-    def dead_units(self) -> torch.Tensor:
-        """Not known: nothing is kept of what hidden layers gave."""
-        return torch.tensor(torch.nan)
 
     def replay(self, rows: torch.Tensor | None = None) -> tuple[torch.Tensor, torch.Tensor]:
         """Outputs (..., width) and values (...) of some `rows` (...) of the T * N, with a gradient; None: of all.

@@ -10,7 +10,7 @@ The heads, the parameters themselves and their gradients stay float32.
 
 On stacks of frames that change little, `sparse` computes the layers below the heads. Each rollout chooses anew.
 
-What a tape cannot serve (`serves`) goes the general way, `recomputation`, which has the same methods.
+What a tape cannot serve (`serves`) goes the general way, `recomputation`.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import torch
 from torch import nn
 
 from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.rollout.engine import Engine
 from gala_mpi.learning.rollout.sparse import DenseInputs, SparseBody, has_sparse_body
 
 WEIGHTED = (nn.Conv2d, nn.Linear)
@@ -149,13 +150,15 @@ def serves(policy: Policy) -> bool:
     return True
 
 
-class Tape:
+class Tape(Engine):
     """The forward passes of a policy over T + 1 batches of N observations, and one backward pass over the first T.
 
     For policies that it `serves`. The parameters must have gradients to add to, as those of `parameters.FlatParameters`
     have, and stay where they are. All layers but the last of each chain compute in `dtype`, float32 or bfloat16. The
     observations of a step may come in so many `groups`, one turn each.
     """
+
+    name, graphs = "tape", True
 
     def __init__(
         self, policy: Policy, steps: int, count: int, dtype: torch.dtype = torch.float32, groups: int = 1
@@ -172,8 +175,6 @@ class Tape:
         else:
             self._inputs.zero_()
         self._outputs = torch.zeros(rows, policy.distribution.width + 1, device=device)
-        self.memory = torch.zeros(count, 0)
-        """What the policy remembers of each game: nothing."""
         turn = count // groups
         self._widths = [layers[-1].get_parameter("bias").numel() for layers in chains]
         self._networks = [
@@ -191,6 +192,11 @@ class Tape:
         """What computes the body in the current rollout, unless torch does."""
         self._passes = 0
         self._turns = list(zip(torch.split(self._inputs, turn), torch.split(self._outputs, turn), strict=True))
+
+    @property
+    def memory(self) -> torch.Tensor:
+        """Chains of layers remember nothing."""
+        return torch.zeros(self._count, 0)
 
     @property
     def layer_inputs(self) -> dict[nn.Module, torch.Tensor]:
@@ -248,12 +254,13 @@ class Tape:
         """Values (N,) of what follows the last step."""
         return self._outputs[self._steps * self._count :, -1]
 
-    def replay(self) -> tuple[torch.Tensor, torch.Tensor]:
+    def replay(self, rows: torch.Tensor | None = None) -> tuple[torch.Tensor, torch.Tensor]:
         """Outputs (T, N, width) and values (T, N) of the first T steps, from which gradients find the parameters.
 
         A backward pass through them must come before the next `forward`, else it raises RuntimeError, and at the same
         parameters.
         """
+        assert rows is None, "a tape serves one whole pass"
         passes = self._passes
 
         def backward(outputs: torch.Tensor) -> None:

@@ -4,33 +4,37 @@ from __future__ import annotations
 
 import logging
 from contextlib import ExitStack
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 import torch
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.errors import UsageError
-from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.choice import learner_class
-from gala_mpi.learning.algorithms.schedule import learning_rate
+from gala_mpi.learning.algorithms.base import Context, Controls
+from gala_mpi.learning.algorithms.schedule import rate_of_share
 from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.envs.instance import Site
 from gala_mpi.learning.envs.tasks import make_simulators
+from gala_mpi.learning.policies.model import Model
 from gala_mpi.learning.policies.normalisation import moments_of
-from gala_mpi.learning.rollout.fused import Kernels, can_fuse
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
+from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.run_folder import complete_config
-from gala_mpi.train.assembly.instruments import make_gauges, open_records, setting_lines, stall_watch
+from gala_mpi.train.assembly.device import choose_device, device_for
+from gala_mpi.train.assembly.instruments import make_gauges, open_records, setting_lines
 from gala_mpi.train.assembly.model import (
     choose_precision,
-    make_collector,
-    make_network,
+    make_networks,
     set_up_process,
+    start,
     with_statistics,
 )
 from gala_mpi.train.assembly.suitability import action_warnings, keep_layout, match_simulators, scale_warnings
+from gala_mpi.train.assembly.trial import update_fault
 from gala_mpi.train.assembly.warm_start import adopt_layout, forget_environment, warm_start
 from gala_mpi.train.assembly.windows import open_windows
 from gala_mpi.train.evaluation.evaluator import Evaluator, make_evaluator
@@ -39,10 +43,11 @@ from gala_mpi.train.parts.handover import AttendedSimulators, Handover
 from gala_mpi.train.parts.origin import Origin, find_resumption, go_on
 from gala_mpi.train.parts.preparation import (
     make_checkpoint_folder,
-    place,
     ranks_that_count,
     seeds_of,
     take_process_back,
+    threads_of,
+    within_memory,
 )
 from gala_mpi.train.parts.rank import Rank, Setup
 from gala_mpi.train.records.metrics import Metrics
@@ -55,14 +60,17 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-def assemble(config: TrainConfig, setup: Setup) -> Rank:
+def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
     """Make the parts of this rank. Collective.
 
     Raises UsageError, on all ranks, if the run cannot be, or a file of it cannot be made; RankFailureError if a user's
     code fails. Then nothing is left open: the process may train again.
     """
     comm, windows = setup.comm, ExitStack()
-    threads, device = on_all_ranks(comm, lambda: place(comm, config.run.device))
+    threads = threads_of(comm)
+    if config.run.device == "cuda":
+        # Before the simulators, which may take minutes to start.
+        on_all_ranks(comm, lambda: choose_device(comm, "cuda"))
     with ExitStack() as undo:
         simulators = on_all_ranks(comm, lambda: _simulators(config, setup, threads, undo))
         adopt_layout(config, setup, simulators)
@@ -73,9 +81,9 @@ def assemble(config: TrainConfig, setup: Setup) -> Rank:
         # Not stored: the next start derives it again.
         config = for_ranks(config, comm.size, simulators.agents) if simulators.agents > 1 else config
         evaluator = on_all_ranks(comm, lambda: make_evaluator(config, setup, simulators, undo))
-        set_up_process(config, threads, device)
+        set_up_process(config, threads)
         try:
-            rank = _around(simulators, evaluator, config, setup, device, windows)
+            rank = _around(simulators, evaluator, config, setup, controls, windows)
             for part in (rank.recorder, rank.journal, rank.gauges):
                 undo.callback(part.close)
             # Later ones reach the journal as warnings.
@@ -117,28 +125,35 @@ def _around(
     evaluator: Evaluator | None,
     config: TrainConfig,
     setup: Setup,
-    device: torch.device,
+    controls: Controls,
     windows: ExitStack,
 ) -> Rank:
     """Make all parts but the simulators. Collective."""
     comm, info = setup.comm, setup.info
     handover = Handover(setup.watchdog, 4 * config.exchange.neighbour_timeout_s)
-    policy = make_network(config, comm, simulators, device)
+    networks, trial = make_networks(config, comm, simulators), partial(update_fault, config, simulators)
+    device = on_all_ranks(comm, lambda: choose_device(comm, device_for(config, networks), trial))
+    model = on_all_ranks(comm, lambda: within_memory(lambda: Model(*networks, device)))
+    policy, flat, poller = model.actor, model.flat, Poller()
     attended = cast("Simulators", AttendedSimulators(simulators, handover))
-    flat = FlatParameters(policy)
-    shown, centring = on_all_ranks(comm, lambda: with_statistics(config, attended, policy, comm.size))
+    shown, statistics = on_all_ranks(comm, lambda: with_statistics(config, attended, policy))
     moments = moments_of(shown)
     stopwatch = Stopwatch(torch.cuda.synchronize if config.run.profile and device.type == "cuda" else None)
-    courier, board, exchange = open_windows(config, setup, flat, moments, handover, stopwatch)
+    courier, board, exchange = open_windows(config, setup, flat, moments, handover, stopwatch, poller)
     for part in (board, exchange, courier):
         windows.callback(part.free)
 
     counted = ranks_that_count(config, comm, exchange.topology)
-    rate = learning_rate(config, counted)
-    learner = learner_class(config.learner, device)(flat, config.learner, rate, exchange.average_gradient, stopwatch)
-    learner.centring = centring
+
+    def rate() -> float:
+        return rate_of_share(config, comm.size, counted, exchange.share)
+
+    context = Context(config, comm.size, model, shown, statistics, rate, controls, stopwatch)
+    algorithm = on_all_ranks(comm, lambda: spec_for(config.learner.algorithm).build(context))
     folder = on_all_ranks(comm, lambda: make_checkpoint_folder(info.folder, comm.rank, config.record.keep_checkpoints))
-    resumption = find_resumption(config, comm, info, learner, flat, moments, exchange, rate) if info.segment else None
+    resumption = (
+        find_resumption(config, comm, info, algorithm, flat, moments, exchange, rate()) if info.segment else None
+    )
     stream, lines = [config.run.seed, comm.rank], []
     if resumption is None:
         lines = warm_start(config, comm, flat, moments, simulators.observations)
@@ -148,12 +163,10 @@ def _around(
         # The first observations are seen by them.
         restore_moments(moments, resumption)
 
-    dtype, precision = choose_precision(config, comm, shown, device)
-    fused = can_fuse(policy, flat) and dtype == torch.float32 and centring is None
-    kernels = Kernels(policy, flat, simulators.actions.choices) if fused else None
-    collector = on_all_ranks(comm, lambda: make_collector(config, shown, policy, stream, dtype, stopwatch, kernels))
+    dtype, precision = choose_precision(config, comm, algorithm, device)
+    on_all_ranks(comm, lambda: start(config, algorithm, stream, device, dtype))
     take_process_back()
-    parts = Parts(flat, moments, learner, collector, exchange, board, stopwatch)
+    parts = Parts(flat, moments, algorithm, exchange, board, stopwatch, poller)
     identity = Identity(info.run_id, info.segment, comm.rank, comm.size, config.as_dict())
     checkpointer = Checkpointer(
         folder, parts, identity, config.record.checkpoint_every_s, config.environment.simulators
@@ -163,7 +176,9 @@ def _around(
         forget_environment(config, moments, simulators.observations)
 
     recorder, journal, position = open_records(config, setup, parts, resumption, origin, dtype)
-    metrics = Metrics(recorder, config, flat, exchange, stopwatch, origin.time_s, stall_watch(config, comm, shown))
+    # Ranks that exchange stall together.
+    review = algorithm.review if comm.rank == 0 or config.exchange.exchange == "none" else None
+    metrics = Metrics(recorder, config, flat, exchange, stopwatch, origin.time_s, review)
     gauges = make_gauges(config, comm, courier, device, journal)
     chosen = [
         *setting_lines(config, comm, device),
@@ -171,6 +186,6 @@ def _around(
         *precision,
     ]
     return Rank(
-        config, setup, simulators, evaluator, policy, courier, handover, parts, counted,
+        config, setup, simulators, evaluator, policy, courier, handover, parts,
         checkpointer, recorder, metrics, journal, gauges, origin, position, chosen,
     )  # fmt: skip

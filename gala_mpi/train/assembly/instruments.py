@@ -11,9 +11,7 @@ import torch
 from gala_mpi.config import TrainConfig
 from gala_mpi.gossip.exchange import Exchange
 from gala_mpi.gossip.transport.courier import Courier
-from gala_mpi.learning.algorithms.on_policy.stalls import StallWatch
 from gala_mpi.learning.envs.atari import describe_atari, is_atari
-from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.envs.registry import reward_threshold
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.recorder import Recorder
@@ -70,12 +68,6 @@ def _about(
             "updates": resumption.updates if resumption else [0] * comm.size,
         }
     return about
-
-
-def stall_watch(config: TrainConfig, comm: Intracomm, simulators: Simulators) -> StallWatch | None:
-    """What watches this rank's learning, if it is this one that speaks of it: ranks that exchange stall together."""
-    watched = comm.rank == 0 or config.exchange.exchange == "none"
-    return StallWatch(config.record.record_every, max(simulators.actions.choices, default=1)) if watched else None
 
 
 def make_gauges(

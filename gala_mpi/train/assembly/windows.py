@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.gossip.exchange import Exchange, make_exchange, window_bytes
 from gala_mpi.gossip.membership.news import heirs_among
 from gala_mpi.gossip.membership.roster import roster_bytes
@@ -12,6 +13,7 @@ from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.mpi.window import node_leaders
+from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.storage.checkpoint import LARGEST_COUNT
 from gala_mpi.train.parts.board import Board, row_type
@@ -25,7 +27,13 @@ HOLDERS_OF_A_NODE = 2
 
 
 def open_windows(
-    config: TrainConfig, setup: Setup, flat: FlatParameters, moments: Moments, handover: Handover, stopwatch: Stopwatch
+    config: TrainConfig,
+    setup: Setup,
+    flat: FlatParameters,
+    moments: Moments,
+    handover: Handover,
+    stopwatch: Stopwatch,
+    poller: Poller,
 ) -> tuple[Courier, Board, Exchange]:
     """Make all that sends and receives. Collective."""
     comm, keys = setup.comm, config.environment.log_info
@@ -43,14 +51,15 @@ def open_windows(
     def attend() -> None:
         board.come_by()
         stopwatch.lap("exchange")
+        poller.poll()
 
     settings = config.exchange
     if settings.max_staleness and config.interleaves(comm.size):
         # The bound is in updates, and gossip counts mixes.
-        mixes = max(config.learner.rollout_steps, config.learner.epochs * config.learner.minibatches)
+        mixes = spec_for(config.learner.algorithm).mixes(config.learner)
         settings = replace(settings, max_staleness=min(settings.max_staleness * mixes, LARGEST_COUNT))
     exchange = make_exchange(settings, flat, comm, courier, attend, handover, board.roster, moments)
     if courier.on_devices:
         # A message is ready a moment after the update, when the simulators are at work.
-        stopwatch.between(exchange.publish, 0.0)
+        poller.every(0.0, exchange.publish)
     return courier, board, exchange

@@ -53,8 +53,7 @@ class TrainingState:
     @property
     def losses(self) -> dict[str, float]:
         """Terms of the last update, named as in the table `updates`; NaN where they were not measured."""
-        losses = self._rank.position.losses
-        return {} if losses is None else {name: float(term) for name, term in vars(losses).items()}
+        return {name: float(term) for name, term in self._rank.position.metrics.items()}
 
     @property
     def profile(self) -> dict[str, float]:

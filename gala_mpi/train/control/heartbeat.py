@@ -49,7 +49,7 @@ class Heartbeat:
 
     def start(self) -> None:
         """Begin to attend."""
-        self._rank.parts.stopwatch.between(self._poll, min(self._every_s, self._rank.config.record.progress_every_s))
+        self._rank.parts.poller.every(min(self._every_s, self._rank.config.record.progress_every_s), self._poll)
         if may_call_from_threads():
             self._thread.start()
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Mapping
 from pathlib import Path
+from typing import SupportsFloat
 
-from gala_mpi.learning.algorithms.a2c.learner import Losses
 from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.train.callbacks.base import Dispatcher
 from gala_mpi.train.parts.rank import STUCK_FILES, Rank
@@ -23,7 +24,7 @@ class Saver:
         self._interleaves = rank.config.interleaves(rank.setup.comm.size)
         self._recorded_s = -math.inf
         self._saved_update = self._saved_absences = -1
-        self._unrecorded: tuple[float, int, int, Losses] | None = None
+        self._unrecorded: tuple[float, int, int, Mapping[str, SupportsFloat]] | None = None
         self._unannounced: Path | None = None
 
     def row_due(self) -> bool:
@@ -41,9 +42,9 @@ class Saver:
             rank.parts.board.note_episodes(episodes)
             rank.parts.stopwatch.lap("record")
 
-    def note_update(self, losses: Losses) -> None:
+    def note_update(self, metrics: Mapping[str, SupportsFloat]) -> None:
         """Keep the row of this update: the last one gets a row, whether that is due or not."""
-        self._unrecorded = self._position.now_s(), self._position.update, self._position.agent_steps, losses
+        self._unrecorded = self._position.now_s(), self._position.update, self._position.agent_steps, metrics
 
     def write_row(self) -> None:
         """Record the last whole update, unless it has its row."""

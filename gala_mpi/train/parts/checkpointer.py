@@ -20,9 +20,9 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
 from gala_mpi.gossip.moments import NONE, Moments
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c.learner import Learner
+from gala_mpi.learning.algorithms.base import Algorithm, Saved
 from gala_mpi.learning.envs.environments import Episode
-from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.storage.checkpoint import (
     LARGEST_COUNT,
@@ -42,8 +42,6 @@ if TYPE_CHECKING:
     from gala_mpi.gossip.exchange import Exchange
     from gala_mpi.train.parts.board import Board
 
-OPTIMISER = "optimiser."
-STEPS = f"{OPTIMISER}steps"
 log = logging.getLogger(__name__)
 
 
@@ -53,11 +51,11 @@ class Parts:
 
     flat: FlatParameters
     moments: Moments
-    learner: Learner
-    collector: Collector
+    algorithm: Algorithm
     exchange: Exchange
     board: Board
     stopwatch: Stopwatch
+    poller: Poller
 
 
 @dataclass(frozen=True)
@@ -96,7 +94,7 @@ class Checkpointer:
 
     def turn_s(self, longest_s: float) -> float:
         """Seconds to this rank's turn at the start and at the end of a run, which are the same instant on all ranks."""
-        nbytes = sum(values.nbytes for values in flat_tensors(self._parts.flat, self._parts.learner).values())
+        nbytes = sum(values.nbytes for values in named_tensors(self._parts.flat, self._parts.algorithm).values())
         return turn_s(self._identity.rank, self._identity.size, nbytes, longest_s)
 
     @property
@@ -180,16 +178,12 @@ class Checkpointer:
 
     def _tensors(self, noise: torch.Tensor | None = None) -> dict[str, npt.NDArray[Any]]:
         parts = self._parts
-        found: dict[str, npt.NDArray[Any]] = {}
-        for prefix, values in flat_tensors(parts.flat, parts.learner).items():
-            clean = values - noise if prefix == PARAMETERS and noise is not None else values
-            named = parts.flat.by_name(clean.cpu())
-            found |= {prefix + name: value.numpy() for name, value in named.items()}
+        found = {name: view.cpu().numpy() for name, view in named_tensors(parts.flat, parts.algorithm, noise).items()}
         if parts.moments.size:
             # An all-reduce may merge them while the heartbeat thread writes.
             found[MOMENTS] = parts.moments.copy()
-        found |= parts.learner.state()
-        return found | {STEPS: parts.learner.optimiser.steps.cpu().numpy()} | parts.collector.state()
+        found |= {f"{name}.steps": one.steps.cpu().numpy() for name, one in parts.algorithm.optimisers.items()}
+        return found | parts.algorithm.state()
 
     def restore(self, resumption: Resumption) -> bool:
         """Give the parts the state that they go on from. Only what was this rank's own goes on in full.
@@ -197,22 +191,22 @@ class Checkpointer:
         Whether the simulators go on too.
         """
         parts, facts, learner = self._parts, resumption.checkpoint.facts, resumption.learner
-        for prefix, values in flat_tensors(parts.flat, parts.learner).items():
-            for name, view in parts.flat.by_name(values).items():
-                view.copy_(torch.from_numpy(learner.tensors[prefix + name]))
+        for name, view in named_tensors(parts.flat, parts.algorithm).items():
+            view.copy_(torch.from_numpy(learner.tensors[name]))
         restore_moments(parts.moments, resumption)
-        parts.learner.restore(resumption.checkpoint.tensors)
-        parts.learner.updates = learner.facts.update
-        # Checkpoints that lack them are of RMSprop, which took one step an update.
-        parts.learner.optimiser.steps.fill_(int(learner.tensors.get(STEPS, learner.facts.update)))
+        for name, optimiser in parts.algorithm.optimisers.items():
+            # Checkpoints that lack them are of RMSprop, which took one step an update.
+            optimiser.steps.fill_(int(learner.tensors.get(f"{name}.steps", learner.facts.update)))
         # Returns of another task say nothing of this one.
         task = task_of(self._identity.config)
         same = environment_of(facts.config) == environment_of(self._identity.config)
+        saved = Saved(learner.facts.update, learner.tensors, resumption.checkpoint.tensors, resumption.own, same)
+        go_on = parts.algorithm.restore(saved)
         neighbours = {int(other): update for other, update in facts.neighbours.items()}
         parts.exchange.go_on_from(learner.facts.update, neighbours if resumption.own else {})
 
         def check(best: Checkpoint) -> None:
-            expect(parts.flat, parts.learner, self._identity.run_id, best, parts.moments)
+            expect(parts.flat, parts.algorithm, self._identity.run_id, best, parts.moments)
             if task_of(best.facts.config) != task:
                 raise CheckpointError(f"{best.path}: is of another task")
 
@@ -228,9 +222,6 @@ class Checkpointer:
                 setattr(counters, field.name, kind(value))
         parts.stopwatch.seconds.update({p: s for p, s in facts.seconds.items() if p in parts.stopwatch.seconds})
         self._episodes = self._judged = facts.episodes
-        # Nor can its games be gone on with, but for the streams of actions.
-        tensors = resumption.checkpoint.tensors
-        go_on = parts.collector.restore({name: tensors[name] for name in tensors if same or name != "observations"})
         recent = facts.recent if same else []
         self._recent.restore(recent, reset=not go_on)
         parts.board.go_on_from(resumption.agent_steps, facts.episodes, recent, not go_on)
@@ -243,32 +234,40 @@ def restore_moments(moments: Moments, resumption: Resumption) -> None:
         moments[:] = resumption.learner.tensors[MOMENTS]
 
 
-def flat_tensors(flat: FlatParameters, learner: Learner) -> dict[str, torch.Tensor]:
-    """What a checkpoint holds of each parameter: tensors (n,), by what their names begin with."""
-    return {PARAMETERS: flat.data} | {f"{OPTIMISER}{name}.": values for name, values in learner.optimiser.state.items()}
+def named_tensors(
+    flat: FlatParameters, algorithm: Algorithm, noise: torch.Tensor | None = None
+) -> dict[str, torch.Tensor]:
+    """Views of the parameters (less any `noise`) and of each optimiser's state, by their names in a checkpoint."""
+    views = flat.by_name(flat.data if noise is None else flat.data - noise)
+    found = {PARAMETERS + name: view for name, view in views.items()}
+    for whose, optimiser in algorithm.optimisers.items():
+        for name, view in views.items():
+            if 0 <= (offset := view.storage_offset() - optimiser.data.storage_offset()) < len(optimiser.data):
+                for kind, values in optimiser.state.items():
+                    found[f"{whose}.{kind}.{name}"] = values.as_strided(view.shape, view.stride(), offset)
+    return found
 
 
 def expect(
-    flat: FlatParameters, learner: Learner, run_id: str, checkpoint: Checkpoint, moments: Moments = NONE
+    flat: FlatParameters, algorithm: Algorithm, run_id: str, checkpoint: Checkpoint, moments: Moments = NONE
 ) -> None:
     """Raise CheckpointError if a checkpoint is not of this run, or its parameters and statistics are not these."""
     if checkpoint.facts.run_id != run_id:
         raise CheckpointError(
             f"{checkpoint.path}: cannot be used: it belongs to another run, {checkpoint.facts.run_id[:40]}"
         )
-    for prefix in flat_tensors(flat, learner):
-        for name, view in flat.by_name(flat.data).items():
-            tensor = checkpoint.tensors.get(prefix + name)
-            if tensor is None or tensor.shape != tuple(view.shape) or tensor.dtype != "float32":
-                found = "is missing" if tensor is None else f"is {tensor.dtype} {tensor.shape}"
-                raise CheckpointError(
-                    f"{checkpoint.path}: cannot be used: {prefix + name} {found}, not float32 {tuple(view.shape)}"
-                )
-            if not np.isfinite(tensor).all():
-                raise CheckpointError(f"{checkpoint.path}: cannot be used: {prefix + name} is not finite")
-    steps, kept = checkpoint.tensors.get(STEPS), checkpoint.tensors.get(MOMENTS, NONE)
-    if steps is not None and (steps.shape or steps.dtype != "int64" or not 0 <= steps <= LARGEST_COUNT):
-        raise CheckpointError(f"{checkpoint.path}: cannot be used: {STEPS} is not a count")
+    for name, view in named_tensors(flat, algorithm).items():
+        tensor = checkpoint.tensors.get(name)
+        if tensor is None or tensor.shape != tuple(view.shape) or tensor.dtype != "float32":
+            found = "is missing" if tensor is None else f"is {tensor.dtype} {tensor.shape}"
+            raise CheckpointError(f"{checkpoint.path}: cannot be used: {name} {found}, not float32 {tuple(view.shape)}")
+        if not np.isfinite(tensor).all():
+            raise CheckpointError(f"{checkpoint.path}: cannot be used: {name} is not finite")
+    for name in algorithm.optimisers:
+        steps = checkpoint.tensors.get(f"{name}.steps")
+        if steps is not None and (steps.shape or steps.dtype != "int64" or not 0 <= steps <= LARGEST_COUNT):
+            raise CheckpointError(f"{checkpoint.path}: cannot be used: {name}.steps is not a count")
+    kept = checkpoint.tensors.get(MOMENTS, NONE)
     if moments.size and (kept.shape != moments.shape or kept.dtype != moments.dtype or not np.isfinite(kept).all()):
         raise CheckpointError(f"{checkpoint.path}: cannot be used: {MOMENTS} do not fit this environment")
 

@@ -12,7 +12,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.exchange import Exchange
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c.learner import Learner
+from gala_mpi.learning.algorithms.base import Algorithm
 from gala_mpi.storage.checkpoint import LARGEST_COUNT
 from gala_mpi.storage.resume import Resumption, find_checkpoints
 from gala_mpi.storage.run_folder import RunInfo
@@ -45,7 +45,7 @@ def find_resumption(
     config: TrainConfig,
     comm: Intracomm,
     info: RunInfo,
-    learner: Learner,
+    algorithm: Algorithm,
     flat: FlatParameters,
     moments: Moments,
     exchange: Exchange,
@@ -55,7 +55,7 @@ def find_resumption(
     resumption = find_checkpoints(
         comm,
         info.folder,
-        lambda checkpoint: expect(flat, learner, info.run_id, checkpoint, moments),
+        lambda checkpoint: expect(flat, algorithm, info.run_id, checkpoint, moments),
         largest_bytes(flat),
         log.warning,
         synchronous=exchange.synchronous,

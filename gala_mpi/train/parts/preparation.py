@@ -15,10 +15,9 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.doctor import placement
-from gala_mpi.doctor.devices import kernel_fault
 from gala_mpi.doctor.findings import FAIL
 from gala_mpi.doctor.preflight import ruinous
-from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.errors import UsageError
 from gala_mpi.gossip.topology import Topology
 from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.mpi.window import library_version
@@ -73,38 +72,15 @@ def seeds_of(stream: list[int]) -> tuple[int, int]:
     return int(simulators) >> 2, int(actions)
 
 
-def make_generator(seed: int, device: torch.device | None = None) -> torch.Generator:
-    """A stream of random numbers."""
-    return torch.Generator(device or "cpu").manual_seed(seed)
-
-
 def threads_asked_for() -> int:
     """The first number of OMP_NUM_THREADS, or 0 if it is not set, or to something else."""
     first = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
     return int(first) if first.isdecimal() else 0
 
 
-def place(comm: Intracomm, device: str) -> tuple[int, torch.device]:
-    """Threads and device of this rank, shared fairly with the ranks of its node. Collective.
-
-    A GPU must run a kernel first. Otherwise "auto" warns and takes the CPU, and "cuda" raises ConfigError.
-    """
-    node = platform.node()
-    placed: list[placement.Placed] = comm.allgather(placement.placed(node, os.environ))
-    local_rank = sum(1 for other in placed[: comm.rank] if other.node == node)
-    threads = placement.share(placed, comm.rank)
-    gpus = torch.cuda.device_count() if device != "cpu" and torch.cuda.is_available() else 0
-    fault = kernel_fault(local_rank % gpus) if gpus else None
-    reason = f"on {node}, {fault[0]}; fix: {fault[1]}" if fault else ""
-    reasons = [one for one in comm.allgather(reason) if one]
-    if device == "auto" and reasons and comm.rank == 0:
-        log.warning("%d rank(s) fall back to the CPU: %s", len(reasons), reasons[0])
-    if gpus and not fault:
-        return threads, torch.device("cuda", local_rank % gpus)
-    if device == "cuda":
-        reason = reason or f"torch finds no GPU on {node}; request one from the scheduler, with a CUDA build of torch"
-        raise ConfigError.because("device", f"{reason}; or use --device cpu")
-    return threads, torch.device("cpu")
+def threads_of(comm: Intracomm) -> int:
+    """This rank's fair share of its node's cores. Collective."""
+    return placement.share(comm.allgather(placement.placed(platform.node(), os.environ)), comm.rank)
 
 
 def shares_cores(comm: Intracomm) -> bool:

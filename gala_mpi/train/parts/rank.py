@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, SupportsFloat
 
 if TYPE_CHECKING:
     import torch
@@ -13,7 +14,6 @@ if TYPE_CHECKING:
 
     from gala_mpi.config import TrainConfig
     from gala_mpi.gossip.transport.courier import Courier
-    from gala_mpi.learning.algorithms.a2c.learner import Losses
     from gala_mpi.learning.envs.environments import Simulators
     from gala_mpi.learning.envs.tasks import MakeEnv
     from gala_mpi.learning.policies.networks import Policy
@@ -58,7 +58,8 @@ class Position:
     """After an error or a divergence: the parameters are neither saved nor evaluated again."""
     noise: torch.Tensor | None = None
     """What --parameter-noise has added to the parameters at present."""
-    losses: Losses | None = None
+    metrics: Mapping[str, SupportsFloat] = field(default_factory=dict)
+    """Those of the last update."""
 
     def now_s(self) -> float:
         """Seconds of training since the run's beginning, those of earlier segments included."""
@@ -67,7 +68,7 @@ class Position:
 
 @dataclass(frozen=True)
 class Rank:
-    """The parts. `simulators` are not normalised; `counted` is the number of ranks by which the learning rate goes."""
+    """The parts. `simulators` are not normalised."""
 
     config: TrainConfig
     setup: Setup
@@ -77,7 +78,6 @@ class Rank:
     courier: Courier
     handover: Handover
     parts: Parts
-    counted: float
     checkpointer: Checkpointer
     recorder: Recorder
     metrics: Metrics

@@ -62,7 +62,7 @@ def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[floa
     config, new_steps, lines = rank.config, result.total_steps - rank.origin.total_steps, []
     if config.run.profile:
         table = profile_table(rank.parts.stopwatch.seconds, rank.position.update)
-        lines += [table, f"gradients by {rank.parts.collector.way}"]
+        lines += [table, f"gradients by {rank.parts.algorithm.engine}"]
     if scores := result.evaluations:
         best = max(scores, key=lambda score: score.mean_return)
         lines += [f"best evaluation: mean return {best.mean_return:.2f} at {best.total_steps:,} steps"]

@@ -7,7 +7,7 @@ import math
 import platform
 from collections.abc import Callable, Mapping, Sequence
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, SupportsFloat
 
 import numpy as np
 import numpy.typing as npt
@@ -18,13 +18,11 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.stopwatch import LEARN, PARTS, ROLLOUT, Stopwatch
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.run_folder import RunInfo, rank_file
-from gala_mpi.storage.schema import stored_name
+from gala_mpi.storage.schema import LEARNED, stored_name
 
 if TYPE_CHECKING:
     from gala_mpi.gossip.exchange import Exchange
     from gala_mpi.gossip.parameters import FlatParameters
-    from gala_mpi.learning.algorithms.a2c.learner import Losses
-    from gala_mpi.learning.algorithms.on_policy.stalls import StallWatch
     from gala_mpi.learning.envs.environments import Episode
 
 # Of what an exchange counts, these are no sums.
@@ -85,9 +83,9 @@ class Metrics:
         exchange: Exchange,
         stopwatch: Stopwatch,
         begin_s: float,
-        watch: StallWatch | None,
+        review: Callable[[int, Mapping[str, float]], None] | None,
     ) -> None:
-        self._watch = watch
+        self._review = review
         self._recorder, self._flat, self._exchange, self._stopwatch = recorder, flat, exchange, stopwatch
         self._record, self._seed = config.record, config.run.seed
         first = math.ceil(begin_s / self._record.sketch_every_s)
@@ -141,16 +139,18 @@ class Metrics:
         latest, self._latest = self._latest, {}
         return latest
 
-    def note_update(self, time_s: float, update: int, agent_steps: int, losses: Losses) -> None:
+    def note_update(self, time_s: float, update: int, agent_steps: int, metrics: Mapping[str, SupportsFloat]) -> None:
         """A row of the update, of the profile and of each rank that is heard.
 
-        The fields of `Losses` and of `ExchangeCounters` are columns of `updates`, by the same names.
+        `ExchangeCounters` has columns of `updates`, by the same names. `metrics` without a column are scalars.
         """
         when: dict[str, Any] = {"time_s": time_s, "update": update}
-        learned = {name: float(term) for name, term in vars(losses).items()}
-        if self._watch is not None and update % self._record.record_every == 0:
-            watched = {name: learned[name] for name in ("explained_variance", "entropy", "value_loss")}
-            self._watch.note(update, **watched)
+        given = {name: float(term) for name, term in metrics.items()}
+        if self._review is not None and update % self._record.record_every == 0:
+            self._review(update, given)
+        learned = {name: given.pop(name, math.nan) for name in LEARNED}
+        for name, value in given.items():
+            self.note_scalar(time_s, update, agent_steps, name, value)
         exchanged = vars(self._exchange.counters)
         self.levels = learned | {name: exchanged[name] for name in LEVELS}
         self._recorder.append(

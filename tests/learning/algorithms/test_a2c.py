@@ -13,6 +13,7 @@ import pytest
 import torch
 from choices import LEARNERS, named
 from gymnasium.vector import AutoresetMode
+from learners import make_learner, replace_graphs, sees_again
 from policies import atari, mlp
 from scripted import vector
 from test_environments import LIVES, TERMINATES, TRUNCATES
@@ -20,9 +21,8 @@ from test_rollout import rollout_of
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, TrainConfig
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c import learner as learner_module
-from gala_mpi.learning.algorithms.a2c.learner import GpuLearner, Learner, actor_critic_loss
-from gala_mpi.learning.algorithms.choice import ALGORITHMS, sees_again
+from gala_mpi.learning.algorithms.a2c.learner import A2CLearner, actor_critic_loss
+from gala_mpi.learning.algorithms.on_policy.learner import Learner
 from gala_mpi.learning.algorithms.schedule import learning_rate, rate_of_share
 from gala_mpi.learning.envs.environments import Simulators, Step
 from gala_mpi.learning.envs.tasks import make_simulators
@@ -218,7 +218,7 @@ def test_updates_give_the_parameters_of_a_plain_implementation(env: str, updates
 
     tape = Remembering(simulators)
     policy, plain = network(), network()
-    learner = Learner(FlatParameters(policy), config, 7e-4)
+    learner = make_learner(FlatParameters(policy), config, 7e-4)
     optimizer = torch.optim.RMSprop(plain.parameters(), lr=7e-4, alpha=config.rmsprop_alpha, eps=config.rmsprop_epsilon)
     collector = Collector(tape, policy, config.rollout_steps, 1, torch.Generator().manual_seed(5))  # type: ignore[arg-type]
     since = network().state_dict()
@@ -254,7 +254,7 @@ def small_learner(config: LearnerConfig, **options: object) -> tuple[Learner, Fl
     simulators = make_simulators(EnvironmentConfig(env="CartPole-v1", simulators=2), threads=1)
     config = dataclasses.replace(config, learning_rate=1e-2)
     collector = Collector(simulators, policy, 5, 1, torch.Generator(), several=several)
-    return ALGORITHMS[config.algorithm][0](flat, config, 1e-2, **options), flat, collector
+    return make_learner(flat, config, 1e-2, **options), flat, collector
 
 
 def test_the_measured_norm_is_that_of_the_change() -> None:
@@ -295,14 +295,14 @@ def test_the_halves_of_an_update_on_a_gpu_are_those_on_the_cpu(
     choice: LearnerConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All but the graphs, which `test_gpu.py` tries: the same losses and parameters, clipped, at a changing rate."""
-    monkeypatch.setattr(learner_module, "CudaGraph", Eager)
+    replace_graphs(monkeypatch, Eager)
     config = dataclasses.replace(choice, learning_rate_warmup=10)
     found = []
-    for kind in ALGORITHMS[config.algorithm]:
+    for graphs in (False, True):
         simulators = make_simulators(EnvironmentConfig(env="CartPole-v1", simulators=4), threads=1)
         policy = mlp(4, (8,), 2, torch.Generator().manual_seed(1))
         flat, several = FlatParameters(policy), sees_again(config)
-        learner = kind(flat, config, 1e-3)
+        learner = make_learner(flat, config, 1e-3, graphs=graphs)
         collector = Collector(simulators, policy, 5, 1, torch.Generator(), several=several)
         losses = []
         for update in range(40):
@@ -324,12 +324,12 @@ def test_a_gradient_whose_squares_float32_cannot_hold_is_clipped_like_any_other(
     choice: LearnerConfig, on_gpu: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its norm would be infinite, its scale zero, and nothing would be learned for ever."""
-    monkeypatch.setattr(learner_module, "CudaGraph", Eager)
-    changes, kind = [], ALGORITHMS[choice.algorithm][on_gpu]
+    replace_graphs(monkeypatch, Eager)
+    changes = []
     for size in (10.0, 1e25, 1e36):
         policy = mlp(4, (8,), 2, torch.Generator().manual_seed(1))
         flat = FlatParameters(policy)
-        learner, before = kind(flat, choice, 1.0), flat.data.clone()
+        learner, before = make_learner(flat, choice, 1.0, graphs=on_gpu), flat.data.clone()
         flat.grad.copy_(size * torch.linspace(-1, 1, flat.size))
         gradient = flat.grad.clone()
         terms = learner._step(1.0, measure=True)
@@ -343,9 +343,9 @@ def test_a_gradient_whose_squares_float32_cannot_hold_is_clipped_like_any_other(
 
 def test_a_learner_on_a_gpu_refuses_what_its_graph_does_not_see(monkeypatch: pytest.MonkeyPatch) -> None:
     """It goes by where the rollouts of the first collector lie, and by what is there now."""
-    monkeypatch.setattr(learner_module, "CudaGraph", Eager)
+    replace_graphs(monkeypatch, Eager)
     policy = mlp(4, (8,), 2, torch.Generator().manual_seed(1))
-    learner = GpuLearner(FlatParameters(policy), LearnerConfig(), 7e-4)
+    learner = make_learner(FlatParameters(policy), LearnerConfig(), 7e-4, graphs=True)
     simulators = make_simulators(EnvironmentConfig(env="CartPole-v1", simulators=2), threads=1)
     first, other = (Collector(simulators, policy, 5, 1, torch.Generator()) for _ in range(2))
     for _ in range(2):
@@ -367,13 +367,13 @@ def test_the_learning_rate_rises_to_the_scaled_one(scaled: float, warmup: int, e
     policy = mlp(4, (8,), 2, torch.Generator().manual_seed(1))
     taken = []
 
-    class Noting(Learner):
+    class Noting(A2CLearner):
         def _step(self, learning_rate: float, measure: bool) -> dict[str, torch.Tensor]:
             taken.append(learning_rate)
             return super()._step(learning_rate, measure)
 
     simulators = make_simulators(EnvironmentConfig(env="CartPole-v1", simulators=2), threads=1)
-    learner = Noting(FlatParameters(policy), config, scaled)
+    learner = Noting(FlatParameters(policy), config, lambda: scaled)
     collector = Collector(simulators, policy, 5, 1, torch.Generator())
     for _ in expected:
         learner.update(collector.collect(), 0.0, measure=False)
@@ -398,10 +398,10 @@ def test_a_scaled_learning_rate_follows_the_ranks_that_are_there(scaling: Any, e
     config = LearnerConfig(learning_rate=1e-3, learning_rate_warmup=0, learning_rate_scaling=scaling)
     whole = learning_rate(TrainConfig(learner=config), 40 * enough)
     assert whole == pytest.approx({"none": 1e-3, "linear": 4e-2}.get(scaling, 1e-3 * (40 * enough) ** 0.5))
-    learner = Learner(FlatParameters(torch.nn.Linear(1, 1)), config, whole)
-    learner.supervisor.rate_for = lambda share, _: rate_of_share(TrainConfig(learner=config), 40, 40 * enough, share)
+    flat, share = FlatParameters(torch.nn.Linear(1, 1)), 1.0
+    learner = A2CLearner(flat, config, lambda: rate_of_share(TrainConfig(learner=config), 40, 40 * enough, share))
     assert learner._rate_at(0.0) == whole
-    learner.share = 0.25
+    share = 0.25
     assert learner._rate_at(0.0) == pytest.approx(whole * factor)
 
 
@@ -476,7 +476,7 @@ def test_the_explained_variance_is_that_of_the_valid_rows() -> None:
 def test_one_step_of_one_simulator_is_a_rollout() -> None:
     config = LearnerConfig(rollout_steps=1)
     policy = mlp(4, (8,), 2, torch.Generator().manual_seed(1))
-    learner = Learner(FlatParameters(policy), config, 1e-2)
+    learner = make_learner(FlatParameters(policy), config, 1e-2)
     simulators = make_simulators(EnvironmentConfig(env="CartPole-v1", simulators=1), threads=1)
     losses = learner.update(Collector(simulators, policy, 1, 1, torch.Generator()).collect(), 0.0, measure=True)
     # Nothing varies, so nothing can be said of the variance; but neither a warning nor an infinity.
@@ -485,16 +485,16 @@ def test_one_step_of_one_simulator_is_a_rollout() -> None:
 
 def test_the_weight_of_the_entropy_changes_over_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """Half-way it is the mean of the two, and after the end the last one. On a GPU a graph goes by it."""
-    monkeypatch.setattr(learner_module, "CudaGraph", Eager)
+    replace_graphs(monkeypatch, Eager)
     changing = LearnerConfig(entropy_weight=2.0, entropy_weight_final=1.0)
-    for kind in (Learner, GpuLearner):
+    for graphs in (False, True):
         gradients = []
         for config, progress in (
             *((changing, progress) for progress in (0.0, 0.5, 1.0, 1.1)),
             *((LearnerConfig(entropy_weight=weight), 0.3) for weight in (2.0, 1.5, 1.0, 1.0)),
         ):
             _, flat, collector = small_learner(config)
-            kind(flat, config, 1e-2).update(collector.collect(), progress, measure=False)
+            make_learner(flat, config, 1e-2, graphs=graphs).update(collector.collect(), progress, measure=False)
             gradients.append(flat.grad.clone())
         for found, expected in zip(gradients[:4], gradients[4:], strict=True):
             assert torch.equal(found, expected)

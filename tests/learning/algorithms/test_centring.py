@@ -9,16 +9,17 @@ import numpy as np
 import pytest
 import torch
 from gymnasium import spaces
+from learners import make_learner, replace_graphs
 from policies import policy_for
 from test_a2c import Eager
 from torch import nn
 
 from gala_mpi.commands.train import parse
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.a2c.centring import NEWEST, Centring, means_of, rollout_weight
-from gala_mpi.learning.algorithms.a2c.learner import GpuLearner, Learner
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
@@ -115,16 +116,15 @@ def test_few_samples_do_not_drive_the_mean_output_up_its_gradient():
     assert offset_after_fitting(rollout_weight(parse(["--simulators", "2"]), 32)) < 1 < offset_after_fitting(NEWEST)
 
 
-@pytest.mark.parametrize("kind", [Learner, GpuLearner])
+@pytest.mark.parametrize("graphs", [False, True])
 def test_a_learner_centres_by_what_its_layers_saw_and_tells_how_far_the_parameters_went(
-    kind: type[Learner], monkeypatch: pytest.MonkeyPatch
+    graphs: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The bound on the distance between ranks goes by that norm."""
-    monkeypatch.setattr("gala_mpi.learning.algorithms.a2c.learner.CudaGraph", Eager)
+    replace_graphs(monkeypatch, Eager)
     policy, simulators = made(NUMBERS), make_simulators(EnvironmentConfig("CartPole-v1", simulators=4), 1)
     flat, moments = FlatParameters(policy), np.zeros((3, means_of(CONFIG, policy)))
-    learner = kind(flat, CONFIG, 0.01)
-    learner.centring = Centring(policy, moments, NEWEST)
+    learner = make_learner(flat, CONFIG, 0.01, graphs=graphs, centring=Centring(policy, moments, NEWEST))
     first = torch.from_numpy(simulators.reset(1).copy())
     means = torch.cat([given.mean(0) for given in inputs_of(policy, first).values()])
     before = flat.data.clone()
@@ -140,6 +140,6 @@ def test_a_learner_centres_by_what_its_layers_saw_and_tells_how_far_the_paramete
 )
 def test_what_cannot_be_centred_is_refused(algorithm: str, settings: dict[str, str]) -> None:
     policy = made(IMAGE, **settings)
-    assert means_of(LearnerConfig(algorithm=algorithm), policy) == 0
+    assert spec_for(algorithm).statistics(LearnerConfig(algorithm=algorithm), policy) == 0
     with pytest.raises(ConfigError, match="--no-centre-gradients"):
-        means_of(LearnerConfig(algorithm=algorithm, centre_gradients=True), policy)
+        spec_for(algorithm).statistics(LearnerConfig(algorithm=algorithm, centre_gradients=True), policy)

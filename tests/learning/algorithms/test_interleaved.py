@@ -38,8 +38,7 @@ def test_a_policy_that_stands_still_finds_its_own_probabilities_and_returns_in_t
     rank = toy_rank(replace(CONFIG, learning_rate=1e-30, clip_range=1e-4), network, count=count, groups=2)
     rank.flat.data.normal_(0, 0.5, generator=torch.Generator().manual_seed(1))
     assert [float(rank.update().clip_fraction) for _ in range(4)] == [0] * 4
-    rank.learner.begin(0.0, measure=False)
-    rollout = rank.collector.collect()
+    rollout = rank.learner.collect(rank.collector, 0.0, measure=False)
     expected = returns_of(rollout, CONFIG.gamma, CONFIG.gae_lambda, rollout.taken()[1])
     torch.testing.assert_close(rank.learner._epoch.returns, expected)
     rows = torch.cat([part.flatten() for part in rank.learner._minibatches()])
@@ -56,12 +55,11 @@ def test_nothing_of_a_diverged_policy_reaches_the_adopted_one(network):
             rank.flat.data.fill_(math.nan)
         if len(mixes) == 62:
             rank.flat.data.copy_(sound)
-            rank.learner.forget()
+        return len(mixes) == 62
 
     rank = toy_rank(CONFIG, network, mix=mix)
     sound = rank.flat.data.clone()
     rank.update(), rank.update()
-    rank.collector.forget()
     assert math.isfinite(rank.update().grad_norm) and not torch.equal(rank.flat.data, sound)
 
 
@@ -77,9 +75,7 @@ def test_a_target_divergence_leaves_steps_out(mix):
 def test_it_obeys_the_rules_of_a_gpu(network, mix):
     with meta_gpu() as gpu:
         config = replace(CONFIG, rollout_steps=2, epochs=2, minibatches=1, learning_rate_decay="linear")
-        collector, learner = agent(config, network, env="Pendulum-v1", env_kwargs=("max_episode_steps=3",))
-        learner.attach(collector, mix)
+        collector, learner = agent(config, network, mix, env="Pendulum-v1", env_kwargs=("max_episode_steps=3",))
         for progress in (0.0, 0.5):
-            learner.begin(progress, measure=True)
-            learner.update(collector.collect(), progress, measure=True)
+            learner.update(learner.collect(collector, progress, measure=True), progress, measure=True)
     assert [graph.replays for graph in gpu.graphs] == [4]

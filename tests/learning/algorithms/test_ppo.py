@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 import torch
+from learners import make_learner
 from policies import policy_for
 from test_a2c import Remembering, every_edge, small_learner
 from test_rollout import rollout_of
@@ -15,7 +16,7 @@ from test_rollout import rollout_of
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
-from gala_mpi.learning.algorithms.ppo.learner import ProximalLearner, Taken, proximal_loss
+from gala_mpi.learning.algorithms.ppo.learner import Taken, proximal_loss
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.rollout.collector import Collector
 
@@ -92,7 +93,7 @@ def test_updates_give_the_parameters_of_a_plain_implementation(task: str) -> Non
     policy, plain = (policy_for(*spaces, torch.Generator().manual_seed(4), hidden=(16,)) for _ in range(2))
     # Half-way the clip range is the default's 0.2.
     config = dataclasses.replace(CONFIG, clip_range=0.3, clip_range_final=0.1)
-    learner = ProximalLearner(FlatParameters(policy), config, rate)
+    learner = make_learner(FlatParameters(policy), config, rate)
     optimizer = torch.optim.Adam(plain.parameters(), lr=rate, eps=CONFIG.adam_epsilon)
     generator = torch.Generator().manual_seed(5)
     collector = Collector(tape, policy, steps, 1, generator, several=True)  # type: ignore[arg-type]
@@ -174,10 +175,10 @@ def test_a_run_that_is_to_end_is_heard_between_two_steps() -> None:
     """The update counts, and has taken a step at least."""
     asked = []
     learner, _, collector = small_learner(CONFIG)
-    learner.supervisor.leaves_off = lambda: asked.append(1) or len(asked) == 4  # type: ignore[func-returns-value]
+    learner.controls.should_stop = lambda: asked.append(1) or len(asked) == 4  # type: ignore[func-returns-value]
     learner.update(collector.collect(), 0.0, measure=False)
     assert int(learner.optimiser.steps) == 3 and learner.updates == 1
-    learner.supervisor.leaves_off = lambda: True
+    learner.controls.should_stop = lambda: True
     learner.update(collector.collect(), 0.0, measure=False)
     assert int(learner.optimiser.steps) == 4 and learner.updates == 2
 

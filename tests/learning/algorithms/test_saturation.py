@@ -2,11 +2,11 @@
 
 import pytest
 import torch
+from learners import make_learner
 
 from gala_mpi.config import EnvironmentConfig, PolicyConfig
 from gala_mpi.config.files import load_preset
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c.learner import Learner
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.rollout.collector import Collector
@@ -27,7 +27,7 @@ def test_only_the_floor_brings_exploration_back(floor, recovers, fused):
     assert can_fuse(policy, flat)
     kernels = Kernels(policy, flat, simulators.actions.choices) if fused else None
     collector = Collector(simulators, policy, 5, 1, torch.Generator(), kernels=kernels)
-    learner = Learner(flat, ATARI.learner, 0.01)
+    learner = make_learner(flat, ATARI.learner, 0.01)
     entropies = [learner.update(collector.collect(), 0, measure=False).entropy for _ in range(150)]
     simulators.close()
     assert max(entropies) > 0.1 if recovers else max(entropies) < 1e-6

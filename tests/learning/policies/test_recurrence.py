@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from gymnasium.vector import AutoresetMode
+from learners import make_learner, sees_again
 from policies import policy_for
 from test_a2c import Remembering, every_edge
 from test_environments import MODES
@@ -16,7 +17,6 @@ from torch.distributions import Categorical
 
 from gala_mpi.config import LearnerConfig
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.choice import ALGORITHMS, sees_again
 from gala_mpi.learning.envs.environments import Step
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
@@ -41,7 +41,7 @@ def test_updates_give_the_parameters_of_a_plain_loop(algorithm: Any, mode: Autor
         policy_for(*spaces, torch.Generator().manual_seed(4), hidden=(16,), core="lstm", core_size=SIZE)
         for _ in range(2)
     )
-    learner = ALGORITHMS[algorithm][0](FlatParameters(policy), config, RATE)
+    learner = make_learner(FlatParameters(policy), config, RATE)
     optimizer = torch.optim.Adam(plain.parameters(), lr=RATE, eps=CONFIG.adam_epsilon)
     generator = torch.Generator().manual_seed(5)
     collector = Collector(tape, policy, STEPS, 1, generator, several=sees_again(config))  # type: ignore[arg-type]

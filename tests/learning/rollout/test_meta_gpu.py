@@ -8,21 +8,14 @@ import pytest
 import torch
 from meta_gpu import DEVICE, GpuFault, agent, meta_gpu
 
-from gala_mpi.config import LearnerConfig, PolicyConfig
-from gala_mpi.learning.algorithms.a2c.learner import GpuLearner
-from gala_mpi.learning.algorithms.choice import ALGORITHMS
+from gala_mpi.config import LearnerConfig
+from gala_mpi.learning.algorithms.descent import Descent
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph
 
 # Everything that has a schedule changes between two updates.
 SCHEDULES = {"learning_rate_decay": "linear", "entropy_weight_final": 0.5, "clip_range_final": 0.01}
 SMALL = LearnerConfig(rollout_steps=2, epochs=1, minibatches=2, **SCHEDULES)
-AGENTS = {
-    "discrete": {},
-    "continuous, truncated": {"env": "Pendulum-v1", "env_kwargs": ("max_episode_steps=3",)},
-    "recurrent": {"network": PolicyConfig(hidden=(4,), core="lstm"), "env_kwargs": ("max_episode_steps=3",)},
-    "frames": {"env": "ALE/Pong-v5", "simulators": 1},
-}
 
 
 def train(config, **more):
@@ -33,12 +26,6 @@ def train(config, **more):
             learner.update(collector.collect(), progress, measure=bool(progress))
     assert gpu.graphs and all(graph.replays >= 2 and graph.captured.calls for graph in gpu.graphs)
     return gpu.graphs
-
-
-@pytest.mark.parametrize("kind", AGENTS)
-@pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_every_algorithm_obeys_the_rules_of_a_gpu(algorithm, kind):
-    train(replace(SMALL, algorithm=algorithm), **AGENTS[kind])
 
 
 @pytest.mark.parametrize("optimiser", OPTIMISERS)
@@ -54,7 +41,7 @@ def test_the_graphs_of_a_rollout_share_one_memory_pool():
 
 
 def test_a_learning_rate_on_the_host_is_caught(monkeypatch):
-    monkeypatch.setattr(GpuLearner, "_rate", torch.zeros(()))
+    monkeypatch.setattr(Descent, "_rate", torch.zeros(()))
     with pytest.raises(GpuFault, match="host tensor"):
         train(SMALL)
 

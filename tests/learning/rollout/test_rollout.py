@@ -43,6 +43,7 @@ def rollout_of(
         truncated_values=torch.tensor(truncated_values),
         last_values=torch.tensor(last_values),
         episodes=[],
+        engine=None,
     )
 
 

@@ -23,7 +23,7 @@ from gala_mpi.commands import train as command
 from gala_mpi.learning.algorithms.a2c import learner
 
 pause_s, args = float(sys.argv[1]), sys.argv[2:]
-update = learner.Learner.update
+update = learner.A2CLearner.update
 rank, _, when = os.environ.get("NAN_AT", "-1:0").partition(":")
 calls, shares = [], set()
 
@@ -42,12 +42,12 @@ class Paced(Callback):
 def breaking(self, *args, **kwargs):
     losses = update(self, *args, **kwargs)
     calls.append(1)
-    shares.add(round(self.share, 2))
+    shares.add(round(self.controls.share(), 2))
     if rank in ("all", str(MPI.COMM_WORLD.rank)) and len(calls) == int(when):
-        self._flat.data[3] = math.nan
+        self.flat.data[3] = math.nan
     return losses
 
 
-learner.Learner.update = breaking
+learner.A2CLearner.update = breaking
 command.run = partial(command.run, callbacks=[Paced()])
 sys.exit(cli.train(args))

@@ -48,7 +48,7 @@ def means_of(config: LearnerConfig, policy: Policy) -> int:
     """The number of means, one for each input or channel of each layer; 0 without centring. Raises ConfigError."""
     if not config.centre_gradients:
         return 0
-    if config.algorithm != "a2c" or not serves(policy):
+    if not serves(policy):
         allowed = (
             "A2C, no core, no --action-masks, and a built-in network other than impala, on one image or on numbers"
         )

@@ -6,15 +6,19 @@ rollout. Advantages are standardised in each minibatch. All ranks that average g
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
 
 import numpy as np
 import torch
 
 from gala_mpi.config import LearnerConfig
-from gala_mpi.learning.algorithms.a2c.learner import GpuLearner, Learner, Losses, Terms, explained_variance
+from gala_mpi.learning.algorithms.on_policy.learner import UNKNOWN, Learner, Losses, explained_variance
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
+from gala_mpi.learning.algorithms.schedule import scheduled
 from gala_mpi.learning.rollout.collector import Rollout
+from gala_mpi.learning.rollout.engine import Minibatch, Terms
 
 # Added to the standard deviation of advantages, which may be zero.
 LEAST_DEVIATION = 1e-8
@@ -81,53 +85,68 @@ def standardised(advantages: torch.Tensor, weight: torch.Tensor) -> torch.Tensor
     return torch.where(weight.amax() == 1, advantages, scaled)
 
 
-def mean_terms(found: list[Terms]) -> Terms:
-    """The mean of each term over some optimiser steps."""
-    return {name: sum((terms[name] for terms in found), 0.0) / len(found) for name in found[0]}
-
-
+@dataclass(eq=False)
 class ProximalLearner(Learner):
-    """Takes a step on each minibatch of each epoch, until the policy is `target_divergence` away from the rollout's.
+    """PPO's step. Subclasses choose the minibatches. `clip_factor` multiplies the clip range."""
 
-    Or until the run is to end: what is left of the epochs is left out, and a run that goes on begins a new rollout.
-    """
+    clip_factor: Callable[[], float] = field(default=lambda: 1.0)
+    several = True
+
+    def _open(self, progress: float, measure: bool) -> None:
+        """Fix the schedules for an update."""
+        config, self._learning_rate = self.config, self._begin(progress)
+        self._clip_range = self.clip_factor() * scheduled(config.clip_range, config.clip_range_final, progress)
+        self._before = self.flat.data.clone() if measure else None
+        self._found: list[Terms] = []
+
+    def _weights(self, of_row: float) -> tuple[float, float, float, float]:
+        return of_row, self._clip_range, self.config.value_weight, float(self._entropy_weight)
+
+    def _learn(self, terms: Terms, *, last: bool = False) -> bool:
+        """One optimiser step on the gradient that gave `terms`; whether the remaining ones are to be left out.
+
+        They are once the policy is `target_divergence` away from the rollout's, or if this is to be the `last`.
+        """
+        self._lap("backward")
+        limit = self.config.target_divergence
+        ends = self.controls.average_gradient(last or (limit is not None and float(terms["policy_divergence"]) > limit))
+        if not ends or not self._found:
+            # A copy: on a GPU each step writes over the norm of the one before.
+            terms["grad_norm"] = 1 * self._step(self._learning_rate, measure=False)["grad_norm"]
+            self._found.append(terms)
+            self._lap("optimiser")
+        return ends
+
+    def _close(self, fit: tuple[torch.Tensor, torch.Tensor, torch.Tensor] | None) -> Losses:
+        """End the update: the means over its steps. `fit` has the values, returns and validity of its rows."""
+        self.updates += 1
+        if not (found := self._found):
+            return Losses(UNKNOWN, UNKNOWN, UNKNOWN, UNKNOWN)
+        means: Terms = {name: sum((terms[name] for terms in found), 0.0) / len(found) for name in found[0]}
+        if self._before is not None and fit is not None:
+            means["update_norm"] = torch.linalg.vector_norm(self.flat.data - self._before)
+            means["explained_variance"] = explained_variance(*fit)
+        return Losses(**means)
+
+
+class ClassicLearner(ProximalLearner):
+    """Takes a step on each minibatch of each epoch, after the rollout."""
 
     def update(self, rollout: Rollout, progress: float, *, measure: bool) -> Losses:
         """All steps on `rollout`. Terms are means over them; `update_norm` is that of the whole change."""
-        config, learning_rate = self._config, self._begin(progress)
-        clip_range = self._clip_at(progress)
-        log_probs, values = rollout.taken()
+        self._open(progress, measure)
+        config, (log_probs, values) = self.config, rollout.taken()
         returns = returns_of(rollout, config.gamma, config.gae_lambda, values)
         taken = Taken(*(tensor.flatten() for tensor in (log_probs, values, returns, rollout.valid)))
         self._lap("loss")
-        before = self._flat.data.clone() if measure else None
-        found: list[Terms] = []
         for rows in (rows for _ in range(config.epochs) for rows in rollout.split(config.minibatches)):
-            terms = self._minibatch_gradient(rollout, taken, rows, clip_range)
-            self._lap("backward")
-            limit = config.target_divergence
-            far = limit is not None and float(terms["policy_divergence"]) > limit
-            ends = self._average(enough=far or self.supervisor.leaves_off())
-            if not ends or not found:
-                # A copy: on a GPU each step writes over the norm of the one before.
-                norm = 1 * self._step(learning_rate, measure=False)["grad_norm"]
-                found.append(terms | {"grad_norm": norm})
-                self._lap("optimiser")
-            if ends:
+            loss = partial(proximal_loss, rollout, taken, rows, config, self._clip_range, self._entropy_weight)
+            terms = rollout.engine.gradient(self.flat.grad, loss, partial(self._minibatch, rollout, taken, rows))
+            if self._learn(terms, last=self.controls.should_stop()):
                 break
-        self.updates += 1
-        means = mean_terms(found)
-        if before is not None:
-            means["update_norm"] = torch.linalg.vector_norm(self._flat.data - before)
-            means["explained_variance"] = explained_variance(values, returns, rollout.valid)
-        return Losses(**means)
+        return self._close((values, returns, rollout.valid))
 
-    def _minibatch_gradient(self, rollout: Rollout, taken: Taken, rows: torch.Tensor, clip_range: float) -> Terms:
-        if rollout.kernels is None:
-            total, terms = proximal_loss(rollout, taken, rows, self._config, clip_range, self._entropy_weight)
-            self._lap("loss")
-            self._backward(total)
-            return terms
+    def _minibatch(self, rollout: Rollout, taken: Taken, rows: torch.Tensor) -> Minibatch:
         valid, returns, chosen = taken.valid.numpy(), taken.returns.numpy(), rows.numpy()
         chosen = chosen[valid[chosen]]
         with np.errstate(all="ignore"):
@@ -135,10 +154,4 @@ class ProximalLearner(Learner):
             if len(chosen) > 1:
                 advantages -= advantages[chosen].mean()
                 advantages /= np.sqrt(np.square(advantages[chosen]).mean()) + LEAST_DEVIATION
-        self._lap("loss")
-        loss = 1 / max(len(chosen), 1), clip_range, self._config.value_weight, float(self._entropy_weight)
-        return dict(rollout.kernels.gradient([*rollout.arrays, advantages, returns, valid], chosen, loss))
-
-
-class GpuProximalLearner(ProximalLearner, GpuLearner):
-    """The same on a GPU, where the optimiser's step is a CUDA graph."""
+        return Minibatch([*rollout.arrays, advantages, returns, valid], chosen, self._weights(1 / max(len(chosen), 1)))

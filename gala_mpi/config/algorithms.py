@@ -1,0 +1,23 @@
+"""The registry of algorithms. Local."""
+
+from __future__ import annotations
+
+import functools
+import pkgutil
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from gala_mpi.learning.algorithms.spec import Spec
+
+# The choices of --algorithm, each with its subclass of `Spec`.
+ALGORITHMS = {
+    "a2c": "gala_mpi.learning.algorithms.a2c.spec:A2C",
+    "ppo": "gala_mpi.learning.algorithms.ppo.spec:PPO",
+}
+
+
+@functools.cache
+def spec_for(name: str) -> Spec:
+    """That of a name in ALGORITHMS."""
+    spec: Spec = pkgutil.resolve_name(ALGORITHMS[name])()
+    return spec

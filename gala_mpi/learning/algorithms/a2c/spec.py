@@ -1,0 +1,38 @@
+"""A2C for the registry."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from gala_mpi.learning.algorithms.spec import Spec
+
+if TYPE_CHECKING:
+    from gala_mpi.config import LearnerConfig
+    from gala_mpi.learning.algorithms.base import Algorithm, Context
+    from gala_mpi.learning.policies.networks import Policy
+
+
+class A2C(Spec):
+    """One optimiser step for each rollout."""
+
+    family, preset = "actor-critic", "gala-atari"
+    shortest_rollout, fewest_updates, usual_updates = 5, 250, 10_000
+
+    def build(self, context: Context) -> Algorithm:
+        from gala_mpi.learning.algorithms.a2c.centring import Centring, rollout_weight
+        from gala_mpi.learning.algorithms.a2c.learner import A2CLearner
+        from gala_mpi.learning.algorithms.on_policy.algorithm import OnPolicy
+
+        config, model, centring = context.config, context.model, None
+        if config.learner.centre_gradients:
+            centring = Centring(model.actor, context.statistics, rollout_weight(config, context.ranks))
+        learner = A2CLearner(
+            model.flat, config.learner, context.rate, context.controls, context.stopwatch, centring=centring
+        )
+        # The fused kernels keep no inputs of layers.
+        return OnPolicy(context, learner, may_fuse=centring is None)
+
+    def statistics(self, config: LearnerConfig, actor: Policy) -> int:
+        from gala_mpi.learning.algorithms.a2c.centring import means_of
+
+        return means_of(config, actor)

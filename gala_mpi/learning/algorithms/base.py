@@ -1,0 +1,128 @@
+"""The interface between the training loop and an algorithm. Local, unless gradients are averaged."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+
+from gala_mpi.config import TrainConfig
+from gala_mpi.learning.algorithms.optimisers import Optimiser
+from gala_mpi.learning.envs.environments import Episode, Simulators
+from gala_mpi.learning.policies.model import Model
+from gala_mpi.learning.rollout.engine import Array, Scalar
+from gala_mpi.stopwatch import Stopwatch
+
+
+class Controls:
+    """What an algorithm may ask of its run within `advance`. These are the answers outside any run."""
+
+    def average_gradient(self, enough: bool = False) -> bool:
+        """Call between each backward pass and its optimiser step: at least once an update, equally often on all ranks.
+
+        Collective under all-reduce, where the flat gradient becomes the mean of all ranks. Returns whether the update
+        is to end here, as this rank or one in step with it has had `enough`.
+        """
+        return enough
+
+    def mix(self) -> bool:
+        """Gossip within an update (see `Spec.mixes`). If True, the parameters were replaced: call `forget`."""
+        return False
+
+    def collecting(self) -> AbstractContextManager[None]:
+        """Step the simulators within this. It bounds their time, and after their errors a checkpoint is written."""
+        return nullcontext()
+
+    def poll(self) -> None:
+        """Call between the steps of long work. It sends heartbeats, and while `collecting` may write a checkpoint."""
+
+    def should_stop(self) -> bool:
+        """Whether this rank is to end, so that optional work is left out."""
+        return False
+
+    def progress(self) -> float:
+        """The share of the budget that is spent."""
+        return 0.0
+
+    def share(self) -> float:
+        """The share of all ranks that still takes part."""
+        return 1.0
+
+
+@dataclass(frozen=True)
+class Context:
+    """All that an algorithm gets."""
+
+    config: TrainConfig
+    ranks: int
+    model: Model
+    simulators: Simulators
+    """Normalised as the settings say, and not yet reset."""
+    statistics: Array
+    """Its own columns (3, `Spec.statistics`) of the running statistics that are exchanged with the parameters."""
+    rate: Callable[[], float]
+    """The learning rate for the ranks that take part, before warm-up and decay."""
+    controls: Controls
+    stopwatch: Stopwatch
+
+
+class Update(NamedTuple):
+    """The agent `steps` and finished `episodes` of an update. `metrics` without a column in `updates` are `scalars`."""
+
+    steps: int
+    episodes: list[Episode]
+    metrics: Mapping[str, Scalar]
+
+
+@dataclass(frozen=True)
+class Saved:
+    """What `Algorithm.state` gave before a resume. After an all-reduce the parameters may be another rank's."""
+
+    update: int
+    of_parameters: Mapping[str, Array]
+    """From the checkpoint that the parameters come from: the place for target networks."""
+    of_rank: Mapping[str, Array]
+    """From this rank's checkpoint if that is its `own`, else from the one that a new rank starts from."""
+    own: bool
+    same_environment: bool
+
+
+class Algorithm(ABC):
+    """Collects experience and learns from it. The run calls `start`, `restore` if it resumes, and then `advance`."""
+
+    optimisers: Mapping[str, Optimiser]
+    """Made by the constructor. Checkpoints hold their state under these names."""
+    engine = "autograd"
+    """What computes the gradients, for --profile."""
+
+    @abstractmethod
+    def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
+        """Reset the simulators with `seed`. Draw from `generator`, which may be a CPU's; `dtype` is --precision."""
+
+    @abstractmethod
+    def advance(self, progress: float, *, measure: bool) -> Update:
+        """Make one update, at this share of the budget. Costly metrics are needed only with `measure`."""
+
+    def state(self) -> dict[str, Array]:
+        """What checkpoints hold beside the parameters and the optimisers."""
+        return {}
+
+    def restore(self, saved: Saved) -> bool:
+        """Take that over; returns whether the simulators continue their episodes."""
+        return False
+
+    def forget(self) -> None:
+        """Drop all that came from the parameters so far: they were not finite, and a neighbour's have replaced them."""
+        for optimiser in self.optimisers.values():
+            optimiser.reset()
+
+    def review(self, update: int, metrics: Mapping[str, float]) -> None:  # noqa: B027
+        """Warn if the metrics, of every --record-every updates, show that learning has stalled."""
+
+    def speed_of_bfloat16(self) -> float:
+        """How many times as fast as float32 it is on this CPU, for --precision auto; 0 if it is not supported."""
+        return 0.0

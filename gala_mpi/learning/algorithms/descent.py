@@ -1,0 +1,59 @@
+"""An optimiser's step on the clipped gradient: by kernels on a CPU, and as a CUDA graph on a GPU. Local."""
+
+from __future__ import annotations
+
+import copy
+import math
+from functools import cached_property
+
+import torch
+
+from gala_mpi.learning.algorithms.optimisers import Optimiser
+from gala_mpi.learning.rollout.cuda_graph import CudaGraph
+from gala_mpi.learning.rollout.engine import Scalar, Terms
+
+
+def norms(grad_norm: Scalar, data: torch.Tensor, before: torch.Tensor | None) -> Terms:
+    """The metrics of a step; the norm of the change if the parameters `before` it were kept."""
+    found = {"grad_norm": grad_norm}
+    return found if before is None else found | {"update_norm": torch.linalg.vector_norm(data - before)}
+
+
+class Descent:
+    """Scales a gradient down to `max_norm` if it is longer. `graphs`: by default, wherever the device is no CPU."""
+
+    def __init__(self, optimiser: Optimiser, max_norm: float, graphs: bool | None = None) -> None:
+        self._optimiser, self._max_norm = optimiser, max_norm
+        self.graphs = not optimiser.data.is_cpu if graphs is None else graphs
+
+    def step(self, learning_rate: float, measure: bool = False) -> Terms:
+        """Take a step, and give its `norms`. A graph always measures, and overwrites its results the next time."""
+        if self.graphs:
+            self._rate.fill_(learning_rate)
+            return self._graph.replay()
+        data, grad = self._optimiser.data, self._optimiser.grad
+        grad_norm = torch.linalg.vector_norm(grad)
+        if math.isinf(grad_norm):
+            # Squares are beyond float32 long before the gradient is. The scale would be zero, and nothing learned.
+            grad_norm = torch.linalg.vector_norm(grad, dtype=torch.float64)
+        before = data.clone() if measure else None
+        # A norm that is not a number makes all of them so: no half of the parameters goes on.
+        self._optimiser.step(min(self._max_norm / (float(grad_norm) + 1e-6), 1.0), learning_rate)
+        return norms(grad_norm, data, before)
+
+    @cached_property
+    def _rate(self) -> torch.Tensor:
+        return torch.zeros((), device=self._optimiser.data.device)
+
+    @cached_property
+    def _graph(self) -> CudaGraph[Terms]:
+        return CudaGraph(
+            lambda: self._whole_step(self._optimiser),
+            rehearsal=lambda: self._whole_step(copy.deepcopy(self._optimiser)),
+        )
+
+    def _whole_step(self, optimiser: Optimiser) -> Terms:
+        # Squares may be beyond float32.
+        grad_norm, before = torch.linalg.vector_norm(optimiser.grad, dtype=torch.float64), optimiser.data.clone()
+        optimiser.step_in_graph((self._max_norm / (grad_norm + 1e-6)).clamp(max=1), self._rate)
+        return norms(grad_norm, optimiser.data, before)

@@ -1,0 +1,69 @@
+"""An algorithm that alternates between a collector's rollouts and a learner's updates."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+import torch
+
+from gala_mpi.learning.algorithms.base import Algorithm, Context, Saved, Update
+from gala_mpi.learning.algorithms.on_policy.learner import Learner
+from gala_mpi.learning.algorithms.on_policy.stalls import StallWatch
+from gala_mpi.learning.policies.networks import drawn_by, make_policy
+from gala_mpi.learning.rollout.allocator import keep_freed_memory
+from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.learning.rollout.engine import Array
+from gala_mpi.learning.rollout.fused import Kernels, can_fuse
+from gala_mpi.learning.rollout.precision import speed_of_bfloat16
+
+
+class OnPolicy(Algorithm):
+    """See `Algorithm`. `may_fuse`: whether the learner can do with the fused kernels, where those serve the network."""
+
+    def __init__(self, context: Context, learner: Learner, *, may_fuse: bool = True) -> None:
+        self._context, self._learner, self._may_fuse = context, learner, may_fuse
+        self.optimisers = {"optimiser": learner.optimiser}
+        self._watch = StallWatch(context.config.record.record_every, max(context.simulators.actions.choices, default=1))
+
+    def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
+        context, several, steps = self._context, self._learner.several, self._learner.config.rollout_steps
+        policy, flat, simulators = context.model.actor, context.model.flat, context.simulators
+        if several and flat.data.is_cpu and any(part.sides for part in simulators.observations.parts):
+            keep_freed_memory()
+        fused = self._may_fuse and dtype == torch.float32 and can_fuse(policy, flat)
+        kernels = Kernels(policy, flat, simulators.actions.choices) if fused else None
+        given = simulators, policy, steps, seed, generator, context.stopwatch, dtype
+        self._collector = Collector(*given, several=several, kernels=kernels, poll=context.controls.poll)
+        self.engine = self._collector.passes.name
+
+    def advance(self, progress: float, *, measure: bool) -> Update:
+        controls = self._context.controls
+        with controls.collecting():
+            rollout = self._learner.collect(self._collector, progress, measure=measure)
+        losses = self._learner.update(rollout, controls.progress(), measure=measure)
+        return Update(rollout.rewards.numel(), rollout.episodes, vars(losses))
+
+    def state(self) -> dict[str, Array]:
+        return self._learner.state() | self._collector.state()
+
+    def restore(self, saved: Saved) -> bool:
+        self._learner.restore(saved.of_rank)
+        self._learner.updates = saved.update
+        # In another environment only the stream of actions continues.
+        kept = {name: one for name, one in saved.of_rank.items() if saved.same_environment or name != "observations"}
+        return saved.own and self._collector.restore(kept)
+
+    def forget(self) -> None:
+        self._learner.forget()
+        self._collector.forget()
+
+    def review(self, update: int, metrics: Mapping[str, float]) -> None:
+        self._watch.note(update, **{name: metrics[name] for name in ("explained_variance", "entropy", "value_loss")})
+
+    def speed_of_bfloat16(self) -> float:
+        config, simulators = self._context.config, self._context.simulators
+        seen = simulators.observations
+        policy = make_policy(config.policy, seen, simulators.actions, drawn_by(config.run.seed))
+        blank = torch.from_numpy(np.zeros((simulators.count, *seen.shape), seen.dtype))
+        return speed_of_bfloat16(policy, blank, several=self._learner.several)

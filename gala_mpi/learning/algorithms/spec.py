@@ -1,0 +1,73 @@
+"""What the rest of the package knows of an algorithm. Local. Settings are read without torch, so import it late."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from gala_mpi.errors import ConfigError
+
+if TYPE_CHECKING:
+    import torch
+
+    from gala_mpi.config import LearnerConfig, TrainConfig
+    from gala_mpi.learning.algorithms.base import Algorithm, Context
+    from gala_mpi.learning.envs.spaces import Actions, Observations
+    from gala_mpi.learning.policies.networks import Policy
+
+
+class Spec(ABC):
+    """Subclasses are named in `gala_mpi.config.algorithms.ALGORITHMS`."""
+
+    family: str
+    """Algorithms of one family have the same tensors, so a run may resume with another of them."""
+    preset: str
+    """The built-in preset for a run that names none."""
+    settings: tuple[str, ...] = ()
+    """Its own settings, whose flags get a warning under other algorithms."""
+    shortest_rollout = 1
+    """From here on the batch grows with the ranks."""
+    fewest_updates, usual_updates = 1, 1
+    """What the easiest environments take, and what harder ones do. A smaller budget gets a warning."""
+
+    @abstractmethod
+    def build(self, context: Context) -> Algorithm:
+        """The algorithm of one rank."""
+
+    def make_actor(
+        self, config: TrainConfig, observations: Observations, actions: Actions, generator: torch.Generator
+    ) -> Policy:
+        """The network that is evaluated and exported. Raises ConfigError for spaces that it cannot serve."""
+        from gala_mpi.learning.policies.networks import make_policy
+
+        return make_policy(config.policy, observations, actions, generator)
+
+    def make_auxiliary(self, config: TrainConfig, actor: Policy, generator: torch.Generator) -> torch.nn.Module | None:
+        """Networks that only training needs, such as critics. They are exchanged and saved with the actor."""
+        return None
+
+    def statistics(self, config: LearnerConfig, actor: Policy) -> int:
+        """The number of running statistics of its own. Raises ConfigError."""
+        if config.centre_gradients:
+            raise ConfigError("centre_gradients", True, "A2C; else begin a run with --no-centre-gradients")
+        return 0
+
+    def check(self, config: TrainConfig) -> None:  # noqa: B027
+        """Raise ConfigError for settings of a rank that it cannot train with."""
+
+    def fewest_simulators(self, config: TrainConfig) -> float:
+        """The least that a rank gets of --total-simulators."""
+        return 1
+
+    def interleaves(self, learner: Mapping[str, object]) -> bool:
+        """Whether it calls `Controls.mix` under gossip, given the section [learner] of a configuration."""
+        return False
+
+    def mixes(self, config: LearnerConfig) -> int:
+        """About how often it does so in an update."""
+        return config.rollout_steps
+
+    def describe(self, config: TrainConfig, ranks: int, rows: int) -> list[str]:
+        """Its part of a run's opening line, where a rank's rollout has so many `rows`."""
+        return []

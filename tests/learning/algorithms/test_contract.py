@@ -1,0 +1,167 @@
+"""What every algorithm must do. It runs over the registry, and over the manual's example of a new one."""
+
+import math
+from collections import Counter
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from learners import make_algorithm
+from meta_gpu import DEVICE, meta_gpu
+
+import gala_mpi
+from gala_analysis.report.findings import find
+from gala_analysis.report.page import page
+from gala_analysis.runs import read_run
+from gala_mpi.commands.export import command as export
+from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, TrainConfig
+from gala_mpi.config.algorithms import ALGORITHMS, spec_for
+from gala_mpi.errors import ConfigError
+from gala_mpi.learning.algorithms.base import Controls
+from gala_mpi.learning.envs.tasks import make_simulators
+from gala_mpi.storage.checkpoint import CheckpointFolder, read
+
+EXAMPLE = {"reinforce": "reinforce:ReinforceSpec"}
+VARIANTS = {name: {"algorithm": name, "interleave": False} for name in ALGORITHMS | EXAMPLE}
+VARIANTS |= {
+    f"{name}-interleaved": {"algorithm": name, "interleave": True}
+    for name in ALGORITHMS
+    if spec_for(name).interleaves({"interleave": True})
+}
+# Everything that has a schedule changes between two updates.
+SCHEDULES = {"learning_rate_decay": "linear", "entropy_weight_final": 0.5, "clip_range_final": 0.01}
+CASES = {
+    "discrete": {"env": "CartPole-v1"},
+    "continuous, truncated": {},
+    "recurrent": {"env": "CartPole-v1", "core": "lstm"},
+    "frames": {"env": "ALE/Pong-v5", "max_episode_steps": None},
+}
+PROGRAM = f"""
+import gala_mpi
+from gala_mpi.config.algorithms import ALGORITHMS
+ALGORITHMS.update({EXAMPLE})
+
+small = dict(simulators=8, rollout_steps=4, epochs=2, minibatches=2, hidden=(8,), learning_rate=0.01, budget="per-rank")
+for name, variant in {VARIANTS}.items():
+    gala_mpi.train("untidy:Follow", **variant, **small, total_steps=3200, out=name)
+    gala_mpi.train("untidy:Follow", resume=name, total_steps=9600, exchange="allreduce")
+try:
+    gala_mpi.train("untidy:Follow", resume="a2c", algorithm="reinforce")
+except gala_mpi.ConfigError as error:
+    assert "algorithm" in str(error), error
+else:
+    raise AssertionError("resumed across families")
+"""
+
+
+@pytest.fixture(params=VARIANTS)
+def name(request, monkeypatch):
+    monkeypatch.setitem(ALGORITHMS, *next(iter(EXAMPLE.items())))
+    return request.param
+
+
+class Counting(Controls):
+    def __init__(self):
+        self.calls, self.within = Counter(), False
+
+    def average_gradient(self, enough=False):
+        self.calls["gradients"] += 1
+        return enough
+
+    def mix(self):
+        self.calls["mixes"] += 1
+        return False
+
+    def poll(self):
+        self.calls["polls"] += 1
+
+    @contextmanager
+    def collecting(self):
+        self.within = True
+        yield
+        self.within = False
+
+
+def small(name, core="none", **given):
+    environment = EnvironmentConfig(**{"env": "Pendulum-v1", "simulators": 2, "max_episode_steps": 3} | given)
+    learner = LearnerConfig(rollout_steps=2, epochs=2, minibatches=2, **SCHEDULES, **VARIANTS[name])
+    config = TrainConfig(environment=environment, learner=learner, policy=PolicyConfig(hidden=(4,), core=core))
+    return config, make_simulators(environment, 1)
+
+
+@pytest.mark.parametrize("exchange", ["gossip", "allreduce"])
+def test_it_reports_its_steps_and_uses_its_controls(name, exchange):
+    (config, simulators), controls, steps = small(name), Counting(), []
+    config, step = replace(config, exchange=replace(config.exchange, exchange=exchange)), simulators.step
+    simulators.step = lambda *given: steps.append(controls.within) or step(*given)
+    algorithm, model = make_algorithm(config, simulators, controls, ranks=2)
+    updates = [algorithm.advance(0.0, measure=True) for _ in range(6)]
+    assert all(steps) and sum(one.steps for one in updates) == 2 * len(steps) <= 2 * controls.calls["polls"]
+    assert sum(len(one.episodes) for one in updates) == 2 * (len(steps) // 3)
+    assert bool(controls.calls["mixes"]) == config.interleaves(2)
+    assert all(6 <= one.steps <= controls.calls["gradients"] for one in algorithm.optimisers.values())
+    assert sum(len(one.data) for one in algorithm.optimisers.values()) == model.flat.size
+
+
+def test_a_seed_repeats_its_updates(name):
+    found = []
+    for measure in (False, True):
+        algorithm, model = make_algorithm(*small(name))
+        torch.manual_seed(int(measure))
+        for _ in range(3):
+            algorithm.advance(0.0, measure=measure)
+        found.append(model.flat.data)
+    assert torch.equal(*found)
+
+
+def test_it_recovers_with_the_parameters_of_a_neighbour(name):
+    controls = Controls()
+    algorithm, model = make_algorithm(*small(name), controls)
+    sound = model.flat.data.clone()
+    controls.average_gradient = lambda enough=False: model.flat.grad.fill_(math.nan) is None
+    algorithm.advance(0.0, measure=False)
+    assert not model.flat.data.isfinite().all()
+    del controls.average_gradient
+    model.flat.data.copy_(sound)
+    algorithm.forget()
+    algorithm.advance(0.0, measure=False)
+    assert model.flat.data.isfinite().all() and not torch.equal(model.flat.data, sound)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_it_obeys_the_rules_of_a_gpu(name, case):
+    if (name, case) == ("reinforce", "recurrent"):
+        with pytest.raises(ConfigError, match="--core"):
+            small(name, **CASES[case])
+        return
+    with meta_gpu() as gpu:
+        algorithm, _ = make_algorithm(*small(name, **CASES[case]), controls := Controls(), 2, DEVICE)
+        for progress in (0.0, 0.5):
+            controls.progress = lambda progress=progress: progress
+            algorithm.advance(progress, measure=bool(progress))
+    assert gpu.graphs and all(graph.replays >= 2 and graph.captured.calls for graph in gpu.graphs)
+
+
+@pytest.mark.check
+def test_it_learns_on_two_ranks_resumes_evaluates_and_exports(name, one_mpi, once, tmp_path):
+    def train(folder):
+        here = Path(__file__).parent
+        done = one_mpi.run(2, "-c", PROGRAM, cwd=folder, env={"PYTHONPATH": f"{here}:{here.parent}"})
+        assert done.returncode == 0, done.stderr
+
+    run = once("contract", train) / name
+    # Doing nothing costs 1/3.
+    assert gala_mpi.evaluate(run, "untidy:Follow", greedy=True).mean_return > -0.1
+    ranks = [[read(path, 2**30) for path in CheckpointFolder(run, rank).newest_first()] for rank in range(2)]
+    (last, resumed, stopped), other = ranks[0], ranks[1][0]
+    learned = [key for key in last.tensors if key.endswith(("weight", "bias", "log_std", ".steps"))]
+    assert (stopped.facts.update, resumed.facts.update, last.facts.update) == (50, 50, 150)
+    assert any(all(np.array_equal(resumed.tensors[key], one[2].tensors[key]) for key in learned) for one in ranks)
+    assert all(np.array_equal(last.tensors[key], other.tensors[key]) for key in learned)
+    said = export.report([str(run), "--env", "untidy:Follow", "--out", str(tmp_path / "policy.pt2")])
+    assert "gives actions" in said and ("gives values" in said) == (name not in EXAMPLE)
+    found = find(read_run(run), name)
+    assert page([found]) and (("scalars", "loss") in found.metrics) == (name in EXAMPLE)
