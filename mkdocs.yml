@@ -23,6 +23,7 @@ nav:
       - Your own environment: own-task.md
       - From stable-baselines3 or CleanRL: from-sb3.md
   - Guides:
+      - Settings and presets: settings.md
       - Python API: python.md
       - Environments: environments.md
       - Real simulators: simulators.md

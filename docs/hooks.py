@@ -18,6 +18,7 @@ from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.export.command import ExportOptions
 from gala_mpi.commands.graphs.command import TopologyOptions
 from gala_mpi.commands.status import StatusOptions
+from gala_mpi.commands.train_options import TrainOptions, defaults
 from gala_mpi.commands.watch.command import WatchOptions
 from gala_mpi.config import TrainConfig, settings
 from gala_mpi.config.files import load_preset, preset_names
@@ -55,13 +56,11 @@ def configuration() -> Iterator[str]:
     yield "# Configuration"
     yield ""
     yield "This page is generated from the fields in `gala_mpi/config/` and the other commands' options."
-    yield "A preset is a TOML file with a section for each heading of `train`. Its names have `_` in place of `-`."
-    yield "The command line overrides the preset. Each run saves the settings that it used in its `config.toml`."
-    yield ""
-    yield "These defaults apply to settings that the [preset](#presets) leaves out."
-    yield "Without `--preset`, [the environment selects one](../algorithms.md)."
+    yield "[Settings and presets](../settings.md) says which value wins, and how to write a preset."
+    about, shown = defaults({})
+    yield about
     commands = (
-        ("train", TrainConfig),
+        ("train", TrainOptions),
         ("doctor", DoctorOptions),
         ("status", StatusOptions),
         ("watch", WatchOptions),
@@ -72,7 +71,7 @@ def configuration() -> Iterator[str]:
     )
     for command, options in commands:
         yield f"\n## gala-mpi {command}"
-        for section in settings.sections(options):
+        for section in settings.sections(options, shown if command == "train" else None):
             if command == "train":
                 yield f"\n### {section.name}"
             yield f"\n{section.meaning}"
@@ -84,7 +83,7 @@ def configuration() -> Iterator[str]:
                 ),
             )
     yield "\n## Presets\n"
-    yield "The table has all settings in which a preset differs from the defaults above."
+    yield "The table has all settings in which a preset differs from `gala-atari`, which has the fields' defaults."
     plain = TrainConfig().as_dict()
     rows = []
     for preset in preset_names():

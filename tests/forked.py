@@ -37,7 +37,7 @@ from typing import Any
 import fork_client
 from fork_client import NUMBER
 
-IMPORTED = ("torch", "gymnasium", "h5py", "tyro", "rich.console")
+IMPORTED = ("torch", "gymnasium", "h5py", "rich.console")
 # These need extras, which take long to import, or have parts that tests replace before the rest imports them.
 NOT_IMPORTED = ("__main__", "commands.export", "commands.graphs", "commands.watch", "pettingzoo", "bench", "doctor")
 LONGEST = 200_000  # bytes of a request, which is one message

@@ -23,8 +23,9 @@ from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.export.command import ExportOptions
 from gala_mpi.commands.graphs.command import TopologyOptions
 from gala_mpi.commands.status import StatusOptions
+from gala_mpi.commands.train_options import TrainOptions
 from gala_mpi.commands.watch.command import WatchOptions
-from gala_mpi.config import TrainConfig, settings
+from gala_mpi.config import settings
 from gala_mpi.config.files import load_preset
 from gala_mpi.config.spellings import ALIASES
 from gala_mpi.gossip.parameters import FlatParameters
@@ -49,10 +50,10 @@ OTHERS = {
         "no-cache-dir",
     ),
     *("no-deps", "no-requeue", "ntasks-per-node", "nv", "output", "oversubscribe", "sdist", "sh", "shm-size", "signal"),
-    *("system-site-packages", "time", "version", "batch", "build", "multi-prog", "solver-dir"),
+    *("system-site-packages", "time", "version", "batch", "build", "multi-prog", "solver-dir", "help-all"),
 }
 COMMANDS = {
-    "train": TrainConfig,
+    "train": TrainOptions,
     "doctor": DoctorOptions,
     "status": StatusOptions,
     "watch": WatchOptions,
@@ -111,9 +112,9 @@ def test_every_command_has_the_options_that_it_is_given() -> None:
     assert len(called) > 50
     for page, program, rest in called:
         first = rest.split(" ")[0]
-        if program == "gala-mpi":
-            known = options_of(first if first in COMMANDS else "train") | {"help", "version"}
-        elif program == "gala-mpi-analysis":
+        if program == "gala-mpi" and first != "report":
+            known = options_of(first if first in COMMANDS else "train") | {"help", "help-all", "version"}
+        elif program.startswith("gala-mpi"):
             known = analysis_options(first) | {"help"}
         else:
             known = options_in(ROOT / program, ROOT / "benchmarks" / "harness" / "host.py")

@@ -44,6 +44,11 @@ def main() -> NoReturn:
         sys.exit(0)
     if name not in COMMANDS:
         fail(f"unknown command {name!r}; expected one of {', '.join(COMMANDS)}")
+    run(name, arguments)
+
+
+def run(name: str, arguments: list[str]) -> NoReturn:
+    """Run one of the commands, and exit."""
     # Imported libraries stay to the end, so the garbage collector need not go through them.
     gc.disable()
     try:

@@ -22,6 +22,7 @@ import pandas as pd
 
 from gala_analysis.progress import Progress, warn
 from gala_analysis.rank_file import piece_of
+from gala_mpi.config.migration import upgrade_settings
 from gala_mpi.formats import OLD_METRICS
 from gala_mpi.storage.reader import DamagedError, RunError, lengths_of, read_file
 from gala_mpi.storage.segments import NAMED, Segment, segments_of
@@ -225,12 +226,9 @@ class Run:
 
 
 def _sections(config: dict[str, Any]) -> Iterator[Any]:
-    """The stored sections; then, if tyro is installed, those with the settings that an old run lacks."""
+    """The stored sections; then those with the settings that an old run lacks."""
     yield from config.values()
-    with contextlib.suppress(ImportError):
-        from gala_mpi.config.migration import upgrade_settings
-
-        yield from upgrade_settings(config, 1).values()
+    yield from upgrade_settings(config, 1).values()
 
 
 def read_run(folder: Path | str) -> Run:

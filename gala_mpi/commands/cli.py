@@ -29,17 +29,17 @@ commands, each with a --help that lists its settings:
              gala-mpi status runs/pong
   watch      monitor a run live: curves, ranks and events
              gala-mpi watch runs/pong
+  report     write an HTML report; gala-mpi-analysis has further commands
+             gala-mpi report runs/pong
   eval       measure the return of a run's policy, or record a video
              gala-mpi eval runs/pong --video pong.mp4
   export     write a run's policy for programs without this package
              gala-mpi export runs/pong --out policy.onnx
-  jobs       write job templates for Slurm, PBS and LSF
-             gala-mpi jobs init .
+  jobs       write job templates for Slurm, PBS and LSF: gala-mpi jobs init .
   topology   describe and draw a communication graph
              gala-mpi topology hierarchical --size 16 --ranks-per-node 4 --draw graph.png
   bench      measure what an exchange costs, beside memcpy and all-reduce
              mpirun -n 2 gala-mpi bench
-
   --version     print the version
   --solver-dir  print the folder of the library for solvers in C, C++ and Fortran"""
 WATCH_ENDS_WITHIN_S = 1.0
@@ -57,7 +57,7 @@ def main() -> NoReturn:
         sys.exit(_print_once(HELP_OF_ALL))
     # The default command may be left out; others stand first.
     command, rest = (args[0], args[1:]) if args and args[0] in COMMANDS else ("train", args)
-    if "--help" in rest or "-h" in rest:
+    if command != "report" and {"--help", "-h", "--help-all"} & set(rest):
         sys.exit(_help(command, rest))
     if command == "train" and rest and not rest[0].startswith("-"):
         sys.exit(refuse_once(UsageError(f"{rest[0]!r} is not a command; choose from {', '.join(COMMANDS)}")))
@@ -79,6 +79,11 @@ def help_text(command: str, args: list[str]) -> str:
 
 def train(args: list[str]) -> int:
     """Train; returns the exit code. Collective over all ranks of the job."""
+    switches = [flag for arg in args if (flag := arg.replace("_", "-")) in ("--dry-run", "--no-dry-run")]
+    if switches[-1:] == ["--dry-run"]:
+        from gala_mpi.commands import dry_run
+
+        return _report_once(dry_run.report, args)
     stop = StopRequest()
     at_end: list[Callable[[int], None]] = []
 
@@ -163,6 +168,15 @@ def export(args: list[str]) -> int:
     return _report_once(exporter.report, args)
 
 
+def report(args: list[str]) -> int:
+    """Run `gala-mpi-analysis report`, which has its own help and exits by itself. Local: without MPI."""
+    from gala_analysis.__main__ import run
+
+    if speaks_for_launcher():
+        run("report", ["--help" if arg == "--help-all" else arg for arg in args])
+    return EXIT_OK
+
+
 def jobs(args: list[str]) -> int:
     """Write the job templates; returns the exit code. Local: without MPI."""
     from gala_mpi.commands.jobs import command as templates
@@ -171,7 +185,7 @@ def jobs(args: list[str]) -> int:
 
 
 def _report_once(report: Callable[[list[str]], str], args: list[str]) -> int:
-    """Run a command that writes files on one process only; returns the exit code."""
+    """Run a command on one process only; returns the exit code."""
     if not speaks_for_launcher():
         return EXIT_OK
     try:
@@ -200,6 +214,7 @@ COMMANDS: dict[str, Callable[[list[str]], int]] = {
     "train": train,
     "status": status,
     "watch": watch,
+    "report": report,
     "eval": evaluate,
     "export": export,
     "jobs": jobs,
@@ -209,7 +224,7 @@ COMMANDS: dict[str, Callable[[list[str]], int]] = {
 }
 # The module with the `help_text` of a command, where it has another name.
 MODULES = {name: f"{name}.command" for name in ("watch", "eval", "export", "jobs", "bench")}
-MODULES |= {"topology": "graphs.command"}
+MODULES |= {"topology": "graphs.command", "train": "train_options"}
 
 
 def _print_once(text: str) -> int:

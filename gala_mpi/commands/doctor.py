@@ -63,7 +63,7 @@ class DoctorOptions:
 
 def parse(args: list[str]) -> DoctorOptions:
     """The options that `args` describe. Raises UsageError."""
-    return arguments.parse(DoctorOptions, "doctor", DOCTOR_HELP, args)
+    return arguments.parse(DoctorOptions, "doctor", args)
 
 
 def help_text(args: list[str]) -> str:

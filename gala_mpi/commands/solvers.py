@@ -10,12 +10,11 @@ from gala_mpi.commands.job import refuse
 from gala_mpi.config import TrainConfig, arguments
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.learning.envs.solver_protocol import SOLVER
+from gala_mpi.train.settings.defaults import SET_SIMULATORS
 from gala_mpi.train.solvers.solver_launch import Launch
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
-
-SET_SIMULATORS = {"--simulators", "--total-simulators", "--preset", "--resume"}
 
 
 def on_learners(
@@ -40,14 +39,9 @@ def on_learners(
 
 def _for_solver(command: str, args: list[str]) -> list[str]:
     """The arguments with the solver as the environment, and by default one instance of it for each rank."""
-    if command == "train":
-        args = arguments.canonical(TrainConfig, args)
-    given = {}
-    for arg, following in zip(args, [*args[1:], ""], strict=False):
-        option, equals, value = arg.partition("=")
-        given[option.replace("_", "-")] = value if equals else following
-    if "--env-command" in given or given.get("--env", SOLVER) != SOLVER:
+    given = arguments.split(TrainConfig, args)[0]
+    if "env_command" in given or given.get("env", [SOLVER]) != [SOLVER]:
         reason = "the MPI solver in this job is the environment; leave out either this option or the solver's ranks"
-        raise ConfigError.because("env_command" if "--env-command" in given else "env", reason)
+        raise ConfigError.because("env_command" if "env_command" in given else "env", reason)
     simulators = ["--simulators", "1"] if command == "train" and SET_SIMULATORS.isdisjoint(given) else []
-    return [*([] if "--env" in given else ["--env", SOLVER]), *simulators, *args]
+    return ["--env", SOLVER, *simulators, *args]

@@ -12,9 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-import tyro
-
 from gala_mpi.config import arguments
+from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
 from gala_mpi.exit_codes import EXIT_HELD, EXIT_STOPPED, MEANING
 from gala_mpi.storage.lease import End, HeldError, LeaseError, how_it_ended
@@ -35,7 +34,7 @@ AT_ONCE = 64
 class StatusOptions:
     """Which runs to report on, and what to print."""
 
-    run: tyro.conf.Positional[tuple[Path, ...]]
+    run: Positional[tuple[Path, ...]]
     """Folders of runs."""
     json: bool = False
     """Print a line of JSON for each run instead of text."""
@@ -44,8 +43,6 @@ class StatusOptions:
     counted from 0, and `state` has several words."""
 
     def __post_init__(self) -> None:
-        if not self.run:
-            raise UsageError("RUN: not given; usage: gala-mpi status RUN ... [OPTIONS]")
         object.__setattr__(self, "run", tuple(at_home(RUN, run) for run in self.run))
 
 
@@ -63,7 +60,7 @@ class Status:
 
 def report(args: list[str]) -> tuple[str, int]:
     """What `gala-mpi status` prints, and its exit code. Raises UsageError for what is no run."""
-    options = arguments.parse(StatusOptions, "status", DESCRIPTION, args)
+    options = arguments.parse(StatusOptions, "status", args)
     if len(options.run) == 1:
         found: list[Status | UsageError] = [status_of(options.run[0])]
     else:

@@ -3,30 +3,38 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from gala_mpi.commands.train_options import TrainOptions
 from gala_mpi.config import TrainConfig, arguments
-from gala_mpi.config.files import load_preset
+from gala_mpi.errors import ConfigError
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.launch import Launch
 from gala_mpi.train.settings.checks import check, read_settings
-from gala_mpi.train.settings.options import HELP, parse, preset_for
+from gala_mpi.train.settings.resolve import resolve
 from gala_mpi.train.signals import StopRequest
 from gala_mpi.user_code import let_go
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-__all__ = ["check", "help_text", "parse", "run"]
+__all__ = ["check", "flags", "parse", "run"]
 
 
-def help_text(args: list[str]) -> str:
-    """What `gala-mpi train --help` prints, with the defaults of the preset that `args` name or imply."""
-    args = arguments.canonical(TrainConfig, args)
-    return arguments.help_text(TrainConfig, "train", HELP, load_preset(preset_for(args)))
+def flags(args: list[str]) -> dict[str, Any]:
+    """The settings that `args` give, by name. Raises UsageError."""
+    given = arguments.read(TrainOptions, "train", args)
+    if given.pop("ranks", None) is not None:
+        raise ConfigError.because("ranks", "it needs --dry-run; start a job of N ranks with mpirun -n N")
+    given.pop("dry_run", None)
+    return given
+
+
+def parse(args: list[str]) -> TrainConfig:
+    """The configuration that `args` describe, before anything is derived for the ranks. Raises UsageError."""
+    return resolve(flags(args)).settings.config
 
 
 def run(
@@ -37,7 +45,7 @@ def run(
     callbacks: Sequence[Callback] = (),
 ) -> int:
     """Train; returns the exit code. Collective. What it adds to `at_end` is to be told the code that is the run's."""
-    started = Launch(partial(read_settings, args, comm.size), stop, at_end, callbacks)
+    started = Launch(lambda: read_settings(flags(args), comm.size), stop, at_end, callbacks)
     code = started.run(comm, Watchdog(f"[{comm.rank}/{comm.size}]"))
     if started.result is not None and started.result.lost:
         let_go()

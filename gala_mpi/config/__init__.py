@@ -1,8 +1,9 @@
 """The settings of a run: their types and ranges, spellings, presets and files."""
 
-from gala_mpi.config.environment import EnvironmentConfig, Repeated
+from gala_mpi.config.environment import EnvironmentConfig
 from gala_mpi.config.exchange import ExchangeConfig
 from gala_mpi.config.learner import LearnerConfig
+from gala_mpi.config.marks import Repeated
 from gala_mpi.config.policy import NETWORKS, PolicyConfig
 from gala_mpi.config.record import RecordConfig
 from gala_mpi.config.run import RunConfig

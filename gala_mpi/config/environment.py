@@ -4,16 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any
-
-import tyro
+from typing import Any
 
 from gala_mpi.config.keywords import keyword
+from gala_mpi.config.marks import Repeated
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
-
-# Given again and again, one value each time.
-Repeated = tyro.conf.UseAppendAction[tuple[str, ...]]
 
 
 def info_keys(log_info: Sequence[str]) -> tuple[str, ...]:
@@ -35,7 +31,7 @@ class EnvironmentConfig:
     """An argument for the environment, as key=value. The value is JSON, a Python literal such as (128,64), or else
     text. Repeat the option for each argument; in a preset write a table. {index}, {seed} and {folder} stand for each
     simulator's index in the job, its seed and its working folder; {index+5000} adds a number."""
-    import_: Annotated[Repeated, tyro.conf.arg(name="import")] = ()
+    import_: Repeated = ()
     """A module to import first, such as one that registers environments. Repeat the option for each."""
     wrapper: Repeated = ()
     """A wrapper for each simulator, as module:callable: it takes an environment and returns one. Repeat the option for

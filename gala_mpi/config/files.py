@@ -14,7 +14,8 @@ from typing import Any, get_origin
 
 from gala_mpi.config import TrainConfig, settings, spellings
 from gala_mpi.config.keywords import unquoted
-from gala_mpi.config.migration import upgrade_config
+from gala_mpi.config.migration import NEWER_THAN_FORMAT_1, upgrade_config
+from gala_mpi.config.sourced import DEFAULT, Sourced
 from gala_mpi.config.spellings import preset_names as preset_names
 from gala_mpi.errors import ConfigError, abridged, at_home, reaching
 from gala_mpi.text_files import excerpt, read_lines
@@ -27,7 +28,8 @@ TOO_DEEP = f"keys or values are nested more than {DEEPEST} levels deep"
 DEEP_KEY = re.compile(rf"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){{{DEEPEST}}}""")
 COMMAND_LINE_ONLY = ("preset", "resume", "out")
 KINDS = {int: 'a whole number such as 1000, 1e6 or "10M"', float: "a number", bool: "true or false", str: "a string"}
-SECTIONS = {name: settings.hints(type(section)) for name, section in vars(TrainConfig()).items()}
+SECTIONS = settings.nested(TrainConfig)
+HOMES = {name: title for title, section in vars(TrainConfig()).items() for name in settings.values(section)}
 log = logging.getLogger(__name__)
 
 
@@ -41,18 +43,54 @@ class _Float(float):
         return self._text
 
 
+@dataclasses.dataclass(frozen=True)
+class Preset:
+    """The `values` in a file, and the built-in preset that it `extends`. An `ambiguous` one may be of either format."""
+
+    name: str
+    values: dict[str, Any]
+    extends: str | None
+    ambiguous: bool
+
+    @property
+    def built_in(self) -> str | None:
+        """The built-in preset that this is, or extends."""
+        return self.name if self.name in preset_names() else self.extends
+
+    def beneath(self) -> Sourced:
+        """Its settings, but for those that a user's file puts over a built-in preset."""
+        found = read_preset(self.extends).beneath() if self.extends else Sourced()
+        if not self.extends:
+            found.take(self.values, f"preset {self.name}")
+        elif self.name == self.built_in:
+            found.choose(self.values, f"preset {self.name}", built_in=True)
+            found.chosen.clear()
+        found.take({"preset": self.name}, DEFAULT)
+        return found
+
+    def put_over(self, found: Sourced) -> None:
+        """Add the settings that `beneath` leaves out. They act as their flags would."""
+        if self.built_in not in (None, self.name):
+            found.choose(self.values, f"preset {self.name}", built_in=True)
+
+
 def load_preset(preset: str) -> TrainConfig:
     """The configuration that a preset's name, or the path of a TOML file, stands for."""
+    file = read_preset(preset)
+    file.put_over(found := file.beneath())
+    return found.config
+
+
+def read_preset(preset: str) -> Preset:
+    """What the built-in preset of this name, or the TOML file at this path, says."""
     preset = spellings.choice(preset, preset_names())
-    if preset in preset_names():
-        text = (resources.files("gala_mpi.config") / "presets" / f"{preset}.toml").read_text("utf-8")
-    else:
-        text = _read_preset(preset)
-    config = read_config(text, "preset", preset)
-    return dataclasses.replace(config, run=dataclasses.replace(config.run, preset=preset))
+    if preset not in preset_names():
+        return _read(_text_of(preset), "preset", preset)
+    text = (resources.files("gala_mpi.config") / "presets" / f"{preset}.toml").read_text("utf-8")
+    return dataclasses.replace(_read(text, "preset", preset), ambiguous=False)
 
 
-def _read_preset(preset: str) -> str:
+def _text_of(preset: str) -> str:
     path = at_home("preset", Path(preset))
     with reaching("preset", preset):
         if path.suffix.lower() == ".toml" and not path.exists():
@@ -70,13 +108,21 @@ def _read_preset(preset: str) -> str:
 
 def read_config(text: str, option: str, value: str) -> TrainConfig:
     """The configuration in a TOML text that `option` led to with its `value`; ConfigError names these."""
-    config = TrainConfig()
+    return settings.build(TrainConfig, _read(text, option, value).values)
+
+
+def _read(text: str, option: str, name: str) -> Preset:
     try:
-        changes = _changes(upgrade_config(_parsed(text), text))
+        tables = _parsed(text)
+        extends = tables.pop("extends", None)
+        if extends is not None:
+            extends = _single("extends", extends, preset_names())
+            if tables.get("format") == 1:
+                raise ValueError("format 1 has no extends; delete one of the two")
+        values = _values(upgrade_config(tables, text))
     except ValueError as error:
-        raise ConfigError.because(option, f"{abridged(repr(value))}: {abridged(str(error))}") from error
-    sections = {name: dataclasses.replace(getattr(config, name), **values) for name, values in changes.items()}
-    return dataclasses.replace(config, **sections)
+        raise ConfigError.because(option, f"{abridged(repr(name))}: {abridged(str(error))}") from error
+    return Preset(name, values, extends, not (extends or "format" in tables or values.keys() & NEWER_THAN_FORMAT_1))
 
 
 def _parsed(text: str) -> dict[str, Any]:
@@ -90,10 +136,9 @@ def _parsed(text: str) -> dict[str, Any]:
     except ValueError as error:
         raise ValueError(f"not valid TOML: {error}{_offending_line(text, str(error))}") from error
     _check_sizes(tables)
-    names = [name for hints in SECTIONS.values() for name in hints]
     return {
-        section: _respelled(values, names) if isinstance(values, dict) else values
-        for section, values in _respelled(tables, list(SECTIONS)).items()
+        section: _respelled(values, list(HOMES)) if isinstance(values, dict) else values
+        for section, values in _respelled(tables, [*SECTIONS, "extends"]).items()
     }
 
 
@@ -125,33 +170,32 @@ def _respelled(table: dict[str, Any], names: list[str]) -> dict[str, Any]:
     return {name: table[key] for name, key in keys.items()}
 
 
-def _changes(tables: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    """The values by section and field, each checked for its name and type. Raises ValueError."""
-    changes: dict[str, dict[str, Any]] = {}
+def _values(tables: dict[str, Any]) -> dict[str, Any]:
+    """The values by name, each checked for its section and type. Raises ValueError."""
+    found, hints = {}, settings.hints(TrainConfig)
     for section, values in tables.items():
         if not isinstance(values, dict) or section == "env_kwargs":
             raise ValueError(f"{excerpt(section)!r} is outside any section; {_advice(section)}")
         if section not in SECTIONS:
             raise ValueError(f"unknown section {excerpt(section)!r}; the sections are {', '.join(SECTIONS)}")
-        fields = {field.rstrip("_"): field for field in vars(getattr(TrainConfig(), section))}
-        changes[section] = {}
         for key, value in values.items():
-            if key not in fields or key in COMMAND_LINE_ONLY:
+            if HOMES.get(key) != section or key in COMMAND_LINE_ONLY:
                 raise ValueError(f"[{section}] has no setting {excerpt(key)!r}; {_advice(key)}")
-            changes[section][fields[key]] = _converted(key, value, SECTIONS[section][key])
-    return changes
+            found[key] = _converted(key, value, hints[key])
+    return found
 
 
 def _advice(key: str) -> str:
     """What to do about a key that is unknown where it stands."""
-    homes = {name: section for section, hints in SECTIONS.items() for name in hints}
-    name = spellings.setting_name(key.lower(), homes)
+    if key in ("extends", "format"):
+        return "it belongs before the first section"
+    name = spellings.setting_name(key.lower(), HOMES)
     if name in COMMAND_LINE_ONLY:
         return f"give --{name} on the command line"
     if name is not None:
-        return f"it belongs in [{homes[name]}]"
-    like = spellings.similar_name(excerpt(key), homes)
-    return f"did you mean {like} in [{homes[like]}]?" if like else "gala-mpi train --help lists the settings"
+        return f"it belongs in [{HOMES[name]}]"
+    like = spellings.similar_name(excerpt(key), HOMES)
+    return f"did you mean {like} in [{HOMES[like]}]?" if like else "gala-mpi train --help-all lists the settings"
 
 
 def _converted(key: str, value: object, hint: Any) -> object:

@@ -118,3 +118,15 @@ def unquoted(text: str) -> str:
     """The JSON or repr of a value in a table or dict, where a string that is only {index} or {seed} is that number."""
     alone = rf"""(?:^|(?<=[(\[])|(?<=[:,] ))(["'])({PLACEHOLDER.pattern})\1(?=$|[,)\]}}])"""
     return re.sub(alone, lambda found: found[2] if found["number"] else found[0], text)
+
+
+def as_keyword(name: str, value: object, *, exact: bool) -> str:
+    """The key=value that gives an equal value back, and if `exact`, one of the same types. Raises ConfigError."""
+    # Only Python has tuples, and only JSON has infinity.
+    for spell in (json.dumps, repr):
+        with contextlib.suppress(ValueError, TypeError):
+            back = value_of(text := spell(value))
+            if (repr(back) == repr(value) and type(back) is type(value)) or (not exact and back == value):
+                return f"{name}={unquoted(text)}"
+    reason = f"{name} is not a Python literal but a {type(value).__name__}"
+    raise ConfigError.because("env_kwargs", f"{reason}; bind it in the factory, as in lambda: MyEnv({name}=...)")

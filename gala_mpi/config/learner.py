@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated, Literal
 
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
@@ -11,11 +11,16 @@ from gala_mpi.errors import ConfigError
 FROM_SPACES = ("learning_rate", "entropy_weight", "normalise_observations")
 
 
+def algorithm_names() -> tuple[str, ...]:
+    """The choices of `algorithm`. Flags, keywords, files and the help ask for them anew each time."""
+    return ("a2c", "ppo")
+
+
 @dataclass(frozen=True)
 class LearnerConfig:
     """How a rollout changes the policy."""
 
-    algorithm: Literal["a2c", "ppo"] = "a2c"
+    algorithm: Annotated[str, algorithm_names] = "a2c"
     """a2c: advantage actor-critic, one step for each rollout; ppo: proximal policy optimisation, several steps on
     minibatches of each rollout."""
     rollout_steps: int = 5

@@ -49,8 +49,18 @@ ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
         "clip_range_scaling": "none",
     },
 }
-# Where the learner of the built-in preset atari differs for runs of format 1.
-ATARI_IN_FORMAT_1: dict[str, Any] = {"learning_rate_max": 0.01, "learning_rate_decay": "cooldown", "max_grad_norm": 0.5}
+NEWER_THAN_FORMAT_1 = {name for section in ADDED_IN_FORMAT_2.values() for name in section}
+# The built-in presets that each revision has retuned, and in which sections. A run that began under an earlier revision
+# keeps these sections if its job repeats the preset. Runs of format 1 began under revision 1.
+RETUNED = {
+    2: (
+        "acrobot atari bipedalwalker cartpole-ppo halfcheetah hopper lunarlander minatar minatar-long pendulum ppo "
+        "walker2d",
+        "environment policy learner",
+    ),
+}
+# A comment, so that all readers of format 2 take it. A configuration of that format without it has revision 2.
+REVISION_MARK = "# Revision of the built-in presets: "
 ADDED_IN_FORMAT_1: dict[str, dict[str, Any]] = {
     "environment": {
         "env_kwargs": [],
@@ -94,6 +104,12 @@ HEADS = {"actor": "heads.0", "critic": "heads.1", "head": "heads.0.0"}
 OLD_TENSOR = re.compile(r"\A(parameters\.|optimiser\.mean_square\.)(actor|critic|head)(?=\.)")
 
 
+def retuned_since(revision: int, preset: str | None) -> list[str]:
+    """The sections in which a built-in preset is no longer what it was in a revision."""
+    later = [entry for number, entry in RETUNED.items() if number > revision]
+    return sorted({section for presets, sections in later if preset in presets.split() for section in sections.split()})
+
+
 def upgrade_config(document: Mapping[str, Any], text: str) -> dict[str, Any]:
     """The parsed TOML `document` of `text` in the current layout, without its key `format`.
 
@@ -134,10 +150,10 @@ def _keep_meaning(sections: dict[str, Any]) -> None:
                 sections["learner"]["learning_rate_scaling"] = "sqrt-all"
     match sections:
         case {"environment": {"env_kwargs": list(given)}}:
-            sections["environment"]["env_kwargs"] = [_keep_text(one) if isinstance(one, str) else one for one in given]
+            sections["environment"]["env_kwargs"] = [keep_text(one) if isinstance(one, str) else one for one in given]
 
 
-def _keep_text(keyword: str) -> str:
+def keep_text(keyword: str) -> str:
     """Format 1 had no placeholders, so what looks like one is escaped."""
     return PLACEHOLDER.sub(r"{\g<0>}", _quoted(keyword))
 
@@ -156,7 +172,7 @@ def _quoted(keyword: str) -> str:
 
 def repeated_keywords(given: tuple[str, ...], stored: tuple[str, ...]) -> tuple[str, ...]:
     """`--env-kwargs` that a requeued job repeats: a value that the run has as text stays text."""
-    return tuple(_keep_text(one) if _keep_text(one) in stored else one for one in given)
+    return tuple(keep_text(one) if keep_text(one) in stored else one for one in given)
 
 
 def old_metrics_file(folder: Path, rank: int, segment: int) -> Path:

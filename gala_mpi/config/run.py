@@ -17,8 +17,9 @@ class RunConfig:
     preset: str | None = None
     """Settings to start from: a built-in preset (atari, gala-atari, atari-ppo, ppo, minatar, minatar-long,
     cartpole, cartpole-ppo, acrobot, pendulum, lunarlander, bipedalwalker, halfcheetah, hopper, walker2d), or the path
-    of your own TOML file. Without this option Atari and MinAtar get atari, or gala-atari with PPO, a core, impala, a
-    wrapper or a custom network. Other environments get ppo, or gala-atari with A2C."""
+    of your own TOML file, which may begin with extends = "ppo". Without this option Atari and MinAtar get atari, or
+    gala-atari with PPO, a core, impala, a wrapper or a custom network. Other environments get ppo, or gala-atari with
+    A2C."""
     resume: Path | None = None
     """Folder of a run to continue. It keeps its settings, except those that you give here. The number of ranks may
     change."""

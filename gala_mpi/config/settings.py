@@ -11,21 +11,21 @@ import functools
 import inspect
 import shutil
 import textwrap
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
+from gala_mpi.config.marks import POSITIONAL, REPEATED
 from gala_mpi.config.spellings import ALIASES
 
 # Wide enough for most names with their values; longer ones have a line of their own.
 NAME_WIDTH = 26
-WIDEST = 120
+NARROWEST, WIDEST = 80, 120
 HARD_SPACE = "\xa0"
 REQUIRED = "required"
 VALUES = {int: "INTEGER", float: "NUMBER", str: "TEXT", Path: "PATH"}
-# Annotations are text, which each call would evaluate again.
-type_hints: Callable[..., dict[str, Any]] = functools.cache(get_type_hints)
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -57,27 +57,63 @@ class Section:
     settings: tuple[Setting, ...]
 
 
-def sections(options: type, default: object | None = None) -> list[Section]:
-    """The sections of a command's options, with the defaults of `default` in place of the class's own."""
-    if default is None:
-        # Not by its constructor, which some fields must be given.
-        default = object.__new__(options)
-        for field in dataclasses.fields(options):
-            object.__setattr__(default, field.name, _default(field))
-    nested = [field for field in dataclasses.fields(options) if dataclasses.is_dataclass(getattr(default, field.name))]
-    if nested:
-        return [_section(field.name, getattr(default, field.name)) for field in nested]
-    return [_section("options", default)]
+def sections(options: type, defaults: Mapping[str, str] | None = None) -> list[Section]:
+    """The sections of a command's options, with these `defaults` in place of the fields' own."""
+    return [
+        Section(title, " ".join((inspect.getdoc(kind) or "").split()), tuple(_settings(kind, defaults or {})))
+        for title, kind in (nested(options) or {"options": options}).items()
+    ]
+
+
+@functools.cache
+def nested(options: type) -> dict[str, Any]:
+    """The class of each section, if the options have sections."""
+    return {name: hint for name, hint in get_type_hints(options).items() if dataclasses.is_dataclass(hint)}
+
+
+@functools.cache
+def _annotations(options: type) -> dict[str, tuple[Any, Any]]:
+    """The type and the mark of each setting. A Python keyword has a trailing underscore as a field."""
+    return {
+        name.rstrip("_"): get_args(hint) if hasattr(hint, "__metadata__") else (hint, None)
+        for kind in nested(options).values() or [options]
+        for name, hint in get_type_hints(kind, include_extras=True).items()
+    }
 
 
 def hints(options: type) -> dict[str, Any]:
     """The annotation of each setting of a command or a section, by the name that a user writes."""
-    found: dict[str, Any] = {}
-    for name, hint in type_hints(options).items():
-        nested = isinstance(hint, type) and dataclasses.is_dataclass(hint)
-        # A Python keyword has a trailing underscore as a field.
-        found |= hints(hint) if nested else {name.rstrip("_"): hint}
-    return found
+    found = _annotations(options).items()
+    return {name: Literal[tuple(mark())] if callable(mark) else hint for name, (hint, mark) in found}
+
+
+def marked(options: type, mark: str) -> list[str]:
+    """The settings that have this one of the `marks`."""
+    return [name for name, (_, found) in _annotations(options).items() if found == mark]
+
+
+def required(options: type) -> list[str]:
+    """The settings without a default."""
+    return [field.name for field in dataclasses.fields(options) if _default(field) is REQUIRED]
+
+
+def spelled(options: type, name: str) -> str:
+    """A setting's name on the command line."""
+    return name.upper() if name in marked(options, POSITIONAL) else f"--{name.replace('_', '-')}"
+
+
+def values(options: Any) -> dict[str, Any]:
+    """The value of each setting of a configuration or a section, by the name that a user writes."""
+    parts = list(filter(dataclasses.is_dataclass, vars(options).values())) or [options]
+    return {name.rstrip("_"): value for part in parts for name, value in vars(part).items()}
+
+
+def build(options: type[T], given: Mapping[str, Any]) -> T:
+    """The inverse of `values`; what is not `given` has its default. Raises ConfigError for a value out of range."""
+    kind: Any = options
+    parts = {title: build(section, given) for title, section in nested(kind).items()}
+    names = {field.name: field.name.rstrip("_") for field in dataclasses.fields(kind)}
+    return options(**(parts or {field: given[name] for field, name in names.items() if name in given}))
 
 
 def accepted(hint: Any) -> list[Any]:
@@ -94,10 +130,10 @@ def usage(command: str, found: Sequence[Section]) -> str:
 
 def help_text(command: str, description: str, found: Sequence[Section]) -> str:
     """What `gala-mpi COMMAND --help` prints."""
-    width = min(shutil.get_terminal_size().columns, WIDEST)
+    width = min(max(shutil.get_terminal_size().columns, NARROWEST), WIDEST)
     lines = [usage(command, found), "", description]
     for section in found:
-        lines += ["", f"{section.name}: {section.meaning}"]
+        lines += ["", f"{section.name}: {section.meaning}".rstrip()]
         for setting in section.settings:
             lines += _paragraph(setting, width)
     return "\n".join(lines).replace(HARD_SPACE, " ")
@@ -109,7 +145,7 @@ def _paragraph(setting: Setting, width: int) -> Iterator[str]:
     if setting.default == REQUIRED:
         default = f" ({REQUIRED})"
     indent = " " * (NAME_WIDTH + 2)
-    text = textwrap.wrap(setting.meaning + default, max(width - len(indent), 30), break_on_hyphens=False)
+    text = textwrap.wrap(setting.meaning + default, width - len(indent), break_on_hyphens=False)
     head = f"  {setting.option}"
     if len(head) < len(indent):
         yield head.ljust(len(indent)) + text[0]
@@ -119,31 +155,18 @@ def _paragraph(setting: Setting, width: int) -> Iterator[str]:
     yield from (indent + line for line in text)
 
 
-def _section(name: str, values: object) -> Section:
-    kind: Any = type(values)
-    hints, meanings = type_hints(kind, include_extras=True), _meanings(kind)
-    found = tuple(
-        _setting(field.name, hints[field.name], getattr(values, field.name), meanings[field.name])
-        for field in dataclasses.fields(kind)
-    )
-    return Section(name, " ".join((inspect.getdoc(kind) or "").split()), found)
-
-
-def _setting(name: str, hint: Any, value: object, meaning: str) -> Setting:
-    extras = getattr(hint, "__metadata__", ())
-    if extras:
-        hint = get_args(hint)[0]
-        name = next((extra.name for extra in extras if getattr(extra, "name", None)), name)
-    if any("Positional" in repr(extra) for extra in extras):
-        return Setting(name.upper(), "..." if get_origin(hint) is tuple else "", "", meaning)
-    option = f"--{name.replace('_', '-')}"
-    if name in ALIASES:
-        meaning += f" Alias: {', '.join('--' + alias.replace('_', '-') for alias in ALIASES[name])}."
-    if any("Append" in repr(extra) for extra in extras):
-        return Setting(option, _values(get_args(hint)[0]), _as_text(value), meaning)
-    if hint is bool:
-        return Setting(f"{option}, --no-{option[2:]}", "", "on" if value else "off", meaning)
-    return Setting(option, _values(hint), _as_text(value), meaning)
+def _settings(kind: type, defaults: Mapping[str, str]) -> Iterator[Setting]:
+    for field, (name, hint) in zip(dataclasses.fields(kind), hints(kind).items(), strict=True):
+        option, meaning = spelled(kind, name), _meanings(kind)[field.name]
+        default = defaults.get(name, as_text(_default(field)))
+        if name in ALIASES:
+            meaning += f" Alias: {', '.join('--' + alias.replace('_', '-') for alias in ALIASES[name])}."
+        if name in marked(kind, POSITIONAL):
+            yield Setting(option, "..." if get_origin(hint) is tuple else "", "", meaning)
+        elif hint is bool:
+            yield Setting(f"{option}, --no-{option[2:]}", "", default, meaning)
+        else:
+            yield Setting(option, _values(str if name in marked(kind, REPEATED) else hint), default, meaning)
 
 
 def _values(hint: Any) -> str:
@@ -155,11 +178,12 @@ def _values(hint: Any) -> str:
     return _values(options[0]) if options else VALUES[hint]
 
 
-def _as_text(value: object) -> str:
+def as_text(value: object) -> str:
+    """A value as the help shows it; empty for None."""
     if isinstance(value, tuple):
         return " ".join(map(str, value))
-    if value is None or value is REQUIRED:
-        return "" if value is None else REQUIRED
+    if value is None or isinstance(value, bool):
+        return {None: "", True: "on", False: "off"}[value]
     return f"{value:_}" if type(value) is int else str(value)
 
 

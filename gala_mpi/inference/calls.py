@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -14,7 +13,7 @@ import gymnasium
 import numpy as np
 import torch
 
-from gala_mpi.config.keywords import unquoted, value_of
+from gala_mpi.config.keywords import as_keyword
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.inference.options import RUN
 from gala_mpi.inference.parameters import MEMBERS
@@ -90,12 +89,7 @@ def _keyword(name: str, value: object) -> str:
         value = value.item()
     elif isinstance(value, os.PathLike):
         value = os.fsdecode(value)
-    # Only Python has tuples, and only JSON has infinity.
-    for spell in (repr, json.dumps):
-        with contextlib.suppress(ValueError, TypeError):
-            if value_of(text := spell(value)) == value:
-                return f"{name}={unquoted(text)}"
-    raise ConfigError.because("env_kwargs", f"{name} is not a Python literal; pass it within a factory, as env=")
+    return as_keyword(name, value, exact=False)
 
 
 @contextlib.contextmanager

@@ -8,11 +8,9 @@ import shlex
 import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated
-
-import tyro
 
 from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
+from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.storage.spaces_file import read_spaces
@@ -28,7 +26,7 @@ log = logging.getLogger(__name__)
 class RunOptions:
     """What every command on a run's policies can be told."""
 
-    run: tyro.conf.Positional[Annotated[Path, tyro.conf.arg(metavar="RUN")]]
+    run: Positional[Path]
     """Folder of the run. It may still be training."""
     env: str | None = None
     """Gymnasium id to play; by default that of the run. It must have the same observations and actions. If the run uses
@@ -36,7 +34,7 @@ class RunOptions:
     env_kwargs: Repeated = ()
     """An argument for the environment, as key=value. Repeat the option for each. The run's other arguments stay, unless
     --env names another environment."""
-    import_: Annotated[Repeated, tyro.conf.arg(name="import")] = ()
+    import_: Repeated = ()
     """A module to import first. Repeat the option for each."""
     wrapper: Repeated = ()
     """A wrapper for each simulator, as module:callable. Repeat the run's in their order; more may be added."""

@@ -11,14 +11,12 @@ ranks must have the same parameters and optimiser, and take them from one checkp
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gala_mpi.config import TrainConfig
-from gala_mpi.config.files import preset_names
-from gala_mpi.config.migration import ADDED_IN_FORMAT_2, ATARI_IN_FORMAT_1
 from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.mpi.collective import on_all_ranks
@@ -32,7 +30,7 @@ from gala_mpi.storage.checkpoint import (
     ranks_with_checkpoints,
     read,
 )
-from gala_mpi.storage.run_folder import LEFT_OUT, began_in_format_1, saved_config
+from gala_mpi.storage.run_folder import LEFT_OUT
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -238,27 +236,6 @@ def _examine(
         if newest is not None:
             found[rank] = newest
     return found, len(refused)
-
-
-def keep_old_behaviour(preset: TrainConfig, run: Path) -> TrainConfig:
-    """A preset for resuming `run`. Settings that are newer than the run keep the run's values. Raises ConfigError.
-
-    A requeued job repeats its `--preset`, which must not switch an old run to later defaults. A user's own preset may
-    still choose a value other than the default.
-    """
-    saved = saved_config(run) if began_in_format_1(run) else None
-    if saved is None:
-        return preset
-    built_in, sections = preset.run.preset in preset_names(), {}
-    for section, names in ADDED_IN_FORMAT_2.items():
-        given, before, default = (getattr(config, section) for config in (preset, saved, TrainConfig()))
-        kept = [name for name in names if built_in or getattr(given, name) == getattr(default, name)]
-        sections[section] = replace(given, **{name: getattr(before, name) for name in kept})
-    if (preset.learner.learning_rate_scaling, saved.learner.learning_rate_scaling) == ("sqrt", "sqrt-all"):
-        sections["learner"] = replace(sections["learner"], learning_rate_scaling="sqrt-all")
-    if preset.run.preset == "atari":
-        sections["learner"] = replace(sections["learner"], **ATARI_IN_FORMAT_1)
-    return replace(preset, **sections)
 
 
 def _as_chosen(section: dict[str, Any]) -> dict[str, Any]:

@@ -26,7 +26,14 @@ from typing import TYPE_CHECKING
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.files import CONFIG_BYTES, read_config
-from gala_mpi.config.migration import CONFIG_FORMAT, CONFIG_HEADER, old_metrics_file, upgrade_settings
+from gala_mpi.config.migration import (
+    CONFIG_FORMAT,
+    CONFIG_HEADER,
+    RETUNED,
+    REVISION_MARK,
+    old_metrics_file,
+    upgrade_settings,
+)
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.exit_codes import EXIT_HELD
 from gala_mpi.files import first_line, read_file, write_file, write_new_file
@@ -290,11 +297,14 @@ def trained_config(folder: Path, setting: str) -> TrainConfig:
     return config
 
 
-def began_in_format_1(folder: Path) -> bool:
-    """Whether the configuration of the run's first segment can be read, and has format 1."""
+def first_revision(folder: Path) -> int:
+    """The revision of the built-in presets under which the run began; 2 if its first configuration does not tell."""
     with contextlib.suppress(OSError, ValueError, RecursionError):
-        return "format" not in tomllib.loads(read_file(config_file(folder, 0), CONFIG_BYTES).decode())
-    return False
+        text = read_file(config_file(folder, 0), CONFIG_BYTES).decode()
+        if "format" not in tomllib.loads(text):
+            return 1
+        return int(text.partition(REVISION_MARK)[2].partition("\n")[0])
+    return 2
 
 
 def _now() -> str:
@@ -303,7 +313,7 @@ def _now() -> str:
 
 def as_toml(config: TrainConfig) -> str:
     """The effective configuration as a preset of its own; what belongs to this start alone is left out."""
-    lines = [CONFIG_HEADER, f"format = {CONFIG_FORMAT}"]
+    lines = [CONFIG_HEADER, f"{REVISION_MARK}{max(RETUNED)}", f"format = {CONFIG_FORMAT}"]
     for section, values in config.as_dict().items():
         lines.append(f"\n[{section}]")
         for name, value in values.items():

@@ -53,7 +53,7 @@ def train(
         callbacks: Instances of `Callback`. Ranks may have different ones.
         comm: An mpi4py intracommunicator. By default all ranks of the job; without a launcher, this process.
         verbose: Whether to print the settings, progress and summary. Warnings are logged in any case.
-        **settings: Any option of the command, such as `total_steps=200_000`, `out="runs/a"` or `resume="runs/a"`.
+        **settings: Any setting of the command, such as `total_steps=200_000`, `out="runs/a"` or `resume="runs/a"`.
             `env_kwargs` is a mapping, and `wrapper` takes callables too. They override `config`.
 
     Returns:
@@ -88,11 +88,11 @@ def train(
             config, given = on_all_ranks(comm, partial(checked_config, config, given))
             stored = comm.bcast(stored_code(given.get("resume")) if comm.rank == 0 else None)
             keywords = stack.enter_context(closing(Keywords(stored)))
-            args = on_all_ranks(comm, lambda: keywords.arguments(given))
+            values = on_all_ranks(comm, lambda: keywords.read(given))
             alike_on_all_ranks(comm, lambda: (None, {"callables": keywords.names}))
             # Messages of the run meet none of the caller's.
             own = comm.Dup()
-        launch = Launch(partial(read_settings, args, comm.size, config, keywords.emptied), stop, [], listeners, verbose)
+        launch = Launch(partial(read_settings, values, comm.size, config), stop, [], listeners, verbose)
         return _judged(_run(launch, own, watchdog), launch)
 
 

@@ -30,6 +30,8 @@ from gala_mpi.storage.run_folder import (
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.parts.rank import Rank, Setup
 from gala_mpi.train.result import TrainResult
+from gala_mpi.train.settings.resolve import Resolution
+from gala_mpi.train.settings.surprises import warn_of_format
 from gala_mpi.train.signals import StopRequest, settle
 
 if TYPE_CHECKING:
@@ -46,9 +48,9 @@ _unfreed: list[object] = []
 
 @dataclass
 class Launch:
-    """`read` gives the checked configuration and its changes, on rank 0. `at_end` must be told the run's exit code."""
+    """`read` gives the checked settings, on rank 0. `at_end` must be told the run's exit code."""
 
-    read: Callable[[], tuple[TrainConfig, list[str]]]
+    read: Callable[[], Resolution]
     stop: StopRequest
     at_end: list[Callable[[int], None]]
     callbacks: Sequence[Callback] = ()
@@ -67,13 +69,14 @@ class Launch:
         settle()
         with watchdog.limit(START_WITHIN_S, LATE.format(START_WITHIN_S)):
             # One rank reads: a file system may show others an older configuration of the run for a while.
-            config, changes = comm.bcast(on_all_ranks(comm, lambda: self.read() if comm.rank == 0 else None))
+            found = comm.bcast(on_all_ranks(comm, lambda: self.read() if comm.rank == 0 else None))
             # Ranks that the launcher started together, and MPI did not join, would all be rank 0.
             for finding in singletons(launch(os.environ), world().size, library_version()):
                 raise UsageError(f"{finding.message}; fix: {finding.fix} (run gala-mpi doctor for details)")
             nodes = len(set(node_leaders(comm)))
+        config = found.settings.config
         seed_at_start(config.run.seed, comm.rank)
-        learn = partial(self._learn, config, changes, watchdog, nodes)
+        learn = partial(self._learn, config, found, watchdog, nodes)
         if config.environment.ranks_per_simulator == 1:
             return learn(comm, make_one)
         from gala_mpi.train.solvers.solver_ranks import in_groups
@@ -81,7 +84,7 @@ class Launch:
         return in_groups(comm, config.environment, watchdog, self.at_end, learn)
 
     def _learn(
-        self, config: TrainConfig, changes: list[str], watchdog: Watchdog, nodes: int, comm: Intracomm, make: MakeEnv
+        self, config: TrainConfig, found: Resolution, watchdog: Watchdog, nodes: int, comm: Intracomm, make: MakeEnv
     ) -> int:
         """Train on the ranks of `comm`, whose environments `make` makes. `nodes` is how many the whole job has."""
         slow_s = START_WITHIN_S + config.environment.simulator_timeout_s
@@ -97,8 +100,10 @@ class Launch:
             trainer = Trainer(assemble, self.stop, self.callbacks, verbose=self.verbose)
         rank = trainer.rank
         try:
+            if comm.rank == 0:
+                warn_of_format(found, rank.simulators)
             if comm.rank == 0 and self.verbose:
-                output.say(announcements.opening(rank, changes))
+                output.say(announcements.opening(rank, found.notes))
             ending = shutdown.Shutdown(trainer)
             _unfreed.append(ending)
             with ending.guarding():

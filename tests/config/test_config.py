@@ -10,12 +10,18 @@ from pathlib import Path
 import pytest
 
 from gala_mpi.commands import train as train_command
+from gala_mpi.commands.train import flags
+from gala_mpi.commands.train_options import help_text
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.files import load_preset, preset_names, read_config
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.storage.run_folder import as_toml
-from gala_mpi.train.settings.checks import read_settings
+from gala_mpi.train.settings import checks
+
+
+def read_settings(args, size):
+    return checks.read_settings(flags(args), size).settings.config
 
 
 @pytest.mark.parametrize("preset", ["gala-atari", "cartpole"])
@@ -250,7 +256,7 @@ def test_settings_of_an_environment_are_keys_and_values(text: str) -> None:
 
 
 def test_every_setting_is_explained_in_the_help() -> None:
-    text = train_command.help_text([])
+    text = help_text(["--help-all"])
     for section in dataclasses.fields(TrainConfig):
         for field in dataclasses.fields(getattr(TrainConfig(), section.name)):
             assert f"--{field.name.rstrip('_').replace('_', '-')} " in text.replace(",", " "), field.name
@@ -335,4 +341,4 @@ def test_each_part_of_a_rollout_has_two_steps() -> None:
     args = ["--algorithm", "ppo", "--simulators", "1"]
     with pytest.raises(ConfigError, match=r"^--minibatches: invalid value 4; expected at most 2, as a rollout has 5"):
         read_settings(args, 1)
-    assert read_settings([*args, "--minibatches", "2"], 1)[0].learner.minibatches == 2
+    assert read_settings([*args, "--minibatches", "2"], 1).learner.minibatches == 2

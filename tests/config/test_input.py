@@ -75,7 +75,8 @@ def test_names_of_files_and_code_keep_their_spelling(tmp_path: Path, monkeypatch
     monkeypatch.chdir(tmp_path)
     Path("Ring").touch()
     args = ["--out", "1e6", "--topology", "Ring", "--network", "My:Net", "--env-kwargs", "lr=1,2", "--env", "10M"]
-    assert arguments.canonical(TrainConfig, args) == args
+    found = arguments.read(TrainConfig, "train", args)
+    assert list(found.values()) == [Path("1e6"), "Ring", "My:Net", ("lr=1,2",), "10M"]
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 from gymnasium import spaces
 
+from gala_mpi.commands.train import flags
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.files import load_preset, preset_names
 from gala_mpi.errors import UsageError
@@ -164,14 +165,13 @@ def lay_out(folder):
 
 def resolved(case, ranks):
     if isinstance(case, str):
-        return read_settings(shlex.split(case), ranks)[0]
+        return read_settings(flags(shlex.split(case)), ranks).settings.config
     given, base = dict(case), None
     if "config" in given:
         name, edits = given.pop("config")
         base = replace(load_preset(name), learner=replace(load_preset(name).learner, **edits))
     base, given = checked_config(base, given)
-    keywords = Keywords()
-    return read_settings(keywords.arguments(given), ranks, base, keywords.emptied)[0]
+    return read_settings(Keywords().read(given), ranks, base).settings.config
 
 
 def flat(config):

@@ -184,6 +184,7 @@ def test_a_requeued_job_repeats_its_preset_and_keeps_the_old_behaviour(run):
 
 @of_format_1
 def test_a_repeated_atari_preset_keeps_the_settings_of_its_release(run):
+    (run / "config.1.toml").write_text((ROOT / "tests/config/stored/58a1182-atari.toml").read_text())
     config = parse(["--resume", str(run), "--preset", "atari"])
     assert (config.environment.simulators, config.environment.total_simulators) == (16, None)
     assert (config.learner.learning_rate_decay, config.learner.max_grad_norm) == ("cooldown", 0.5)

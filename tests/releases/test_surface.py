@@ -47,7 +47,8 @@ def commands():
     from gala_mpi.commands import cli
 
     for name in cli.COMMANDS:
-        yield f"gala-mpi {name}", flags(cli.help_text(name, []))
+        # The flags of report are those of the analysis.
+        yield f"gala-mpi {name}", [] if name == "report" else flags(cli.help_text(name, ["--help-all"]))
     for name in COMMANDS:
         with contextlib.redirect_stdout(io.StringIO()) as text, contextlib.suppress(SystemExit):
             importlib.import_module(f"gala_analysis.{name.replace('-', '_')}").main(["--help"])

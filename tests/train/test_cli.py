@@ -114,7 +114,7 @@ def test_paths_below_a_folder_that_may_not_be_entered_are_refused(tmp_path: Path
 def test_help_is_printed_once_and_starts_no_mpi(one_mpi: Mpi) -> None:
     done = one_mpi.run(4, "-m", "gala_mpi", "train", "--help", timeout_s=90)
     assert done.returncode == 0
-    assert done.stdout.count("--neighbour-timeout-s") == 1
+    assert done.stdout.count("--time-limit-s") == 1
     code = "import sys; from gala_mpi import cli; cli.help_text('train', []); assert 'mpi4py.MPI' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=240)
 
@@ -129,11 +129,11 @@ def test_help_begins_with_the_commands(capsys: pytest.CaptureFixture[str]) -> No
     assert len(said.splitlines()) < 25
 
 
-@pytest.mark.parametrize("command", list(cli.COMMANDS))
+@pytest.mark.parametrize("command", [name for name in cli.COMMANDS if name != "report"])
 def test_help_is_whole_lines_with_every_default(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """No line ends early, as those of a setting's docstring do in the code."""
     monkeypatch.setenv("COLUMNS", "90")
-    lines = cli.help_text(command, []).splitlines()
+    lines = cli.help_text(command, ["--help-all"]).splitlines()
     indent = " " * 28
     for line, following in itertools.pairwise(lines):
         assert len(line) <= 90 or not line.startswith(" ")
@@ -146,7 +146,7 @@ def test_help_has_the_defaults_of_the_preset(preset: tuple[str, ...], capsys: py
     with pytest.raises(SystemExit, match=r"^0$"), pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "argv", ["gala-mpi", *preset, "--help"])
         cli.main()
-    assert "CartPole-v1" in capsys.readouterr().out
+    assert "(default: CartPole-v1)" in capsys.readouterr().out
 
 
 def test_help_of_an_unknown_preset_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:

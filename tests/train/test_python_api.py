@@ -62,6 +62,5 @@ def test_train_is_a_function_and_a_package():
 
 @pytest.mark.parametrize("value", ["5", "true", "a b=c", "", (1, 2), [1.5, None], {1: "a"}, float("inf"), -3, 1e-30])
 def test_arguments_of_an_environment_keep_their_types(value):
-    [argument] = Keywords().arguments({"env_kwargs": {"key": value}})
-    found = EnvironmentConfig(env_kwargs=(argument.partition("=")[2],)).keywords["key"]
+    found = EnvironmentConfig(**Keywords().read({"env_kwargs": {"key": value}})).keywords["key"]
     assert repr(found) == repr(value)

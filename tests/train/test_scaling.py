@@ -22,8 +22,7 @@ from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.storage.resume import check_changes
 from gala_mpi.storage.run_folder import rank_file, saved_config
 from gala_mpi.train.control.pacing import REMEMBERED, MixPacer
-from gala_mpi.train.settings.defaults import for_resuming, for_spaces
-from gala_mpi.train.settings.inheritance import inheriting
+from gala_mpi.train.settings.defaults import for_spaces
 from gala_mpi.train.settings.scaling import budget_warning, for_ranks, overridden
 
 RATE = load_preset("ppo").learner.learning_rate
@@ -182,24 +181,6 @@ def test_what_the_spaces_choose(args, shown, actions, expected):
 def test_of_images_only_boolean_planes_into_a_dense_network_are_normalised(preset, dtype, expected):
     task = Observations.of(spaces.Box(0, 1, (10, 10, 4), dtype)), Actions.of(spaces.Discrete(3))
     assert for_spaces(load_preset(preset), *task).learner.normalise_observations is expected
-
-
-def test_the_probability_floor_is_not_inherited_with_a_network():
-    ours, papers = load_preset("atari"), load_preset("gala-atari")
-    assert inheriting(ours, papers).policy.probability_floor == 0.001
-    assert inheriting(papers, ours).policy.probability_floor == 0
-
-
-def test_a_run_of_classic_ppo_stays_one_when_its_job_repeats_the_preset():
-    saved = configured("--preset gala-atari --algorithm ppo --simulators 4")
-    found = for_ranks(for_resuming(load_preset("pendulum"), saved, built_in=True), 32)
-    assert (found.environment, found.policy, found.learner) == (saved.environment, saved.policy, saved.learner)
-
-
-@pytest.mark.parametrize(("first", "rate"), [("--lr 0.001", 0.001), ("", RATE * math.sqrt(32))])
-def test_a_run_keeps_its_learning_rate_when_its_job_repeats_the_preset(first, rate):
-    resumed = for_resuming(load_preset("ppo"), configured(first, 2), built_in=True)
-    assert learning_rate(for_ranks(resumed, 32), 32) == pytest.approx(rate)
 
 
 @pytest.mark.parametrize(

@@ -47,7 +47,6 @@ from measures import has_reached, measure, measure_peer  # noqa: E402
 
 from gala_analysis.evidence import FACTS, NUMBERS, WHERE_HELP  # noqa: E402
 from gala_mpi.commands.status import Status, status_of  # noqa: E402
-from gala_mpi.config.migration import ATARI_IN_FORMAT_1  # noqa: E402
 from gala_mpi.errors import UsageError  # noqa: E402
 from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_HELD, EXIT_LOST, EXIT_OK  # noqa: E402
 from gala_mpi.files import write_file  # noqa: E402
@@ -62,7 +61,7 @@ LOOK_EVERY_S = 15.0
 # The grids compare exchanges at a fixed batch per rank. These options go before a cell's own, if it has that preset.
 PINNED = {
     "atari": "--simulators 16 --probability-floor 0 "
-    + " ".join(f"--{name.replace('_', '-')} {value}" for name, value in ATARI_IN_FORMAT_1.items())
+    "--learning-rate-max 0.01 --learning-rate-decay cooldown --max-grad-norm 0.5"
 }
 
 

@@ -76,7 +76,7 @@ class BenchOptions:
 
 def parse(args: Sequence[str]) -> BenchOptions:
     """The options that `args` describe. Raises UsageError."""
-    return arguments.parse(BenchOptions, "bench", BENCH_HELP, list(args))
+    return arguments.parse(BenchOptions, "bench", list(args))
 
 
 def help_text(args: Sequence[str]) -> str:

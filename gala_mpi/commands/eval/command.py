@@ -80,7 +80,7 @@ def run(args: list[str], comm: Intracomm) -> int:
 
 def _prepare(args: list[str]) -> tuple[EvalOptions, Job]:
     """Read what there is to read. Raises UsageError."""
-    options = arguments.parse(EvalOptions, "eval", HELP, args)
+    options = arguments.parse(EvalOptions, "eval", args)
     for name in ("csv", "video"):
         if (path := getattr(options, name)) is not None:
             check_writable(name, path)

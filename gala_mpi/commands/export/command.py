@@ -51,7 +51,7 @@ def help_text(_args: list[str]) -> str:
 
 def report(args: list[str]) -> str:
     """Write the file; what there is to say of it. Raises UsageError."""
-    options = arguments.parse(ExportOptions, "export", HELP, args)
+    options = arguments.parse(ExportOptions, "export", args)
     check_writable("out", options.out)
     # An environment may change the working folder.
     out = options.out.absolute()

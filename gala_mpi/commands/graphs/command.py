@@ -14,15 +14,14 @@ import textwrap
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
 
-import tyro
 from rich import box
 from rich.console import Console
 from rich.table import Table
 
 from gala_mpi.commands.graphs.measures import DENSE_LIMIT, GraphMeasures, edge_count, measure
 from gala_mpi.config import arguments, spellings
+from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, make_topology, warning_of
 from gala_mpi.gossip.topology.mixing import GAMMA, LARGEST_GAMMA
@@ -41,7 +40,7 @@ PICTURE = "in the picture: \\ the rank itself, o a rank it sends to, X one on an
 class TopologyOptions:
     """The graph, and how to show it."""
 
-    name: tyro.conf.Positional[Annotated[str, tyro.conf.arg(metavar="NAME")]]
+    name: Positional[str]
     """Name of a topology, as `gala-mpi topology --help` lists them, or the path of an edge list: a text or CSV file
     with one directed edge `source target [weight]` per line."""
     size: int
@@ -73,7 +72,7 @@ class TopologyOptions:
 
 def report(args: list[str]) -> str:
     """What `gala-mpi topology` prints; writes the image. Raises UsageError for what cannot be done."""
-    options = arguments.parse(TopologyOptions, "topology", DESCRIPTION, args)
+    options = arguments.parse(TopologyOptions, "topology", args)
     per_node = options.ranks_per_node or options.size
     nodes = [f"node{rank // per_node}" for rank in range(options.size)]
     topology = make_topology(options.name, options.size, nodes)

@@ -8,15 +8,13 @@ import os
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
-
-import tyro
 
 from gala_mpi import output
 from gala_mpi.commands.watch import lines
 from gala_mpi.commands.watch.observer import RUN, Observer
 from gala_mpi.commands.watch.view import Event, View
 from gala_mpi.config import arguments
+from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, UsageError, at_home
 from gala_mpi.exit_codes import EXIT_OK
 
@@ -35,7 +33,7 @@ AGAIN_S = 0.2
 class WatchOptions:
     """Which run to watch, and how often."""
 
-    run: tyro.conf.Positional[Annotated[Path, tyro.conf.arg(metavar="RUN")]]
+    run: Positional[Path]
     """Folder of a run."""
     every_s: float | None = None
     """Seconds between refreshes; by default 2 on a terminal, and 30 elsewhere."""
@@ -55,7 +53,7 @@ def help_text(_args: list[str]) -> str:
 
 def run(args: list[str]) -> int:
     """Watch a run; returns the exit code. Raises UsageError for what is no run."""
-    options = arguments.parse(WatchOptions, "watch", DESCRIPTION, args)
+    options = arguments.parse(WatchOptions, "watch", args)
     observer = Observer(options.run)
     if options.once:
         output.say("\n".join(lines.table(_known(observer, math.inf))))

@@ -32,24 +32,24 @@ def current_id(env: str) -> str | None:
     return found if found in gymnasium.registry else None
 
 
-def preprocessing_args(config: EnvironmentConfig, stored: str | None) -> list[str]:
-    """Arguments that turn an older id into the preprocessed game; `stored` is the id of the run that is resumed.
+def preprocessing_settings(config: EnvironmentConfig, stored: str | None) -> dict[str, object]:
+    """Settings that turn an older id into the preprocessed game; `stored` is the id of the run that is resumed.
 
     There are none if the user prepares the environment. Raises ConfigError if an import fails.
     """
     if config.wrapper or config.env == stored or not OLDER.fullmatch(config.env):
-        return []
+        return {}
     # One of them may register a Pong-v0 of its own.
     for module in config.import_:
         import_named("import", module, module)
     if (env := current_id(config.env)) is None or stored not in (None, env):
-        return []
+        return {}
     if config.env_kwargs:
         log.warning("with --env-kwargs, %s gets no Atari preprocessing; use %s, or add a --wrapper", config.env, env)
-        return []
+        return {}
     log.warning("%s runs as %s, with the Atari preprocessing; a --wrapper of your own turns that off", config.env, env)
-    args = ["--env", env, "--workers", "0"]
+    found: dict[str, object] = {"env": env, "workers": 0}
     if config.max_episode_steps is not None:
         frames = config.max_episode_steps * (1 if "NoFrameskip" in config.env else config.frame_skip)
-        args += ["--max-episode-steps", "None", "--max-frames", str(frames)]
-    return args
+        found |= {"max_episode_steps": None, "max_frames": frames}
+    return found

@@ -45,8 +45,8 @@ class Result(NamedTuple):
     truncated: bool
 
 
-def check_solver(config: EnvironmentConfig) -> None:
-    """Raise ConfigError if the settings do not fit a solver, or the way in which the job was launched."""
+def check_solver(config: EnvironmentConfig, *, dry: bool = False) -> None:
+    """Raise ConfigError if the settings do not fit a solver, or, unless `dry`, the way the job was launched."""
     if config.env_kwargs:
         raise ConfigError.because("env_kwargs", "a solver takes none; pass arguments on its own command line")
     if config.ranks_per_simulator > 1:
@@ -57,7 +57,7 @@ def check_solver(config: EnvironmentConfig) -> None:
         if "{" not in program and shutil.which(program) is None:
             remedy = f"write ./{program}" if shutil.which(f"./{program}") else "check its path and its permissions"
             raise ConfigError.because("env_command", f"{program!r} is not an executable file or on the PATH; {remedy}")
-    elif launched is None:
+    elif launched is None and not dry:
         remedy = "give --env-command ./solver, or launch it in this job: mpirun -n 4 gala-mpi ... : -n 16 ./solver"
         raise ConfigError.because("env", f"the environment is a solver, but none is given; {remedy}")
     elif config.workers:

@@ -55,14 +55,14 @@ ADVICE = "to rebuild simulators that fail now and then, pass --max-env-restarts 
 log = logging.getLogger(__name__)
 
 
-def check_environment(config: EnvironmentConfig) -> None:
+def check_environment(config: EnvironmentConfig, *, dry: bool = False) -> None:
     """Import what the settings name, and raise ConfigError if it, or the Gymnasium id, is not known."""
     for module in config.import_:
         import_named("import", module, module)
     for wrapper in config.wrapper:
         _wrapper(wrapper)
     if config.env == SOLVER:
-        check_solver(config)
+        check_solver(config, dry=dry)
         return
     if is_atari(config.env):
         check_atari(config)

@@ -4,30 +4,27 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
-from gala_mpi.config import TrainConfig, arguments
+from gala_mpi.config import TrainConfig, settings
 from gala_mpi.config.files import CONFIG_BYTES
 from gala_mpi.config.limits import check_limits
+from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
 from gala_mpi.learning.envs.atari import is_atari
-from gala_mpi.learning.envs.atari_ids import preprocessing_args
+from gala_mpi.learning.envs.atari_ids import preprocessing_settings
 from gala_mpi.learning.envs.seeding import seed_at_start
 from gala_mpi.learning.envs.tasks import check_environment
 from gala_mpi.storage.resume import check_changes
-from gala_mpi.storage.run_folder import (
-    LEFT_OUT,
-    as_toml,
-    holds_a_run,
-    run_id_of,
-    saved_config,
-)
-from gala_mpi.train.settings.options import parse, warn_of_unused
+from gala_mpi.storage.run_folder import LEFT_OUT, as_toml, holds_a_run, run_id_of
+from gala_mpi.train.settings.resolve import Resolution, resolve
 from gala_mpi.train.settings.scaling import for_ranks, overridden
+from gala_mpi.train.settings.surprises import unused
 
 # Of the 4,096 that a path may have; the rest is for the files of a run.
 LONGEST_FOLDER = 3900
@@ -39,33 +36,39 @@ log = logging.getLogger(__name__)
 
 
 def read_settings(
-    args: list[str], size: int, base: TrainConfig | None = None, emptied: Sequence[str] = ()
-) -> tuple[TrainConfig, list[str]]:
-    """The configuration, checked, and what has changed in it since the run that it resumes. See `parse`."""
-    args = arguments.canonical(TrainConfig, args)
-    config = parse(args, base, emptied)
-    folder = config.run.resume
-    before = None if folder is None else saved_config(folder)
+    given: Mapping[str, Any], size: int, base: TrainConfig | None = None, *, dry: bool = False
+) -> Resolution:
+    """What `resolve` gives, derived for a job of `size` ranks and checked. Raises ConfigError.
+
+    Its notes say what has changed since the run that it resumes. A `dry` run needs no MPI solver's ranks.
+    """
+    found = resolve(given, base)
+    config, saved = found.settings.config, found.saved
     # The checks import the user's modules.
     seed_at_start(config.run.seed, 0)
-    if more := preprocessing_args(config.environment, before.environment.env if before else None):
-        config = parse(args := [*args, *more], base, emptied)
-    given, config = config, for_ranks(config, max(size // config.environment.ranks_per_simulator, 1))
-    for warning in overridden(given, config) if folder is None else ():
+    if more := preprocessing_settings(config.environment, saved.environment.env if saved else None):
+        found = resolve({**given, **more}, base)
+        found.settings.take(more, f"derived from {config.environment.env}")
+    now, folder, ranks = found.settings, config.run.resume, max(size // config.environment.ranks_per_simulator, 1)
+    config = for_ranks(now.config, ranks)
+    for warning in overridden(now.config, config) if folder is None else ():
         log.warning("%s", warning)
-    check_limits(config, before)
-    config = check(config, size)
-    if before is not None:
-        config.environment.require_wrappers(before.environment.wrapper)
-    changes = []
-    if folder is not None:
-        unknown = f"{folder} holds no configuration: all settings are those given here, or the preset's"
-        changes = [unknown] if before is None else check_changes(before, config, folder)
-    warn_of_unused(args, config, size // config.environment.ranks_per_simulator)
-    return config, changes
+    check_limits(config, saved)
+    config = check(config, size, dry=dry)
+    now.values = settings.values(config)
+    derived = DERIVED_FROM | {"env": "env_command"}
+    now.sources |= {name: f"derived from {by}" for name, by in derived.items() if now.values[by]}
+    if folder is not None and saved is not None:
+        config.environment.require_wrappers(saved.environment.wrapper)
+        found.notes += check_changes(saved, config, folder)
+    elif folder is not None:
+        found.notes.append(f"{folder} holds no configuration: all settings are those given here, or the preset's")
+    for warning in unused(given, config, ranks):
+        log.warning("%s", warning)
+    return found
 
 
-def check(config: TrainConfig, size: int) -> TrainConfig:
+def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
     """The configuration, if `size` ranks can run it as far as can be told before anything is made.
 
     It names an edge list wherever the run may go on from.
@@ -87,7 +90,7 @@ def check(config: TrainConfig, size: int) -> TrainConfig:
         raise ConfigError.because("eval_every", "all ranks of an MPI solver serve training; use gala-mpi eval instead")
     _check_kept(config)
     _refuse_lost_statistics(config)
-    check_environment(config.environment)
+    check_environment(config.environment, dry=dry)
     if config.record.tensorboard and find_spec("tensorboard") is None:
         raise ConfigError.because("tensorboard", "requires TensorBoard: pip install 'gala-mpi[tensorboard]'")
     out, resume = config.record.out, config.run.resume
@@ -118,15 +121,12 @@ def _refuse_lost_statistics(config: TrainConfig) -> None:
 
 def _check_kept(config: TrainConfig) -> None:
     """Raise ConfigError if the run's folder could not keep the configuration, and give it back to --resume."""
-    kept = {
-        name: value for section in vars(config).values() for name, value in vars(section).items()
-        if name not in LEFT_OUT
-    }  # fmt: skip
+    kept = {name: value for name, value in settings.values(config).items() if name not in LEFT_OUT}
     for name, value in kept.items():
         for text in map(str, value if isinstance(value, tuple) else [value]):
             if text != text.encode(errors="replace").decode():
-                raise ConfigError(name.rstrip("_"), text, "a text in UTF-8: it is kept in the run's folder")
+                raise ConfigError(name, text, "a text in UTF-8: it is kept in the run's folder")
     if len(as_toml(config).encode()) > CONFIG_BYTES:
         name, value = max(kept.items(), key=lambda item: len(str(item[1])))
         allowed = f"less text: all settings together may take {CONFIG_BYTES:,} bytes (pass large data in a file)"
-        raise ConfigError(name.rstrip("_"), f"{str(value)[:40]}...", allowed)
+        raise ConfigError(name, f"{str(value)[:40]}...", allowed)

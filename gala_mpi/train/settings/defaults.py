@@ -1,18 +1,18 @@
-"""Defaults that depend on the environment's spaces, and what an explicit flag does to a derived setting. All local."""
+"""Defaults that depend on the environment, the algorithm and the spaces. All local."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
 from gymnasium import spaces
 
-from gala_mpi.config import TrainConfig
+from gala_mpi.config import EnvironmentConfig, TrainConfig
 from gala_mpi.config.policy import MLP
-from gala_mpi.config.sections import DERIVED_FROM
-from gala_mpi.errors import ConfigError
+from gala_mpi.learning.envs.atari import is_atari
 from gala_mpi.learning.envs.spaces import Actions, Observations, Space
+from gala_mpi.learning.envs.tasks import MINATAR
 from gala_mpi.train.settings.scaling import FEWEST_UPDATES
 
 # The presets' learning rates suit hidden layers of this width. Adam moves a unit in proportion to its inputs.
@@ -20,33 +20,34 @@ REFERENCE_WIDTH = 64
 # What a convolutional or custom network counts as.
 LARGE_WIDTH = 256
 DISCRETE_ENTROPY_WEIGHT = 0.01
-SCALED_BY = {
-    "learning_rate": "learning_rate_scaling",
-    "clip_range": "clip_range_scaling",
-    "clip_range_final": "clip_range_scaling",
-}
+# Without one of these, each rank has one instance of an MPI solver.
+SET_SIMULATORS = {"simulators", "total_simulators", "preset", "resume"}
+OF_PPO: tuple[str, ...] = ("epochs", "minibatches", "clip_range", "clip_range_final", "target_divergence")
+OF_PPO += ("interleave", "clip_range_scaling")
+IMPLY_A2C = {"centre_gradients", "rmsprop_alpha", "rmsprop_epsilon"}
 
 
-def respecting(config: TrainConfig, given: Collection[str], *, built_in: bool) -> TrainConfig:
-    """The configuration in which none of the settings `given` on the command line is derived. Raises ConfigError.
+def default_preset(given: Mapping[str, Any]) -> str:
+    """The preset for the `given` settings: ppo, but for games and for settings that ask for A2C or RMSprop."""
+    env = "solver" if given.get("env_command") else given.get("env", EnvironmentConfig.env)
+    algorithm, network = given.get("algorithm"), given.get("network", "auto")
+    of_a2c = algorithm == "a2c" or given.get("optimiser", "adam") != "adam" or given.keys() & IMPLY_A2C
+    if not (of_a2c or is_atari(env) or env.startswith((MINATAR, "ale_py:")) or "NoFrameskip-" in env):
+        return "ppo"
+    plain = network != "impala" and ":" not in network and given.get("core", "none") == "none"
+    # A wrapper may give observations of several parts, which centred gradients do not serve.
+    game = is_atari(env.removeprefix("ale_py:")) or (env.startswith(MINATAR) and not given.get("wrapper"))
+    return "atari" if game and plain and algorithm in (None, "a2c") else "gala-atari"
 
-    On a `built_in` preset, a given learning rate or clip range is also exempt from scaling with the ranks, and
-    the batch shrinks to fit a small budget.
-    """
-    values = vars(config.environment) | vars(config.learner)
-    for of_rank, of_job in DERIVED_FROM.items():
-        if of_rank in given and of_job in given and values[of_job] is not None:
-            raise ConfigError.because(of_job, f"it determines --{of_rank.replace('_', '-')}; give only one of the two")
-    environment = replace(config.environment, total_simulators=None) if "simulators" in given else config.environment
-    changes: dict[str, Any] = {"from_spaces": tuple(name for name in config.learner.from_spaces if name not in given)}
-    if "rollout_steps" in given:
-        changes["batch_steps"] = None
-    elif built_in and "batch_steps" not in given and (batch := config.learner.batch_steps):
-        changes["batch_steps"] = min(batch, max(config.run.total_steps // FEWEST_UPDATES["ppo"], 1))
-    for name, scaling in SCALED_BY.items() if built_in else ():
-        if name in given and scaling not in given and getattr(config.learner, scaling) == "ranks":
-            changes[scaling] = "none"
-    return replace(config, environment=environment, learner=replace(config.learner, **changes))
+
+def foreign_settings(algorithm: str) -> tuple[str, ...]:
+    """The settings that only other algorithms use."""
+    return () if algorithm == "ppo" else OF_PPO
+
+
+def largest_batch(total_steps: int) -> int:
+    """What the batch of a built-in preset shrinks to, so that a small budget leaves enough updates."""
+    return max(total_steps // FEWEST_UPDATES["ppo"], 1)
 
 
 def for_spaces(config: TrainConfig, observations: Observations, actions: Actions) -> TrainConfig:
@@ -73,18 +74,3 @@ def _is_discrete(space: Space) -> bool:
     if isinstance(space, spaces.Dict | spaces.Tuple):
         return all(map(_is_discrete, space.values() if isinstance(space, spaces.Dict) else space))
     return not isinstance(space, spaces.Box) or space.dtype.kind == "b"
-
-
-def for_resuming(preset: TrainConfig, saved: TrainConfig, *, built_in: bool) -> TrainConfig:
-    """What a `preset` stands for when a requeued job repeats it for a run with the `saved` configuration.
-
-    A run of classic PPO keeps its settings under a built-in preset that interleaves. What the spaces chose stays.
-    """
-    if built_in and preset.learner.interleave and not saved.learner.interleave:
-        environment = replace(saved.environment, env=preset.environment.env)
-        return replace(preset, environment=environment, policy=saved.policy, learner=saved.learner)
-    chosen = {name: getattr(saved.learner, name) for name in preset.learner.from_spaces}
-    if built_in and "learning_rate" in chosen:
-        # The run's rate may have come from a flag, which exempts it from scaling.
-        chosen["learning_rate_scaling"] = saved.learner.learning_rate_scaling
-    return replace(preset, learner=replace(preset.learner, from_spaces=saved.learner.from_spaces, **chosen))

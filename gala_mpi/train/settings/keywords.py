@@ -1,27 +1,25 @@
-"""The keywords of `train` as the command's arguments: so both have the same defaults, spellings and checks. Local."""
+"""The keywords of `train` as the mapping that flags give, with the same spellings and checks. Local."""
 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, get_origin
 
 import numpy as np
 
-from gala_mpi.config import LearnerConfig, TrainConfig, settings, spellings
+from gala_mpi.config import TrainConfig, settings, spellings
+from gala_mpi.config.arguments import converted
 from gala_mpi.config.files import load_preset, read_config
-from gala_mpi.config.keywords import unquoted, value_of
+from gala_mpi.config.keywords import as_keyword
 from gala_mpi.errors import ConfigError, UsageError, at_home
 from gala_mpi.storage.run_folder import as_toml, saved_config
 from gala_mpi.user_code import PROVIDED, provide, withdraw
 
-HINTS = settings.hints(TrainConfig)
-REPEATED = ("env_kwargs", "import", "wrapper", "log_info")
 FACTORIES = {
     "env": "an id, or a function that returns a new environment for each simulator, such as lambda: MyEnv()",
     "network": "a name, or a function that takes the observation space and returns a new nn.Module",
@@ -52,16 +50,7 @@ def checked_config(config: object, given: Mapping[str, Any]) -> tuple[TrainConfi
         ) from error
     folders = {} if given.keys() & {"out", "resume"} else {"out": config.record.out, "resume": config.run.resume}
     run = replace(checked.run, preset=name, time_limit_s=config.run.time_limit_s)
-    return replace(checked, run=run, learner=_keeping_edits(checked.learner, name)), {**folders, **given}
-
-
-def _keeping_edits(learner: LearnerConfig, preset: str | None) -> LearnerConfig:
-    """The spaces do not choose a setting that the caller has changed in a built-in preset."""
-    if preset is None or preset not in spellings.preset_names():
-        return learner
-    original = load_preset(preset).learner
-    edited = [name for name in original.from_spaces if getattr(learner, name) != getattr(original, name)]
-    return replace(learner, from_spaces=tuple(name for name in learner.from_spaces if name not in edited))
+    return replace(checked, run=run), {**folders, **given}
 
 
 def stored_code(resume: object) -> list[tuple[str, str]]:
@@ -78,42 +67,38 @@ class Keywords:
     def __init__(self, stored: Sequence[tuple[str, str]] = ()) -> None:
         self._stored = stored
         self.names: list[str] = []
-        self.emptied: list[str] = []
-        """Repeated settings that were given as empty, which no argument can say."""
 
-    def arguments(self, given: Mapping[str, Any]) -> list[str]:
-        """Raises ConfigError for an unknown keyword, or a value that no argument can stand for."""
+    def read(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """The values by the names of their settings. Raises ConfigError for an unknown keyword or a wrong type."""
+        hints = settings.hints(TrainConfig)
         keys: dict[str, str] = {}
         for key in given:
-            if (name := spellings.setting_name(key.rstrip("_"), HINTS)) is None:
-                like = spellings.similar_name(key, HINTS)
-                advice = f"did you mean {like}?" if like else "gala-mpi train --help lists them"
+            if (name := spellings.setting_name(key.rstrip("_"), hints)) is None:
+                like = spellings.similar_name(key, hints)
+                advice = f"did you mean {like}?" if like else "gala-mpi train --help-all lists them"
                 raise ConfigError.because(key, f"no such setting; {advice}")
             if keys.setdefault(name, key) != key:
                 raise ConfigError.because(name, f"{keys[name]} and {key} mean the same; give one of them")
         # In a fixed order: lambdas are numbered as they come.
-        return [arg for name, key in sorted(keys.items()) for arg in self._of(name, _plain(given[key]))]
+        return {
+            name: converted(name, hints[name], self._words(name, hints[name], _plain(given[key])))
+            for name, key in sorted(keys.items())
+            # For an optional number None is a value; otherwise it asks for the default.
+            if given[key] is not None or hints[name] in (int | None, float | None)
+        }
 
-    def _of(self, name: str, value: Any) -> Iterator[str]:
-        flag, kinds = name.replace("_", "-"), settings.accepted(HINTS[name])
-        several = value if isinstance(value, list | tuple) else [value]
+    def _words(self, name: str, hint: Any, value: Any) -> list[str]:
         if value is None:
-            # For an optional number it is a value; otherwise it asks for the default.
-            yield from [f"--{flag}=None"] if type(None) in kinds and (int in kinds or float in kinds) else []
-        elif bool in kinds:
+            return ["None"]
+        if hint is bool:
             if value not in (True, False):
                 raise ConfigError(name, value, "True or False")
-            yield f"--{flag}" if value else f"--no-{flag}"
-        elif name in REPEATED and isinstance(value, Mapping | list | tuple) and not value:
-            self.emptied.append("import_" if name == "import" else name)
-        elif name == "env_kwargs" and isinstance(value, Mapping):
-            yield from (f"--{flag}={key}={unquoted(_literal(key, one))}" for key, one in value.items())
-        elif name in REPEATED:
-            yield from (f"--{flag}={self._text(name, one)}" for one in several)
-        elif get_origin(HINTS[name]) is tuple:
-            yield from (f"--{flag}", *(self._text(name, _plain(one)) for one in several))
-        else:
-            yield f"--{flag}={self._text(name, value)}"
+            return [str(bool(value))]
+        if name == "env_kwargs" and isinstance(value, Mapping):
+            plain = {key: one.item() if isinstance(one, np.generic) else one for key, one in value.items()}
+            return [as_keyword(key, one, exact=True) for key, one in plain.items()]
+        several = get_origin(hint) is tuple and (isinstance(value, list | tuple) or value == {})
+        return [self._text(name, _plain(one)) for one in (value if several else [value])]
 
     def _text(self, name: str, value: object) -> str:
         if name in FACTORIES and not isinstance(value, str):
@@ -150,14 +135,3 @@ def _bare(name: str) -> str:
 
 def _plain(value: Any) -> Any:
     return value.tolist() if isinstance(value, np.generic | np.ndarray) else value
-
-
-def _literal(key: str, value: object) -> str:
-    """The text that gives this very value back. Raises ConfigError if there is none."""
-    value = value.item() if isinstance(value, np.generic) else value
-    for spell in (json.dumps, repr):
-        with contextlib.suppress(ValueError, TypeError):
-            if repr(back := value_of(text := spell(value))) == repr(value) and type(back) is type(value):
-                return text
-    remedy = f"bind it in the factory, as in lambda: MyEnv({key}=...)"
-    raise ConfigError.because("env_kwargs", f"{key} is a {type(value).__name__} that a run cannot store; {remedy}")

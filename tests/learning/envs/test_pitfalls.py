@@ -16,6 +16,7 @@ from torch import nn
 from gala_mpi.commands.eval import command as evaluation
 from gala_mpi.commands.eval.pictures import as_bytes, shown
 from gala_mpi.commands.export.command import report as export
+from gala_mpi.commands.train import flags, parse
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RunConfig, TrainConfig
 from gala_mpi.config.keywords import keyword
 from gala_mpi.config.limits import check_limits
@@ -23,7 +24,7 @@ from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.inference.games import laid_out
 from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import find
-from gala_mpi.learning.envs.atari_ids import preprocessing_args
+from gala_mpi.learning.envs.atari_ids import preprocessing_settings
 from gala_mpi.learning.envs.layout import adopt, layout_of
 from gala_mpi.learning.envs.spaces import Actions, Observations
 from gala_mpi.learning.envs.tasks import make_simulators
@@ -34,8 +35,7 @@ from gala_mpi.learning.policies.normalisation import NormalisedInputs, Normalise
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.storage.spaces_file import read_spaces
 from gala_mpi.train.assembly.suitability import checked_network, match_simulators, scale_warnings
-from gala_mpi.train.settings.checks import read_settings
-from gala_mpi.train.settings.options import parse
+from gala_mpi.train.settings import checks
 
 WRAPPERS = ("pitfalls:unchanged", "pitfalls:also_unchanged")
 CODE = ["--env", "pitfalls:Sensors", "--wrapper", WRAPPERS[0], "--wrapper", WRAPPERS[1]]
@@ -241,16 +241,20 @@ def test_a_flawed_network_is_refused_unless_its_run_exists(tmp_path, caplog):
     assert "use LayerNorm" in caplog.text
 
 
+def read_settings(args, size):
+    return checks.read_settings(flags(args), size).settings.config
+
+
 @pytest.mark.parametrize("env", ["BreakoutNoFrameskip-v4", "ale_py:Breakout-v0", "BreakoutDeterministic-v4"])
 def test_older_atari_ids_are_preprocessed_in_new_runs(env):
     assert read_settings(["--env", env, "--workers", "2"], 1) == read_settings(["--env", "ALE/Breakout-v5"], 1)
-    assert not preprocessing_args(EnvironmentConfig(env=env), stored=env)
+    assert not preprocessing_settings(EnvironmentConfig(env=env), stored=env)
 
 
 def test_older_atari_ids_keep_their_limit_and_own_wrappers():
     args = ["--env", "PongNoFrameskip-v4", "--max-episode-steps", "400"]
-    assert read_settings(args, 1)[0].environment.max_frames == 400
-    assert read_settings([*args, "--wrapper", WRAPPERS[0]], 1)[0].environment.env == args[1]
+    assert read_settings(args, 1).environment.max_frames == 400
+    assert read_settings([*args, "--wrapper", WRAPPERS[0]], 1).environment.env == args[1]
 
 
 def test_a_class_or_function_is_found_in_the_current_directory(tmp_path, monkeypatch):

@@ -1,0 +1,83 @@
+"""`gala-mpi train --dry-run`: each setting with its value and source. Local: it starts no MPI, and writes nothing."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import closing
+from dataclasses import replace
+
+import mpi4py
+
+from gala_mpi import output
+from gala_mpi.commands.train_options import DryRunOptions, TrainOptions
+from gala_mpi.config import TrainConfig, arguments, settings
+from gala_mpi.doctor.libraries import launch
+from gala_mpi.errors import UsageError
+from gala_mpi.gossip.topology import make_topology
+from gala_mpi.gossip.topology.mixing import effective_neighbours
+from gala_mpi.learning.envs.solver_protocol import SOLVER
+from gala_mpi.learning.envs.tasks import make_simulators
+from gala_mpi.train.settings.checks import read_settings
+from gala_mpi.train.settings.defaults import SET_SIMULATORS, for_spaces
+from gala_mpi.train.settings.resolve import Resolution
+from gala_mpi.train.settings.scaling import budget_warning, describe, for_ranks
+from gala_mpi.train.settings.surprises import warn_of_format
+from gala_mpi.user_code import SimulatorError
+
+
+def report(args: list[str]) -> str:
+    """What the command prints. Raises UsageError for settings that the run would refuse."""
+    # A user's module may import MPI, and would get a __pycache__.
+    mpi4py.rc.initialize, sys.dont_write_bytecode = False, True
+    given = arguments.read(TrainOptions, "train", args)
+    size = DryRunOptions(given.pop("dry_run"), given.pop("ranks", None)).ranks or launch(os.environ).size
+    output.log_as(0, size)
+    single = given.get("env") == SOLVER and not given.keys() & {"env_command", *SET_SIMULATORS}
+    found = read_settings(given | ({"simulators": 1} if single else {}), size, dry=True)
+    now, ranks = found.settings, size // found.settings.values["ranks_per_simulator"]
+    if single:
+        now.sources["simulators"] = "default beside an MPI solver"
+    try:
+        agents = 1 if now.config.environment.env == SOLVER or ranks != size else _read_spaces(found, ranks)
+    except (UsageError, SimulatorError) as error:
+        # The fault may be this node's alone, and the settings are still of use.
+        output.say("\n".join(_table(found)))
+        raise UsageError(str(error)) from error
+    config = now.config
+    lines = [*_table(found), *describe(config, ranks, _counted(config, ranks), agents), *found.notes]
+    if config.learner.from_spaces:
+        lines.append(f"no simulator was started, so the spaces may yet change {', '.join(config.learner.from_spaces)}")
+    if warning := budget_warning(config, ranks, agents):
+        lines.append(f"warning: {warning}")
+    return "\n".join([*lines, f"dry run for {size} rank{'s' * (size > 1)}: nothing was written"])
+
+
+def _read_spaces(found: Resolution, ranks: int) -> int:
+    """Derive what depends on the spaces from one simulator, which is neither reset nor stepped. Returns its agents."""
+    now, config = found.settings, found.settings.config
+    with closing(make_simulators(replace(config.environment, simulators=1, simulator_groups=1, workers=0), 1)) as one:
+        now.sources |= dict.fromkeys(config.learner.from_spaces, "derived from the spaces")
+        now.derive(for_spaces(config, one.observations, one.actions), "derived from the spaces")
+        now.derive(for_ranks(now.config, ranks, one.agents), f"derived from batch_steps, for {one.agents} agents")
+        warn_of_format(found, one)
+        return one.agents
+
+
+def _table(found: Resolution) -> list[str]:
+    config, lines = found.settings.config, []
+    for title, section in vars(config).items():
+        lines.append(f"[{title}]")
+        for name, value in settings.values(section).items():
+            source = found.settings.sources[name] + ", until the spaces choose" * (name in config.learner.from_spaces)
+            lines.append(f"{name:24}  {settings.as_text(value) or '-':20}  {source}")
+        lines.append("")
+    return lines
+
+
+def _counted(config: TrainConfig, ranks: int) -> float:
+    """The ranks that the learning rate goes by, if all are on one node."""
+    exchange, scaling = config.exchange, config.learner.learning_rate_scaling
+    if exchange.exchange == "gossip" and scaling == "effective":
+        return effective_neighbours(make_topology(exchange.topology, ranks))
+    return 1 if exchange.exchange == "none" and scaling != "sqrt-all" else ranks

@@ -1,0 +1,60 @@
+"""The settings of a run as one mapping, in which each value knows its source. Local."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from gala_mpi.config import TrainConfig, settings
+from gala_mpi.config.sections import DERIVED_FROM
+from gala_mpi.errors import ConfigError
+
+DEFAULT = "default"
+SCALED_BY = {
+    "learning_rate": "learning_rate_scaling",
+    "clip_range": "clip_range_scaling",
+    "clip_range_final": "clip_range_scaling",
+}
+
+
+class Sourced:
+    """`values` and their `sources` by name, starting from the defaults. `chosen` names those that a user has given."""
+
+    def __init__(self) -> None:
+        self.values = settings.values(TrainConfig())
+        self.sources = dict.fromkeys(self.values, DEFAULT)
+        self.chosen: set[str] = set()
+
+    @property
+    def config(self) -> TrainConfig:
+        """The values as a configuration. Raises ConfigError for one that is out of range."""
+        return settings.build(TrainConfig, self.values)
+
+    def take(self, values: Mapping[str, Any], source: str) -> None:
+        """Put these values over the present ones."""
+        self.values |= values
+        self.sources |= dict.fromkeys(values, source)
+
+    def derive(self, config: TrainConfig, source: str) -> None:
+        """Take the values in which `config` differs."""
+        self.take(
+            {name: value for name, value in settings.values(config).items() if value != self.values[name]}, source
+        )
+
+    def choose(self, values: Mapping[str, Any], source: str, *, built_in: bool) -> None:
+        """Take a user's values, and switch off whatever would derive them. Raises ConfigError.
+
+        On a `built_in` preset, a learning rate or clip range is also exempt from scaling by the ranks.
+        """
+        self.take(values, source)
+        self.chosen |= values.keys()
+        for name in values:
+            because = f"{name} is given"
+            if of_job := DERIVED_FROM.get(name):
+                if values.get(of_job) is not None:
+                    reason = f"it determines --{name.replace('_', '-')}; give only one of the two"
+                    raise ConfigError.because(of_job, reason)
+                self.take({of_job: None}, because)
+            if built_in and (by := SCALED_BY.get(name)) and by not in self.chosen and self.values[by] == "ranks":
+                self.take({by: "none"}, because)
+        self.values["from_spaces"] = tuple(name for name in self.values["from_spaces"] if name not in values)

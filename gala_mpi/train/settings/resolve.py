@@ -1,0 +1,147 @@
+"""Where each setting of a run comes from; docs/settings.md has the table. Local.
+
+Each layer goes over the one before: the defaults, the preset, what a stored run keeps, a file that extends the preset,
+and the flags or keywords. Values for a number of ranks (`scaling`) and for the spaces (`defaults`) are derived later.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from gala_mpi.config import TrainConfig, migration, settings
+from gala_mpi.config.files import Preset, load_preset, preset_names, read_preset
+from gala_mpi.config.sourced import Sourced
+from gala_mpi.errors import ConfigError, at_home, reaching
+from gala_mpi.storage.run_folder import LEFT_OUT, first_revision, saved_config, trained_config
+from gala_mpi.train.settings.defaults import default_preset, largest_batch
+from gala_mpi.train.settings.inheritance import INHERITED
+
+RESUMED, TRAINED, CONFIG = "resumed run", "--init-from run", "config"
+
+
+@dataclass
+class Resolution:
+    """The `settings`, the `preset` that was read for them, the `saved` ones of a resumed run, and `notes` on these."""
+
+    settings: Sourced
+    preset: Preset | None = None
+    saved: TrainConfig | None = None
+    notes: list[str] = field(default_factory=list)
+
+
+def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolution:
+    """The settings with the `given` flags or keywords on top. `base` takes the preset's place. Raises ConfigError."""
+    if given.get("env_command") and given.get("env", "solver") != "solver":
+        raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
+    given = dict(given)
+    found = Resolution(Sourced(), saved=_saved(given["resume"]) if "resume" in given else None)
+    if base is not None:
+        _start_from_config(found, base, given)
+    elif found.saved is not None and "preset" not in given:
+        found.settings.take(settings.values(found.saved), RESUMED)
+    elif given.get("init_from") and not given.keys() & {"env", "env_command", "preset"}:
+        # The threshold that the earlier run has reached would end this one at once.
+        found.settings.take(settings.values(_trained(given["init_from"])) | {"stop_at_return": None}, TRAINED)
+    else:
+        _start_from_preset(found, given)
+    now, built_in = found.settings, found.preset is not None and found.preset.built_in is not None
+    if base is None:
+        _require_code(now, given)
+    if given.get("log_info"):
+        given["log_info"] = (*now.values["log_info"], *given["log_info"])
+    now.choose(given, "flag", built_in=built_in)
+    if found.saved is not None:
+        stored = found.saved.environment.env_kwargs
+        now.values["env_kwargs"] = migration.repeated_keywords(now.values["env_kwargs"], stored)
+        if now.sources["learning_rate"] == RESUMED and "learning_rate" not in found.saved.learner.from_spaces:
+            # A repeated --from-spaces would divide the run's rate by the network's width once more.
+            now.values["from_spaces"] = tuple(name for name in now.values["from_spaces"] if name != "learning_rate")
+    of_preset = built_in and "batch_steps" not in now.chosen and now.sources["batch_steps"] != RESUMED
+    if of_preset and (now.values["batch_steps"] or 0) > (largest := largest_batch(now.values["total_steps"])):
+        now.take({"batch_steps": largest}, "derived from total_steps")
+    return found
+
+
+def _start_from_preset(found: Resolution, given: Mapping[str, Any]) -> None:
+    found.preset = preset = read_preset(given.get("preset") or default_preset(given))
+    found.settings = now = preset.beneath()
+    from_spaces = now.values["from_spaces"]
+    if found.saved is not None:
+        _keep_stored(found, given["resume"], preset.built_in)
+        if preset.built_in and "learning_rate" in from_spaces:
+            # The run's rate may have come from a flag, which exempts it from scaling.
+            now.take(_of(found.saved, ["learning_rate_scaling"]), RESUMED)
+    if preset.built_in and (folder := given.get("init_from", preset.values.get("init_from"))):
+        # A requeued job needs the earlier run no more.
+        run, source = (found.saved, RESUMED) if found.saved else (_trained(folder), TRAINED)
+        now.choose(_of(run, INHERITED), source, built_in=True)
+    preset.put_over(now)
+
+
+def _start_from_config(found: Resolution, base: TrainConfig, given: Mapping[str, Any]) -> None:
+    """What the caller has changed in a built-in preset is neither chosen by the spaces nor kept from the run."""
+    now, values = found.settings, settings.values(base)
+    built_in = base.run.preset if base.run.preset in preset_names() else None
+    original = settings.values(load_preset(built_in)) if built_in else values
+    edits = {name: value for name, value in values.items() if value != original[name] and name != "from_spaces"}
+    now.take(values, CONFIG)
+    if found.saved is not None:
+        _keep_stored(found, given["resume"], built_in)
+    fixed = edits.keys() & original["from_spaces"]
+    now.take(edits | {"from_spaces": tuple(name for name in now.values["from_spaces"] if name not in fixed)}, CONFIG)
+
+
+def _keep_stored(found: Resolution, folder: Path, built_in: str | None) -> None:
+    """A requeued job repeats its preset, which must not change the run, whichever release began it."""
+    now, saved, revision = found.settings, found.saved, first_revision(at_home("resume", folder))
+    assert saved is not None
+    kept = [*now.values["from_spaces"], "from_spaces"] if now.values["from_spaces"] else []
+    # Revision 2 knew earlier runs by their learner alone, and so took its own for such if they did not interleave.
+    classic = revision == 2 and found.preset and now.values["interleave"] and not saved.learner.interleave
+    if retuned := migration.retuned_since(1 if classic else revision, built_in):
+        # But for the environment, so that the preset of another one is refused.
+        kept += [name for section in retuned for name in settings.values(getattr(saved, section)) if name != "env"]
+        found.notes.append(f"preset {built_in} has been retuned; this run keeps its [{'], ['.join(retuned)}]")
+    if revision == 1:
+        default = settings.values(TrainConfig())
+        kept += [name for name in migration.NEWER_THAN_FORMAT_1 if now.values[name] == default[name]]
+        if (now.values["learning_rate_scaling"], saved.learner.learning_rate_scaling) == ("sqrt", "sqrt-all"):
+            kept.append("learning_rate_scaling")
+    now.take(_of(saved, set(kept) - set(LEFT_OUT)), RESUMED)
+
+
+def _of(config: TrainConfig, names: Iterable[str]) -> dict[str, Any]:
+    values = settings.values(config)
+    return {name: values[name] for name in names}
+
+
+def _saved(resume: Path) -> TrainConfig | None:
+    folder = at_home("resume", resume)
+    with reaching("resume", resume):
+        if not folder.is_dir():
+            what = "the folder of a run, not a file" if folder.exists() else "the folder of a run; there is none here"
+            raise ConfigError("resume", str(resume), what)
+    return saved_config(folder)
+
+
+def _trained(folder: Path) -> TrainConfig:
+    return trained_config(at_home("init_from", folder), "init_from")
+
+
+def _require_code(now: Sourced, given: Mapping[str, Any]) -> None:
+    """No file may choose what code runs: raise ConfigError unless the user names it again, or replaces it."""
+    unnamed, origin = [], "preset"
+    for flag, value in now.config.code:
+        name = flag[2:].replace("-", "_")
+        if name not in given or (isinstance(given[name], tuple) and value not in given[name]):
+            unnamed.append(f"{flag} {shlex.quote(value)}")
+            origin = {RESUMED: "resume", TRAINED: "init_from"}.get(now.sources[name], origin)
+    if unnamed:
+        remedy = f"add {' '.join(unnamed)} to allow the import"
+        if any("__main__:" in one or "<" in one or "functools:" in one for one in unnamed):
+            remedy = f"pass the same callables to gala_mpi.train again ({', '.join(unnamed)})"
+        raise ConfigError.because(origin, f"{given.get(origin) or now.values[origin]} uses your own code; {remedy}")

@@ -1,0 +1,72 @@
+"""Warnings on settings that may not do what their user expects. Local."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+
+from gala_mpi.config import TrainConfig, migration
+from gala_mpi.config.sourced import DEFAULT
+from gala_mpi.learning.algorithms.schedule import is_limited
+from gala_mpi.learning.envs.atari import is_atari
+from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.train.settings.defaults import foreign_settings
+from gala_mpi.train.settings.resolve import Resolution
+
+OF_ATARI = ("frame_skip", "noop_max", "sticky_actions", "max_frames", "normalise_frames")
+OF_RMSPROP, OF_ADAM = ("rmsprop_alpha", "rmsprop_epsilon"), ("adam_beta1", "adam_beta2", "adam_epsilon")
+# Below this the absolute variance floor, 1e-8, is over a hundredth of an observation's variance.
+SMALL_OBSERVATION = 1e-3
+log = logging.getLogger(__name__)
+
+
+def unused(given: Mapping[str, Any], config: TrainConfig, ranks: int) -> Iterator[str]:
+    """Warnings on the `given` settings that change nothing on so many learning ranks."""
+    for names, why in _idle(config, ranks):
+        if flags := [f"--{name.replace('_', '-')}" for name in names if given.get(name, False) is not False]:
+            yield f"{', '.join(flags)}: ignored because {why}"
+
+
+def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], str]]:
+    env, policy, learner = config.environment.env, config.policy, config.learner
+    yield foreign_settings(learner.algorithm), f"--algorithm is {learner.algorithm}"
+    yield OF_RMSPROP if learner.optimiser == "adam" else OF_ADAM, f"--optimiser is {learner.optimiser}"
+    if learner.learning_rate_scaling == "none":
+        yield ("learning_rate_max",), "--learning-rate-scaling is none"
+    if is_limited(config, ranks):
+        limit = f"the scaled rate is at --learning-rate-max, {learner.learning_rate_max:g}, once its warm-up is over"
+        yield ("learning_rate",), limit
+    if not is_atari(env):
+        yield OF_ATARI, f"{env} is not an Atari game"
+    if config.run.eval_every is None:
+        yield ("eval_episodes",), "--eval-every is not given"
+    if policy.core == "none":
+        yield ("core_size",), "--core is none"
+    if ":" in policy.network:
+        yield ("hidden", "activation"), f"--network is {policy.network}"
+
+
+def warn_of_format(found: Resolution, simulators: Simulators) -> None:
+    """Warn if a new run's preset may have been written for format 1, and meant something else for these simulators."""
+    preset, now, differences = found.preset, found.settings, []
+    if preset is None or not preset.ambiguous or found.saved is not None:
+        return
+    if now.sources["scale_actions"] == DEFAULT and simulators.actions.scaling is not None:
+        differences.append("scale_actions maps actions onto their bounds")
+    if now.sources["variance_floor"] == DEFAULT and now.values["normalise_observations"] and _has_small(simulators):
+        differences.append("variance_floor lets tiny observations count")
+    if "env_kwargs" not in now.chosen and any(migration.keep_text(one) != one for one in now.values["env_kwargs"]):
+        differences.append("env_kwargs holds Python literals or placeholders")
+    if differences:
+        remedies = "begin the file with `format = 2` to confirm this, or with `format = 1` for its meaning in 0.1.0"
+        log.warning("--preset: %s has no format, so %s; %s", preset.name, " and ".join(differences), remedies)
+
+
+def _has_small(simulators: Simulators) -> bool:
+    """Whether some observation has narrow bounds, or all of the first ones are small."""
+    spans = np.ptp(np.asarray(simulators.observations.bounds, np.float64) / 2, axis=0)
+    sizes = np.append(spans, 0 if simulators.first is None else np.abs(simulators.first).max())
+    return bool(((sizes > 0) & (sizes < SMALL_OBSERVATION)).any())

@@ -1,0 +1,262 @@
+"""Presets that extend others, retuned presets, the dry run and the help."""
+
+import hashlib
+import os
+import re
+import subprocess
+import sys
+import tarfile
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from conftest import ROOT
+from test_outcomes import SPACES, flat, lay_out, resolved
+
+from gala_mpi.commands import dry_run
+from gala_mpi.commands.eval.options import EvalOptions
+from gala_mpi.commands.train_options import help_text
+from gala_mpi.config import TrainConfig, arguments, files, migration, settings
+from gala_mpi.errors import UsageError
+from gala_mpi.learning.algorithms.schedule import learning_rate
+from gala_mpi.storage.run_folder import LEFT_OUT, as_toml, saved_config
+from gala_mpi.train.settings.defaults import for_spaces
+
+EXTENDS = 'extends = "ppo"\n'
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(lay_out(tmp_path))
+    # A dry run takes its process for its own.
+    monkeypatch.setattr("sys.dont_write_bytecode", sys.dont_write_bytecode)
+    monkeypatch.setattr("mpi4py.rc.initialize", False)
+    monkeypatch.setattr("gala_mpi.output.log_as", lambda *_: None)
+
+
+def effective(case, ranks=8):
+    return as_toml(for_spaces(resolved(case, ranks), *SPACES))
+
+
+def begin(case):
+    Path("unborn/config.toml").write_text(text := effective(case))
+    return text
+
+
+def rows(text):
+    return {name: (value, source) for name, value, source in re.findall(r"(?m)^(\w+)  +(.*?)  +(.*)$", text)}
+
+
+@pytest.mark.parametrize("more", ["", "--lr 0.02 --total-steps 5k", "--init-from 899859e-own"])
+@pytest.mark.parametrize(
+    ("text", "flags"),
+    [
+        ("", ""),
+        ("[learner]\nlr = 0.01\nn_steps = 8\nent_coef = 0", "--lr 0.01 --n-steps 8 --ent-coef 0"),
+        ("[learner]\nlearning_rate_scaling = 'ranks'", "--learning-rate-scaling ranks"),
+        ("[learner]\nbatch_steps = 4096", "--batch-steps 4096"),
+        ("[environment]\nsimulators = 3\n[policy]\nhidden = [8]", "--simulators 3 --hidden 8"),
+        ("[run]\ninit_from = '899859e-ppo'\ntotal_steps = 9000", "--init-from 899859e-ppo --total-steps 9000"),
+    ],
+)
+def test_a_file_that_extends_a_preset_acts_as_its_flags(text, flags, more):
+    Path("mine.toml").write_text(EXTENDS + text)
+    assert effective(f"--preset mine.toml {more}") == effective(f"--preset ppo {flags} {more}")
+
+
+def test_such_a_file_loads_in_python_and_yields_to_flags():
+    Path("mine.toml").write_text(f"{EXTENDS}[environment]\nsimulators = 3")
+    assert effective({"config": ("mine.toml", {})}) == effective("--preset ppo --simulators 3")
+    assert resolved("--preset mine.toml --total-simulators 40", 8).environment.simulators == 5
+
+
+@pytest.mark.parametrize(
+    ("text", "named"),
+    [
+        ("extends = 'mine.toml'", "extends must be .*'ppo'"),
+        ("extends = ['ppo']", "extends must be"),
+        (f"[run]\n{EXTENDS}", "before the first section"),
+        (f"format = 1\n{EXTENDS}", "format 1"),
+        (f"{EXTENDS}[environment]\nimport = ['json']", "add --import json"),
+    ],
+)
+def test_a_wrong_extension_is_refused(text, named):
+    Path("mine.toml").write_text(text)
+    with pytest.raises(UsageError, match=f"^--preset: .*{named}"):
+        resolved("--preset mine.toml", 1)
+
+
+def test_code_that_a_flag_replaces_need_not_be_named():
+    begin("--env-command true")
+    assert resolved("--resume unborn --env-command false", 8).environment.env_command == "false"
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"preset": "ppo", "hidden": 256},
+        {"preset": "ppo", "hidden": 256, "from_spaces": ["learning_rate"]},
+        {"preset": "ppo", "lr": 0.01, "total_steps": 5000},
+        {"preset": "mine.toml"},
+        {"config": ("ppo", {"gamma": 0.5})},
+    ],
+    ids=str,
+)
+def test_a_requeued_job_keeps_its_settings_before_and_after_a_retuning(case, monkeypatch):
+    Path("mine.toml").write_text(f"{EXTENDS}[learner]\ngamma = 0.5")
+    begin(case)
+    again, read = case | {"resume": "unborn"}, files._read
+    assert effective(again) == as_toml(saved_config(Path("unborn")))
+
+    def retuned(text, option, name):
+        found, new = read(text, option, name), {"epochs": 99, "activation": "relu", "total_steps": 77_000}
+        return replace(found, values=found.values | new) if name == "ppo" else found
+
+    monkeypatch.setattr(files, "_read", retuned)
+    monkeypatch.setitem(migration.RETUNED, 99, ("ppo", "run policy learner"))
+    assert effective(again) == as_toml(saved_config(Path("unborn"))) != effective(case)
+    # For a run of the new revision the preset counts again.
+    begin(case | {"epochs": 1})
+    assert resolved(again, 8).learner.epochs == 99
+
+
+def test_a_change_of_a_built_in_preset_has_its_revision():
+    plain = flat(TrainConfig()).items()
+    presets = [sorted(flat(files.load_preset(name)).items() - plain) for name in files.preset_names()]
+    found = max(migration.RETUNED), hashlib.sha256(repr(presets).encode()).hexdigest()[:8]
+    assert found == (2, "84a30269"), (
+        "list what is retuned since the last release in migration.RETUNED, then update this"
+    )
+
+
+def test_a_run_of_classic_ppo_stays_one_when_its_job_repeats_the_preset():
+    found, saved = resolved("--resume 58a1182-pendulum --preset pendulum", 32), saved_config(Path("58a1182-pendulum"))
+    assert (found.environment, found.policy, found.learner) == (saved.environment, saved.policy, saved.learner)
+
+
+@pytest.mark.parametrize("first", ["--lr 0.001", ""])
+def test_a_run_keeps_its_learning_rate_when_its_job_repeats_the_preset(first):
+    begin(f"--preset ppo {first}")
+    rate = 0.001 if first else files.load_preset("ppo").learner.learning_rate * 32**0.5
+    assert learning_rate(resolved("--resume unborn --preset ppo", 32), 32) == pytest.approx(rate)
+
+
+@pytest.mark.parametrize(("trained", "preset", "floor"), [("gala-atari", "atari", 0.001), ("atari", "gala-atari", 0)])
+def test_the_probability_floor_is_not_inherited_with_a_network(trained, preset, floor):
+    begin(f"--preset {trained}")
+    assert resolved(f"--init-from unborn --preset {preset}", 1).policy.probability_floor == floor
+
+
+@pytest.mark.parametrize(
+    ("args", "name", "source"),
+    [
+        ("--env CartPole-v1", "seed", "default"),
+        ("--env CartPole-v1 --seed 1", "seed", "flag"),
+        ("--env CartPole-v1", "gamma", "preset ppo"),
+        ("--env CartPole-v1 --simulators 2", "total_simulators", "simulators is given"),
+        ("--env CartPole-v1 --total-steps 1k", "batch_steps", "derived from total_steps"),
+        ("--preset job.toml", "hidden", "preset job.toml"),
+        ("--resume 899859e-ppo", "gamma", "resumed run"),
+        ("--init-from 899859e-ppo --preset ppo", "hidden", "--init-from run"),
+        ("--env-command false", "entropy_weight", "preset ppo, until the spaces choose"),
+        ("--env solver", "simulators", "default beside an MPI solver"),
+    ],
+)
+def test_a_dry_run_names_the_source(args, name, source):
+    assert rows(dry_run.report([*args.split(), "--dry-run"]))[name][1] == source
+
+
+@pytest.mark.parametrize("args", ["--ranks 0", "--topology hypercube --ranks 3", "--out 58a1182", "--env-kwargs no=1"])
+def test_a_dry_run_refuses_what_the_run_would(args):
+    with pytest.raises(UsageError, match=f"^{args.split()[0].removesuffix('-kwargs')}: "):
+        dry_run.report(["--env", "CartPole-v1", *args.split(), "--dry-run"])
+
+
+def test_ranks_alone_start_no_run():
+    with pytest.raises(UsageError, match=r"^--ranks: .*mpirun"):
+        resolved("--ranks 4", 1)
+
+
+def without_mpi(*args):
+    env = os.environ | {"MPI4PY_LIBMPI": "/no/such/libmpi.so"}
+    command = [sys.executable, "-m", "gala_mpi", *args]
+    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=240, check=False)
+
+
+def test_a_dry_run_needs_no_mpi_writes_nothing_and_foretells_the_run(one_mpi, tmp_path):
+    Path("own.py").write_text("import gymnasium\ndef make(folder): return gymnasium.make('Pendulum-v1')")
+    Path("mine.toml").write_text("[learner]\nalgorithm = 'ppo'")
+    args = "--preset mine.toml --env own:make --env-kwargs folder={folder} --total-steps 256 --out run --hidden 128"
+    args = f"{args} --total-simulators 4 --batch-steps 256 --from-spaces learning_rate entropy_weight".split()
+    before = sorted(tmp_path.rglob("*"))
+    dry = without_mpi(*args, "--dry-run", "--ranks", "2")
+    assert dry.returncode == 0 and sorted(tmp_path.rglob("*")) == before, dry.stderr
+    real = one_mpi.run(2, "-m", "gala_mpi", *args, cwd=tmp_path)
+    assert real.returncode == 0, real.stderr
+    for name, value in settings.values(saved_config(Path("run"))).items():
+        assert rows(dry.stdout)[name][0] == (settings.as_text(value) or "-") or name in LEFT_OUT, name
+    told, foretold = (re.findall(r"(?m)^(?:batch|learner): .*", one.stdout) for one in (real, dry))
+    assert told == foretold != []
+    assert [one.stderr.count("`format = 1`") for one in (real, dry)] == [1, 1]
+
+
+def tiny(env):
+    env.observation_space = type(env.observation_space)(-1e-5, 1e-5, (4,))
+    return env
+
+
+@pytest.mark.parametrize(
+    ("text", "args", "named"),
+    [
+        ("", "--env Pendulum-v1", "scale_actions"),
+        ("", "--env CartPole-v1 --norm-obs --wrapper test_resolve:tiny", "variance_floor"),
+        ("[environment]\nenv_kwargs = ['goal_velocity=1,2']", "--env MountainCar-v0", "env_kwargs"),
+        ("", "--env CartPole-v1 --norm-obs", None),
+        ("", "--env MountainCarContinuous-v0", None),
+        ("", "--env Pendulum-v1 --scale-actions", None),
+        ("format = 1", "--env Pendulum-v1", None),
+        ("format = 2", "--env Pendulum-v1", None),
+        (EXTENDS, "--env Pendulum-v1", None),
+        ("[learner]\nbatch_steps = 64", "--env Pendulum-v1", None),
+    ],
+)
+def test_a_preset_without_format_is_warned_of_where_its_meaning_has_changed(text, args, named, caplog):
+    Path("mine.toml").write_text(f"{text}\n[run]\nseed = 2")
+    dry_run.report(["--preset", "mine.toml", *args.split(), "--dry-run"])
+    assert len(caplog.messages) == bool(named)
+    assert not named or all(word in caplog.text for word in (named, "format = 1", "format = 2"))
+
+
+def test_the_examples_of_the_manual():
+    page = (ROOT / "docs" / "settings.md").read_text()
+    printed = dry_run.report(re.search(r"(?m)^    gala-mpi train (.*)", page)[1].split())
+    assert rows(page) and rows(page).items() <= rows(printed).items()
+    Path("mine.toml").write_text(re.search(r"(?s)```toml\n(.*?)```", page)[1])
+    assert effective("--preset mine.toml") == effective(re.search("now means `(.*?)`", page)[1])
+
+
+@pytest.mark.parametrize("columns", ["40", "80", "200"])
+def test_the_help_fits_90_lines(columns, monkeypatch):
+    monkeypatch.setenv("COLUMNS", columns)
+    lines = help_text(["--help"]).splitlines()
+    assert len(lines) <= 90 and max(map(len, lines)) <= max(int(columns), 80)
+
+
+@pytest.mark.parametrize("flag", ["--help", "--help-all"])
+@pytest.mark.parametrize(("args", "shown"), [("", "ppo; Atari: a2c"), ("--env a:B", "ppo"), ("--preset atari", "a2c")])
+def test_the_help_says_whose_default_it_shows(flag, args, shown):
+    text = " ".join(help_text([flag, *args.split()]).split())
+    assert re.search(r"--algorithm \{.*?\(default: (.*?)\)", text)[1] == shown
+
+
+@pytest.mark.parametrize("args", ["run --policy mean 0", "--policy Mean 0 run", "--policy=mean 0 -- run"])
+def test_a_list_leaves_the_positional_its_argument(args):
+    assert arguments.parse(EvalOptions, "eval", args.split()) == EvalOptions(Path("run"), policy=("mean", "0"))
+
+
+def test_report_is_that_of_the_analysis():
+    with tarfile.open(ROOT / "tests" / "releases" / "58a1182.tar.xz") as tar:
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)
+        tar.extractall()
+    done = without_mpi("report", "run", "--out", "page.html")
+    assert done.returncode == 0 and "Pendulum-v1" in Path("page.html").read_text(), done.stderr
