@@ -24,6 +24,7 @@ import pandas as pd
 from scipy import sparse
 
 from gala_analysis.runs import Run
+from gala_mpi.config.algorithms import ALGORITHMS, spec_for
 from gala_mpi.storage.reader import read_file
 from gala_mpi.storage.segments import Segment
 
@@ -37,7 +38,8 @@ ALIKE, MOST_ROUNDS = 1e-3, 5000
 def interleaved(segment: Segment) -> bool:
     """Whether ranks mixed several times within an update. Staleness and message numbers then count mixes."""
     learner = segment.config.get("learner")
-    return isinstance(learner, dict) and learner.get("algorithm") == "ppo" and learner.get("interleave") is True
+    known = isinstance(learner, dict) and str(learner.get("algorithm")) in ALGORITHMS
+    return known and spec_for(learner["algorithm"]).interleaves(learner)
 
 
 def radii(run: Run, data: pd.DataFrame) -> pd.DataFrame:

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 import pandas as pd
 
 from gala_analysis.runs import Run
+from gala_mpi.config.limits import SIMULATORS
 from gala_mpi.episode_means import Mean, RecentEpisodes, pooled
 from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.growing_file import left_open
@@ -15,8 +16,6 @@ from gala_mpi.storage.reader import RunError
 
 # A rank is silent once it has missed so many of its records, or --neighbour-timeout-s has passed if that is longer.
 MISSED_RECORDS = 4
-# No rank has more: a file that says so is damaged.
-MOST_SIMULATORS = 2**16
 
 
 def _setting(run: Run, name: str, segment: int, default: float) -> float:
@@ -32,9 +31,7 @@ class RunningMeans:
     def __init__(self, run: Run, window: int, keys: Sequence[str] = ()) -> None:
         self._run, self._window, self._keys = run, window, keys
         self._segments = {one.number: one for one in run.segments}
-        self._simulators = {
-            n: math.ceil(min(_setting(run, "simulators", n, 1), MOST_SIMULATORS)) for n in self._segments
-        }
+        self._simulators = {n: math.ceil(min(_setting(run, "simulators", n, 1), SIMULATORS)) for n in self._segments}
         self._ranks: dict[int, RecentEpisodes] = {}
         self._segment, self._layout, self._open = -1, (0, 0, ""), set[int]()
         self._silent_s: dict[tuple[int, int], float] = {}

@@ -6,6 +6,8 @@ import functools
 import pkgutil
 from typing import TYPE_CHECKING
 
+from gala_mpi.errors import ConfigError
+
 if TYPE_CHECKING:
     from gala_mpi.learning.algorithms.spec import Spec
 
@@ -18,6 +20,8 @@ ALGORITHMS = {
 
 @functools.cache
 def spec_for(name: str) -> Spec:
-    """That of a name in ALGORITHMS."""
+    """That of a name in ALGORITHMS. Raises ConfigError for another."""
+    if name not in ALGORITHMS:
+        raise ConfigError("algorithm", name, " or ".join(ALGORITHMS))
     spec: Spec = pkgutil.resolve_name(ALGORITHMS[name])()
     return spec

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
+from gala_mpi.config.algorithms import ALGORITHMS
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
 
@@ -13,7 +14,7 @@ FROM_SPACES = ("learning_rate", "entropy_weight", "normalise_observations")
 
 def algorithm_names() -> tuple[str, ...]:
     """The choices of `algorithm`. Flags, keywords, files and the help ask for them anew each time."""
-    return ("a2c", "ppo")
+    return tuple(ALGORITHMS)
 
 
 @dataclass(frozen=True)

@@ -10,13 +10,13 @@ import dataclasses
 from dataclasses import dataclass, field
 from typing import Any
 
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.environment import EnvironmentConfig
 from gala_mpi.config.exchange import ExchangeConfig
 from gala_mpi.config.learner import LearnerConfig
 from gala_mpi.config.policy import PolicyConfig
 from gala_mpi.config.record import RecordConfig
 from gala_mpi.config.run import RunConfig
-from gala_mpi.errors import ConfigError
 
 # A rank's settings, and those of the job that determine them if set.
 DERIVED_FROM = {"simulators": "total_simulators", "rollout_steps": "batch_steps"}
@@ -38,18 +38,8 @@ class TrainConfig:
             self.check_minibatches()
 
     def check_minibatches(self) -> None:
-        """Raise ConfigError if classic PPO cannot split a rank's rollout, whose size must have been derived."""
-        parts, simulators = self.learner.minibatches, self.environment.simulators
-        if self.learner.algorithm != "ppo" or self.learner.interleave:
-            return
-        if self.policy.core != "none" and parts > simulators:
-            allowed = f"at most the simulators of a rank, {simulators}: with --core a minibatch holds whole sequences"
-            raise ConfigError("minibatches", parts, allowed)
-        # The advantage of a single step, standardised, is zero.
-        steps = self.learner.rollout_steps * simulators
-        if 2 * parts > steps:
-            allowed = f"at most {steps // 2}, as a rollout has {steps} steps (--rollout-steps x --simulators)"
-            raise ConfigError("minibatches", parts, f"{allowed} and each minibatch needs two")
+        """Raise ConfigError if the algorithm cannot take a rank's settings, which must have been derived."""
+        spec_for(self.learner.algorithm).check(self)
 
     @property
     def code(self) -> list[tuple[str, str]]:
@@ -59,8 +49,8 @@ class TrainConfig:
 
     def interleaves(self, ranks: int) -> bool:
         """Whether so many learning ranks take their optimiser steps, and mix, within the rollout."""
-        learner = self.learner
-        return learner.algorithm == "ppo" and learner.interleave and self.exchange.exchange == "gossip" and ranks > 1
+        gossips = self.exchange.exchange == "gossip" and ranks > 1
+        return gossips and spec_for(self.learner.algorithm).interleaves(vars(self.learner))
 
     def as_dict(self) -> dict[str, dict[str, Any]]:
         """The sections as plain JSON values."""

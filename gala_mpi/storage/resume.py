@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.mpi.collective import on_all_ranks
@@ -251,7 +252,7 @@ def check_changes(before: TrainConfig, now: TrainConfig, run: Path) -> list[str]
         for name, value in _as_chosen(old).items():
             if name in LEFT_OUT or new[name] == value:
                 continue
-            if name in FIXED:
+            if name in FIXED or (name == "algorithm" and spec_for(value).family != spec_for(new[name]).family):
                 reason = f"cannot change from {value!r} to {new[name]!r} when resuming {run}"
                 raise ConfigError.because(name, f"{reason}; keep the value, or start a new run")
             meaning = MEANING.get(name, OTHER_TASK if section == "environment" else "applies from now on")

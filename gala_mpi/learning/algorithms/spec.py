@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from gala_mpi.errors import ConfigError
 
@@ -34,6 +34,10 @@ class Spec(ABC):
     @abstractmethod
     def build(self, context: Context) -> Algorithm:
         """The algorithm of one rank."""
+
+    def default_preset(self, given: Mapping[str, Any]) -> str:
+        """`preset`, unless the `given` flags or keywords call for another."""
+        return self.preset
 
     def make_actor(
         self, config: TrainConfig, observations: Observations, actions: Actions, generator: torch.Generator

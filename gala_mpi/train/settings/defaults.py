@@ -8,46 +8,35 @@ from typing import Any
 
 from gymnasium import spaces
 
-from gala_mpi.config import EnvironmentConfig, TrainConfig
+from gala_mpi.config import LearnerConfig, TrainConfig
+from gala_mpi.config.algorithms import ALGORITHMS, spec_for
 from gala_mpi.config.policy import MLP
-from gala_mpi.learning.envs.atari import is_atari
 from gala_mpi.learning.envs.spaces import Actions, Observations, Space
-from gala_mpi.learning.envs.tasks import MINATAR
-from gala_mpi.train.settings.scaling import FEWEST_UPDATES
 
 # The presets' learning rates suit hidden layers of this width. Adam moves a unit in proportion to its inputs.
 REFERENCE_WIDTH = 64
 # What a convolutional or custom network counts as.
 LARGE_WIDTH = 256
 DISCRETE_ENTROPY_WEIGHT = 0.01
+FEWEST_BATCHES = 25
 # Without one of these, each rank has one instance of an MPI solver.
 SET_SIMULATORS = {"simulators", "total_simulators", "preset", "resume"}
-OF_PPO: tuple[str, ...] = ("epochs", "minibatches", "clip_range", "clip_range_final", "target_divergence")
-OF_PPO += ("interleave", "clip_range_scaling")
-IMPLY_A2C = {"centre_gradients", "rmsprop_alpha", "rmsprop_epsilon"}
 
 
 def default_preset(given: Mapping[str, Any]) -> str:
-    """The preset for the `given` settings: ppo, but for games and for settings that ask for A2C or RMSprop."""
-    env = "solver" if given.get("env_command") else given.get("env", EnvironmentConfig.env)
-    algorithm, network = given.get("algorithm"), given.get("network", "auto")
-    of_a2c = algorithm == "a2c" or given.get("optimiser", "adam") != "adam" or given.keys() & IMPLY_A2C
-    if not (of_a2c or is_atari(env) or env.startswith((MINATAR, "ale_py:")) or "NoFrameskip-" in env):
-        return "ppo"
-    plain = network != "impala" and ":" not in network and given.get("core", "none") == "none"
-    # A wrapper may give observations of several parts, which centred gradients do not serve.
-    game = is_atari(env.removeprefix("ale_py:")) or (env.startswith(MINATAR) and not given.get("wrapper"))
-    return "atari" if game and plain and algorithm in (None, "a2c") else "gala-atari"
+    """The preset for the `given` settings."""
+    return spec_for(given.get("algorithm", LearnerConfig.algorithm)).default_preset(given)
 
 
 def foreign_settings(algorithm: str) -> tuple[str, ...]:
     """The settings that only other algorithms use."""
-    return () if algorithm == "ppo" else OF_PPO
+    named = dict.fromkeys(name for other in ALGORITHMS for name in spec_for(other).settings)
+    return tuple(name for name in named if name not in spec_for(algorithm).settings)
 
 
 def largest_batch(total_steps: int) -> int:
     """What the batch of a built-in preset shrinks to, so that a small budget leaves enough updates."""
-    return max(total_steps // FEWEST_UPDATES["ppo"], 1)
+    return max(total_steps // FEWEST_BATCHES, 1)
 
 
 def for_spaces(config: TrainConfig, observations: Observations, actions: Actions) -> TrainConfig:

@@ -7,16 +7,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.limits import WORKERS
 from gala_mpi.config.sections import DERIVED_FROM
-from gala_mpi.learning.algorithms.schedule import clip_factor, learning_rate
-
-# Advantages of shorter rollouts would rest on the critic alone. From here on the batch grows with the ranks.
-SHORTEST_ROLLOUT = {"ppo": 32, "a2c": 5}
-# With fewer updates than these, even the easiest environments are seldom learned.
-FEWEST_UPDATES = {"ppo": 25, "a2c": 250}
-# About what the harder tasks of benchmarks/learning/time_to_threshold.py take on 32 ranks.
-USUAL_UPDATES = {"ppo": 200, "a2c": 10_000}
+from gala_mpi.learning.algorithms.schedule import learning_rate
 
 
 def _sharing(config: TrainConfig, ranks: int) -> int:
@@ -24,21 +18,12 @@ def _sharing(config: TrainConfig, ranks: int) -> int:
     return 1 if config.exchange.exchange == "none" else ranks
 
 
-def _fewest_simulators(config: TrainConfig) -> float:
-    """What a rank needs to fill the minibatches of classic PPO: a whole sequence each, or two steps."""
-    learner = config.learner
-    if learner.algorithm != "ppo" or learner.interleave:
-        return 1
-    sequences = 1 if config.policy.core == "none" else learner.minibatches
-    return sequences if learner.batch_steps else max(sequences, 2 * learner.minibatches / learner.rollout_steps)
-
-
 def _simulators(config: TrainConfig, wanted: float) -> int:
     """The `wanted` simulators of a rank, rounded up to fill its groups, workers and minibatches."""
     groups, workers = config.environment.simulator_groups, config.environment.workers
     # More workers than a rank may have stand for one per simulator.
     unit = groups * workers if 0 < groups * workers <= WORKERS else groups
-    return unit * math.ceil(max(wanted, _fewest_simulators(config)) / unit)
+    return unit * math.ceil(max(wanted, spec_for(config.learner.algorithm).fewest_simulators(config)) / unit)
 
 
 def for_ranks(config: TrainConfig, ranks: int, agents: int = 1) -> TrainConfig:
@@ -51,7 +36,7 @@ def for_ranks(config: TrainConfig, ranks: int, agents: int = 1) -> TrainConfig:
         environment = replace(environment, simulators=_simulators(config, environment.total_simulators / sharing))
     if learner.batch_steps is not None:
         steps = math.ceil(learner.batch_steps / sharing / environment.simulators / agents)
-        learner = replace(learner, rollout_steps=max(steps, SHORTEST_ROLLOUT[learner.algorithm]))
+        learner = replace(learner, rollout_steps=max(steps, spec_for(learner.algorithm).shortest_rollout))
     derived = replace(config, environment=environment, learner=learner)
     derived.check_minibatches()
     return derived
@@ -79,10 +64,7 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1) -
     updates = math.ceil(config.run.total_steps / _job_steps(config, ranks, agents))
     batch = _job_steps(config, sharing, agents)
     how = [learner.algorithm.upper(), f"learning rate {learning_rate(config, counted):.3g}"]
-    if learner.algorithm == "ppo":
-        rows = max(_job_steps(config, 1, agents) // learner.minibatches, 1)
-        how += [f"clip range {learner.clip_range * clip_factor(config, ranks):.2g}"]
-        how += [f"{learner.epochs} epochs", f"minibatches of {rows:,} per rank"]
+    how += spec_for(learner.algorithm).describe(config, ranks, _job_steps(config, 1, agents))
     how += ["interleaved with gossip"] * config.interleaves(ranks)
     how += [f"entropy weight {learner.entropy_weight:g}"]
     how += ["normalised observations"] * learner.normalise_observations
@@ -95,7 +77,7 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1) -
 def _smaller_batch(config: TrainConfig, ranks: int, agents: int) -> str | None:
     """What would shrink the batch of a derived configuration, short of very short rollouts."""
     environment, learner = config.environment, config.learner
-    if learner.rollout_steps > SHORTEST_ROLLOUT[learner.algorithm]:
+    if learner.rollout_steps > spec_for(learner.algorithm).shortest_rollout:
         return "lower --rollout-steps" if learner.batch_steps is None else "lower --batch-steps"
     # The job's own settings would fill up a batch that is halved otherwise.
     sharing = _sharing(config, ranks)
@@ -118,11 +100,11 @@ def _has_outgrown_its_settings(config: TrainConfig, ranks: int, agents: int) -> 
 
 def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | None:
     """What to change if the budget leaves too few updates to learn; None if it leaves enough."""
-    algorithm, steps = config.learner.algorithm, _job_steps(config, ranks, agents)
+    spec, steps = spec_for(config.learner.algorithm), _job_steps(config, ranks, agents)
     updates = math.ceil(config.run.total_steps / steps)
-    if updates < (fewest := FEWEST_UPDATES[algorithm]):
+    if updates < (fewest := spec.fewest_updates):
         fault = f"the budget ends after update {updates}, which may be too early to learn"
-    elif updates < (fewest := USUAL_UPDATES[algorithm]) and _has_outgrown_its_settings(config, ranks, agents):
+    elif updates < (fewest := spec.usual_updates) and _has_outgrown_its_settings(config, ranks, agents):
         fault = f"each rank's minimum raises the batch to {steps:,} steps and leaves {updates:,} updates"
         fault += ", which may be too few for a hard task"
     else:

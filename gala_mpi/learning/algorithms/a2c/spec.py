@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from gala_mpi.learning.algorithms.spec import Spec
+from gala_mpi.learning.algorithms.on_policy.spec import ActorCritic
 
 if TYPE_CHECKING:
     from gala_mpi.config import LearnerConfig
@@ -12,10 +12,9 @@ if TYPE_CHECKING:
     from gala_mpi.learning.policies.networks import Policy
 
 
-class A2C(Spec):
+class A2C(ActorCritic):
     """One optimiser step for each rollout."""
 
-    family, preset = "actor-critic", "gala-atari"
     shortest_rollout, fewest_updates, usual_updates = 5, 250, 10_000
 
     def build(self, context: Context) -> Algorithm:

@@ -6,18 +6,17 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from gala_mpi.errors import ConfigError
+from gala_mpi.learning.algorithms.on_policy.spec import ActorCritic
 from gala_mpi.learning.algorithms.schedule import clip_factor
-from gala_mpi.learning.algorithms.spec import Spec
 
 if TYPE_CHECKING:
     from gala_mpi.config import LearnerConfig, TrainConfig
     from gala_mpi.learning.algorithms.base import Algorithm, Context
 
 
-class PPO(Spec):
+class PPO(ActorCritic):
     """Epochs of minibatches: after each rollout, or with --interleave on a sliding window."""
 
-    family, preset = "actor-critic", "ppo"
     settings = (
         "epochs",
         "minibatches",
