@@ -21,7 +21,7 @@ from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import SET_SIMULATORS, for_spaces
 from gala_mpi.train.settings.resolve import Resolution
-from gala_mpi.train.settings.scaling import budget_warning, describe, for_ranks
+from gala_mpi.train.settings.scaling import budget_warning, describe, for_ranks, ranks_that_count
 from gala_mpi.train.settings.surprises import warn_of_format
 from gala_mpi.user_code import SimulatorError
 
@@ -77,7 +77,4 @@ def _table(found: Resolution) -> list[str]:
 
 def _counted(config: TrainConfig, ranks: int) -> float:
     """The ranks that the learning rate goes by, if all are on one node."""
-    exchange, scaling = config.exchange, config.learner.learning_rate_scaling
-    if exchange.exchange == "gossip" and scaling == "effective":
-        return effective_neighbours(make_topology(exchange.topology, ranks))
-    return 1 if exchange.exchange == "none" and scaling != "sqrt-all" else ranks
+    return ranks_that_count(config, ranks, lambda: effective_neighbours(make_topology(config.exchange.topology, ranks)))

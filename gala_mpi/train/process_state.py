@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from gala_mpi.learning.envs.seeding import seed_globals
+from gala_mpi.train.signals import hear_again
 from gala_mpi.user_code import let_go
 
 
@@ -39,3 +40,12 @@ def borrowed_process() -> Iterator[None]:
         # Forget what an earlier call has seeded.
         seed_globals(0)
         yield
+
+
+def take_process_back() -> None:
+    """Put back what holds for the whole process, where an environment has set it: signals, torch's modes. Local."""
+    hear_again()
+    if not torch.is_grad_enabled():
+        torch.set_grad_enabled(True)
+    if torch.get_default_dtype() != torch.float32:
+        torch.set_default_dtype(torch.float32)

@@ -213,7 +213,7 @@ from mpi4py import MPI
 from gala_mpi.config import ExchangeConfig, LearnerConfig, TrainConfig
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.learning.algorithms.schedule import learning_rate
-from gala_mpi.train.parts.preparation import ranks_that_count
+from gala_mpi.train.settings.scaling import ranks_that_count
 
 def rate(scaling, exchange, topology, most=None):
     learner = LearnerConfig(learning_rate=1.0, learning_rate_scaling=scaling, learning_rate_max=most)

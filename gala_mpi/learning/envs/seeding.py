@@ -42,3 +42,10 @@ def seed_at_start(*stream: int) -> None:
         if _started.get(name) != stream:
             _started[name] = stream
             seed()
+
+
+def seeds_of(stream: list[int]) -> tuple[int, int]:
+    """Of a rank's first simulator, and of its actions."""
+    simulators, actions = np.random.SeedSequence(stream).generate_state(2)
+    # Simulator seeds are int32 in ALE, and consecutive for the simulators of a rank.
+    return int(simulators) >> 2, int(actions)

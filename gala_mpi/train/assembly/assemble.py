@@ -12,10 +12,12 @@ import torch
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.errors import UsageError
+from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.learning.algorithms.base import Context, Controls
 from gala_mpi.learning.algorithms.schedule import rate_of_share
 from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.envs.instance import Site
+from gala_mpi.learning.envs.seeding import seeds_of
 from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.model import Model
 from gala_mpi.learning.policies.normalisation import moments_of
@@ -32,27 +34,22 @@ from gala_mpi.train.assembly.model import (
     set_up_process,
     start,
     with_statistics,
+    within_memory,
 )
 from gala_mpi.train.assembly.suitability import action_warnings, keep_layout, match_simulators, scale_warnings
 from gala_mpi.train.assembly.trial import update_fault
 from gala_mpi.train.assembly.warm_start import adopt_layout, forget_environment, warm_start
 from gala_mpi.train.assembly.windows import open_windows
 from gala_mpi.train.evaluation.evaluator import Evaluator, make_evaluator
-from gala_mpi.train.parts.checkpointer import Checkpointer, Identity, Parts, restore_moments
+from gala_mpi.train.parts.checkpointer import Checkpointer, Identity, Parts, make_checkpoint_folder, restore_moments
 from gala_mpi.train.parts.handover import AttendedSimulators, Handover
 from gala_mpi.train.parts.origin import Origin, find_resumption, go_on
-from gala_mpi.train.parts.preparation import (
-    make_checkpoint_folder,
-    ranks_that_count,
-    seeds_of,
-    take_process_back,
-    threads_of,
-    within_memory,
-)
+from gala_mpi.train.parts.preparation import threads_of
 from gala_mpi.train.parts.rank import Rank, Setup
+from gala_mpi.train.process_state import take_process_back
 from gala_mpi.train.records.metrics import Metrics
 from gala_mpi.train.settings.defaults import for_spaces
-from gala_mpi.train.settings.scaling import describe, for_ranks
+from gala_mpi.train.settings.scaling import describe, for_ranks, ranks_that_count
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -143,7 +140,11 @@ def _around(
     for part in (board, exchange, courier):
         windows.callback(part.free)
 
-    counted = ranks_that_count(config, comm, exchange.topology)
+    def effective() -> float:
+        # One rank: it takes the whole graph.
+        return float(comm.bcast(effective_neighbours(exchange.topology) if exchange.topology and comm.rank == 0 else 1))
+
+    counted = ranks_that_count(config, comm.size, effective)
 
     def rate() -> float:
         return rate_of_share(config, comm.size, counted, exchange.share)

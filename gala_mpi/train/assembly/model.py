@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+import re
+from collections.abc import Callable
+from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.errors import UsageError
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.learning.algorithms.base import Algorithm
 from gala_mpi.learning.envs.atari import is_atari
 from gala_mpi.learning.envs.environments import Simulators
+from gala_mpi.learning.envs.seeding import seeds_of
 from gala_mpi.learning.envs.tasks import refused
 from gala_mpi.learning.policies.frames import normalise_frames, pixels_of
 from gala_mpi.learning.policies.networks import Policy, drawn_by, unused_settings
@@ -21,19 +25,15 @@ from gala_mpi.learning.policies.normalisation import moments_of, normalised
 from gala_mpi.learning.rollout.precision import precision_for, told
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.train.assembly.suitability import checked_network
-from gala_mpi.train.parts.preparation import (
-    seeds_of,
-    take_process_back,
-    threads_asked_for,
-    within_memory,
-)
+from gala_mpi.train.parts.preparation import threads_asked_for
+from gala_mpi.train.process_state import take_process_back
+from gala_mpi.user_code import SimulatorError, kind_and_text
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 log = logging.getLogger(__name__)
-
-
+T = TypeVar("T")
 Networks = tuple[Policy, torch.nn.Module | None]
 
 
@@ -94,3 +94,21 @@ def start(
     seed, action_seed = seeds_of(stream)
     with refused(config.environment.env):
         within_memory(lambda: algorithm.start(seed, torch.Generator(device).manual_seed(action_seed), dtype))
+
+
+def within_memory(make: Callable[[], T]) -> T:
+    """What `make` gives. Raises UsageError if there is no memory for it."""
+    try:
+        return make()
+    except SimulatorError:
+        # Its text may speak of memory too, and is the environment's.
+        raise
+    except (MemoryError, RuntimeError) as error:
+        # torch has no exception of its own for it.
+        if isinstance(error, RuntimeError) and not re.search("memory|too large|overflow", str(error)):
+            raise
+        reason = kind_and_text(error)
+        raise UsageError(
+            f"a rank's network and rollouts do not fit in memory ({reason}); fix: smaller --hidden, "
+            "--simulators or --rollout-steps"
+        ) from error

@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.doctor.findings import FAIL
+from gala_mpi.doctor.preflight import ruinous
+from gala_mpi.errors import UsageError
 from gala_mpi.gossip.exchange import Exchange, make_exchange, window_bytes
 from gala_mpi.gossip.membership.news import heirs_among
 from gala_mpi.gossip.membership.roster import roster_bytes
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.transport.courier import Courier
-from gala_mpi.mpi.window import node_leaders
+from gala_mpi.mpi.window import library_version, node_leaders
 from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.storage.checkpoint import LARGEST_COUNT
 from gala_mpi.train.parts.board import Board, row_type
 from gala_mpi.train.parts.handover import Handover
-from gala_mpi.train.parts.preparation import (
-    look_ahead,
-)
 from gala_mpi.train.parts.rank import Setup
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+log = logging.getLogger(__name__)
 
 HOLDERS_OF_A_NODE = 2
 
@@ -63,3 +71,16 @@ def open_windows(
         # A message is ready a moment after the update, when the simulators are at work.
         poller.every(0.0, exchange.publish)
     return courier, board, exchange
+
+
+def look_ahead(comm: Intracomm, nbytes: int, folder: Path) -> None:
+    """Refuse what would ruin the run, and warn of what may. Collective."""
+    for finding in ruinous(comm, nbytes, folder, library_version()):
+        # Whether MPI has joined the ranks was asked of all of them; these may be fewer.
+        if finding.check == "ranks.launch":
+            continue
+        # More ranks than cores are slow, but may be meant.
+        if finding.status == FAIL and not finding.check.startswith("cores."):
+            raise UsageError(f"{finding.message}; fix: {finding.fix} (run gala-mpi doctor for details)")
+        if comm.rank == 0:
+            log.warning("%s; fix: %s", finding.message, finding.fix)

@@ -16,7 +16,7 @@ import numpy.typing as npt
 import torch
 
 from gala_mpi.episode_means import RecentEpisodes
-from gala_mpi.errors import ConfigError
+from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.files import first_line
 from gala_mpi.gossip.moments import NONE, Moments
 from gala_mpi.gossip.parameters import FlatParameters
@@ -275,3 +275,11 @@ def expect(
 def largest_bytes(flat: FlatParameters) -> int:
     """What a checkpoint takes at most: parameters and the optimiser's state, and more than that again for the rest."""
     return 64 * 2**20 + 24 * flat.size
+
+
+def make_checkpoint_folder(run: Path, rank: int, keep: int) -> CheckpointFolder:
+    """The folder of a rank's checkpoints. Raises UsageError if it is a link, or cannot be looked at."""
+    try:
+        return CheckpointFolder(run, rank, keep)
+    except (CheckpointError, OSError) as error:
+        raise UsageError(str(error)) from error

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from gala_mpi.config import TrainConfig
@@ -111,3 +111,11 @@ def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | No
         return None
     remedy = _smaller_batch(config, ranks, agents)
     return f"{fault}: raise --total-steps to at least {fewest * steps}{f', or {remedy}' if remedy else ''}"
+
+
+def ranks_that_count(config: TrainConfig, ranks: int, effective: Callable[[], float]) -> float:
+    """The number of ranks by which the learning rate goes. `effective` gives the topology's effective neighbours."""
+    exchange, scaling = config.exchange.exchange, config.learner.learning_rate_scaling
+    if exchange == "gossip" and scaling == "effective":
+        return effective()
+    return 1.0 if exchange == "none" and scaling != "sqrt-all" else float(ranks)
