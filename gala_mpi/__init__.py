@@ -16,6 +16,9 @@ from gala_mpi._moved import Aliases
 if TYPE_CHECKING:
     from gala_mpi.config import TrainConfig
     from gala_mpi.config.files import load_preset
+    from gala_mpi.envs.environments import Episode
+    from gala_mpi.envs.instance import Instance, current_instance
+    from gala_mpi.envs.solvers.solver_launch import beside_solvers
     from gala_mpi.errors import ConfigError, UsageError
     from gala_mpi.gossip.consensus import DivergedError
     from gala_mpi.gossip.gossip import Gossip
@@ -23,15 +26,12 @@ if TYPE_CHECKING:
     from gala_mpi.gossip.topology import Topology, make_changing_topology, make_topology
     from gala_mpi.inference.evaluation import Evaluation, evaluate
     from gala_mpi.inference.trained import TrainedPolicy, load_policy
-    from gala_mpi.learning.envs.environments import Episode
-    from gala_mpi.learning.envs.instance import Instance, current_instance
     from gala_mpi.mpi.collective import DisagreementError
     from gala_mpi.mpi.room import NoRoomError
     from gala_mpi.train.api import train
     from gala_mpi.train.callbacks.base import Callback
     from gala_mpi.train.callbacks.state import TrainingState
     from gala_mpi.train.result import Score, TrainingError, TrainingInterrupted, TrainResult
-    from gala_mpi.train.solvers.solver_launch import beside_solvers
 
 __version__ = "0.2.0"
 __all__ = [
@@ -70,10 +70,10 @@ _HOME = {
     "ConfigError": "errors",
     "DisagreementError": "mpi.collective",
     "DivergedError": "gossip.consensus",
-    "Episode": "learning.envs.environments",
+    "Episode": "envs.environments",
     "Evaluation": "inference.evaluation",
     "Gossip": "gossip.gossip",
-    "Instance": "learning.envs.instance",
+    "Instance": "envs.instance",
     "NoRoomError": "mpi.room",
     "NodeGossip": "gossip.node_gossip",
     "Score": "train.result",
@@ -85,8 +85,8 @@ _HOME = {
     "TrainingInterrupted": "train.result",
     "TrainingState": "train.callbacks.state",
     "UsageError": "errors",
-    "beside_solvers": "train.solvers.solver_launch",
-    "current_instance": "learning.envs.instance",
+    "beside_solvers": "envs.solvers.solver_launch",
+    "current_instance": "envs.instance",
     "evaluate": "inference.evaluation",
     "load_policy": "inference.trained",
     "load_preset": "config.files",

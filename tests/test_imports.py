@@ -36,17 +36,18 @@ BELOW = {
     "mpi": {"config"},
     "gossip": {"config", "mpi"},
     "storage": {"config", "mpi"},
-    "learning": {"config", "gossip.parameters"},
+    "envs": {"config", "mpi.collective", "mpi.waiting"},
+    "learning": {"config", "envs", "gossip.parameters"},
     "doctor": {"config", "mpi", "gossip"},
-    "inference": {"config", "gossip.moments", "storage", "learning"},
-    "train": {"config", "mpi", "gossip", "storage", "learning", "doctor", "inference"},
-    "commands": {"config", "mpi", "gossip", "storage", "learning", "doctor", "inference", "train"},
+    "inference": {"config", "gossip.moments", "storage", "envs", "learning"},
+    "train": {"config", "mpi", "gossip", "storage", "envs", "learning", "doctor", "inference"},
+    "commands": {"config", "mpi", "gossip", "storage", "envs", "learning", "doctor", "inference", "train"},
 }
 # Sub-packages from the lowest up; None stands for the modules beside them.
 LAYERS = {
     "gossip": ["topology", "transport", "cuda", "membership", None],
-    "learning": ["envs", "policies", "rollout", "algorithms"],
-    "train": ["settings", "solvers", "parts", "records", "callbacks", "control", "evaluation", "assembly", None],
+    "learning": ["policies", "rollout", "algorithms"],
+    "train": ["settings", "parts", "records", "callbacks", "control", "evaluation", "assembly", None],
 }
 # Modules beside sub-packages that lie below all of them.
 LOWEST = {"train.process_state", "train.result", "train.signals"}
@@ -55,7 +56,7 @@ OFFERED = {"config": "config.sections", "gossip.topology": "gossip.topology.topo
 # The doctor's examination asks the library for its version and its thread level; the benchmark times MPI's all-reduce.
 MAY_IMPORT_MPI = {"mpi.window", "gossip.exchange", "commands.job", "doctor.examination", "commands.bench.exchange_cost"}
 # Gymnasium copies what environments are made with: a communicator too.
-MAY_IMPORT_MPI |= {"train.solvers.solver_ranks", "train.solvers.solver_launch", "train.solvers.solver_pool"}
+MAY_IMPORT_MPI |= {"train.solver_ranks", "envs.solvers.solver_launch", "envs.solvers.solver_pool"}
 
 
 @cache

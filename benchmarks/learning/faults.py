@@ -10,7 +10,7 @@ from typing import Any
 import gymnasium
 import numpy as np
 
-from gala_mpi.learning.envs.instance import current_instance
+from gala_mpi.envs.instance import current_instance
 
 SHARE, LENGTH = 0.01, 10
 

@@ -145,8 +145,8 @@ def make_model(env_id: str, algorithm: str, settings: dict[str, Any], seed: int)
     from stable_baselines3.common.vec_env import VecNormalize
 
     from gala_mpi.config import EnvironmentConfig
-    from gala_mpi.learning.envs.atari import is_atari
-    from gala_mpi.learning.envs.tasks import check_environment, make_one
+    from gala_mpi.envs.atari.emulators import is_atari
+    from gala_mpi.envs.tasks import check_environment, make_one
 
     torch.set_num_threads(1)
     # These two, and the fused Adam below, save time. They change only the rounding.

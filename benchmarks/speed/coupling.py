@@ -25,7 +25,7 @@ from harness.host import launcher, machine
 
 import gala_mpi
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.learning.envs.solver_env import make_solver
+from gala_mpi.envs.solvers.solver_env import make_solver
 
 LIBRARY = Path(gala_mpi.__file__).parent / "solver"
 SCRIPT = Path(__file__).resolve()

@@ -24,9 +24,9 @@ import numpy as np
 import torch
 
 from gala_mpi.config import EnvironmentConfig, PolicyConfig
+from gala_mpi.envs.atari.emulators import make_atari, make_emulators
+from gala_mpi.envs.environments import Simulators
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.envs.atari import make_atari, make_emulators
-from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.learning.policies.frames import normalise_frames
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.rollout.sparse import SparseBody, relative_cost

@@ -13,11 +13,11 @@ from gala_mpi import output
 from gala_mpi.commands.train_options import DryRunOptions, TrainOptions
 from gala_mpi.config import TrainConfig, arguments, settings
 from gala_mpi.doctor.libraries import launch
+from gala_mpi.envs.solvers.solver_protocol import SOLVER
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.gossip.topology.mixing import effective_neighbours
-from gala_mpi.learning.envs.solver_protocol import SOLVER
-from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import SET_SIMULATORS, for_spaces
 from gala_mpi.train.settings.resolve import Resolution

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 from gala_mpi import output
 from gala_mpi.commands.job import refuse
 from gala_mpi.config import TrainConfig, arguments
+from gala_mpi.envs.solvers.solver_launch import Launch
+from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.learning.envs.solver_protocol import SOLVER
 from gala_mpi.train.settings.defaults import SET_SIMULATORS
-from gala_mpi.train.solvers.solver_launch import Launch
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm

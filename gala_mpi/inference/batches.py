@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 from gymnasium import spaces
 
-from gala_mpi.learning.envs.masks import KEY, Masked, find_mask
-from gala_mpi.learning.envs.spaces import Array, Observations, Space
+from gala_mpi.envs.masks import KEY, Masked, find_mask
+from gala_mpi.envs.spaces import Array, Observations, Space
 
 
 def unbatched(space: Space, value: Any) -> list[Any] | None:

@@ -14,10 +14,10 @@ import numpy as np
 import torch
 
 from gala_mpi.config.keywords import as_keyword
+from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.inference.options import RUN
 from gala_mpi.inference.parameters import MEMBERS
-from gala_mpi.learning.envs.seeding import seed_globals
 from gala_mpi.user_code import PROVIDED, provide, withdraw
 
 Code = str | Callable[..., Any]

@@ -12,6 +12,8 @@ from typing import Any
 import gymnasium
 import torch
 
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.tasks import make_simulators, refused
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.calls import Code, Codes, call_from_python, one_policy, several
 from gala_mpi.inference.games import LONGEST_EPISODE, Rules, blocks, laid_out, longest_episode, play
@@ -21,8 +23,6 @@ from gala_mpi.inference.policy import as_trained, make_again, site_of
 from gala_mpi.inference.protocol import Job, PlayOptions, prepare
 from gala_mpi.inference.results import Evaluation, caveats, summarise
 from gala_mpi.inference.trained import TrainedPolicy
-from gala_mpi.learning.envs.environments import Simulators
-from gala_mpi.learning.envs.tasks import make_simulators, refused
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.user_code import kind_and_text

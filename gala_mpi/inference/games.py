@@ -16,9 +16,9 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.environments import Episode, Simulators
+from gala_mpi.envs.tasks import rules_of
 from gala_mpi.episode_means import SUCCESS, info_means
-from gala_mpi.learning.envs.environments import Episode, Simulators
-from gala_mpi.learning.envs.tasks import rules_of
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.player import GAMES, Player
 

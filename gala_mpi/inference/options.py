@@ -104,7 +104,7 @@ def _environment(options: RunOptions, trained: EnvironmentConfig) -> Environment
     env = options.env or trained.env
     if env != trained.env and trained.env.startswith("ALE/") and not options.wrapper:
         # It imports Gymnasium, which takes a while.
-        from gala_mpi.learning.envs.atari_ids import current_id
+        from gala_mpi.envs.atari.ids import current_id
 
         env = current_id(env) or env
     same = _stands_for(env, trained.env)

@@ -12,16 +12,16 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.instance import Site
+from gala_mpi.envs.layout import Layout, adopt
+from gala_mpi.envs.space_json import spaces_from
+from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line
 from gala_mpi.inference.options import RunOptions, stored_layout
 from gala_mpi.inference.parameters import Learned
-from gala_mpi.learning.envs.environments import Simulators
-from gala_mpi.learning.envs.instance import Site
-from gala_mpi.learning.envs.layout import Layout, adopt
-from gala_mpi.learning.envs.space_json import spaces_from
-from gala_mpi.learning.envs.spaces import Actions, Observations
-from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.frames import normalise_frames, pixels_of
 from gala_mpi.learning.policies.model import AUXILIARY
 from gala_mpi.learning.policies.network_checks import flaw_of

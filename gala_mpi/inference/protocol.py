@@ -78,7 +78,7 @@ def _environment(options: PlayOptions, before: EnvironmentConfig) -> Environment
     changed = {name: value for name, value in given.items() if value is not None}
     found = replace(before, clip_rewards=False, log_info=(*before.log_info, *options.log_info), **changed)
     # It imports Gymnasium, which takes a while.
-    from gala_mpi.learning.envs.atari import is_atari
+    from gala_mpi.envs.atari.emulators import is_atari
 
     if changed and not is_atari(before.env):
         raise ConfigError.because(

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
+from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.episode_means import info_means
 from gala_mpi.inference.estimates import Estimate, estimate
 from gala_mpi.inference.games import Game, shortfalls
 from gala_mpi.inference.parameters import Learned
 from gala_mpi.inference.protocol import Job
-from gala_mpi.learning.envs.atari import is_atari
 
 
 @dataclass(frozen=True)

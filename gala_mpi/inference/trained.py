@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 import torch
 
+from gala_mpi.envs.masks import Masked
+from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.inference.batches import mask_rows, observation_rows, unbatched
 from gala_mpi.inference.calls import Code, Codes, call_from_python, one_policy
 from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import Learned, find
 from gala_mpi.inference.policy import closed_simulator, make_again, stored_spaces
-from gala_mpi.learning.envs.masks import Masked
-from gala_mpi.learning.envs.spaces import Actions, Array, Observations
 from gala_mpi.learning.policies.networks import Policy, forbid
 from gala_mpi.storage.spaces_file import read_description
 

@@ -1,4 +1,4 @@
-/* The transport of a solver that is launched beside gala-mpi. gala_mpi/train/solvers/solver_launch.py is the other end. */
+/* The transport of a solver that is launched beside gala-mpi. gala_mpi/envs/solvers/solver_launch.py is the other end. */
 #ifndef _XOPEN_SOURCE
 #define _XOPEN_SOURCE 700
 #endif

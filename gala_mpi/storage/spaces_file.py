@@ -36,13 +36,13 @@ def _read(run: Path) -> dict[str, Any]:
 
 
 def read_spaces(run: Path) -> dict[str, list[str]] | None:
-    """The stored layout (see `learning.envs.layout`), or None if it is empty. Raises UsageError."""
+    """The stored layout (see `envs.layout`), or None if it is empty. Raises UsageError."""
     found = _read(run)
     return {key: found[key] for key in KEYS} if any(map(found.get, KEYS)) else None
 
 
 def read_description(run: Path) -> Any:
-    """The stored spaces (see `learning.envs.space_json`), unchecked; None without any. Raises UsageError."""
+    """The stored spaces (see `envs.space_json`), unchecked; None without any. Raises UsageError."""
     return _read(run).get("spaces")
 
 

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 from gala_mpi import output
 from gala_mpi.config import TrainConfig
 from gala_mpi.doctor.libraries import launch, singletons
+from gala_mpi.envs.seeding import seed_at_start
+from gala_mpi.envs.tasks import MakeEnv, make_one
 from gala_mpi.errors import UsageError
-from gala_mpi.learning.envs.seeding import seed_at_start
-from gala_mpi.learning.envs.tasks import MakeEnv, make_one
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.storage.lease import LEASE_FILE, End, Lease
@@ -79,7 +79,7 @@ class Launch:
         learn = partial(self._learn, config, found, watchdog, nodes)
         if config.environment.ranks_per_simulator == 1:
             return learn(comm, make_one)
-        from gala_mpi.train.solvers.solver_ranks import in_groups
+        from gala_mpi.train.solver_ranks import in_groups
 
         return in_groups(comm, config.environment, watchdog, self.at_end, learn)
 

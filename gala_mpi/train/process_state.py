@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 import numpy as np
 import torch
 
-from gala_mpi.learning.envs.seeding import seed_globals
+from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.train.signals import hear_again
 from gala_mpi.user_code import let_go
 

@@ -20,9 +20,9 @@ from gymnasium import spaces
 from gala_mpi.commands.train import flags
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.files import load_preset, preset_names
+from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import UsageError
 from gala_mpi.learning.algorithms.schedule import clip_factor, learning_rate
-from gala_mpi.learning.envs.spaces import Actions, Observations
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import for_spaces
 from gala_mpi.train.settings.keywords import Keywords, checked_config

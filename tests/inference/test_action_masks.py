@@ -16,11 +16,11 @@ from several import train_all
 from gala_mpi.commands.eval import command
 from gala_mpi.commands.export.command import report as export
 from gala_mpi.config import EnvironmentConfig, PolicyConfig
+from gala_mpi.envs.masks import HINT, Masked
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.evaluation import evaluate
 from gala_mpi.inference.trained import load_policy
-from gala_mpi.learning.envs.masks import HINT, Masked
-from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.user_code import SimulatorError

@@ -18,12 +18,12 @@ from learned import learned_run
 from torch import nn
 
 from gala_mpi.config import PolicyConfig, RunConfig, TrainConfig
+from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import merge
 from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import Learned, find
 from gala_mpi.inference.policy import make_again
-from gala_mpi.learning.envs.spaces import Actions, Observations
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.storage import checkpoint
 from gala_mpi.storage.checkpoint import CheckpointFolder, encode, read

@@ -19,11 +19,11 @@ from learned import learned_run
 
 import gala_mpi
 from gala_mpi.commands.export.command import report as export
+from gala_mpi.envs.space_json import describe_spaces, spaces_from
+from gala_mpi.envs.spaces import Observations
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.inference.batches import observation_rows, unbatched
 from gala_mpi.inference.games import seeds
-from gala_mpi.learning.envs.space_json import describe_spaces, spaces_from
-from gala_mpi.learning.envs.spaces import Observations
 
 SCRIPT = """
 import sys, gymnasium, torch, gala_mpi

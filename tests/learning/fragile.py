@@ -11,7 +11,7 @@ import numpy as np
 from gymnasium.spaces import Box, Discrete
 from pettingzoo import ParallelEnv
 
-from gala_mpi.learning.envs.instance import current_instance
+from gala_mpi.envs.instance import current_instance
 
 
 class Fragile(gymnasium.Env):

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from gala_mpi.config import PolicyConfig
-from gala_mpi.learning.envs.spaces import Actions, Observations
+from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.learning.policies.networks import Policy, make_policy
 
 

@@ -26,10 +26,10 @@ from gala_mpi.commands.train import parse
 from gala_mpi.commands.watch.observer import Observer
 from gala_mpi.config import TrainConfig, migration
 from gala_mpi.config.files import load_preset, read_config
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.parameters import find
 from gala_mpi.inference.policy import make_again
-from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.storage import checkpoint
 from gala_mpi.storage.run_folder import as_toml, saved_config
 

@@ -12,9 +12,9 @@ from gymnasium import Wrapper, spaces
 from solver_programs import assert_all_ended, built_probe, noted, probe_of_the_next_version
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.instance import Site, current_instance
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.envs.instance import Site, current_instance
-from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.user_code import SimulatorError, provide, withdraw
 
 STILL = np.zeros((2, 2), np.float32)
@@ -139,7 +139,7 @@ def test_a_killed_rank_takes_along_what_its_solver_has_started(probe, tmp_path):
     code = (
         "import os, sys\n"
         "from gala_mpi.config import EnvironmentConfig\n"
-        "from gala_mpi.learning.envs.solver_env import make_solver\n"
+        "from gala_mpi.envs.solvers.solver_env import make_solver\n"
         "env = make_solver(EnvironmentConfig(env_command=sys.argv[1]))\n"
         "os.kill(os.getpid(), 9)"
     )

@@ -10,8 +10,8 @@ from conftest import ROOT
 from solver_programs import HERE, STRICT, beside, mpicc, require_fortran
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.learning.envs.instance import Instance, making
-from gala_mpi.learning.envs.solver_env import make_solver
+from gala_mpi.envs.instance import Instance, making
+from gala_mpi.envs.solvers.solver_env import make_solver
 
 pytestmark = pytest.mark.extended
 EXAMPLE = ROOT / "examples" / "kuramoto_sivashinsky"

@@ -7,9 +7,9 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from gala_mpi.learning.envs.solver_env import SolverEnv
-from gala_mpi.learning.envs.solver_process import SolverProcess
-from gala_mpi.learning.envs.solver_protocol import HEADER, Kind, body_of, message
+from gala_mpi.envs.solvers.solver_env import SolverEnv
+from gala_mpi.envs.solvers.solver_process import SolverProcess
+from gala_mpi.envs.solvers.solver_protocol import HEADER, Kind, body_of, message
 from gala_mpi.user_code import SimulatorError
 
 SPACES = message(Kind.SPACES, struct.pack("=4i4d", 3, 2, 0, 0, -1, -1, 1, 1))

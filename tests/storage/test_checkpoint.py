@@ -31,13 +31,13 @@ from safetensors.numpy import load, save
 
 from gala_mpi import files
 from gala_mpi.config import LearnerConfig, PolicyConfig, TrainConfig
+from gala_mpi.envs.environments import Episode
 from gala_mpi.episode_means import ENOUGH_EPISODES
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import NONE
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.on_policy.algorithm import OnPolicy
 from gala_mpi.learning.algorithms.on_policy.learner import Learner
-from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.storage import checkpoint
 from gala_mpi.storage.checkpoint import (
     BEST,

@@ -44,7 +44,7 @@ import numpy as np
 from mpi4py import MPI
 from gala_mpi.commands import cli
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.envs import environments
+from gala_mpi.envs import environments
 from gala_mpi.train import shutdown
 step, calls, wall = environments.Simulators.step, [], time.time
 fault = sys.argv.pop(1)

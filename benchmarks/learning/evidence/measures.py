@@ -50,11 +50,11 @@ from gala_analysis.learning_curves import curve
 from gala_analysis.rank_file import RunError
 from gala_analysis.runs import Run, read_run
 from gala_mpi.commands.graphs.measures import gap_of
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import MEMBERS, find
 from gala_mpi.inference.policy import make_again
-from gala_mpi.learning.envs.environments import Simulators
-from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.player import GAMES, Player
 from gala_mpi.storage.checkpoint import ranks_with_checkpoints

@@ -22,8 +22,8 @@ from stable_baselines3.common.torch_layers import BaseFeaturesExtractor
 from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecEnv
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.learning.envs.atari import is_atari
-from gala_mpi.learning.envs.tasks import check_environment, make_one
+from gala_mpi.envs.atari.emulators import is_atari
+from gala_mpi.envs.tasks import check_environment, make_one
 from gala_mpi.learning.policies.bodies import convolutions, fitting
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "learning"))

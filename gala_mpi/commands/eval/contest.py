@@ -13,11 +13,11 @@ from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.eval.pictures import shown
 from gala_mpi.commands.eval.screens import find_display
 from gala_mpi.commands.eval.showing import Showing
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.inference.evaluation import make_policies
 from gala_mpi.inference.games import Game, Rules, blocks, laid_out, longest_episode, play
 from gala_mpi.inference.policy import site_of
 from gala_mpi.inference.protocol import Job
-from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.mpi.waiting import Watchdog
 

@@ -11,11 +11,11 @@ import numpy.typing as npt
 from gymnasium.vector import VectorEnv, VectorWrapper
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.learning.envs.atari import is_atari, make_emulators
-from gala_mpi.learning.envs.environments import Simulators
-from gala_mpi.learning.envs.instance import Site
-from gala_mpi.learning.envs.rows import RowVectorEnv
-from gala_mpi.learning.envs.tasks import make_simulators
+from gala_mpi.envs.atari.emulators import is_atari, make_emulators
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.instance import Site
+from gala_mpi.envs.rows import RowVectorEnv
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.user_code import SimulatorError
 
 Picture = npt.NDArray[np.uint8]

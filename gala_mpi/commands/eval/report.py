@@ -10,12 +10,12 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from gala_mpi.envs.tasks import rules_of
 from gala_mpi.episode_means import coverage
 from gala_mpi.inference.estimates import Estimate
 from gala_mpi.inference.games import Game
 from gala_mpi.inference.protocol import Job
 from gala_mpi.inference.results import Evaluation
-from gala_mpi.learning.envs.tasks import rules_of
 
 COLUMNS = ("policy", "game", "return", "length", "cut")
 

@@ -19,7 +19,7 @@ from gala_mpi.storage.spaces_file import read_description
 from gala_mpi.user_code import kind_and_text
 
 if TYPE_CHECKING:
-    from gala_mpi.learning.envs.spaces import Actions, Observations
+    from gala_mpi.envs.spaces import Actions, Observations
 
 HELP = "Write a run's policy for programs without this package: gala-mpi export runs/pong --out policy.onnx"
 SUFFIXES = (".onnx", ".pt2")
@@ -109,8 +109,8 @@ def _stored(config: TrainConfig, options: ExportOptions) -> tuple[Observations, 
 
 def _environment(config: TrainConfig, options: ExportOptions) -> tuple[Observations, Actions, list[str]]:
     """The run's spaces without masks, and what the file's user must do to feed it. Raises UsageError."""
+    from gala_mpi.envs.atari.emulators import describe_atari, is_atari
     from gala_mpi.inference.policy import closed_simulator
-    from gala_mpi.learning.envs.atari import describe_atari, is_atari
 
     simulators, reordered = closed_simulator(options, config)
     single, observations, notes = config.environment, simulators.observations.unmasked, []

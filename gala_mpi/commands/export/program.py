@@ -21,8 +21,8 @@ import torch
 from gymnasium import spaces
 from torch import nn
 
-from gala_mpi.learning.envs.random_env import likely
-from gala_mpi.learning.envs.spaces import Actions, Observations
+from gala_mpi.envs.random_env import likely
+from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.learning.policies.networks import Policy, forbid
 
 OBSERVATIONS, STATE, MASKS = "observations", "state", "action_masks"

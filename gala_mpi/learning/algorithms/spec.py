@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     import torch
 
     from gala_mpi.config import LearnerConfig, TrainConfig
+    from gala_mpi.envs.spaces import Actions, Observations
     from gala_mpi.learning.algorithms.base import Algorithm, Context
-    from gala_mpi.learning.envs.spaces import Actions, Observations
     from gala_mpi.learning.policies.networks import Policy
 
 

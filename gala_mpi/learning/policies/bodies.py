@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from gala_mpi.config.policy import MLP
-from gala_mpi.learning.envs.spaces import Part
+from gala_mpi.envs.spaces import Part
 
 # Channels, side of the kernel and stride of each convolution, and the units after them.
 CHAINS: dict[str, tuple[tuple[tuple[int, int, int], ...], int]] = {

@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 import torch
 from torch import nn
 
-from gala_mpi.learning.envs.spaces import Actions
+from gala_mpi.envs.spaces import Actions
 
 # Of a Gaussian's entropy, for each component beside its log_std.
 HALF_LOG_2_PI_E = 0.5 * math.log(2 * math.pi * math.e)

@@ -17,8 +17,8 @@ import torch
 
 from gala_mpi import _native
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.learning.envs.atari import is_atari
-from gala_mpi.learning.envs.spaces import Observations
+from gala_mpi.envs.atari.emulators import is_atari
+from gala_mpi.envs.spaces import Observations
 from gala_mpi.learning.policies.inputs import Inputs, PixelScaling, as_buffer
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.normalisation import RunningStatistics

@@ -10,7 +10,7 @@ import numpy.typing as npt
 import torch
 
 from gala_mpi import _native
-from gala_mpi.learning.envs.spaces import Observations
+from gala_mpi.envs.spaces import Observations
 
 BYTES = 255.0
 STACKED = 4

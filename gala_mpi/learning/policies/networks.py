@@ -17,8 +17,8 @@ from torch import nn
 
 from gala_mpi.config import PolicyConfig
 from gala_mpi.config.policy import MLP
+from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.envs.spaces import Actions, Observations
 from gala_mpi.learning.policies.bodies import SideBySide, convolutions, dense, draw, fitting
 from gala_mpi.learning.policies.distributions import FORBIDDEN, Distribution, distribution_for
 from gala_mpi.learning.policies.inputs import Inputs

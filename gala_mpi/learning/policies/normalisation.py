@@ -22,9 +22,9 @@ import torch
 
 from gala_mpi import _native
 from gala_mpi.config import LearnerConfig
+from gala_mpi.envs.environments import Episode, Simulators, Step
+from gala_mpi.envs.spaces import Observations
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.envs.environments import Episode, Simulators, Step
-from gala_mpi.learning.envs.spaces import Observations
 from gala_mpi.learning.policies.inputs import Inputs
 
 Array = npt.NDArray[Any]

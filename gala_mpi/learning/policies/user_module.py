@@ -9,8 +9,8 @@ import torch
 from torch import nn
 from torch.nn.modules.dropout import _DropoutNd
 
+from gala_mpi.envs.spaces import Space
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.envs.spaces import Space
 from gala_mpi.user_code import EndedProgramError, import_named, provided, summary, user_code
 
 

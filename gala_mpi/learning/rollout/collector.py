@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gala_mpi.learning.envs.environments import Episode, Simulators
+from gala_mpi.envs.environments import Episode, Simulators
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.engine import Array, Choices, Engine
 from gala_mpi.learning.rollout.fused import Fused, Kernels

@@ -11,14 +11,14 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.instance import Site
+from gala_mpi.envs.seeding import seeds_of
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.learning.algorithms.base import Context, Controls
 from gala_mpi.learning.algorithms.schedule import rate_of_share
-from gala_mpi.learning.envs.environments import Simulators
-from gala_mpi.learning.envs.instance import Site
-from gala_mpi.learning.envs.seeding import seeds_of
-from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.model import Model
 from gala_mpi.learning.policies.normalisation import moments_of
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.envs.atari.emulators import describe_atari, is_atari
+from gala_mpi.envs.registry import reward_threshold
 from gala_mpi.gossip.exchange import Exchange
 from gala_mpi.gossip.transport.courier import Courier
-from gala_mpi.learning.envs.atari import describe_atari, is_atari
-from gala_mpi.learning.envs.registry import reward_threshold
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.resume import Resumption

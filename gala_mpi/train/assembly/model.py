@@ -12,13 +12,13 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.envs.atari.emulators import is_atari
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.seeding import seeds_of
+from gala_mpi.envs.tasks import refused
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.learning.algorithms.base import Algorithm
-from gala_mpi.learning.envs.atari import is_atari
-from gala_mpi.learning.envs.environments import Simulators
-from gala_mpi.learning.envs.seeding import seeds_of
-from gala_mpi.learning.envs.tasks import refused
 from gala_mpi.learning.policies.frames import normalise_frames, pixels_of
 from gala_mpi.learning.policies.networks import Policy, drawn_by, unused_settings
 from gala_mpi.learning.policies.normalisation import moments_of, normalised

@@ -13,13 +13,13 @@ import numpy as np
 from gymnasium.spaces import Box
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.envs.atari.emulators import is_atari
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.layout import adopt, layout_of
+from gala_mpi.envs.space_json import describe_spaces
+from gala_mpi.envs.spaces import PLACEHOLDER, UNBOUNDED, Actions, Array, Observations
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.files import first_line
-from gala_mpi.learning.envs.atari import is_atari
-from gala_mpi.learning.envs.environments import Simulators
-from gala_mpi.learning.envs.layout import adopt, layout_of
-from gala_mpi.learning.envs.space_json import describe_spaces
-from gala_mpi.learning.envs.spaces import PLACEHOLDER, UNBOUNDED, Actions, Array, Observations
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.user_module import is_user_module

@@ -10,13 +10,13 @@ import numpy as np
 import torch
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.layout import adopt
+from gala_mpi.envs.spaces import Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.inference.parameters import AUTO, Learned, find
-from gala_mpi.learning.envs.environments import Simulators
-from gala_mpi.learning.envs.layout import adopt
-from gala_mpi.learning.envs.spaces import Observations
 from gala_mpi.learning.policies.frames import pixels_of
 from gala_mpi.learning.policies.normalisation import RunningStatistics
 from gala_mpi.mpi.collective import on_all_ranks

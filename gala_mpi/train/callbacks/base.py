@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from gala_mpi.learning.envs.environments import Episode
+    from gala_mpi.envs.environments import Episode
     from gala_mpi.train.callbacks.state import TrainingState
     from gala_mpi.train.result import Score
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import SupportsFloat
 
-from gala_mpi.learning.envs.environments import Episode
+from gala_mpi.envs.environments import Episode
 from gala_mpi.train.callbacks.base import Dispatcher
 from gala_mpi.train.parts.rank import STUCK_FILES, Rank
 

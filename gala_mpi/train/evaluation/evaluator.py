@@ -12,11 +12,11 @@ from contextlib import ExitStack
 from typing import Protocol
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.instance import Site
+from gala_mpi.envs.layout import Layout, layout_of
+from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.inference.games import Game
-from gala_mpi.learning.envs.environments import Simulators
-from gala_mpi.learning.envs.instance import Site
-from gala_mpi.learning.envs.layout import Layout, layout_of
-from gala_mpi.learning.envs.seeding import seeds_of
 from gala_mpi.learning.policies.player import GAMES
 from gala_mpi.storage.checkpoint import Tensors
 from gala_mpi.train.evaluation.process import Arena, ChildEvaluator

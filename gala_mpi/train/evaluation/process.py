@@ -25,17 +25,17 @@ import torch
 
 from gala_mpi import _native
 from gala_mpi.config import TrainConfig
+from gala_mpi.envs.instance import Site
+from gala_mpi.envs.layout import Layout, adopt
+from gala_mpi.envs.tasks import MakeEnv, make_one, make_simulators
+from gala_mpi.envs.workers.child_process import follow_parent, start_python
+from gala_mpi.envs.workers.descendants import descendants, kill
+from gala_mpi.envs.workers.vector import CLOSE_WITHIN_S, WorkerError
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.moments import NONE
 from gala_mpi.inference.games import Game, Rules, blocks, laid_out, longest_episode, play
 from gala_mpi.inference.parameters import Learned
 from gala_mpi.inference.policy import make_again
-from gala_mpi.learning.envs.child_process import follow_parent, start_python
-from gala_mpi.learning.envs.descendants import descendants, kill
-from gala_mpi.learning.envs.instance import Site
-from gala_mpi.learning.envs.layout import Layout, adopt
-from gala_mpi.learning.envs.tasks import MakeEnv, make_one, make_simulators
-from gala_mpi.learning.envs.workers import CLOSE_WITHIN_S, WorkerError
 from gala_mpi.learning.policies.player import GAMES
 from gala_mpi.output import event
 from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Tensors

@@ -23,7 +23,7 @@ from gala_mpi.gossip.transport.courier import Courier
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-    from gala_mpi.learning.envs.environments import Episode
+    from gala_mpi.envs.environments import Episode
 
 STOP, DIVERGED, FAILED, UNWRITTEN, EARLY = 2, 4, 8, 16, 128
 # The rank's mean return is no longer provisional; it may decide. Like all flags, they are only ever set.

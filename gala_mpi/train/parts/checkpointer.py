@@ -15,13 +15,13 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from gala_mpi.envs.environments import Episode
 from gala_mpi.episode_means import RecentEpisodes
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.files import first_line
 from gala_mpi.gossip.moments import NONE, Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.base import Algorithm, Saved
-from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.storage.checkpoint import (

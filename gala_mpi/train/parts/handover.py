@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 from gala_mpi import _native
 
 if TYPE_CHECKING:
-    from gala_mpi.learning.envs.environments import Simulators, Step
-    from gala_mpi.learning.envs.spaces import Array
+    from gala_mpi.envs.environments import Simulators, Step
+    from gala_mpi.envs.spaces import Array
     from gala_mpi.mpi.waiting import Watchdog
 
 LOOK_EVERY_S = 0.1

@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
     from gala_mpi.config import TrainConfig
+    from gala_mpi.envs.environments import Simulators
+    from gala_mpi.envs.tasks import MakeEnv
     from gala_mpi.gossip.transport.courier import Courier
-    from gala_mpi.learning.envs.environments import Simulators
-    from gala_mpi.learning.envs.tasks import MakeEnv
     from gala_mpi.learning.policies.networks import Policy
     from gala_mpi.mpi.waiting import Watchdog
     from gala_mpi.storage.lease import Lease

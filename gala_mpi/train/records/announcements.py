@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from gala_mpi import __version__
 from gala_mpi.config import TrainConfig
+from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.exit_codes import EXIT_OK
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called
-from gala_mpi.learning.envs.atari import is_atari
 from gala_mpi.stopwatch import profile_table
 from gala_mpi.storage.run_folder import (
     RunInfo,

@@ -21,9 +21,9 @@ from gala_mpi.storage.run_folder import RunInfo, rank_file
 from gala_mpi.storage.schema import LEARNED, stored_name
 
 if TYPE_CHECKING:
+    from gala_mpi.envs.environments import Episode
     from gala_mpi.gossip.exchange import Exchange
     from gala_mpi.gossip.parameters import FlatParameters
-    from gala_mpi.learning.envs.environments import Episode
 
 # Of what an exchange counts, these are no sums.
 LEVELS = ("staleness", "message_age_s", "neighbour_distance")

@@ -14,12 +14,12 @@ from gala_mpi.config import TrainConfig, settings
 from gala_mpi.config.files import CONFIG_BYTES
 from gala_mpi.config.limits import check_limits
 from gala_mpi.config.sections import DERIVED_FROM
+from gala_mpi.envs.atari.emulators import is_atari
+from gala_mpi.envs.atari.ids import preprocessing_settings
+from gala_mpi.envs.seeding import seed_at_start
+from gala_mpi.envs.tasks import check_environment
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
-from gala_mpi.learning.envs.atari import is_atari
-from gala_mpi.learning.envs.atari_ids import preprocessing_settings
-from gala_mpi.learning.envs.seeding import seed_at_start
-from gala_mpi.learning.envs.tasks import check_environment
 from gala_mpi.storage.resume import check_changes
 from gala_mpi.storage.run_folder import LEFT_OUT, as_toml, holds_a_run, run_id_of
 from gala_mpi.train.settings.resolve import Resolution, resolve

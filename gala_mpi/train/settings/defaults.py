@@ -11,7 +11,7 @@ from gymnasium import spaces
 from gala_mpi.config import LearnerConfig, TrainConfig
 from gala_mpi.config.algorithms import ALGORITHMS, spec_for
 from gala_mpi.config.policy import MLP
-from gala_mpi.learning.envs.spaces import Actions, Observations, Space
+from gala_mpi.envs.spaces import Actions, Observations, Space
 
 # The presets' learning rates suit hidden layers of this width. Adam moves a unit in proportion to its inputs.
 REFERENCE_WIDTH = 64

@@ -10,9 +10,9 @@ import numpy as np
 
 from gala_mpi.config import TrainConfig, migration
 from gala_mpi.config.sourced import DEFAULT
+from gala_mpi.envs.atari.emulators import is_atari
+from gala_mpi.envs.environments import Simulators
 from gala_mpi.learning.algorithms.schedule import is_limited
-from gala_mpi.learning.envs.atari import is_atari
-from gala_mpi.learning.envs.environments import Simulators
 from gala_mpi.train.settings.defaults import foreign_settings
 from gala_mpi.train.settings.resolve import Resolution
 

@@ -24,12 +24,12 @@ from gala_mpi.commands.eval.pictures import shown
 from gala_mpi.commands.eval.screens import Film, Window
 from gala_mpi.commands.export.command import report as export
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.tasks import check_environment, make_simulators
+from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.estimates import estimate
 from gala_mpi.inference.games import Rules, play, seeds
-from gala_mpi.learning.envs.environments import Simulators
-from gala_mpi.learning.envs.tasks import check_environment, make_simulators
-from gala_mpi.learning.envs.vector_env import SerialVectorEnv
 
 
 @pytest.fixture(scope="module")

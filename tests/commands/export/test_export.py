@@ -19,8 +19,8 @@ from policies import policy_for
 from gala_mpi.commands.export import command, program
 from gala_mpi.commands.export.formats import FORMATS, Onnx
 from gala_mpi.commands.export.program import ACTIONS, Program, differences, examples
+from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import UsageError
-from gala_mpi.learning.envs.spaces import Actions, Observations
 
 PAGE = ROOT / "docs" / "using-a-policy.md"
 

@@ -20,12 +20,12 @@ from test_environments import LIVES, TERMINATES, TRUNCATES
 from test_rollout import rollout_of
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, TrainConfig
+from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.a2c.learner import A2CLearner, actor_critic_loss
 from gala_mpi.learning.algorithms.on_policy.learner import Learner
 from gala_mpi.learning.algorithms.schedule import learning_rate, rate_of_share
-from gala_mpi.learning.envs.environments import Simulators, Step
-from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector, Rollout
 

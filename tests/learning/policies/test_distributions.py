@@ -7,7 +7,7 @@ import torch
 from gymnasium import spaces
 from torch import distributions
 
-from gala_mpi.learning.envs.spaces import Actions
+from gala_mpi.envs.spaces import Actions
 from gala_mpi.learning.policies.distributions import (
     FORBIDDEN,
     Categorical,

@@ -8,7 +8,7 @@ import torch
 from gymnasium import spaces
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.learning.envs.spaces import Observations
+from gala_mpi.envs.spaces import Observations
 from gala_mpi.learning.policies.frames import FARTHEST, LEAST_DEVIATION, NormalisedFrames, pixels_of
 
 SEEN = Observations.of(spaces.Box(0, 255, (4, 9, 7), np.uint8))

@@ -10,10 +10,10 @@ from gymnasium.wrappers import FilterObservation
 from robots import Robot
 
 from gala_mpi.config import LearnerConfig
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.spaces import Observations
+from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.envs.environments import Simulators
-from gala_mpi.learning.envs.spaces import Observations
-from gala_mpi.learning.envs.vector_env import SerialVectorEnv
 from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.normalisation import (
     NormalisedInputs,

@@ -16,8 +16,8 @@ from test_environments import MODES
 from torch.distributions import Categorical
 
 from gala_mpi.config import LearnerConfig
+from gala_mpi.envs.environments import Step
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.envs.environments import Step
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
 

@@ -17,10 +17,10 @@ from test_a2c import Eager, joined
 from test_tasks import ODD
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.envs.environments import Simulators, Step
-from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.rollout import collector as rollout_module
 from gala_mpi.learning.rollout import staging
 from gala_mpi.learning.rollout.collector import Collector

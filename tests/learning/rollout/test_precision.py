@@ -11,7 +11,7 @@ import torch
 from gymnasium import spaces
 
 from gala_mpi.config import PolicyConfig
-from gala_mpi.learning.envs.spaces import Actions, Observations
+from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.rollout import precision
 

@@ -13,9 +13,9 @@ from scripted import vector
 from test_environments import LIVES, MODES, TERMINATES, TRUNCATES
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.environments import Episode, Simulators
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
-from gala_mpi.learning.envs.environments import Episode, Simulators
-from gala_mpi.learning.envs.tasks import make_simulators
 from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector, Rollout

@@ -13,8 +13,8 @@ import torch
 from torch import nn
 
 from gala_mpi.config import PolicyConfig
+from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.envs.spaces import Actions, Observations
 from gala_mpi.learning.policies.frames import normalise_frames
 from gala_mpi.learning.policies.networks import make_policy
 from gala_mpi.learning.rollout import sparse

@@ -12,9 +12,9 @@ from collections.abc import Callable
 
 from mpi4py import MPI
 
+from gala_mpi.envs.environments import Episode
 from gala_mpi.episode_means import WINDOW
 from gala_mpi.gossip.transport.courier import Courier
-from gala_mpi.learning.envs.environments import Episode
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.train.parts import board as module
 from gala_mpi.train.parts.board import Board

@@ -19,8 +19,8 @@ class ActorCritic(Spec):
     def default_preset(self, given: Mapping[str, Any]) -> str:
         """The preset for the `given` settings: ppo, but for games and for settings that ask for A2C or RMSprop."""
         # They import the simulators, which the analysis does without.
-        from gala_mpi.learning.envs.atari import is_atari
-        from gala_mpi.learning.envs.tasks import MINATAR
+        from gala_mpi.envs.atari.emulators import is_atari
+        from gala_mpi.envs.tasks import MINATAR
 
         env = "solver" if given.get("env_command") else given.get("env", EnvironmentConfig.env)
         algorithm, network = given.get("algorithm"), given.get("network", "auto")

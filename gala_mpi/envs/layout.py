@@ -1,0 +1,52 @@
+"""The layout of a policy's inputs and outputs, which all ranks and all later uses of a run must share. Local.
+
+parts           names of the parts of an observation, in the order of a row
+flattened       the same of spaces that a wrapper flattens: their order can be checked, but not changed
+action_bounds   of each component, if actions are scaled by them
+"""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+
+from gymnasium import spaces
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.spaces import part_names
+from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER
+from gala_mpi.errors import ConfigError
+
+Layout = dict[str, list[str]]
+
+
+def layout_of(simulators: Simulators, config: EnvironmentConfig) -> Layout:
+    """The layout that these simulators have."""
+    shown, taken = simulators.observations.unmasked.space, simulators.actions.space
+    bounds = []
+    if config.scale_actions and isinstance(taken, spaces.Box):
+        bounds = [f"{low:g} to {high:g}" for low, high in zip(taken.low.flat, taken.high.flat, strict=True)]
+    return {
+        "parts": part_names(shown) if isinstance(shown, spaces.Dict | spaces.Tuple) else [],
+        "flattened": list(simulators.chain.flattened),
+        "action_bounds": bounds,
+    }
+
+
+def adopt(simulators: Simulators, config: EnvironmentConfig, layout: Layout, whose: str) -> list[str]:
+    """Give the simulators the `layout` that `whose` has, before their first reset; returns warnings.
+
+    Raises ConfigError if their parts have other names, or an order that cannot be changed.
+    """
+    own = layout_of(simulators, config)
+    if odd := sorted(set(own["parts"]) ^ set(layout["parts"])):
+        has, lacks = ("this environment", whose) if odd[0] in own["parts"] else (whose, "this environment")
+        raise ConfigError.because("env", f"{has} has {odd[0]}, which {lacks} lacks; use the same observation space")
+    for here, there in zip_longest(own["flattened"], layout["flattened"]):
+        if here != there and own["flattened"] and layout["flattened"]:
+            raise ConfigError.because("env", f"a wrapper flattens {here} where {whose} has {there}; {FIX_THE_ORDER}")
+    simulators.arrange(layout["parts"])
+    for index, (here, there) in enumerate(zip(own["action_bounds"], layout["action_bounds"], strict=False)):
+        if here != there:
+            return [f"action {index} has the bounds {here}, but {whose} has {there}: actions are scaled to {here}"]
+    return []

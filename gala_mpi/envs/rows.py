@@ -1,0 +1,131 @@
+"""The interface of our vector environments, and the checks of what a user's environment gives them. Local."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from gymnasium.vector import VectorEnv
+
+from gala_mpi.envs.spaces import Array, Observations, Space
+from gala_mpi.envs.wrapper_chain import Chain
+from gala_mpi.user_code import SimulatorError, UserCode
+
+FLAGS, NUMBERS = "biu", "biuf"
+# What Gymnasium's methods give.
+RESET, STEP = ("observation", "info"), ("observation", "reward", "terminated", "truncated", "info")
+OLD_GYM = (
+    "wrap an environment of the old gym package in a factory with shimmy.GymV26CompatibilityV0(env=...), or "
+    "GymV21CompatibilityV0 if its step gives 4 values"
+)
+
+Info = dict[str, Any]
+Stepped = tuple[Array, Array, Array, Array, Info]
+
+
+class MisfitError(SimulatorError):
+    """What a simulator gave is not what it should; the text begins with the verb, and lacks whose it is."""
+
+
+class Playing(UserCode):
+    """Run code of the simulator `name()`: what it gives wrongly is told with its name."""
+
+    def translate(self, error: BaseException) -> None:
+        """Raise what stands in the place of `error`, if anything does."""
+        if isinstance(error, MisfitError):
+            raise SimulatorError(f"{self.name()} {error}") from error.__cause__
+        super().translate(error)
+
+
+@dataclass(frozen=True)
+class Failure:
+    """Simulators of a vector that must be rebuilt: one, or all of a lost worker.
+
+    `in_step`: their step is broken. Otherwise it was sound, and the reset after it has failed.
+    """
+
+    indices: range
+    error: Exception
+    in_step: bool = True
+
+
+class RowVectorEnv(VectorEnv[Any, Any, Any], ABC):
+    """A vector environment that gives observations as rows, `agents` of them for each simulator.
+
+    `chain` describes the wrappers of its first simulator. An info has these keys, each only where it applies:
+
+    final_obs   for each row whose episode has ended its last observation, else None
+    ended       the user's metrics, by the index of each simulator whose episode has ended
+    masks       after a reset: True if the environment offers action masks
+    present     of PettingZoo's environments: the rows whose agents act next
+    failures    the simulators that have failed, if that is tolerated; their rows hold anything
+    """
+
+    observations: Observations
+    chain: Chain
+    agents = 1
+
+    def arrange(self, space: Space) -> None:
+        """Make rows by `space` from now on: its own observation space, with keys in any order."""
+        self.single_observation_space, self.observations = space, Observations.of(space)
+
+    def picture(self) -> tuple[Array, float | None]:
+        """What the first simulator renders, and its frames per second. Raises SimulatorError."""
+        raise SimulatorError("it cannot be rendered")
+
+    @abstractmethod
+    def values_so_far(self) -> list[dict[str, float]]:
+        """The user's metrics of each simulator's current episode."""
+
+    def rebuild(self, indices: range, restarts: Sequence[int]) -> list[Failure]:
+        """Close the simulators of a Failure and make them anew. `restarts` counts those of each of the vector's."""
+        raise SimulatorError("its simulators cannot be rebuilt one by one")
+
+    def begin(self, indices: range, seeds: Sequence[int | None]) -> tuple[Array, Info]:
+        """Reset some simulators. Seeds and results are as long as the vector; only theirs count."""
+        raise SimulatorError("its simulators cannot be reset one by one")
+
+    def rows_of(self, indices: range) -> slice:
+        """The rows of these simulators."""
+        return slice(indices.start * self.agents, indices.stop * self.agents)
+
+
+def successors(seed: int | list[int | None] | None, count: int) -> Sequence[int | None]:
+    """The seeds of `count` simulators, of what Gymnasium's `reset` takes."""
+    return range(seed, seed + count) if isinstance(seed, int) else seed or [None] * count
+
+
+def parts(found: object, method: str, names: tuple[str, ...]) -> tuple[Any, ...]:
+    """What a method gave, if it is what Gymnasium's interface says. Raises MisfitError."""
+    if not isinstance(found, tuple) or len(found) != len(names):
+        what = f"{len(found)} values" if isinstance(found, tuple) else f"{type(found).__name__}"
+        expected = f"({', '.join(names)}), Gymnasium's interface since 0.26 (shimmy converts the old gym's)"
+        raise MisfitError(f"gave {what} from {method}; expected {expected}")
+    return found
+
+
+def _array(value: object) -> Array | None:
+    try:
+        return np.asarray(value)
+    except (TypeError, ValueError, RuntimeError):
+        return None
+
+
+def scalar(name: str, value: object, kinds: str) -> Any:
+    """The one number in `value`. Raises MisfitError if it holds none of these kinds, or several."""
+    found = _array(value)
+    if found is None or found.size != 1 or found.dtype.kind not in kinds:
+        expected = "a number" if kinds is NUMBERS else "True or False"
+        raise MisfitError(f"gave {name} of {value!r:.80}; expected {expected}")
+    return found.item()
+
+
+def flag(name: str, value: object) -> bool:
+    """Whether an episode ends. Raises MisfitError."""
+    if isinstance(value, (bool, np.bool_)):
+        return bool(value)
+    # None is what functions give that forget to say.
+    return value is not None and bool(scalar(name, value, FLAGS))

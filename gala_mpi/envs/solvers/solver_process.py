@@ -1,0 +1,145 @@
+"""A solver as a child process (`--env-command`), reached through a socket pair that it inherits. Local.
+
+The pair has no address, so no other program can connect to it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import socket
+import subprocess
+
+from gala_mpi import _native
+from gala_mpi.envs.solvers.solver_protocol import (
+    HEADER,
+    WELCOME,
+    Kind,
+    SolverError,
+    body_of,
+    length_of,
+    message,
+    silence,
+)
+from gala_mpi.envs.workers.child_process import child_environment
+from gala_mpi.envs.workers.descendants import GroupKiller
+from gala_mpi.envs.workers.vector import CLOSE_WITHIN_S
+
+SOCKET_VARIABLE = "GALA_MPI_SOLVER_FD"
+POLL_EVERY_S = 0.2
+CHUNK_BYTES = 2**16
+STDERR = 2
+
+
+class SolverProcess:
+    """A `Channel` to the program that `words` start. Raises SolverError if it cannot start."""
+
+    def __init__(self, words: list[str], timeout_s: float) -> None:
+        self.name, self._timeout_s = words[0], timeout_s
+        self._unsent, self._deadline_s, self._idle = memoryview(b""), 0.0, False
+        try:
+            with contextlib.ExitStack() as ours, contextlib.ExitStack() as theirs:
+                self._socket, other = socket.socketpair()
+                ours.enter_context(self._socket)
+                theirs.enter_context(other)
+                killer = ours.enter_context(contextlib.closing(GroupKiller()))
+                self._process = subprocess.Popen(
+                    words,
+                    pass_fds=(other.fileno(), killer.fd),
+                    stdin=subprocess.DEVNULL,
+                    # Our own output may be JSON.
+                    stdout=STDERR,
+                    env=child_environment() | {SOCKET_VARIABLE: str(other.fileno())},
+                    start_new_session=True,
+                )
+                killer.arm(self._process.pid)
+                self._open = ours.pop_all()
+        except OSError as error:
+            raise SolverError(f"the solver {self.name} cannot be started ({error.strerror})") from None
+        self._socket.setblocking(False)
+        self._poller = select.poll()
+
+    def greet(self, index: int, seed: int, folder: bytes) -> bytes:
+        """Tell the instance which it is; returns the body of its SPACES. Raises SolverError."""
+        self.send(message(Kind.WELCOME, WELCOME.pack(index, seed, 0, 1) + folder))
+        return self.receive(Kind.SPACES)
+
+    def send(self, message: bytes) -> None:
+        """Send what the socket takes at once; `receive` sends the rest."""
+        self._unsent, self._deadline_s, self._idle = memoryview(message), _native.running_s() + self._timeout_s, False
+        self._write()
+
+    def _write(self) -> None:
+        try:
+            self._unsent = self._unsent[self._socket.send(self._unsent, socket.MSG_NOSIGNAL) :]
+        except BlockingIOError:
+            pass
+        except ConnectionError:
+            # It may have sent the reason before it ended.
+            self._unsent = memoryview(b"")
+
+    def receive(self, kind: Kind) -> bytes:
+        """The body of the answer. Raises SolverError."""
+        # A healthy instance may have been held up by its full socket, while we waited for another.
+        self._deadline_s = max(self._deadline_s, _native.running_s() + self._timeout_s / 10)
+        received = bytearray()
+        while len(received) < HEADER.size or len(received) < length_of(received):
+            chunk = self._read()
+            if chunk:
+                received += chunk
+            elif received:
+                then = "nothing more in time" if chunk is None else self._ending()
+                raise SolverError(f"sent a short message of {len(received):,} bytes, and then {then}")
+            elif chunk is None:
+                raise SolverError(silence(kind, self._timeout_s))
+            else:
+                when = "it called gala_connect and gala_declare" if kind == Kind.SPACES else "it got GALA_STOP"
+                raise SolverError(f"{self._ending()} before {when}; see its own output")
+        # A failure may follow a result at once: it is the answer that matters.
+        first = length_of(received)
+        body = body_of(received[:first], kind)
+        if len(received) > first:
+            body_of(received[first:], kind)
+            raise SolverError("sent two answers to one request")
+        self._idle = True
+        return body
+
+    def _read(self) -> bytes | None:
+        """The next bytes; empty if the solver has ended, None at the deadline."""
+        while (left_s := self._deadline_s - _native.running_s()) > 0:
+            self._poller.register(self._socket, select.POLLIN | (select.POLLOUT if self._unsent else 0))
+            ready = self._poller.poll(1000 * min(left_s, POLL_EVERY_S))
+            # A child of the solver may hold the socket open.
+            ended = not ready and self._process.poll() is not None
+            if self._unsent:
+                self._write()
+            try:
+                return self._socket.recv(CHUNK_BYTES)
+            except BlockingIOError:
+                if ended:
+                    return b""
+            except ConnectionError:
+                return b""
+        return None
+
+    def _ending(self) -> str:
+        try:
+            code = self._process.wait(min(CLOSE_WITHIN_S, self._timeout_s))
+        except subprocess.TimeoutExpired:
+            return "closed its connection"
+        return f"was killed by signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exited with code {code}"
+
+    def close(self) -> None:
+        """Ask an idle solver to end, then kill what is left of its process group."""
+        if self._idle:
+            self.send(message(Kind.CLOSE))
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(CLOSE_WITHIN_S)
+        if self._process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+        self._open.close()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(CLOSE_WITHIN_S)

@@ -1,0 +1,80 @@
+"""Gymnasium spaces as plain JSON values and back. Unlike a pickle, reading them executes nothing. Local."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+from gymnasium import spaces
+
+from gala_mpi.envs.spaces import KINDS, Array, Space
+
+# Of one space. A damaged shape must not exhaust the memory.
+MOST_VALUES = 2**27
+
+
+def describe_spaces(observations: Space, actions: Space) -> dict[str, Any] | None:
+    """Both spaces; None if JSON cannot hold them, as when the keys of a Dict are objects."""
+    try:
+        return {"observations": _described(observations), "actions": _described(actions)}
+    except TypeError:
+        return None
+
+
+def spaces_from(description: Any) -> tuple[Space, Space]:
+    """The observation space and the action space. Raises ValueError if the description is damaged."""
+    try:
+        return _space(description["observations"]), _space(description["actions"])
+    except (LookupError, TypeError, AttributeError, AssertionError, OverflowError, RecursionError) as error:
+        raise ValueError(f"its spaces are damaged ({error!r:.80})") from error
+
+
+def _described(space: Space) -> dict[str, Any]:
+    if isinstance(space, spaces.Dict) and all(type(key) in (str, int) for key in space):
+        return {"kind": "Dict", "parts": [[key, _described(part)] for key, part in space.items()]}
+    if isinstance(space, spaces.Tuple):
+        return {"kind": "Tuple", "parts": [_described(part) for part in space]}
+    about = {"shape": [int(length) for length in space.shape or ()], "dtype": str(space.dtype)}
+    if isinstance(space, spaces.Box):
+        return {"kind": "Box", **about, "low": _text(space.low), "high": _text(space.high)}
+    if isinstance(space, spaces.Discrete):
+        return {"kind": "Discrete", **about, "n": int(space.n), "start": int(space.start)}
+    if isinstance(space, spaces.MultiDiscrete):
+        return {"kind": "MultiDiscrete", **about, "nvec": _text(space.nvec), "start": _text(space.start)}
+    if isinstance(space, spaces.MultiBinary):
+        return {"kind": "MultiBinary", **about, "n": np.asarray(space.n).tolist()}
+    raise TypeError(space)
+
+
+def _text(values: Array) -> str:
+    """The numbers, or one if all are equal. As text, because JSON has no infinity."""
+    flat = values.ravel().astype(np.uint8) if values.dtype.kind == "b" else values.ravel()
+    return " ".join(map(str, (flat[:1] if (flat == flat[0]).all() else flat).tolist()))
+
+
+def _space(found: Any) -> Space:
+    kind = found["kind"]
+    if kind == "Dict":
+        return spaces.Dict([(key, _space(part)) for key, part in found["parts"]])
+    if kind == "Tuple":
+        return spaces.Tuple(map(_space, found["parts"]))
+    shape, dtype = tuple(map(int, found["shape"])), np.dtype(found["dtype"])
+    if dtype.kind not in KINDS or math.prod(shape) > MOST_VALUES:
+        raise ValueError(f"a space of shape {shape} and type {dtype} is not supported")
+
+    def array(name: str) -> Array:
+        values = np.array([(float if dtype.kind == "f" else int)(word) for word in found[name].split()], dtype)
+        return np.full(shape, values[0]) if len(values) == 1 else values.reshape(shape)
+
+    if kind == "Box":
+        return spaces.Box(array("low"), array("high"), shape, dtype.type)
+    if kind == "Discrete":
+        # Older versions of Gymnasium have no other type, and no argument for it.
+        options: dict[str, Any] = {} if dtype == np.int64 else {"dtype": dtype}
+        return spaces.Discrete(found["n"], start=found["start"], **options)
+    if kind == "MultiDiscrete":
+        return spaces.MultiDiscrete(array("nvec"), dtype.type, start=array("start"))
+    if kind == "MultiBinary":
+        return spaces.MultiBinary(found["n"])
+    raise ValueError(f"{kind!r:.40} is not a kind of space")

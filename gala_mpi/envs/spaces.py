@@ -1,0 +1,361 @@
+"""Spaces: what a task shows and what it takes, each as rows of one array. All is local.
+
+Observations. A Box stays as it is, if it has an axis. All else (Discrete, MultiDiscrete, MultiBinary, Dict and Tuple of
+these and of Boxes) becomes one row of float32 by Gymnasium's own `flatten`: a choice among n as n zeros and ones, parts
+side by side in the space's order. `parts` says what lies where, so that a policy finds the images among them.
+
+Actions. A policy gives rows of k numbers: one choice from 0 on for each of k components (Discrete, MultiDiscrete,
+MultiBinary), or k real ones (Box). `Actions.decode` makes of them what the environment takes: shifted to the space's
+start, or scaled and clipped to its bounds. What is learned from stays the policy's own, unscaled and unclipped.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+import gymnasium
+import numpy as np
+import numpy.typing as npt
+from gymnasium import spaces
+
+from gala_mpi.envs.masks import Masked
+
+if TYPE_CHECKING:
+    # Workers have no use for it, and it takes seconds to load.
+    import torch
+
+Array = npt.NDArray[Any]
+Space = gymnasium.Space[Any]
+
+
+class SpaceError(ValueError):
+    """A space that cannot be served; the text says why, and what to do."""
+
+
+# Narrower ones are tables rather than pictures: a convolution has no room in them.
+LEAST_SIDE = 5
+KINDS = "biuf"
+# Bounds of an image beyond it are those of its type, and say nothing of its values.
+BRIGHTEST = 65535
+ROUNDING = 1e-5
+# An action bound beyond it, such as the largest float32, stands for no bound.
+UNBOUNDED = 1e15
+# So do bounds that lie this far from zero on both sides.
+PLACEHOLDER = 1e6
+
+
+@dataclass(frozen=True)
+class Part:
+    """One Box, or one-hot choice, of an observation: from column `start` of the row on, if rows are flat.
+
+    `sides`: the axes of its height and width if it is an image (C, H, W) or (H, W, C), or a stack of such; else None.
+    All other axes are channels. `scale`: what divides its values, so that they come to about 1.
+    """
+
+    start: int
+    shape: tuple[int, ...]
+    sides: tuple[int, int] | None = None
+    scale: float = 1.0
+
+    @property
+    def size(self) -> int:
+        """Numbers in it."""
+        return math.prod(self.shape)
+
+    @property
+    def channels_first(self) -> tuple[int, ...]:
+        """The shape (C, H, W) of an image."""
+        assert self.sides is not None
+        height, width = (self.shape[axis] for axis in self.sides)
+        return self.size // (height * width), height, width
+
+    @property
+    def is_channels_first(self) -> bool:
+        """Whether it is an image that has that shape already."""
+        return len(self.shape) == 3 and self.sides == (1, 2)
+
+    def frames(self, values: torch.Tensor) -> torch.Tensor:
+        """The image, scaled, of its values for N rows, of any shape: (N, C, H, W), float32."""
+        assert self.sides is not None
+        images = values.reshape(-1, *self.shape).movedim([1 + axis for axis in self.sides], [-2, -1])
+        images = images.flatten(1, -3).float()
+        return images if self.scale == 1 else images / self.scale
+
+
+@dataclass(frozen=True)
+class Observations:
+    """The rows that a task's observations become: their shape and type, and the parts in them."""
+
+    space: Space
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+    parts: tuple[Part, ...]
+    inner: Observations | None = None
+    """Under --action-masks: the observations themselves. Rows are then flat and end with the mask, which is no part."""
+
+    @classmethod
+    def of(cls, space: Space) -> Observations:
+        """Raises SpaceError if the space cannot be served."""
+        if isinstance(space, Masked):
+            inner = cls.of(space[0])
+            return cls(space, (math.prod(inner.shape) + space.width,), inner.dtype, inner.parts, inner)
+        boxes = [box for _, box in _leaves(space)]
+        starts = np.cumsum([0, *(_size(box) for box in boxes)])
+        parts = tuple(_part(int(start), box) for start, box in zip(starts, boxes, strict=False))
+        if isinstance(space, spaces.Box) and space.shape:
+            return cls(space, space.shape, space.dtype, parts)
+        return cls(space, (int(starts[-1]),), np.dtype(np.float32), parts)
+
+    def with_image_scale(self, scale: float | None) -> Observations:
+        """The same, with images divided by `scale` instead of their upper bound, if it is given."""
+        if scale is None:
+            return self
+        return replace(self, parts=tuple(replace(part, scale=scale) if part.sides else part for part in self.parts))
+
+    @property
+    def unmasked(self) -> Observations:
+        """The same without action masks."""
+        return self.inner or self
+
+    @property
+    def plain(self) -> bool:
+        """Whether rows are what the environment gives, as they are."""
+        return isinstance(self.space, spaces.Box) and bool(self.space.shape)
+
+    @property
+    def numbers(self) -> npt.NDArray[np.intp]:
+        """The columns that can be normalised: those of no image, or all of a lone stack of boolean planes."""
+        taken = [np.full(part.size, part.sides is None or self.dtype.kind == "b") for part in self.parts]
+        return np.flatnonzero(np.concatenate(taken))
+
+    @property
+    def contents(self) -> str:
+        """The parts of a flat row, with the numbers of each: observation['place'] (2), observation['phase'] (3)."""
+        return ", ".join(f"{name} ({_size(box)})" for name, box in _leaves(self.space))
+
+    @property
+    def bounds(self) -> Array:
+        """The lower and upper bound of each number of a flat row, (2, n), float64."""
+        boxes = [box for _, box in _leaves(self.space)]
+        return np.concatenate([np.array([box.low.ravel(), box.high.ravel()], np.float64) for box in boxes], 1)
+
+    def outside(self, rows: Array) -> tuple[int, str] | None:
+        """Row of the first value in `rows` (N, ...) that the space does not allow, and what it is; None without one."""
+        low, high = self.bounds
+        flat = rows.reshape(len(rows), -1)
+        # Bounds may have been rounded.
+        found = np.argwhere((flat < low - ROUNDING) | (flat > high + ROUNDING))
+        if not len(found):
+            return None
+        row, column = map(int, found[0])
+        return row, f"{self.element(column)} is {flat[row, column]:g}, not {low[column]:g} to {high[column]:g}"
+
+    def element(self, column: int) -> str:
+        """The name of a number of a flat row, as its observation has it: observation['speed'][3]."""
+        for name, box in _leaves(self.space):
+            if column < _size(box):
+                index = ", ".join(map(str, np.unravel_index(column, box.shape)))
+                return f"{name}[{index}]" if index else name
+            column -= _size(box)
+        raise IndexError(column)
+
+    def encode(self, observation: Any) -> Array:
+        """One row of an observation. Raises ValueError, which says what was given and expected, if it does not fit."""
+        if self.plain:
+            return fitted(observation, self.shape, self.dtype)
+        if isinstance(self.space, Masked):
+            return np.concatenate((self.unmasked.encode(observation[0]).ravel(), self.space.checked(observation[1])))
+        # What float32 cannot hold becomes infinite, and is told with all that is.
+        with np.errstate(over="ignore"):
+            return np.concatenate([part.astype(np.float32) for part in _rows(self.space, observation)])
+
+
+@dataclass(frozen=True)
+class Actions:
+    """What a policy gives: `choices` has the number of choices of each component; it is empty for real numbers.
+
+    `count` is the length k of a row: int64 for choices, else float32. `scaling` is the centre and the half range that
+    map real numbers onto the space, in its shape; None if they pass unchanged.
+    """
+
+    space: Space
+    choices: tuple[int, ...]
+    count: int
+    scaling: tuple[Array, Array] | None = field(default=None, compare=False)
+
+    @classmethod
+    def of(cls, space: Space, *, scaled: bool = False) -> Actions:
+        """Raises SpaceError if the space cannot be served."""
+        if isinstance(space, spaces.Discrete):
+            return cls(space, (int(space.n),), 1)
+        if isinstance(space, spaces.MultiDiscrete | spaces.MultiBinary):
+            choices = tuple(int(n) for n in np.ravel(getattr(space, "nvec", np.full(space.shape, 2))))
+            return cls(space, choices, len(choices))
+        if isinstance(space, spaces.Box) and space.dtype.kind == "f" and _size(space):
+            return cls(space, (), _size(space), _scaling(space) if scaled else None)
+        raise SpaceError(
+            f"the action space {space!s:.200} is not supported; convert it with a --wrapper to Discrete, "
+            "MultiDiscrete, MultiBinary or a Box of floats"
+        )
+
+    def decode(self, actions: Array) -> Array:
+        """What the environment takes, (N, ...) of its space's shape and type, of rows (N, k)."""
+        space = self.space
+        if type(space) is spaces.Discrete and not space.start:
+            return actions.reshape(len(actions)).astype(space.dtype)
+        rows = actions.reshape(len(actions), *(space.shape or ()))
+        if isinstance(space, spaces.Box):
+            # A policy that has diverged gives NaN. Its simulators must outlive that: a neighbour's may take its place.
+            if np.count_nonzero(np.isfinite(rows)) < rows.size:
+                rows = np.nan_to_num(rows)
+            if self.scaling is not None:
+                centre, half_range = self.scaling
+                rows = rows * half_range + centre
+            allowed: Array = np.minimum(np.maximum(rows, space.low), space.high)
+            return allowed.astype(space.dtype, copy=False)
+        return (rows + getattr(space, "start", 0)).astype(space.dtype, copy=False)
+
+
+def masked_space(observations: Space, actions: Space) -> Masked:
+    """The observation space under --action-masks. Raises SpaceError unless the actions are discrete."""
+    if not (choices := Actions.of(actions).choices):
+        raise SpaceError("--action-masks requires discrete actions, but the action space is a Box; leave the flag out")
+    return Masked(observations, choices)
+
+
+def _scaling(box: spaces.Box) -> tuple[Array, Array] | None:
+    """Centre and half range, float64, that map -1 to 1 onto a Box; None for the identity.
+
+    A component with one bound keeps its unit, and is shifted just enough for -1 to 1 to lie inside the bound.
+    """
+    low, high = box.low.astype(np.float64), box.high.astype(np.float64)
+    bounded = (low > -UNBOUNDED) & (high < UNBOUNDED) & (np.minimum(-low, high) < PLACEHOLDER)
+    inside = np.clip(0.0, low + 1, high - 1)
+    low, high = np.where(bounded, low, inside - 1), np.where(bounded, high, inside + 1)
+    centre, half_range = np.asarray((low + high) / 2), np.asarray((high - low) / 2)
+    return (centre, half_range) if centre.any() or (half_range != 1).any() else None
+
+
+def fitted(value: object, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
+    """`value` as an array of this shape and type. Raises ValueError, which says what was given, if it is of another.
+
+    Types of one kind pass for each other, as float64 for float32; a float that is too large becomes infinite.
+    """
+    try:
+        found = np.asarray(value)
+    except (TypeError, ValueError, RuntimeError):
+        found = None
+    if found is None or found.shape != shape or not np.can_cast(found.dtype, dtype, "same_kind"):
+        what = f"{value!r:.80}" if found is None else f"of shape {found.shape} and type {found.dtype}"
+        raise ValueError(f"{what}; its space says {shape} and {dtype}")
+    with np.errstate(over="ignore"):
+        row: Array = found.astype(dtype, copy=False)
+    if row is not found and dtype.kind in "iu" and (wrapped := row != found).any():
+        raise ValueError(f"with the value {found[wrapped][0]}; its space says {dtype}, which cannot hold it")
+    return row
+
+
+def _inner(space: Space) -> dict[Any, Space] | None:
+    """The spaces within a Dict or a Tuple, by name or number; None for others."""
+    if isinstance(space, spaces.Dict):
+        return dict(space.spaces)
+    return dict(enumerate(space.spaces)) if isinstance(space, spaces.Tuple) else None
+
+
+def part_names(space: Space, name: str = "observation") -> list[str]:
+    """The names of a space's parts in the order of a row: observation['arm'][0], observation['goal']."""
+    if isinstance(space, Masked):
+        return part_names(space[0], name)
+    if (inner := _inner(space)) is None:
+        return [name]
+    return [found for key, part in inner.items() for found in part_names(part, f"{name}[{key!r}]")]
+
+
+def arranged(space: Space, names: Sequence[str]) -> Space:
+    """The space with the keys of every Dict in the order of `names`, a permutation of its `part_names`."""
+    if isinstance(space, Masked):
+        return Masked(arranged(space[0], names), space.choices)
+    places = {name: place for place, name in enumerate(names)}
+
+    def arrange(space: Space, name: str) -> Space:
+        if (inner := _inner(space)) is None:
+            return space
+        parts = {key: arrange(part, f"{name}[{key!r}]") for key, part in inner.items()}
+        if isinstance(space, spaces.Tuple):
+            return spaces.Tuple(parts.values())
+        order = sorted(parts, key=lambda key: [places[leaf] for leaf in part_names(parts[key], f"{name}[{key!r}]")])
+        # Gymnasium sorts the keys of a dict, but not those of a list.
+        return spaces.Dict([(key, parts[key]) for key in order])
+
+    return arrange(space, "observation")
+
+
+def _rows(space: Space, value: Any) -> Iterator[Array]:
+    """The parts of an observation's row, flat, in the order of `_leaves`. Raises ValueError if one does not fit."""
+    if (parts := _inner(space)) is not None:
+        given = dict(enumerate(value)) if isinstance(space, spaces.Tuple) and isinstance(value, list | tuple) else value
+        if not isinstance(given, Mapping):
+            raise ValueError(f"{value!r:.80}; its space says {space}")
+        if missing := [name for name in parts if name not in given]:
+            raise ValueError(f"without its part {missing[0]!r}")
+        if unknown := [name for name in given if name not in parts]:
+            raise ValueError(f"with a part {unknown[0]!r}; its space has {', '.join(map(repr, parts))}")
+        for name, part in parts.items():
+            try:
+                yield from _rows(part, given[name])
+            except ValueError as error:
+                raise ValueError(f"whose part {name!r} is {error}") from error
+    elif isinstance(space, spaces.Box):
+        yield fitted(value, space.shape, space.dtype).ravel()
+    elif space.contains(value):
+        yield np.asarray(spaces.flatten(space, value))
+    else:
+        raise ValueError(f"{value!r:.80}; its space says {space}")
+
+
+def _size(box: spaces.Box) -> int:
+    return math.prod(int(length) for length in box.shape)
+
+
+def _leaves(space: Space, name: str = "observation") -> Iterator[tuple[str, spaces.Box]]:
+    """The Boxes that a row is made of, in its order, with their names; choices as Boxes of zeros and ones."""
+    if isinstance(space, Masked):
+        yield from _leaves(space[0], name)
+        yield from _leaves(space[1], "action_mask")
+    elif (inner := _inner(space)) is not None:
+        for key, part in inner.items():
+            yield from _leaves(part, f"{name}[{key!r}]")
+    elif isinstance(space, spaces.Box) and space.dtype.kind in KINDS and _size(space):
+        if space.dtype.itemsize > 8 or not space.dtype.isnative:
+            raise SpaceError(
+                f"{name} has the type {space.dtype.str} ({space.dtype.name}), which torch lacks; convert it to float32"
+            )
+        yield name, space
+    elif isinstance(space, spaces.Discrete | spaces.MultiDiscrete | spaces.MultiBinary):
+        yield name, spaces.Box(0, 1, (spaces.flatdim(space),), np.float32)
+    else:
+        kind = space if isinstance(space, spaces.Box) else type(space).__name__
+        raise SpaceError(
+            f"{name} is a {kind}, which is not supported; drop or encode it with a --wrapper (supported: Box, "
+            "Discrete, MultiDiscrete, MultiBinary, and Dict or Tuple of these)"
+        )
+
+
+def _part(start: int, box: spaces.Box) -> Part:
+    """A Box with what makes an image of it, if it is one: three axes, or, of bytes, two, or four for a stack."""
+    shape, highest = box.shape, float(np.max(box.high))
+    scale = highest if 1 < highest <= BRIGHTEST else 1.0
+    of_bytes = box.dtype == np.uint8
+    if of_bytes and len(shape) == 2:
+        shape = (1, *shape)
+    if len(shape) != 3 and not (of_bytes and len(shape) == 4):
+        return Part(start, box.shape)
+    # Two equal axes are the sides. Else channels are fewer than pixels on a side, or taken to be the last.
+    front, middle, last = shape[-3:]
+    in_front = middle == last if (front == middle) != (middle == last) else front < last
+    first = len(shape) - 3 + in_front
+    sides = first, first + 1
+    return Part(start, shape, sides, scale) if min(shape[first : first + 2]) >= LEAST_SIDE else Part(start, box.shape)

@@ -1,0 +1,166 @@
+"""Agents that share a policy: an environment of PettingZoo's parallel API, with a place for each possible agent.
+
+PettingZoo itself is imported by the user's environment alone. Local.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+import gymnasium
+
+from gala_mpi.envs.masks import Masked
+from gala_mpi.envs.rows import NUMBERS, RESET, STEP, MisfitError, flag, parts, scalar
+from gala_mpi.envs.spaces import Array, SpaceError, masked_space
+
+TURN_BASED = (
+    "it uses PettingZoo's turn-based (AEC) API; name its parallel_env instead, or, if its agents do take turns, "
+    "wrap one agent's view and its opponents in a gymnasium.Env"
+)
+# In place of the observation of an agent that has terminated, or is away.
+ABSENT = object()
+LATE_REWARD = (
+    "agent %r got a reward while it was not in `agents`: the policy cannot learn from it, and it counts in the return "
+    "only if the agent has taken part; keep the agent listed until it is paid"
+)
+RESPAWNS = "agent %r has ended but stays in `agents`, so it acts again at once; remove it there if it has left"
+log = logging.getLogger(__name__)
+
+
+def is_parallel(env: object) -> bool:
+    """Whether `env` has PettingZoo's parallel API. Raises SpaceError if it has the turn-based one."""
+    bases = {base.__name__ for base in type(env).__mro__ if base.__module__.startswith("pettingzoo.")}
+    if "AECEnv" in bases or "turn_based_aec_to_parallel_wrapper" in bases:
+        raise SpaceError(TURN_BASED)
+    return "ParallelEnv" in bases
+
+
+def _shared_space(env: Any, kind: str, padding: str) -> Any:
+    space_of = getattr(env, f"{kind}_space")
+    first, *others = env.possible_agents
+    for agent in others:
+        if space_of(agent) != space_of(first):
+            both = " ".join(f"{first}: {space_of(first)!s:.80}; {agent}: {space_of(agent)!s:.80}".split())
+            raise SpaceError(
+                f"its agents share one policy, but their {kind} spaces differ ({both}); make them equal, such as "
+                f"with --wrapper supersuit:{padding}"
+            )
+    return space_of(first)
+
+
+class Team(gymnasium.Env[Any, Any]):
+    """The agents of `env`, with the spaces of one. Results are dicts by an agent's place in `possible_agents`.
+
+    `present` has the places of those that act next; the episode is over when there is none. Raises SpaceError if the
+    agents cannot share a policy, MisfitError if the environment breaks the API. One that `warns` logs each kind
+    of departure from the API that it can serve, once.
+    """
+
+    def __init__(self, env: Any, step_limit: int | None, *, masks: bool = False, warns: bool = False) -> None:
+        self.env, self._step_limit, self._steps = env, step_limit, 0
+        self.names = list(getattr(env, "possible_agents", ()))
+        if not self.names:
+            raise SpaceError("it has no possible_agents; list there all agents that may ever take part")
+        self._places = {name: place for place, name in enumerate(self.names)}
+        self.observation_space = _shared_space(env, "observation", "pad_observations_v0")
+        self.action_space = _shared_space(env, "action", "pad_action_space_v0")
+        if masks:
+            self.observation_space = masked_space(self.observation_space, self.action_space)
+        self.metadata = getattr(env, "metadata", {})
+        self.present: list[int] = []
+        self._took_part, self._flagged = set[int](), set[int]()
+        self._unsaid = {LATE_REWARD, RESPAWNS} if warns else set()
+
+    def begin(self, seed: int | None) -> dict[int, tuple[Any, Any]]:
+        """Begin an episode: observation and info of each agent that is present."""
+        seen, infos = _dicts(self.env.reset(seed=seed), "reset", RESET)
+        self._steps, self.present = 0, self._listed()
+        self._took_part, self._flagged = set(), set()
+        if not self.present:
+            raise MisfitError("has no agents after reset; an episode must begin with at least one")
+        return {place: self._shown(place, seen, infos) for place in self.present}
+
+    def play(self, actions: Array) -> dict[int, tuple[Any, float, bool, bool, Any]]:
+        """Take the `actions` (A, ...) of those present: a step of each, and of each that joins or is paid.
+
+        An agent that leaves without a flag has terminated. One that ends but stays listed begins anew, if another
+        goes on and the flag is not left over from the step before.
+        """
+        taken = {self.names[place]: actions[place] for place in self.present}
+        seen, rewards, terminated, truncated, infos = _dicts(self.env.step(taken), "step", STEP)
+        self._steps += 1
+        self._took_part.update(self.present)
+        listed, flags = set(self._listed()), {}
+        for place in sorted(listed.union(self.present)):
+            cut = flag("truncated", truncated.get(self.names[place]))
+            ended = flag("terminated", terminated.get(self.names[place])) or not (cut or place in listed)
+            flags[place] = ended, cut or (self._steps == self._step_limit and not ended)
+        flagged = {place for place, both in flags.items() if any(both)}
+        acting = listed - flagged
+        for place in sorted(listed & flagged - self._flagged) if acting else ():
+            if self._can_act(place, seen, infos):
+                self._warn(RESPAWNS, place)
+                acting.add(place)
+        found = {}
+        for place, name in enumerate(self.names):
+            paid = rewards.get(name, 0.0)
+            if name in taken or place in acting:
+                ended, cut = flags[place]
+                gone = place not in acting
+                shown, info = (ABSENT, infos.get(name)) if ended and gone else self._shown(place, seen, infos, gone)
+                found[place] = shown, scalar(f"{name!r} a reward", paid, NUMBERS), ended, cut, info
+            elif paid is not None and (reward := scalar(f"{name!r} a reward", paid, NUMBERS)):
+                self._warn(LATE_REWARD, place)
+                if place in self._took_part:
+                    found[place] = ABSENT, reward, False, False, infos.get(name)
+        self.present, self._flagged = sorted(acting), flagged
+        return found
+
+    def _can_act(self, place: int, seen: Mapping[Any, Any], infos: Mapping[Any, Any]) -> bool:
+        if seen.get(self.names[place]) is None:
+            return False
+        try:
+            if isinstance(self.observation_space, Masked):
+                self.observation_space.checked(self._shown(place, seen, infos)[0][1])
+        except ValueError:
+            return False
+        return True
+
+    def _warn(self, text: str, place: int) -> None:
+        if text in self._unsaid:
+            self._unsaid.remove(text)
+            log.warning(text, self.names[place])
+
+    def _listed(self) -> list[int]:
+        try:
+            return [self._places[name] for name in self.env.agents]
+        except KeyError as error:
+            raise MisfitError(f"has an agent {error} that is not in its possible_agents; list it there") from None
+
+    def _shown(
+        self, place: int, seen: Mapping[Any, Any], infos: Mapping[Any, Any], cut: bool = False
+    ) -> tuple[Any, Any]:
+        name = self.names[place]
+        if name not in seen:
+            raise MisfitError(f"gave no observation for {name!r}; only an agent that has terminated may lack one")
+        space, info = self.observation_space, infos.get(name)
+        return space.pair(None, seen[name], info, ended=cut) if isinstance(space, Masked) else seen[name], info
+
+    def render(self) -> Any:
+        """The picture of the whole environment."""
+        return self.env.render()
+
+    def close(self) -> None:
+        """Close the environment."""
+        self.env.close()
+
+
+def _dicts(found: object, method: str, names: tuple[str, ...]) -> tuple[Mapping[Any, Any], ...]:
+    *others, infos = parts(found, method, names)
+    given = *others, {} if infos is None else infos
+    for name, part in zip(names, given, strict=True):
+        if not isinstance(part, Mapping):
+            raise MisfitError(f"gave {type(part).__name__} as {name} from {method}; expected a dict by agent")
+    return given

@@ -1,0 +1,288 @@
+"""N environments that step one after the other, as one vector environment that resets in the same step.
+
+Gymnasium's own one joins the infos of all simulators, and fails where their types or shapes differ; here only the
+user's metrics are read from them. What an environment gives is copied at once, as it may give the same array again and
+again, and looked at: what does not have the shape and the type that its space says is told with the simulator's number.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import gymnasium
+import numpy as np
+from gymnasium.vector import AutoresetMode
+
+from gala_mpi.envs.info_values import InfoValues
+from gala_mpi.envs.instance import Site, making
+from gala_mpi.envs.masks import offers_mask
+from gala_mpi.envs.ownership import claim, release
+from gala_mpi.envs.rows import (
+    NUMBERS,
+    RESET,
+    STEP,
+    Failure,
+    Info,
+    MisfitError,
+    Playing,
+    RowVectorEnv,
+    Stepped,
+    flag,
+    parts,
+    scalar,
+    successors,
+)
+from gala_mpi.envs.spaces import Array, Observations, SpaceError
+from gala_mpi.envs.teams import ABSENT, Team
+from gala_mpi.envs.wrapper_chain import Chain
+from gala_mpi.user_code import SimulatorError, note_progress, summary, user_code
+
+Env = gymnasium.Env[Any, Any]
+# In the place of a simulator that was closed, and could not be made again.
+CLOSED: Env = gymnasium.Env()
+
+
+class SerialVectorEnv(RowVectorEnv):
+    """The environments that `makers` make, which must have the same spaces. The rank calls the first one `first`.
+
+    `step` gives observations (N, ...), rewards (N,) float64, flags (N,), and the info of a RowVectorEnv. Observations
+    are rows as `spaces` makes them. `keys` are those of the user's metrics. `restarts` counts those of each so far.
+
+    Raises SimulatorError if an environment cannot be made or reset, gives something else, or has other spaces;
+    SpaceError if there are no rows for what it shows. Once it is made, a `tolerant` one reports failures instead.
+    """
+
+    def __init__(
+        self,
+        makers: Sequence[Callable[[], Env]],
+        first: int = 0,
+        *,
+        site: Site | None = None,
+        keys: Sequence[str] = (),
+        tolerant: bool = False,
+        restarts: Sequence[int] = (),
+    ) -> None:
+        self.envs = [CLOSED] * len(makers)
+        self._makers, self._first, self._site, self._tolerant = makers, first, site or Site(), tolerant
+        self._values = InfoValues(keys)
+        self._spaces: Sequence[Any] = []
+        # The simulator whose code runs.
+        self._index = 0
+        self._playing = Playing(lambda: self._name(self._index))
+        try:
+            for index in range(len(makers)):
+                self._make(index, restarts[index] if restarts else 0)
+            self.single_observation_space, self.single_action_space, self.agents = self._spaces
+            self.observations = Observations.of(self.single_observation_space)
+        except BaseException:
+            # Their threads and windows would outlive what is refused.
+            with contextlib.suppress(Exception):
+                self.close_extras()
+            raise
+        self.num_envs = len(makers) * self.agents
+        # Arrays of this shape and type are rows as they are.
+        self._shape: tuple[int, ...] | None = self.observations.shape if self.observations.plain else None
+        self._dtype: np.dtype[Any] = self.observations.dtype
+        self._teams = isinstance(self.envs[0], Team)
+        self.spec, self.chain = self.envs[0].spec, Chain.of(self.envs[0])
+        self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
+
+    def _make(self, index: int, restarts: int) -> None:
+        name = self._name(index)
+        note_progress()
+        try:
+            with making(self._site.instance(self._first + index, restarts)), user_code(lambda: f"making {name}"):
+                env = self._makers[index]()
+                claim(env, self)
+                self.envs[index] = env
+                spaces = env.observation_space, env.action_space, len(env.names) if isinstance(env, Team) else 1
+        except SimulatorError:
+            raise
+        except SpaceError as error:
+            raise SimulatorError(str(error)) from None
+        except Exception as error:
+            raise SimulatorError(f"{name} cannot be made ({summary(error)})") from error
+        self._spaces = self._spaces or spaces
+        if spaces[:2] != self._spaces[:2]:
+            raise SimulatorError(f"{name} has other spaces than simulator {self._first}: {spaces[:2]}")
+        if spaces[2] != self._spaces[2]:
+            raise SimulatorError(f"{name} has {spaces[2]} possible_agents; all must have {self._spaces[2]}")
+
+    def _name(self, index: int) -> str:
+        return f"simulator {self._first + index} of this rank"
+
+    def _failure(self, index: int, error: Exception, *, in_step: bool = False) -> Failure:
+        """Raises `error` unless it is tolerated. An interruption from outside is no failure of the simulator."""
+        if not self._tolerant or not isinstance(error.__cause__, Exception | SystemExit | None):
+            raise error
+        return Failure(range(index, index + 1), error, in_step)
+
+    def rebuild(self, indices: range, restarts: Sequence[int]) -> list[Failure]:
+        """Close a simulator and make it anew."""
+        (index,) = indices
+        # It has failed already, and that was logged.
+        with contextlib.suppress(Exception):
+            self._close(index)
+        self.envs[index] = CLOSED
+        try:
+            self._make(index, restarts[index])
+        except SimulatorError as error:
+            return [self._failure(index, error)]
+        return []
+
+    def reset(
+        self, *, seed: int | list[int | None] | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[Array, Info]:
+        """Begin an episode in every environment, seeded by `seed` and its successors."""
+        return self.begin(range(len(self.envs)), successors(seed, len(self.envs)))
+
+    def begin(self, indices: range, seeds: Sequence[int | None]) -> tuple[Array, Info]:
+        """Begin an episode in these simulators."""
+        observations, info = self._room()
+        for index in indices:
+            self._index = index
+            self._values.take(range(index * self.agents, (index + 1) * self.agents))
+            try:
+                with self._playing:
+                    self._begin(index, observations, info, seed=seeds[index], options=None)
+            except Exception as error:
+                if not isinstance(told := error, SimulatorError):
+                    told = SimulatorError(f"{self._name(index)} cannot be reset ({summary(error)})")
+                    told.__cause__ = error
+                info.setdefault("failures", []).append(self._failure(index, told))
+        return observations, info
+
+    def _begin(self, index: int, observations: Array, info: Info, **given: Any) -> None:
+        env = self.envs[index]
+        note_progress()
+        found = env.begin(given.get("seed")) if isinstance(env, Team) else {0: env.reset(**given)}
+        for place, begun in found.items():
+            seen, told = parts(begun, "reset", RESET)
+            self._keep(observations, index * self.agents + place, "reset", seen)
+            self._values.note(index * self.agents + place, told)
+            if given and offers_mask(env, seen, told):
+                info["masks"] = True
+        if isinstance(env, Team):
+            self._seat(index, env, observations, info)
+
+    def step(self, actions: Array) -> Stepped:
+        """Take `actions` (N, ...), and begin a new episode where one ends."""
+        count, (observations, info) = self.num_envs, self._room()
+        stepped = observations, np.zeros(count), np.zeros(count, np.bool_), np.zeros(count, np.bool_), info
+        pending = enumerate(self.envs)
+        while True:
+            try:
+                with self._playing:
+                    (self._step_teams if self._teams else self._step_each)(pending, actions, stepped)
+                return stepped
+            except Exception as error:
+                failure = self._failure(self._index, error, in_step=self._index not in info.get("ended", ()))
+                info.setdefault("failures", []).append(failure)
+
+    def _step_each(self, pending: Iterator[tuple[int, Any]], actions: Array, stepped: Stepped) -> None:
+        """The usual case calls little but the environment, which may take only microseconds."""
+        observations, rewards, terminated, truncated, info = stepped
+        shape, dtype = self._shape, self._dtype
+        for index, env in pending:
+            self._index = index
+            note_progress()
+            found = env.step(actions[index])
+            if type(found) is not tuple or len(found) != 5:
+                found = parts(found, "step", STEP)
+            seen, reward, ended, cut, told = found
+            if type(seen) is np.ndarray and seen.dtype is dtype and seen.shape == shape:
+                observations[index] = seen
+            else:
+                self._keep(observations, index, "step", seen)
+            rewards[index] = reward if isinstance(reward, float) else scalar("a reward", reward, NUMBERS)
+            if type(told) is not dict or told:
+                self._values.note(index, told)
+            if ended is not False or cut is not False:
+                terminated[index], truncated[index] = flags = flag("terminated", ended), flag("truncated", cut)
+                if any(flags):
+                    self._keep_final(index, observations, info)
+                    self._end(index, observations, info)
+
+    def _step_teams(self, pending: Iterator[tuple[int, Any]], actions: Array, stepped: Stepped) -> None:
+        observations, rewards, terminated, truncated, info = stepped
+        for index, team in pending:
+            self._index, first = index, index * self.agents
+            note_progress()
+            for place, found in team.play(actions[first : first + self.agents]).items():
+                row = first + place
+                seen, rewards[row], terminated[row], truncated[row], told = found
+                self._values.note(row, told)
+                if seen is not ABSENT:
+                    self._keep(observations, row, "step", seen)
+                    if truncated[row]:
+                        self._keep_final(row, observations, info)
+            if team.present:
+                self._seat(index, team, observations, info)
+            else:
+                self._end(index, observations, info)
+
+    def _seat(self, index: int, team: Team, observations: Array, info: Info) -> None:
+        """Mark who is present. The policy acts for the absent too, so they show a copy of a real observation."""
+        rows = self.rows_of(range(index, index + 1))
+        present, shown = info["present"][rows], observations[rows]
+        present[team.present] = True
+        shown[~present] = shown[team.present[0]]
+
+    def _keep_final(self, row: int, observations: Array, info: Info) -> None:
+        if "final_obs" not in info:
+            info["final_obs"] = np.empty(self.num_envs, object)
+        info["final_obs"][row] = observations[row].copy()
+
+    def _end(self, index: int, observations: Array, info: Info) -> None:
+        info.setdefault("ended", {})[index] = self._values.take(range(index * self.agents, (index + 1) * self.agents))
+        self._begin(index, observations, info)
+
+    def values_so_far(self) -> list[dict[str, float]]:
+        """The user's metrics of each simulator's current episode."""
+        firsts = range(0, self.num_envs, self.agents)
+        return [self._values.take(range(first, first + self.agents), keep=True) for first in firsts]
+
+    def picture(self) -> tuple[Array, float | None]:
+        """What the first simulator renders, and its frames per second. Raises SimulatorError."""
+        try:
+            with user_code(lambda: "rendering a simulator"):
+                return np.asarray(self.envs[0].render()), self.envs[0].metadata.get("render_fps")
+        except SimulatorError:
+            raise
+        except Exception as error:
+            raise SimulatorError(f"it cannot be rendered ({summary(error)})") from error
+
+    def close_extras(self, **_: Any) -> None:
+        """Close all environments, also if some cannot be closed; then raises what the first of them raised."""
+        # Even if this raises: before 1.3, Gymnasium would close again in __del__.
+        self.closed = True
+        errors: list[Exception] = []
+        for index in range(len(self.envs)):
+            try:
+                self._close(index)
+            except Exception as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+
+    def _close(self, index: int) -> None:
+        note_progress()
+        release(self.envs[index], self)
+        with user_code(lambda: f"closing {self._name(index)}"):
+            self.envs[index].close()
+
+    def _room(self) -> tuple[Array, Info]:
+        info = {"present": np.zeros(self.num_envs, np.bool_)} if self._teams else {}
+        return np.empty((self.num_envs, *self.observations.shape), self._dtype), info
+
+    def _keep(self, observations: Array, row: int, method: str, seen: object) -> None:
+        """Write what a simulator's method shows into its row. Raises MisfitError if it does not fit."""
+        if type(seen) is np.ndarray and seen.dtype == self._dtype and seen.shape == self._shape:
+            observations[row] = seen
+            return
+        try:
+            observations[row] = self.observations.encode(seen)
+        except ValueError as error:
+            raise MisfitError(f"gave an observation {error} ({method})") from error

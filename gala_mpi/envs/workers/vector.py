@@ -1,0 +1,317 @@
+"""A rank's simulators in processes of their own, which step at the same time.
+
+What the simulators give lies in memory that the rank shares with its workers, a row each. All else goes through pipes.
+
+| who | writes a simulator's row | reads it |
+| --- | --- | --- |
+| worker | between a request and its answer | never |
+| rank | never | between an answer and the next request |
+
+The memory has no name, and is gone with the last process that has it: nothing is left behind.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import mmap
+import os
+import pickle
+import signal
+import subprocess
+import weakref
+from collections.abc import Sequence
+from multiprocessing.connection import Pipe
+from typing import Any
+
+import numpy as np
+from gymnasium.vector import AutoresetMode
+
+from gala_mpi import _native
+from gala_mpi.envs.rows import Failure, Info, RowVectorEnv, Stepped, successors
+from gala_mpi.envs.spaces import Array, Space
+from gala_mpi.envs.workers.child_process import start_python
+from gala_mpi.envs.workers.descendants import GroupKiller, descendants, kill
+from gala_mpi.envs.workers.worker import Made, Maker, Packed, Progress, row_of
+from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER
+from gala_mpi.user_code import SimulatorError, note_progress
+
+PROGRAM = "import sys; sys.path[:] = sys.argv[5:]; from gala_mpi.envs.workers.worker import serve; serve()"
+# Of --simulator-timeout-s: the rank's own deadline cannot tell which simulators hang.
+SHARE = 0.9
+CLOSE_WITHIN_S = 5.0
+# For a worker that hangs to print its stack.
+STACK_WITHIN_S = 0.1
+# At the process that is waited for.
+LOOK_EVERY_S = 1.0
+
+
+class WorkerError(Exception):
+    """What a worker raised, with its traceback as text."""
+
+
+def _unpacked(packed: Packed) -> SimulatorError:
+    kind, text, lines = packed
+    error = kind(text)
+    error.__cause__ = WorkerError(f"in a worker\n{lines}")
+    return error
+
+
+class Worker:
+    """A worker as the rank sees it: it steps the simulators `numbers`.
+
+    A `replaceable` one leads a process group, which ends with it: the job goes on, so no launcher cleans up after it.
+    """
+
+    def __init__(
+        self, make: Maker, numbers: range, memory_fd: int, restarts: Sequence[int] = (), *, replaceable: bool = False
+    ) -> None:
+        self._killer = GroupKiller() if replaceable else None
+        self.numbers = numbers
+        self.lost = False
+        self._started: dict[int, bytes] = {}
+        self._pipe, theirs = Pipe()
+        progress_fd = os.memfd_create("progress")
+        self._progress = Progress.of(progress_fd)
+        fds = (theirs.fileno(), memory_fd, progress_fd)
+        try:
+            self._process = start_python(PROGRAM, fds, self._killer.fd if self._killer else None)
+        finally:
+            theirs.close()
+            os.close(progress_fd)
+        if self._killer:
+            self._killer.arm(self._process.pid)
+        self.ask("make", make, numbers, restarts)
+
+    @property
+    def name(self) -> str:
+        """The simulators that it steps."""
+        first, last = self.numbers[0], self.numbers[-1]
+        return f"simulator {first} of this rank" if first == last else f"simulators {first} to {last} of this rank"
+
+    def ask(self, method: str, *arguments: object) -> None:
+        """Send a request. If the worker has ended, `answer` tells."""
+        with contextlib.suppress(BrokenPipeError, ConnectionResetError):
+            self._pipe.send_bytes(pickle.dumps((method, *arguments)))
+
+    def answer(self, timeout_s: float) -> Any:
+        """What the worker answers. Raises SimulatorError: its own, or if it has ended, or is late.
+
+        Each call of a simulator may take `timeout_s`. Time for which the job was stopped does not count.
+        """
+        calls, deadline_s = self._progress.calls, _native.running_s() + timeout_s
+        note_progress()
+        try:
+            while not self._pipe.poll(min(timeout_s / 10, LOOK_EVERY_S)):
+                note_progress()
+                if calls != (calls := self._progress.calls):
+                    deadline_s = _native.running_s() + timeout_s
+                # A child of its own may hold the pipe open.
+                if self._process.poll() is not None and not self._pipe.poll():
+                    raise EOFError
+                # A call that the job was stopped in ends early.
+                if _native.running_s() >= deadline_s:
+                    # It prints its stack.
+                    self._process.send_signal(signal.SIGRTMAX)
+                    raise SimulatorError(f"{self.name}: no answer in time (--simulator-timeout-s)")
+            found, error = pickle.loads(self._pipe.recv_bytes())
+        except (EOFError, ConnectionResetError) as end:
+            code = self._process.wait(CLOSE_WITHIN_S)
+            how = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
+            raise SimulatorError(f"{self.name}: the worker has ended {how}") from end
+        if error is not None:
+            raise _unpacked(error)
+        return found
+
+    def note_descendants(self) -> None:
+        """Remember the programs that its simulators run: once the worker is dead they cannot be found."""
+        if self._process.poll() is None:
+            self._started = descendants(self._process.pid) or self._started
+
+    def abandon(self) -> None:
+        """End it now, with the programs that it has started."""
+        self.lost = True
+        self.close()
+        self.end(STACK_WITHIN_S)
+
+    def close(self) -> None:
+        """Let the process end."""
+        self._pipe.close()
+
+    def end(self, within_s: float = CLOSE_WITHIN_S) -> None:
+        """Wait for its end, or bring it about."""
+        try:
+            self._process.wait(within_s)
+        except subprocess.TimeoutExpired:
+            self.note_descendants()
+            self._process.kill()
+            self._process.wait()
+        if self.lost or self._process.returncode:
+            kill(self._started)
+        if self._killer:
+            self._killer.close()
+
+
+class WorkerVectorEnv(RowVectorEnv):
+    """Simulators of these `numbers` in at most `workers` processes, each of which calls `make` for its part of them.
+
+    It gives what a SerialVectorEnv of them all would give, to the bit. Raises SimulatorError as that does, and if a
+    worker ends, or is late where a call may take `timeout_s`; SpaceError if there are no rows for what is shown.
+    Once it is made, a `tolerant` one reports these failures instead.
+    """
+
+    def __init__(self, numbers: range, workers: int, make: Maker, timeout_s: float, *, tolerant: bool = False) -> None:
+        self._first, self._timeout_s, self._make, self._tolerant = numbers.start, SHARE * timeout_s, make, tolerant
+        self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
+        edges = np.linspace(numbers.start, numbers.stop, min(workers, len(numbers)) + 1).astype(int).tolist()
+        self._memory_fd = os.memfd_create("simulators")
+        self._free_memory = weakref.finalize(self, os.close, self._memory_fd)
+        self._workers: list[Worker] = []
+        try:
+            for first, following in itertools.pairwise(edges):
+                self._workers.append(Worker(make, range(first, following), self._memory_fd, replaceable=tolerant))
+            self._take_spaces(self._answers())
+            self.num_envs = len(numbers) * self.agents
+            row, own = row_of(self.observations), self.rows_of(numbers)
+            # Workers find a row by its simulator's number.
+            os.ftruncate(self._memory_fd, own.stop * row.itemsize)
+            self._rows = np.ndarray(own.stop, row, mmap.mmap(self._memory_fd, own.stop * row.itemsize))[own]
+        except OSError as error:
+            self.close_extras()
+            raise SimulatorError(f"its workers cannot start ({error}); use fewer --workers or --simulators") from error
+        except BaseException:
+            self.close_extras()
+            raise
+
+    def _take_spaces(self, made: list[Made]) -> None:
+        self.single_observation_space, self.single_action_space, self.agents, self.chain = made[0]
+        for worker, others in zip(self._workers, made, strict=True):
+            self._compare(worker, others)
+        # Dict spaces are equal in any order, and each process may have its own.
+        self.arrange(self.single_observation_space)
+
+    def _compare(self, worker: Worker, made: Made) -> None:
+        worker.note_descendants()
+        if made[:2] != (self.single_observation_space, self.single_action_space):
+            raise SimulatorError(f"{worker.name}: other spaces than simulator 0: {made[:2]}")
+        if made[2] != self.agents:
+            raise SimulatorError(f"{worker.name}: {made[2]} possible_agents; all must have {self.agents}")
+        if made[3].flattened != self.chain.flattened:
+            raise SimulatorError(f"its workers flatten a Dict in different orders; {FIX_THE_ORDER}")
+
+    def arrange(self, space: Space) -> None:
+        """Have all workers make rows in the key order of `space`."""
+        super().arrange(space)
+        for worker in self._workers:
+            worker.ask("arrange", space)
+        self._answers()
+
+    def picture(self) -> tuple[Array, float | None]:
+        """What the first simulator renders, and its frames per second. Raises SimulatorError."""
+        self._workers[0].ask("picture")
+        found: tuple[Array, float | None] = self._workers[0].answer(self._timeout_s)
+        return found
+
+    def values_so_far(self) -> list[dict[str, float]]:
+        """The user's metrics of each simulator's current episode."""
+        for worker in self._workers:
+            worker.ask("values_so_far")
+        return list(itertools.chain.from_iterable(self._answers()))
+
+    def reset(
+        self, *, seed: int | list[int | None] | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[Array, dict[str, Any]]:
+        """Begin an episode in every simulator, seeded by `seed` and its successors."""
+        count = self.num_envs // self.agents
+        return self.begin(range(count), successors(seed, count))
+
+    def begin(self, indices: range, seeds: Sequence[int | None]) -> tuple[Array, Info]:
+        """Begin an episode in these simulators."""
+        info = self._request("begin", indices, seeds)
+        return self._rows["shown"].copy(), info
+
+    def rebuild(self, indices: range, restarts: Sequence[int]) -> list[Failure]:
+        """Have a simulator made anew in its worker, or replace a worker that is lost."""
+        place, old = next(one for one in enumerate(self._workers) if indices.start in self._indices(one[1]))
+        if not old.lost:
+            return list(self._request("rebuild", indices, restarts).get("failures", ()))
+        try:
+            own = restarts[indices.start : indices.stop]
+            worker = self._workers[place] = Worker(self._make, old.numbers, self._memory_fd, own, replaceable=True)
+            self._compare(worker, worker.answer(self._timeout_s))
+            worker.ask("arrange", self.single_observation_space)
+            worker.answer(self._timeout_s)
+        except (SimulatorError, OSError) as error:
+            self._workers[place].abandon()
+            return [Failure(indices, error)]
+        return []
+
+    def step(self, actions: Array) -> Stepped:
+        """Take `actions` (N, ...), and begin a new episode where one ends."""
+        for worker in self._workers:
+            worker.ask("step", actions[self.rows_of(self._indices(worker))])
+        info, rows = self._gather(self._workers), self._rows
+        terminated, truncated = rows["terminated"].copy(), rows["truncated"].copy()
+        if over := (terminated | truncated).nonzero()[0].tolist():
+            finals = info["final_obs"] = np.empty(self.num_envs, object)
+            for index in over:
+                finals[index] = rows["final"][index].copy()
+        return rows["shown"].copy(), rows["reward"].copy(), terminated, truncated, info
+
+    def _request(self, method: str, indices: range, values: Sequence[int | None]) -> Info:
+        """Call a method of the workers that have some of these simulators, each with its part of `values`."""
+        asked = []
+        for worker in self._workers:
+            own = self._indices(worker)
+            if within := range(max(indices.start - own.start, 0), min(indices.stop, own.stop) - own.start):
+                worker.ask(method, within, values[own.start : own.stop])
+                asked.append(worker)
+        info = self._gather(asked)
+        for worker in asked:
+            worker.note_descendants()
+        return info
+
+    def _gather(self, workers: list[Worker]) -> Info:
+        """The infos that these workers answer with, as one."""
+        info: Info = {"present": np.zeros(self.num_envs, np.bool_)} if self.agents > 1 else {}
+        for worker in workers:
+            try:
+                if told := worker.answer(self._timeout_s):
+                    self._join(info, worker, told)
+            except SimulatorError as error:
+                if not self._tolerant:
+                    raise
+                worker.abandon()
+                info.setdefault("failures", []).append(Failure(self._indices(worker), error))
+        return info
+
+    def _join(self, info: Info, worker: Worker, told: Info) -> None:
+        own = self._indices(worker)
+        if "present" in info and "present" in told:
+            info["present"][self.rows_of(own)] = told["present"]
+        if "masks" in told:
+            info["masks"] = True
+        for index, values in told.get("ended", {}).items():
+            info.setdefault("ended", {})[own[index]] = values
+        for index, error, in_step in told.get("failures", ()):
+            info.setdefault("failures", []).append(Failure(own[index : index + 1], _unpacked(error), in_step))
+        if self._tolerant and "ended" in told:
+            # Many engines start a program for each episode.
+            worker.note_descendants()
+
+    def close_extras(self, **_: Any) -> None:
+        """End all workers."""
+        for worker in self._workers:
+            worker.close()
+        for worker in self._workers:
+            worker.end()
+        self._workers.clear()
+        self._free_memory()
+
+    def _indices(self, worker: Worker) -> range:
+        """The worker's simulators among those of this vector."""
+        return range(worker.numbers.start - self._first, worker.numbers.stop - self._first)
+
+    def _answers(self) -> list[Any]:
+        """The answers of all workers."""
+        return [worker.answer(self._timeout_s) for worker in self._workers]

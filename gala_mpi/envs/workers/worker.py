@@ -1,0 +1,149 @@
+"""A worker: a program that steps a part of a rank's simulators. `workers` starts it, and is its only caller.
+
+It is a new program, not a fork: MPI forbids forking after its start. It knows nothing of MPI. The kernel ends it with
+its rank, however that ends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import faulthandler
+import mmap
+import os
+import pickle
+import signal
+import sys
+import traceback
+from collections.abc import Callable, Sequence
+from multiprocessing.connection import Connection
+from typing import Any
+
+import numpy as np
+
+from gala_mpi import user_code
+from gala_mpi.envs.rows import Info
+from gala_mpi.envs.seeding import seed_globals
+from gala_mpi.envs.spaces import Array, Observations, Space
+from gala_mpi.envs.vector_env import SerialVectorEnv
+from gala_mpi.envs.workers.child_process import follow_parent
+from gala_mpi.envs.wrapper_chain import Chain
+from gala_mpi.user_code import EndedProgramError, SimulatorError, one_line
+
+Maker = Callable[[range, Sequence[int]], SerialVectorEnv]
+Made = tuple[Space, Space, int, Chain]
+Packed = tuple[type[SimulatorError], str, str]
+
+
+class Progress(ctypes.Structure):
+    """The calls that a worker has made of its simulators, in memory that its rank reads: each has its own deadline."""
+
+    _fields_ = (("calls", ctypes.c_uint64),)
+
+    @classmethod
+    def of(cls, fd: int) -> Progress:
+        """The counter in this file."""
+        os.ftruncate(fd, ctypes.sizeof(cls))
+        return cls.from_buffer(mmap.mmap(fd, ctypes.sizeof(cls)))
+
+
+def row_of(observations: Observations) -> np.dtype[Any]:
+    """What a simulator gives in one step; `final` is the last observation of an episode that has ended."""
+    shown = (observations.dtype, observations.shape)
+    names = [("shown", *shown), ("final", *shown), ("reward", "f8"), ("terminated", "?"), ("truncated", "?")]
+    return np.dtype(names, align=True)
+
+
+def serve() -> None:
+    """Answer requests until the rank closes the pipe: `(method, *arguments)` of Requests, pickled."""
+    pipe_fd, memory_fd, progress_fd, parent = map(int, sys.argv[1:5])
+    if not follow_parent(parent):
+        return
+    faulthandler.register(signal.SIGRTMAX)
+    pipe, requests = Connection(pipe_fd), Requests(memory_fd)
+    user_code.PROGRESS = Progress.of(progress_fd)
+    with contextlib.suppress(EOFError, BrokenPipeError, ConnectionResetError):
+        while True:
+            method, *arguments = pickle.loads(pipe.recv_bytes())
+            pipe.send_bytes(pickle.dumps(_answer(getattr(requests, method), arguments)))
+    requests.close()
+
+
+def _answer(method: Callable[..., Any], arguments: list[Any]) -> tuple[Any, Any]:
+    """What a method gives, and None; or None, and what it raises: the kind of error, its text and its traceback."""
+    try:
+        return method(*arguments), None
+    except Exception as error:
+        return None, _packed(error)
+
+
+def _packed(error: Exception) -> Packed:
+    kind = EndedProgramError if isinstance(error, EndedProgramError) else SimulatorError
+    return kind, one_line(error), "".join(traceback.format_exception(error.__cause__ or error))
+
+
+class Requests:
+    """What a rank may ask of its worker. What simulators give goes into their rows of the memory that both share."""
+
+    def __init__(self, memory_fd: int) -> None:
+        self._memory_fd = memory_fd
+        self._env: SerialVectorEnv | None = None
+
+    def make(self, make: Maker, numbers: range, restarts: Sequence[int]) -> Made:
+        """Make the simulators of these numbers; their spaces, to see and to act, their agents and their wrappers."""
+        env = self._env = make(numbers, restarts)
+        self._numbers = numbers
+        return env.single_observation_space, env.single_action_space, env.agents, env.chain
+
+    def arrange(self, space: Space) -> None:
+        """Make rows in the key order of `space`."""
+        assert self._env is not None
+        self._env.arrange(space)
+
+    def picture(self) -> tuple[Array, float | None]:
+        """What the first simulator renders, and its frames per second."""
+        assert self._env is not None
+        return self._env.picture()
+
+    def values_so_far(self) -> list[dict[str, float]]:
+        """The user's metrics of each simulator's current episode."""
+        assert self._env is not None
+        return self._env.values_so_far()
+
+    def rebuild(self, indices: range, restarts: Sequence[int]) -> Info:
+        """Close a simulator and make it anew."""
+        assert self._env is not None
+        return self._sent({"failures": self._env.rebuild(indices, restarts)})
+
+    def begin(self, indices: range, seeds: Sequence[int | None]) -> Info:
+        """Begin an episode in these simulators."""
+        assert self._env is not None
+        # The rank has made room for the rows by now.
+        row, own = row_of(self._env.observations), self._env.rows_of(self._numbers)
+        self._rows = np.ndarray(own.stop, row, mmap.mmap(self._memory_fd, own.stop * row.itemsize))[own]
+        if len(indices) == len(seeds) and seeds[0] is not None:
+            seed_globals(seeds[0])
+        self._rows["shown"], info = self._env.begin(indices, seeds)
+        return self._sent(info)
+
+    def step(self, actions: Array) -> Info:
+        """Take `actions` (n, ...), and begin a new episode where one ends."""
+        assert self._env is not None
+        rows = self._rows
+        rows["shown"], rows["reward"], rows["terminated"], rows["truncated"], info = self._env.step(actions)
+        for index, final in enumerate(info.pop("final_obs", ())):
+            if final is not None:
+                rows["final"][index] = final
+        return self._sent(info)
+
+    @staticmethod
+    def _sent(info: Info) -> Info:
+        """The info for the pipe: a user's exception may not survive pickling."""
+        if "failures" in info:
+            info["failures"] = [(one.indices.start, _packed(one.error), one.in_step) for one in info["failures"]]
+        return info
+
+    def close(self) -> None:
+        """Close the simulators, if they were made."""
+        if self._env is not None:
+            self._env.close()

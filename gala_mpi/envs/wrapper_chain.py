@@ -1,0 +1,118 @@
+"""What the wrappers around an environment mean for a policy that is shared, saved and exported. Local."""
+
+from __future__ import annotations
+
+import math
+import re
+from dataclasses import dataclass
+from typing import Any
+
+import gymnasium
+from gymnasium import spaces, wrappers
+from gymnasium.vector import VectorWrapper
+
+from gala_mpi.envs.signatures import UNSEEDED, is_unseeded
+from gala_mpi.envs.spaces import Space, part_names
+
+# They change neither observations nor actions.
+NEUTRAL = (wrappers.TimeLimit, wrappers.OrderEnforcing, wrappers.PassiveEnvChecker, wrappers.RecordEpisodeStatistics)
+# Words in the attribute names of a running mean and variance: one of each set.
+STATISTICS = ({"mean", "mu"}, {"var", "variance", "std", "m2", "sigma"}, {"count", "n", "momentum", "decay", "alpha"})
+FIX_THE_ORDER = "give the Dict space a fixed key order, such as by sorted()"
+
+
+@dataclass(frozen=True)
+class Chain:
+    """Facts of a wrapper chain. Wrappers are class names, the innermost first.
+
+    `wrappers` may change observations or actions. `normalising` keep running statistics, and `suspected` look as if
+    they did. `flattened` names the parts of Dict spaces that a wrapper joins into one array, in their order.
+    `step_limit` is that of a TimeLimit, else 0. `unseeded`: a `reset` takes no seed.
+    """
+
+    wrappers: tuple[str, ...] = ()
+    normalising: tuple[str, ...] = ()
+    suspected: tuple[str, ...] = ()
+    flattened: tuple[str, ...] = ()
+    step_limit: int = 0
+    unseeded: bool = False
+
+    @classmethod
+    def of(cls, env: Any) -> Chain:
+        """Those of an environment, or of a vector environment."""
+        layers = _layers(env)
+        # Gymnasium's switch for frozen statistics.
+        updating = [layer for layer in layers if getattr(layer, "update_running_mean", True)]
+        return cls(
+            _names([layer for layer in layers[1:] if not _is_neutral(layer)]),
+            _names([layer for layer in updating if _normalises(layer)]),
+            _names([layer for layer in updating if _is_wrapper(layer) and _seems_to_normalise(layer)]),
+            tuple(name for layer in layers if isinstance(layer, gymnasium.Wrapper) for name in _flattened(layer)),
+            min((layer._max_episode_steps for layer in layers if isinstance(layer, wrappers.TimeLimit)), default=0),
+            is_unseeded(env),
+        )
+
+    @property
+    def warnings(self) -> list[str]:
+        """What a user should know of the chain."""
+        return [text for text in (self.lost_statistics, UNSEEDED * self.unseeded) if text]
+
+    @property
+    def lost_statistics(self) -> str:
+        """A sentence on running statistics in the chain, with the remedy; empty if there are none."""
+        if not (names := self.normalising or self.suspected):
+            return ""
+        return (
+            f"{names[0]} {'keeps' if self.normalising else 'seems to keep'} running statistics, which are neither "
+            "shared between ranks nor saved with the policy; train with --normalise-observations or "
+            "--normalise-rewards instead, or freeze them (update_running_mean = False)"
+        )
+
+
+def _is_wrapper(env: object) -> bool:
+    return isinstance(env, gymnasium.Wrapper | VectorWrapper)
+
+
+def _layers(env: Any) -> list[Any]:
+    """The environment and its wrappers, the innermost first."""
+    if _is_wrapper(env):
+        return [*_layers(env.env), env]
+    return _layers(env.envs[0]) if isinstance(env, gymnasium.vector.SyncVectorEnv) else [env]
+
+
+def _names(layers: list[Any]) -> tuple[str, ...]:
+    return tuple(type(layer).__name__ for layer in layers)
+
+
+def _is_neutral(layer: object) -> bool:
+    return type(layer) in NEUTRAL or type(layer).__module__.startswith("gala_mpi.")
+
+
+def _normalises(layer: object) -> bool:
+    # By name: Gymnasium, stable-baselines3 and many copies of theirs each have this class.
+    return any(type(value).__name__ == "RunningMeanStd" for value in vars(layer).values())
+
+
+def _seems_to_normalise(layer: object) -> bool:
+    for holder in (layer, *(value for name, value in vars(layer).items() if name != "env")):
+        names = [str(name) for name, value in getattr(holder, "__dict__", {}).items() if not callable(value)]
+        words = set(re.findall("[a-z0-9]+", " ".join(names).lower()))
+        if all(words & kind for kind in STATISTICS):
+            return True
+    return False
+
+
+def _flattened(layer: gymnasium.Wrapper[Any, Any, Any, Any]) -> list[str]:
+    found = []
+    for kind in ("observation", "action"):
+        inner, outer = (getattr(env, f"{kind}_space", None) for env in (layer.env, layer))
+        if isinstance(inner, spaces.Dict | spaces.Tuple) and isinstance(outer, spaces.Box) and _joins(inner, outer):
+            found += part_names(inner, kind)
+    return found
+
+
+def _joins(inner: Space, outer: spaces.Box) -> bool:
+    try:
+        return spaces.flatdim(inner) == math.prod(outer.shape)
+    except (NotImplementedError, ValueError):
+        return False

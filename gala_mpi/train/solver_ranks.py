@@ -1,0 +1,321 @@
+"""Simulators that are MPI programs: a solver on several ranks, the first of which learns.
+
+The ranks of the job are parted into groups. The first of each leads: the run is made of the leaders alone. The others
+follow: they have copies of their leader's simulators, and make each call that it makes, with the same arguments. So a
+collective call in a simulator's method finds all ranks of the group.
+
+| who | says | when |
+| --- | --- | --- |
+| leader | a `Call`, then makes it too | the learner calls a simulator |
+| leader | None | it has had nothing to say for some seconds: it learns, and is not dead |
+| leader | the exit code | the run is over; once more when all ranks of all groups have come to this |
+| follower | a `Failure` | a call has raised there, and perhaps nowhere else; it makes no more of them |
+
+After a failure the solver may wait for that follower for ever, within MPI. So the leader makes its calls in a thread:
+the learner sees the failure meanwhile, and ends as by any error of its simulators.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import traceback
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future, wait
+from dataclasses import dataclass, field
+from queue import Empty, SimpleQueue
+from threading import Thread
+from typing import Any
+
+import gymnasium
+from mpi4py import MPI
+
+from gala_mpi import output
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.doctor.libraries import thread_level
+from gala_mpi.envs.instance import current_instance, making
+from gala_mpi.envs.seeding import seed_globals
+from gala_mpi.envs.tasks import MakeEnv, check_environment, make_one
+from gala_mpi.envs.teams import Team
+from gala_mpi.errors import UsageError
+from gala_mpi.mpi.collective import leave
+from gala_mpi.mpi.groups import part
+from gala_mpi.mpi.waiting import Watchdog, wait_until
+from gala_mpi.mpi.window import MpiError, library_version, may_call_from_threads
+from gala_mpi.train.signals import hear_again
+from gala_mpi.user_code import SimulatorError, summary, user_code
+
+MAKE = "make"
+ALIVE_EVERY_S = 5.0
+LOOK_EVERY_S = 0.5
+# A leader that loads torch from a busy file system holds the interpreter's lock, and its thread says nothing.
+SILENT_FOR_S = 900.0
+# After an error some ranks of a group may never come to its end.
+PATIENCE_AFTER_ERROR_S = 3.0
+log = logging.getLogger(__name__)
+
+
+class SolverComm(MPI.Intracomm):
+    """A communicator that is its own copy: Gymnasium copies the arguments that an environment was made with."""
+
+    def __deepcopy__(self, memo: object) -> SolverComm:
+        return self
+
+
+@dataclass(frozen=True)
+class Call:
+    """A method of a simulator, by the simulator's number; `MAKE` makes it, of a configuration."""
+
+    simulator: int
+    method: str
+    args: tuple[Any, ...] = ()
+    options: Mapping[str, Any] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        what = "making" if self.method == MAKE else f"{self.method} of"
+        return f"{what} simulator {self.simulator} of this rank"
+
+
+@dataclass(frozen=True)
+class Failure:
+    """What a follower says of a call that has raised there."""
+
+    call: Call
+    rank: int
+    error: str
+    stack: str
+
+
+class StackOfAnotherRank(Exception):
+    """The text is what a traceback would have shown there."""
+
+
+class Copies:
+    """This rank's copies of the group's simulators. All that they do is collective over the group."""
+
+    def __init__(self, comm: MPI.Intracomm) -> None:
+        self._comm = comm
+        self._envs: dict[int, gymnasium.Env[Any, Any]] = {}
+
+    def make(self, call: Call) -> Any:
+        """Make the call on this rank, and return what it gives."""
+        if call.method != MAKE:
+            return getattr(self._envs[call.simulator], call.method)(*call.args, **call.options)
+        # The communicator is freed with MPI's end: a solver may hold on to it.
+        with making(call.options["instance"]):
+            env = self._envs[call.simulator] = make_one(*call.args, comm=SolverComm(self._comm.Dup()))
+        return env
+
+
+class Leader:
+    """The simulators of a group, seen by its learner. Every method is local, and has the followers do their part."""
+
+    def __init__(self, comm: MPI.Intracomm, timeout_s: float) -> None:
+        self._comm, self._copies, self._timeout_s = comm, Copies(comm), timeout_s
+        self._numbers: dict[tuple[bool, int], int] = {}
+        self.in_step = True
+        """Whether all ranks have made the same calls, as far as is known. After an error none is made any more."""
+        self._todo: SimpleQueue[tuple[Call | int, Future[Any]]] = SimpleQueue()
+        Thread(target=self._work, name="solver", daemon=True).start()
+
+    def make(self, config: EnvironmentConfig) -> gymnasium.Env[Any, Any]:
+        """An environment on all ranks of the group, which is given a communicator of theirs as `comm`."""
+        if not self.in_step:
+            raise SimulatorError("a simulator cannot be rebuilt after an error on one of the ranks that share it")
+        instance = current_instance()
+        number = self._numbers.setdefault((instance.evaluation, instance.index), len(self._numbers))
+        env = self.call(Call(number, MAKE, (config,), {"instance": instance}))
+        return (TeamOnAllRanks if isinstance(env, Team) else OnAllRanks)(env, self, number)
+
+    def call(self, call: Call) -> Any:
+        """What a call gives on this rank. Raises what it raises here; SimulatorError if it has failed elsewhere.
+
+        It may take for ever: the learner has a limit for its simulators.
+        """
+        answer = self._begin(call)
+        try:
+            while not wait([answer], LOOK_EVERY_S).done:
+                self._look_for_failures()
+            found = answer.result()
+            self._look_for_failures()
+        except MpiError as error:
+            # Of the solver's communicator, not of the run's: the others can end in order.
+            self.in_step = False
+            raise SimulatorError(f"{call} has failed within MPI ({summary(error)})") from error
+        except BaseException:
+            self.in_step = False
+            raise
+        return found
+
+    def end(self, code: int) -> bool:
+        """Tell the followers the run's exit code; False if some rank of the group does not come to that.
+
+        The second time they leave.
+        """
+        answer = self._begin(code)
+
+        def done() -> bool:
+            try:
+                # One that fails may wait for this, too.
+                self._look_for_failures()
+            except SimulatorError as error:
+                if self.in_step:
+                    log.warning("the simulators could not be closed (%s)", error)
+            return answer.done()
+
+        return wait_until(done, self._timeout_s if self.in_step else PATIENCE_AFTER_ERROR_S)
+
+    def _begin(self, todo: Call | int) -> Future[Any]:
+        answer: Future[Any] = Future()
+        self._todo.put((todo, answer))
+        return answer
+
+    def _look_for_failures(self) -> None:
+        if self._comm.Iprobe():
+            failure: Failure = self._comm.recv()
+            where = f"rank {failure.rank} of the {self._comm.size} that share it"
+            raise SimulatorError(f"{failure.call} has failed on {where} ({failure.error})") from StackOfAnotherRank(
+                f"\n{failure.stack}"
+            )
+
+    def _work(self) -> None:
+        """Say what is to be done, and do it; until the exit code has been said twice."""
+        todo: Call | int | None = None
+        codes = 0
+        while codes < 2:
+            try:
+                todo, answer = self._todo.get(timeout=ALIVE_EVERY_S)
+            except Empty:
+                # Nobody waits for the answer. What goes wrong here goes wrong again with the next call.
+                todo, answer = None, Future()
+            try:
+                for follower in range(1, self._comm.size):
+                    self._comm.send(todo, follower)
+                if isinstance(todo, int):
+                    codes += 1
+                    self._comm.Barrier()
+                answer.set_result(self._copies.make(todo) if isinstance(todo, Call) else None)
+            # Whatever a user's code raises goes to the learner, which knows what to do with it.
+            except BaseException as error:
+                answer.set_exception(error)
+
+
+class OnAllRanks(gymnasium.Wrapper[Any, Any, Any, Any]):
+    """A simulator whose methods are called on all ranks of its group."""
+
+    def __init__(self, env: gymnasium.Env[Any, Any], leader: Leader, number: int) -> None:
+        super().__init__(env)
+        self._leader, self._number = leader, number
+
+    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> Any:
+        """Begin an episode."""
+        return self._leader.call(Call(self._number, "reset", (), {"seed": seed, "options": options}))
+
+    def step(self, action: Any) -> Any:
+        """Take an action."""
+        return self._leader.call(Call(self._number, "step", (action,)))
+
+    def close(self) -> None:
+        """Close it; after an error there is no saying which ranks would come to that."""
+        if self._leader.in_step:
+            self._leader.call(Call(self._number, "close"))
+
+
+class TeamOnAllRanks(Team):
+    """The same for agents that share a policy."""
+
+    def __init__(self, team: Team, leader: Leader, number: int) -> None:
+        self._team, self._leader, self._number = team, leader, number
+        self.env, self.names, self.metadata = team.env, team.names, team.metadata
+        self.observation_space, self.action_space = team.observation_space, team.action_space
+
+    def _call(self, method: str, **options: Any) -> Any:
+        found = self._leader.call(Call(self._number, method, (), options))
+        self.present = self._team.present
+        return found
+
+    def begin(self, seed: int | None) -> Any:
+        """Begin an episode."""
+        return self._call("begin", seed=seed)
+
+    def play(self, actions: Any) -> Any:
+        """Take the agents' actions."""
+        return self._call("play", actions=actions)
+
+    def close(self) -> None:
+        """Close it, if the ranks are in step."""
+        if self._leader.in_step:
+            self._call("close")
+
+
+def follow(comm: MPI.Intracomm, watchdog: Watchdog, timeout_s: float) -> int:
+    """Make the calls of this group's leader until the run is over; returns its exit code.
+
+    `timeout_s` is the leader's limit for its simulators. The process ends by itself only if the leader is dead.
+    """
+    copies, failed = Copies(comm), False
+    code: int | None = None
+    limit_s = SILENT_FOR_S + timeout_s
+    while True:
+        with watchdog.limit(limit_s, f"no call arrived or finished in {limit_s:g} s: this rank's leader is dead"):
+            wait_until(comm.Iprobe, math.inf)
+            told: Call | int | None = comm.recv()
+            if isinstance(told, int):
+                comm.Barrier()
+                if code is not None:
+                    return code
+                code = told
+            elif told is not None and not failed:
+                failed = not _made(copies, told, comm)
+        hear_again()
+
+
+def _made(copies: Copies, call: Call, comm: MPI.Intracomm) -> bool:
+    """Make a call of the leader's; whether it has worked. Else the leader is told."""
+    try:
+        if call.method == MAKE:
+            # It imports what the configuration names, as it has done on the leader.
+            check_environment(*call.args)
+        elif call.simulator == 0 and (seed := call.options.get("seed")) is not None:
+            seed_globals(seed, comm.rank)
+        with user_code(lambda: str(call)):
+            copies.make(call)
+    except Exception as error:
+        comm.send(Failure(call, comm.rank, summary(error), "".join(traceback.format_exception(error)).strip()), 0)
+        return False
+    return True
+
+
+def in_groups(
+    comm: MPI.Intracomm,
+    config: EnvironmentConfig,
+    watchdog: Watchdog,
+    at_end: list[Callable[[int], None]],
+    learn: Callable[[MPI.Intracomm, MakeEnv], int],
+) -> int:
+    """The run's exit code, by `learn(leaders, make)` on the first rank of each group. The others follow. Collective.
+
+    What it adds to `at_end` must be told the code before MPI ends. Raises UsageError if threads may not call MPI.
+    """
+    if not may_call_from_threads():
+        fix = thread_level("less", 2, library_version(), os.environ).fix
+        raise UsageError(f"--ranks-per-simulator: this MPI does not grant MPI_THREAD_MULTIPLE; fix: {fix}")
+    with watchdog.limit(SILENT_FOR_S, f"the start of the run: a rank did not arrive within {SILENT_FOR_S:g} s"):
+        group, leaders = part(comm, config.ranks_per_simulator)
+    if group.rank > 0:
+        return follow(group, watchdog, config.simulator_timeout_s)
+    leader = Leader(group, config.simulator_timeout_s)
+
+    def end(code: int) -> None:
+        with watchdog.limit(SILENT_FOR_S + config.simulator_timeout_s, "the end: a rank did not arrive"):
+            # A launcher may crash if a job is aborted while some ranks end (Open MPI 5.0.11).
+            if not all(leaders.allgather(leader.end(code))):
+                leave(code, speaks=leaders.rank == 0)
+            leader.end(code)
+
+    at_end.append(end)
+    # The run's ranks are the leaders: its files are named by their numbers.
+    output.log_as(leaders.rank, leaders.size)
+    watchdog.name = f"[{leaders.rank}/{leaders.size}]"
+    return learn(leaders, leader.make)

@@ -1,1 +1,0 @@
-"""Ranks that simulate instead of learning."""

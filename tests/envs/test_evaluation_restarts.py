@@ -1,0 +1,28 @@
+"""Simulators that fail in the child process of --eval-every."""
+
+import time
+
+from test_restarts import assert_ended
+
+from gala_mpi.config import EnvironmentConfig, TrainConfig
+from gala_mpi.envs.instance import Site
+from gala_mpi.envs.layout import layout_of
+from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.learning.policies.networks import drawn_by, make_policy
+from gala_mpi.storage.checkpoint import PARAMETERS
+from gala_mpi.train.evaluation.process import ChildEvaluator
+
+
+def test_a_restart_is_an_event_of_the_rank_and_a_long_step_leaves_no_process(tmp_path, caplog, monkeypatch):
+    environment = EnvironmentConfig("fragile:Fragile", ("faults=['nan','hang']",), simulators=1, max_env_restarts=1)
+    config, simulators = TrainConfig(environment=environment), make_simulators(environment, 1)
+    policy = make_policy(config.policy, simulators.observations, simulators.actions, drawn_by(1))
+    child = ChildEvaluator(config, Site(1, root=tmp_path), layout_of(simulators, environment))
+    child.submit({PARAMETERS + name: one.detach().numpy() for name, one in policy.named_parameters()})
+    pid, deadline_s = tmp_path / "simulators" / "00001" / "hang", time.monotonic() + 60
+    child.result(lambda: (caplog.records and pid.exists()) or time.monotonic() > deadline_s, wait=True)
+    # Killed in its step: with the pipe closed, it could end at its next sign of life.
+    monkeypatch.setattr(child._pipe, "close", lambda: None)
+    child.close()
+    assert [record.event for record in caplog.records] == ["env_restart"]
+    assert_ended(tmp_path, "hang")
