@@ -47,10 +47,20 @@ BELOW = {
 LAYERS = {
     "gossip": ["topology", "transport", "cuda", "membership", None],
     "learning": ["policies", "rollout", "algorithms"],
-    "train": ["settings", "parts", "records", "callbacks", "control", "evaluation", "assembly", None],
+    "train": [
+        "settings",
+        "coordination",
+        "checkpoints",
+        "records",
+        "callbacks",
+        "control",
+        "evaluation",
+        "assembly",
+        None,
+    ],
 }
 # Modules beside sub-packages that lie below all of them.
-LOWEST = {"train.process_state", "train.result", "train.signals"}
+LOWEST = {"train.process_state", "train.rank", "train.result", "train.signals"}
 # Packages that offer the names of one of their modules.
 OFFERED = {"config": "config.sections", "gossip.topology": "gossip.topology.topology"}
 # The doctor's examination asks the library for its version and its thread level; the benchmark times MPI's all-reduce.

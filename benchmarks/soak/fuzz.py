@@ -56,7 +56,7 @@ from gala_mpi.storage.checkpoint import Checkpoint, CheckpointError, Facts, Tens
 from gala_mpi.storage.lease import LEASE_FILE, LeaseError, check_free
 from gala_mpi.storage.resume import Resumption
 from gala_mpi.storage.run_folder import as_toml, run_id_of, segments
-from gala_mpi.train.parts.checkpointer import Checkpointer, Identity, expect
+from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Identity, expect
 
 MEMORY_BYTES = 8 * 2**30
 EXTREME = (

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from gala_mpi.gossip.transport.mailbox import Delivery
 
 LOST = 3
-# Of a row of the board, see gala_mpi.train.parts.board.
+# Of a row of the board, see gala_mpi.train.coordination.board.
 AGENT_STEPS = 2
 LOOK_EVERY_S = 0.2
 # By rank what it says.
@@ -104,7 +104,7 @@ def thin(setting: Setting, folder: Path) -> int:
     from gala_mpi.gossip.transport.courier import Courier
     from gala_mpi.gossip.transport.mailbox import HEADER
     from gala_mpi.mpi.waiting import wait_until
-    from gala_mpi.train.parts.board import Board
+    from gala_mpi.train.coordination.board import Board
 
     comm, parameters, timeout_s = MPI.COMM_WORLD, setting.parameters, setting.timeout_s
     couriers.SLEEP_S = courier_rest_s(comm.size)

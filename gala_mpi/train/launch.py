@@ -28,7 +28,7 @@ from gala_mpi.storage.run_folder import (
     reopen_run,
 )
 from gala_mpi.train.callbacks.base import Callback
-from gala_mpi.train.parts.rank import Rank, Setup
+from gala_mpi.train.rank import Rank, Setup
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.settings.resolve import Resolution
 from gala_mpi.train.settings.surprises import warn_of_format

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from gala_mpi.learning.algorithms.noise import perturbed
-from gala_mpi.train.parts.handover import RolloutAbandonedError
+from gala_mpi.train.coordination.handover import RolloutAbandonedError
 
 if TYPE_CHECKING:
     from gala_mpi.learning.algorithms.base import Update

@@ -23,8 +23,8 @@ from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import MpiError
 from gala_mpi.output import event
 from gala_mpi.train.control.stopping import BY_ANOTHER
-from gala_mpi.train.parts.handover import LOOK_EVERY_S
-from gala_mpi.train.parts.rank import STUCK_FILES
+from gala_mpi.train.coordination.handover import LOOK_EVERY_S
+from gala_mpi.train.rank import STUCK_FILES
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.trainer import Trainer
 from gala_mpi.user_code import summary, tell

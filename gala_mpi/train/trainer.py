@@ -14,8 +14,8 @@ from gala_mpi.train.control.mixing import Mixer
 from gala_mpi.train.control.saving import Saver
 from gala_mpi.train.control.stopping import Stopping
 from gala_mpi.train.evaluation.periodic import PeriodicEvaluation
-from gala_mpi.train.parts.rank import Rank
 from gala_mpi.train.process_state import take_process_back
+from gala_mpi.train.rank import Rank
 from gala_mpi.train.result import Score
 from gala_mpi.train.signals import StopRequest
 

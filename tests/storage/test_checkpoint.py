@@ -51,7 +51,7 @@ from gala_mpi.storage.checkpoint import (
     read,
 )
 from gala_mpi.storage.resume import FIXED, Resumption, check_changes
-from gala_mpi.train.parts.checkpointer import Checkpointer, Identity, named_tensors
+from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Identity, named_tensors
 
 FACTS = Facts(
     run_id="f" * 32,

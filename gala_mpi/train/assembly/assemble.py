@@ -40,13 +40,19 @@ from gala_mpi.train.assembly.suitability import action_warnings, keep_layout, ma
 from gala_mpi.train.assembly.trial import update_fault
 from gala_mpi.train.assembly.warm_start import adopt_layout, forget_environment, warm_start
 from gala_mpi.train.assembly.windows import open_windows
+from gala_mpi.train.checkpoints.checkpointer import (
+    Checkpointer,
+    Identity,
+    Parts,
+    make_checkpoint_folder,
+    restore_moments,
+)
+from gala_mpi.train.checkpoints.origin import Origin, find_resumption, go_on
+from gala_mpi.train.coordination.cores import threads_of
+from gala_mpi.train.coordination.handover import AttendedSimulators, Handover
 from gala_mpi.train.evaluation.evaluator import Evaluator, make_evaluator
-from gala_mpi.train.parts.checkpointer import Checkpointer, Identity, Parts, make_checkpoint_folder, restore_moments
-from gala_mpi.train.parts.handover import AttendedSimulators, Handover
-from gala_mpi.train.parts.origin import Origin, find_resumption, go_on
-from gala_mpi.train.parts.preparation import threads_of
-from gala_mpi.train.parts.rank import Rank, Setup
 from gala_mpi.train.process_state import take_process_back
+from gala_mpi.train.rank import Rank, Setup
 from gala_mpi.train.records.metrics import Metrics
 from gala_mpi.train.settings.defaults import for_spaces
 from gala_mpi.train.settings.scaling import describe, for_ranks, ranks_that_count

@@ -17,9 +17,9 @@ from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.resume import Resumption
 from gala_mpi.storage.run_folder import RunInfo
-from gala_mpi.train.parts.checkpointer import Parts
-from gala_mpi.train.parts.origin import Origin
-from gala_mpi.train.parts.rank import Position, Setup
+from gala_mpi.train.checkpoints.checkpointer import Parts
+from gala_mpi.train.checkpoints.origin import Origin
+from gala_mpi.train.rank import Position, Setup
 from gala_mpi.train.records.gauges import Device, Gauges, gpus, processors, uuid_of
 from gala_mpi.train.records.host import host
 from gala_mpi.train.records.journal import Journal

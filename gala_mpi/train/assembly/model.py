@@ -25,7 +25,7 @@ from gala_mpi.learning.policies.normalisation import moments_of, normalised
 from gala_mpi.learning.rollout.precision import precision_for, told
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.train.assembly.suitability import checked_network
-from gala_mpi.train.parts.preparation import threads_asked_for
+from gala_mpi.train.coordination.cores import threads_asked_for
 from gala_mpi.train.process_state import take_process_back
 from gala_mpi.user_code import SimulatorError, kind_and_text
 

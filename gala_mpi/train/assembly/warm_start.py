@@ -23,7 +23,7 @@ from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.checkpoint import BEST, FOLDER
 from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.storage.spaces_file import read_spaces
-from gala_mpi.train.parts.rank import Setup
+from gala_mpi.train.rank import Setup
 from gala_mpi.train.settings.inheritance import check_meaning
 
 if TYPE_CHECKING:

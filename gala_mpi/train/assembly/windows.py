@@ -22,9 +22,9 @@ from gala_mpi.mpi.window import library_version, node_leaders
 from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.storage.checkpoint import LARGEST_COUNT
-from gala_mpi.train.parts.board import Board, row_type
-from gala_mpi.train.parts.handover import Handover
-from gala_mpi.train.parts.rank import Setup
+from gala_mpi.train.coordination.board import Board, row_type
+from gala_mpi.train.coordination.handover import Handover
+from gala_mpi.train.rank import Setup
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
-from gala_mpi.train.parts.rank import STUCK_FILES, Rank
+from gala_mpi.train.rank import STUCK_FILES, Rank
 from gala_mpi.train.records.monitor import Monitor
 from gala_mpi.train.result import Score
 

@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from gala_mpi.train.control.stopping import Stopping
-    from gala_mpi.train.parts.rank import Rank
+    from gala_mpi.train.rank import Rank
 
 
 class TrainingState:

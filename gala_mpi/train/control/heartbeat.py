@@ -18,8 +18,8 @@ from gala_mpi.mpi.window import may_call_from_threads
 from gala_mpi.train.callbacks.base import Dispatcher
 from gala_mpi.train.control.saving import Saver
 from gala_mpi.train.control.stopping import Stopping
-from gala_mpi.train.parts.handover import LOOK_EVERY_S
-from gala_mpi.train.parts.rank import Rank
+from gala_mpi.train.coordination.handover import LOOK_EVERY_S
+from gala_mpi.train.rank import Rank
 from gala_mpi.user_code import PROGRESS
 
 # An update that ends allows an exact resume. So for this long it is neither abandoned, nor checkpointed by the clock.

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 
 from gala_mpi.train.control.pacing import MixPacer
-from gala_mpi.train.parts.preparation import shares_cores
-from gala_mpi.train.parts.rank import Rank
+from gala_mpi.train.coordination.cores import shares_cores
+from gala_mpi.train.rank import Rank
 
 STUCK = "the exchange: the MPI library has not returned"
 

@@ -10,7 +10,7 @@ from typing import SupportsFloat
 
 from gala_mpi.envs.environments import Episode
 from gala_mpi.train.callbacks.base import Dispatcher
-from gala_mpi.train.parts.rank import STUCK_FILES, Rank
+from gala_mpi.train.rank import STUCK_FILES, Rank
 
 # A job that is preempted has half a minute, mostly.
 LONGEST_TURN_S = 5.0

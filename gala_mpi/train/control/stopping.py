@@ -6,7 +6,7 @@ import math
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from gala_mpi.train.parts.rank import Rank
+    from gala_mpi.train.rank import Rank
     from gala_mpi.train.signals import StopRequest
 
 BY_ANOTHER = "another rank asked for it"

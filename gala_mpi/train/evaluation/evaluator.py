@@ -20,8 +20,8 @@ from gala_mpi.inference.games import Game
 from gala_mpi.learning.policies.player import GAMES
 from gala_mpi.storage.checkpoint import Tensors
 from gala_mpi.train.evaluation.process import Arena, ChildEvaluator
-from gala_mpi.train.parts.rank import Setup
 from gala_mpi.train.process_state import kept_generators, take_process_back
+from gala_mpi.train.rank import Setup
 from gala_mpi.user_code import one_line
 
 log = logging.getLogger(__name__)

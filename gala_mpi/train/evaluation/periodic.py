@@ -12,7 +12,7 @@ from gala_mpi.train.callbacks.base import Callback, Dispatcher
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.control.stopping import Stopping
 from gala_mpi.train.evaluation.evaluator import Evaluator
-from gala_mpi.train.parts.rank import STUCK_FILES, Rank
+from gala_mpi.train.rank import STUCK_FILES, Rank
 from gala_mpi.train.result import Score
 
 log = logging.getLogger(__name__)

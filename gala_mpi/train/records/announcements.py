@@ -15,7 +15,7 @@ from gala_mpi.stopwatch import profile_table
 from gala_mpi.storage.run_folder import (
     RunInfo,
 )
-from gala_mpi.train.parts.rank import Rank
+from gala_mpi.train.rank import Rank
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.settings.scaling import budget_warning
 from gala_mpi.user_code import provided

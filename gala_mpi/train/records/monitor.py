@@ -13,7 +13,7 @@ from rich.text import Text
 from gala_mpi import output
 from gala_mpi.config import RunConfig
 from gala_mpi.episode_means import coverage
-from gala_mpi.train.parts.board import Overview
+from gala_mpi.train.coordination.board import Overview
 
 LIVE_EVERY_S = 0.5
 SPEED_OVER_S = 30.0

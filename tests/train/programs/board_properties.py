@@ -16,8 +16,8 @@ from gala_mpi.envs.environments import Episode
 from gala_mpi.episode_means import WINDOW
 from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.mpi.waiting import wait_until
-from gala_mpi.train.parts import board as module
-from gala_mpi.train.parts.board import Board
+from gala_mpi.train.coordination import board as module
+from gala_mpi.train.coordination.board import Board
 
 DEADLINE_S = 240
 BEFORE = 1_000

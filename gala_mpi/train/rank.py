@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from gala_mpi.storage.lease import Lease
     from gala_mpi.storage.recorder import Recorder
     from gala_mpi.storage.run_folder import RunInfo
+    from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Parts
+    from gala_mpi.train.checkpoints.origin import Origin
+    from gala_mpi.train.coordination.handover import Handover
     from gala_mpi.train.evaluation.evaluator import Evaluator
-    from gala_mpi.train.parts.checkpointer import Checkpointer, Parts
-    from gala_mpi.train.parts.handover import Handover
-    from gala_mpi.train.parts.origin import Origin
     from gala_mpi.train.records.gauges import Gauges
     from gala_mpi.train.records.journal import Journal
     from gala_mpi.train.records.metrics import Metrics

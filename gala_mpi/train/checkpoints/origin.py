@@ -16,8 +16,8 @@ from gala_mpi.learning.algorithms.base import Algorithm
 from gala_mpi.storage.checkpoint import LARGEST_COUNT
 from gala_mpi.storage.resume import Resumption, find_checkpoints
 from gala_mpi.storage.run_folder import RunInfo
-from gala_mpi.train.parts.board import Board
-from gala_mpi.train.parts.checkpointer import Checkpointer, expect, largest_bytes
+from gala_mpi.train.checkpoints.checkpointer import Checkpointer, expect, largest_bytes
+from gala_mpi.train.coordination.board import Board
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm

@@ -40,7 +40,7 @@ from gala_mpi.storage.turns import next_turn_s, turn_s
 
 if TYPE_CHECKING:
     from gala_mpi.gossip.exchange import Exchange
-    from gala_mpi.train.parts.board import Board
+    from gala_mpi.train.coordination.board import Board
 
 log = logging.getLogger(__name__)
 

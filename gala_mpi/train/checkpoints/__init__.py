@@ -1,0 +1,1 @@
+"""A rank's state into checkpoints, and back on a resume."""

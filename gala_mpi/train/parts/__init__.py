@@ -1,1 +1,0 @@
-"""The state of a rank, which the assembly makes and the loop works on."""
