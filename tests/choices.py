@@ -6,9 +6,10 @@ import dataclasses
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, RecordConfig, RunConfig
+from gala_mpi.config.algorithms import ALGORITHMS
 
 # Another value of settings that are text.
-NAMES = {"env": "CartPole-v1", "network": "mlp"}
+NAMES = {"env": "CartPole-v1", "network": "mlp", "algorithm": "ppo"}
 Section = EnvironmentConfig | LearnerConfig | RecordConfig | RunConfig
 
 
@@ -18,6 +19,8 @@ def choices(section: type[Any]) -> list[Any]:
     for name, kind in get_type_hints(section).items():
         if get_origin(kind) is Literal:
             found += [section(**{name: value}) for value in get_args(kind) if value != getattr(section(), name)]
+    if section is LearnerConfig:
+        found += [section(algorithm=name) for name in ALGORITHMS if name != section.algorithm]
     return found
 
 

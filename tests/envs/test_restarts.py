@@ -107,7 +107,10 @@ for _ in range(3):
     simulators.step(numpy.zeros((1, 1), int))
 os.kill(os.getpid(), 9)
 """
-    assert subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[1], timeout=240).returncode == -9
+    assert (
+        subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[1] / "learning", timeout=240).returncode
+        == -9
+    )
     assert_ended(tmp_path, "orphan", "die")
 
 
@@ -144,7 +147,7 @@ def test_the_old_simulator_is_freed_before_the_new_one_is_made():
 
 def train(mpi, run, options):
     common = f"-m gala_mpi train --algorithm a2c --budget per-rank --total-steps 400 {options} --out".split()
-    return mpi.run(2, *common, str(run), env={"PYTHONPATH": str(Path(__file__).parents[1])})
+    return mpi.run(2, *common, str(run), env={"PYTHONPATH": str(Path(__file__).parents[1] / "learning")})
 
 
 def test_a_job_records_each_restart_and_checkpoints_after_the_last(one_mpi, tmp_path):
@@ -246,7 +249,7 @@ def test_eval_has_a_deadline_for_each_call_of_a_simulator(one_mpi, tmp_path):
     assert train(one_mpi, tmp_path, "--env fragile:Fragile --simulators 8 --simulator-timeout-s 3").returncode == 0
     code = "from gala_mpi.commands.eval import command; from gala_mpi.commands.cli import main; {}main()"
     args = f"eval {tmp_path} --env fragile:Fragile --episodes 8 --max-episode-steps 1 --env-kwargs".split()
-    path = {"PYTHONPATH": str(Path(__file__).parents[1])}
+    path = {"PYTHONPATH": str(Path(__file__).parents[1] / "learning")}
     done = one_mpi.run(1, "-c", code.format(""), *args, "pause_s=0.6", env=path)
     assert done.returncode == 0, done.stderr
     done = one_mpi.run(1, "-c", code.format("command.IMPORTS_WITHIN_S = 0; "), *args, "start_s=600", env=path)

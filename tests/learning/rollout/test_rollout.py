@@ -19,6 +19,7 @@ from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector, Rollout
+from gala_mpi.learning.rollout.recomputation import Recomputation
 
 
 def rollout_of(
@@ -43,7 +44,7 @@ def rollout_of(
         truncated_values=torch.tensor(truncated_values),
         last_values=torch.tensor(last_values),
         episodes=[],
-        engine=None,
+        engine=Recomputation(mlp(1, (1,), 2, torch.Generator()), 1, 1, (1,), torch.float32),
     )
 
 
