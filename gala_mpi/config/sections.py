@@ -10,7 +10,7 @@ import dataclasses
 from dataclasses import dataclass, field
 from typing import Any
 
-from gala_mpi.config.algorithms import spec_for
+from gala_mpi.config.algorithms import ALGORITHMS, spec_for
 from gala_mpi.config.environment import EnvironmentConfig
 from gala_mpi.config.exchange import ExchangeConfig
 from gala_mpi.config.learner import LearnerConfig
@@ -34,7 +34,9 @@ class TrainConfig:
     record: RecordConfig = field(default_factory=RecordConfig)
 
     def __post_init__(self) -> None:
-        if self.learner.batch_steps is None and self.environment.total_simulators is None:
+        sized = self.learner.batch_steps is None and self.environment.total_simulators is None
+        # An unknown name is refused with the other types and choices, when the settings are resolved.
+        if sized and self.learner.algorithm in ALGORITHMS:
             self.check_minibatches()
 
     def check_minibatches(self) -> None:

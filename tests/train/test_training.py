@@ -214,11 +214,13 @@ from gala_mpi.config import ExchangeConfig, LearnerConfig, TrainConfig
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.learning.algorithms.schedule import learning_rate
 from gala_mpi.train.settings.scaling import ranks_that_count
+from gala_mpi.gossip.topology.mixing import effective_neighbours
 
 def rate(scaling, exchange, topology, most=None):
     learner = LearnerConfig(learning_rate=1.0, learning_rate_scaling=scaling, learning_rate_max=most)
     config = replace(TrainConfig(), learner=learner, exchange=ExchangeConfig(exchange))
-    return learning_rate(config, ranks_that_count(config, MPI.COMM_WORLD, topology))
+    counted = ranks_that_count(config, MPI.COMM_WORLD.size, lambda: effective_neighbours(topology))
+    return learning_rate(config, counted)
 
 ring, complete = make_topology("ring", 1024), make_topology("complete", 1024)
 found = [rate("none", "gossip", ring), rate("sqrt", "gossip", ring) ** 2, rate("sqrt", "none", None) ** 2]
