@@ -7,41 +7,35 @@ if(NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE Release)
 endif()
 
+if(NOT CMAKE_SYSTEM_NAME STREQUAL Linux)
+  message(FATAL_ERROR " gala-mpi needs Linux, not ${CMAKE_SYSTEM_NAME}: use a container, a virtual machine or WSL 2")
+endif()
+include(src/flags.cmake)
+
 set(THREADS_PREFER_PTHREAD_FLAG ON)
 find_package(Threads REQUIRED)
 find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.SABIModule)
-file(GLOB NATIVE_SOURCES CONFIGURE_DEPENDS src/*.c)
-Python_add_library(_native MODULE USE_SABI 3.11 WITH_SOABI ${NATIVE_SOURCES})
-set_target_properties(_native PROPERTIES C_STANDARD 11 C_STANDARD_REQUIRED ON C_EXTENSIONS OFF
-                                         C_VISIBILITY_PRESET hidden)
-target_link_libraries(_native PRIVATE Threads::Threads)
-# Functions begin at a line of the cache: in the middle of one, `exchange` takes two fifths more time.
-target_compile_options(_native PRIVATE -falign-functions=64)
-# No contraction into fused operations: every instruction set gives the same result, to the bit. A square root that may
-# set errno is no vector code.
-target_compile_options(_native PRIVATE -Wall -Wextra -ffp-contract=off -fno-math-errno $<$<BOOL:${GALA_MPI_WERROR}>:-Werror>)
-# Nor is a comparison that may trap.
-set_source_files_properties(src/dense.c src/delta.c src/sparse.c PROPERTIES COMPILE_OPTIONS -fno-trapping-math)
 
-include(CheckCCompilerFlag)
-check_c_compiler_flag(-fopenmp-simd HAS_OPENMP_SIMD)
-if(HAS_OPENMP_SIMD)
-  target_compile_options(_native PRIVATE -fopenmp-simd)
-endif()
+set(KERNELS centre.c checksum.c delta.c dense.c kernels.c learn.c mix.c screens.c sparse.c wire.c)
+list(TRANSFORM KERNELS PREPEND "${PROJECT_SOURCE_DIR}/src/")
+file(GLOB OTHERS CONFIGURE_DEPENDS src/*.c)
+list(REMOVE_ITEM OTHERS ${KERNELS})
+Python_add_library(_native MODULE USE_SABI 3.11 WITH_SOABI ${OTHERS})
+target_compile_definitions(_native PRIVATE COMPILER="${COMPILER}")
+target_link_libraries(_native PRIVATE Threads::Threads m)
 
-if(GALA_MPI_SANITIZE)
-  target_compile_options(_native PRIVATE -fsanitize=address,undefined -fno-omit-frame-pointer -O1 -g)
-  target_link_options(_native PRIVATE -fsanitize=address,undefined)
-else()
-  # One kernel for each instruction set, chosen when the library is loaded. Its resolver runs too early for
-  # the sanitizers.
-  include(CheckCSourceCompiles)
-  check_c_source_compiles("
-    __attribute__((target_clones(\"default\", \"arch=x86-64-v3\", \"arch=x86-64-v4\"))) int f(int x) { return x; }
-    int main(void) { return f(0); }" HAS_TARGET_CLONES)
-  if(HAS_TARGET_CLONES)
-    target_compile_definitions(_native PRIVATE HAS_TARGET_CLONES)
-  endif()
+# The kernels for one instruction set. src/bind_build.c chooses among them on import.
+function(add_kernels variant)
+  add_library(${variant} OBJECT ${KERNELS})
+  target_compile_definitions(${variant} PRIVATE VARIANT="${variant}")
+  target_compile_options(${variant} PRIVATE ${ARGN})
+  target_link_libraries(_native PRIVATE ${variant})
+endfunction()
+
+add_kernels(baseline)
+if(X86_64)
+  add_kernels(avx2 -mavx2 -mbmi -mbmi2)
+  add_kernels(avx512 -mavx2 -mbmi -mbmi2 -mavx512f -mavx512bw -mavx512dq -mavx512vl -mprefer-vector-width=512)
 endif()
 
 install(TARGETS _native LIBRARY DESTINATION gala_mpi)

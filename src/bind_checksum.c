@@ -1,6 +1,6 @@
 /* The Python binding of checksum.h. */
 #include "arguments.h"
-#include "checksum.h"
+#include "kernels.h"
 #include "module.h"
 
 PyDoc_STRVAR(checksum_doc,
@@ -22,7 +22,7 @@ static PyObject *py_checksum(PyObject *Py_UNUSED(module), PyObject *args, PyObje
         (buffer = take(&held, object, "buffer", "B", READ)) == NULL)
         return finish(&held, NULL);
     Py_BEGIN_ALLOW_THREADS
-    sum = checksum((size_t)buffer->view.len, buffer->view.buf, seed);
+    sum = kernels->checksum((size_t)buffer->view.len, buffer->view.buf, seed);
     Py_END_ALLOW_THREADS
     return finish(&held, PyLong_FromUnsignedLongLong(sum));
 }
@@ -51,7 +51,7 @@ static PyObject *py_checked_copy(PyObject *Py_UNUSED(module), PyObject *args, Py
         return finish(&held, PyErr_Format(PyExc_ValueError, "out: expected %zd bytes, got %zd", source->view.len,
                                           out->view.len));
     Py_BEGIN_ALLOW_THREADS
-    sum = checked_copy((size_t)source->view.len, source->view.buf, out->view.buf, seed);
+    sum = kernels->checked_copy((size_t)source->view.len, source->view.buf, out->view.buf, seed);
     Py_END_ALLOW_THREADS
     return finish(&held, PyLong_FromUnsignedLongLong(sum));
 }
@@ -71,7 +71,7 @@ static PyObject *py_digest(PyObject *Py_UNUSED(module), PyObject *object)
     if ((buffer = take(&held, object, "buffer", "B", READ)) == NULL)
         return finish(&held, NULL);
     Py_BEGIN_ALLOW_THREADS
-    sum = digest((size_t)buffer->view.len, buffer->view.buf);
+    sum = kernels->digest((size_t)buffer->view.len, buffer->view.buf);
     Py_END_ALLOW_THREADS
     return finish(&held, PyLong_FromUnsignedLongLong(sum));
 }

@@ -1,7 +1,7 @@
 /* The Python binding of dense.h. Calls keep the interpreter's lock: offsets, rows and actions are indices, which no
  * thread may change once they are checked. */
 #include "arguments.h"
-#include "dense.h"
+#include "kernels.h"
 #include "module.h"
 
 #include <math.h>
@@ -81,7 +81,7 @@ static void *take_actions(struct held *held, PyObject *object, const struct dens
 /* At a cache line, so that no vector lies across two. */
 static float *take_scratch(struct held *held, const struct dense *policy, size_t count)
 {
-    char *memory = reserve(held, dense_scratch(policy, count) + 16, sizeof(float));
+    char *memory = reserve(held, kernels->dense_scratch(policy, count) + 16, sizeof(float));
     return memory == NULL ? NULL : (float *)(memory + -(uintptr_t)memory % 64);
 }
 
@@ -109,7 +109,7 @@ static PyObject *py_values(PyObject *Py_UNUSED(module), PyObject *args)
         (values = take_exactly(&held, given[2], "values", "f", count, WRITE)) == NULL ||
         (scratch = take_scratch(&held, &network.policy, count)) == NULL)
         return finish(&held, NULL);
-    dense_values(&network.policy, count, observations, values, scratch);
+    kernels->dense_values(&network.policy, count, observations, values, scratch);
     return finish(&held, Py_NewRef(Py_None));
 }
 
@@ -137,7 +137,7 @@ static PyObject *py_act(PyObject *Py_UNUSED(module), PyObject *args)
         (log_probs = take_exactly(&held, given[4], "log_probs", "f", count, WRITE)) == NULL ||
         (scratch = take_scratch(&held, &network.policy, count)) == NULL)
         return finish(&held, NULL);
-    dense_act(&network.policy, count, observations, noise, actions, log_probs, scratch);
+    kernels->dense_act(&network.policy, count, observations, noise, actions, log_probs, scratch);
     return finish(&held, Py_NewRef(Py_None));
 }
 
@@ -195,7 +195,7 @@ static PyObject *py_gradient(PyObject *Py_UNUSED(module), PyObject *args)
         (scratch = take_scratch(&held, &network.policy, batch.count)) == NULL)
         return finish(&held, NULL);
     memset(grad, 0, network.size * sizeof *grad);
-    dense_gradient(&network.policy, &batch, &loss, grad, terms, scratch);
+    kernels->dense_gradient(&network.policy, &batch, &loss, grad, terms, scratch);
     return finish(&held, Py_BuildValue("ddddd", terms[0], terms[1], terms[2], terms[3], terms[4]));
 }
 

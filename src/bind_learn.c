@@ -1,7 +1,6 @@
 /* The Python binding of learn.h. */
 #include "arguments.h"
-#include "centre.h"
-#include "learn.h"
+#include "kernels.h"
 #include "module.h"
 
 /* Take the buffer for `frames` with the planes of a pixel side by side. */
@@ -43,9 +42,9 @@ static PyObject *py_scale_frames(PyObject *Py_UNUSED(module), PyObject *args, Py
     Py_BEGIN_ALLOW_THREADS
     size_t images = (size_t)in_shape[0], planes = (size_t)in_shape[1], pixels = (size_t)(in_shape[2] * in_shape[3]);
     if (out->view.itemsize == sizeof(uint16_t))
-        scale_frames_bfloat16(images, planes, pixels, frames->view.buf, out->view.buf);
+        kernels->scale_frames_bfloat16(images, planes, pixels, frames->view.buf, out->view.buf);
     else
-        scale_frames(images, planes, pixels, frames->view.buf, out->view.buf);
+        kernels->scale_frames(images, planes, pixels, frames->view.buf, out->view.buf);
     Py_END_ALLOW_THREADS
     return finish(&held, Py_NewRef(Py_None));
 }
@@ -80,10 +79,11 @@ static PyObject *py_normalise_frames(PyObject *Py_UNUSED(module), PyObject *args
         return finish(&held, PyErr_Format(PyExc_ValueError, "mean, factor: expected %zu values each", pixels));
     Py_BEGIN_ALLOW_THREADS
     if (out->view.itemsize == sizeof(uint16_t))
-        normalise_frames_bfloat16(images, pixels, frames->view.buf, mean->view.buf, factor->view.buf, farthest,
-                                  out->view.buf);
+        kernels->normalise_frames_bfloat16(images, pixels, frames->view.buf, mean->view.buf, factor->view.buf, farthest,
+                                           out->view.buf);
     else
-        normalise_frames(images, pixels, frames->view.buf, mean->view.buf, factor->view.buf, farthest, out->view.buf);
+        kernels->normalise_frames(images, pixels, frames->view.buf, mean->view.buf, factor->view.buf, farthest,
+                                  out->view.buf);
     Py_END_ALLOW_THREADS
     return finish(&held, Py_NewRef(Py_None));
 }
@@ -127,8 +127,8 @@ static PyObject *py_rmsprop(PyObject *Py_UNUSED(module), PyObject *args, PyObjec
         (square = take_as_long(&held, square_object, "square", WRITE)) == NULL)
         return finish(&held, NULL);
     Py_BEGIN_ALLOW_THREADS
-    rmsprop(floats_in(data), data->view.buf, grad->view.buf, square->view.buf, scale, learning_rate, alpha, inside,
-            outside);
+    kernels->rmsprop(floats_in(data), data->view.buf, grad->view.buf, square->view.buf, scale, learning_rate, alpha,
+                     inside, outside);
     Py_END_ALLOW_THREADS
     return finish(&held, Py_NewRef(Py_None));
 }
@@ -160,8 +160,8 @@ static PyObject *py_adam(PyObject *Py_UNUSED(module), PyObject *args, PyObject *
         (square = take_as_long(&held, square_object, "square", WRITE)) == NULL)
         return finish(&held, NULL);
     Py_BEGIN_ALLOW_THREADS
-    adam(floats_in(data), data->view.buf, grad->view.buf, mean->view.buf, square->view.buf, scale, learning_rate, beta1,
-         beta2, epsilon);
+    kernels->adam(floats_in(data), data->view.buf, grad->view.buf, mean->view.buf, square->view.buf, scale,
+                  learning_rate, beta1, beta2, epsilon);
     Py_END_ALLOW_THREADS
     return finish(&held, Py_NewRef(Py_None));
 }
@@ -188,7 +188,7 @@ static PyObject *py_lambda_returns(PyObject *Py_UNUSED(module), PyObject *args)
     if ((values = take_exactly(&held, values_object, "values", "f", (steps + 1) * count, READ)) == NULL ||
         (returns = take_exactly(&held, returns_object, "returns", "f", steps * count, WRITE)) == NULL)
         return finish(&held, NULL);
-    lambda_returns(steps, count, discounts->view.buf, values, trace, returns);
+    kernels->lambda_returns(steps, count, discounts->view.buf, values, trace, returns);
     return finish(&held, Py_NewRef(Py_None));
 }
 
@@ -224,7 +224,7 @@ static PyObject *py_centre(PyObject *Py_UNUSED(module), PyObject *args)
         (sums = reserve(&held, layer.outputs, sizeof *sums)) == NULL)
         return finish(&held, NULL);
     Py_BEGIN_ALLOW_THREADS
-    centre(layer, mean, sums);
+    kernels->centre(layer, mean, sums);
     Py_END_ALLOW_THREADS
     return finish(&held, Py_NewRef(Py_None));
 }

@@ -2,7 +2,7 @@
 #include <math.h>
 
 #include "arguments.h"
-#include "mix.h"
+#include "kernels.h"
 #include "module.h"
 
 /* A number that is finite as float32 too. */
@@ -85,12 +85,12 @@ static void check_and_mix(const struct messages *each, const struct taken *state
 {
     size_t count = floats_in(state);
     for (Py_ssize_t k = 0; k < each->count; k++) {
-        each->accepted[k] = all_finite(wire, count, each->message[k]);
+        each->accepted[k] = kernels->all_finite(wire, count, each->message[k]);
         if (!each->accepted[k])
             self_weight += (double)each->weights[k];
     }
-    mix(wire, count, state->view.buf, (float)self_weight, (size_t)each->count, each->message, each->weights,
-        each->accepted, each->squared);
+    kernels->mix(wire, count, state->view.buf, (float)self_weight, (size_t)each->count, each->message, each->weights,
+                 each->accepted, each->squared);
 }
 
 PyDoc_STRVAR(mix_doc,
@@ -173,8 +173,8 @@ static PyObject *py_exchange(PyObject *Py_UNUSED(module), PyObject *args, PyObje
     Py_BEGIN_ALLOW_THREADS
     for (Py_ssize_t k = 0; k < each.count; k++)
         each.accepted[k] = 1;
-    finite = exchange(count, state->view.buf, (size_t)wanted, copy, self_weight, (size_t)each.count, each.message,
-                      each.weights, each.accepted, each.squared);
+    finite = kernels->exchange(count, state->view.buf, (size_t)wanted, copy, self_weight, (size_t)each.count,
+                               each.message, each.weights, each.accepted, each.squared);
     Py_END_ALLOW_THREADS
     return finish(&held, Py_BuildValue("NNN", PyBool_FromLong(finite), squared_list(&each), accepted_list(&each)));
 }
@@ -201,7 +201,7 @@ static PyObject *py_average(PyObject *Py_UNUSED(module), PyObject *args, PyObjec
         refuse_overlap(state, message) < 0)
         return finish(&held, NULL);
     Py_BEGIN_ALLOW_THREADS
-    average(floats_in(state), state->view.buf, message->view.buf);
+    kernels->average(floats_in(state), state->view.buf, message->view.buf);
     Py_END_ALLOW_THREADS
     return finish(&held, Py_NewRef(Py_None));
 }
@@ -235,7 +235,7 @@ static PyObject *py_sketch(PyObject *Py_UNUSED(module), PyObject *args, PyObject
     if (refuse_overlap(out, state) < 0 || (sums = reserve(&held, buckets, sizeof *sums)) == NULL)
         return finish(&held, NULL);
     Py_BEGIN_ALLOW_THREADS
-    squared = sketch(floats_in(state), state->view.buf, seed, buckets, sums);
+    squared = kernels->sketch(floats_in(state), state->view.buf, seed, buckets, sums);
     for (size_t i = 0; i < buckets; i++)
         ((float *)out->view.buf)[i] = (float)sums[i];
     Py_END_ALLOW_THREADS

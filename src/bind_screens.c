@@ -1,7 +1,7 @@
 /* The Python binding of screens.h. */
 #include "arguments.h"
+#include "kernels.h"
 #include "module.h"
-#include "screens.h"
 
 #define ERRORS "Screens are uint8 (84 to 252, 160). Raises TypeError for a wrong type, ValueError for a wrong size,\n" \
                "layout or overlap. Local."
@@ -39,7 +39,7 @@ static PyObject *py_grey(PyObject *Py_UNUSED(module), PyObject *args)
         (kept = take_exactly(&held, given[2], "kept", "B", height * SCREEN_WIDTH, WRITE)) == NULL ||
         (grey = take_exactly(&held, given[3], "grey", "B", height * SCREEN_WIDTH, WRITE)) == NULL)
         return finish(&held, NULL);
-    return finish(&held, PyBool_FromLong(to_grey(height, screen, palette, kept, grey)));
+    return finish(&held, PyBool_FromLong(kernels->to_grey(height, screen, palette, kept, grey)));
 }
 
 PyDoc_STRVAR(push_doc,
@@ -63,7 +63,7 @@ static PyObject *py_push(PyObject *Py_UNUSED(module), PyObject *args)
         (stack = take_exactly(&held, given[3], "stack", "B", STACKED * FRAME_SIDE * FRAME_SIDE, WRITE)) == NULL)
         return finish(&held, NULL);
     Py_BEGIN_ALLOW_THREADS
-    push_frame(height, screen, other, pooled, stack);
+    kernels->push_frame(height, screen, other, pooled, stack);
     Py_END_ALLOW_THREADS
     return finish(&held, Py_NewRef(Py_None));
 }

@@ -1,8 +1,7 @@
 /* The Python binding of delta.h and sparse.h. */
 #include "arguments.h"
-#include "delta.h"
+#include "kernels.h"
 #include "module.h"
-#include "sparse.h"
 
 #define ERRORS "Raises TypeError for a wrong type, ValueError for a wrong size, layout, overlap or order of calls. Local."
 
@@ -22,7 +21,7 @@ static void free_handle(PyObject *capsule)
 {
     struct handle *handle = PyCapsule_GetPointer(capsule, CAPSULE);
     if (handle->chain)
-        delta_free(handle->chain);
+        kernels->delta_free(handle->chain);
     PyMem_Free(handle);
 }
 
@@ -108,7 +107,7 @@ static PyObject *py_chain(PyObject *Py_UNUSED(module), PyObject *args)
         return NULL;
     }
     handle->shape = shape;
-    if ((handle->chain = delta_new(&shape)) != NULL)
+    if ((handle->chain = kernels->delta_new(&shape)) != NULL)
         return capsule;
     Py_DECREF(capsule);
     return PyErr_NoMemory();
@@ -179,9 +178,10 @@ static PyObject *py_forward(PyObject *Py_UNUSED(module), PyObject *args)
     int status;
     handle->busy = 1;
     Py_BEGIN_ALLOW_THREADS
-    status = first == 0 ? delta_begin(handle->chain, parameters, scaling, stack) : 0;
+    status = first == 0 ? kernels->delta_begin(handle->chain, parameters, scaling, stack) : 0;
     for (size_t r = 0; r < count && status == 0; r++)
-        status = delta_forward(handle->chain, (size_t)first + r, scaling, stack + r * PLANES * pixels, out + r * features);
+        status = kernels->delta_forward(handle->chain, (size_t)first + r, scaling, stack + r * PLANES * pixels,
+                                        out + r * features);
     Py_END_ALLOW_THREADS
     handle->busy = 0;
     handle->rows = status < 0 ? 0 : (size_t)first + count;
@@ -209,7 +209,7 @@ static PyObject *py_backward(PyObject *Py_UNUSED(module), PyObject *args)
         return finish(&held, NULL);
     handle->busy = 1;
     Py_BEGIN_ALLOW_THREADS
-    delta_backward(handle->chain, above, gradients);
+    kernels->delta_backward(handle->chain, above, gradients);
     Py_END_ALLOW_THREADS
     handle->busy = 0;
     return finish(&held, Py_NewRef(Py_None));
@@ -241,7 +241,7 @@ static PyObject *py_means(PyObject *Py_UNUSED(module), PyObject *args)
     float *out = take_channels(&held, args, &handle);
     if (out == NULL)
         return finish(&held, NULL);
-    delta_means(handle->chain, out);
+    kernels->delta_means(handle->chain, out);
     return finish(&held, Py_NewRef(Py_None));
 }
 
@@ -258,7 +258,7 @@ static PyObject *py_active(PyObject *Py_UNUSED(module), PyObject *args)
     float *out = take_channels(&held, args, &handle);
     if (out == NULL)
         return finish(&held, NULL);
-    delta_active(handle->chain, handle->rows, out);
+    kernels->delta_active(handle->chain, handle->rows, out);
     return finish(&held, Py_NewRef(Py_None));
 }
 
@@ -295,7 +295,7 @@ static PyObject *py_linear_forward(PyObject *Py_UNUSED(module), PyObject *args)
         (out = take_exactly(&held, given[3], "out", "f", layer.rows * layer.outputs, WRITE)) == NULL)
         return finish(&held, NULL);
     Py_BEGIN_ALLOW_THREADS
-    linear_forward(layer, bias, out);
+    kernels->linear_forward(layer, bias, out);
     Py_END_ALLOW_THREADS
     return finish(&held, Py_NewRef(Py_None));
 }
@@ -319,7 +319,7 @@ static PyObject *py_linear_backward(PyObject *Py_UNUSED(module), PyObject *args)
         (below = take_exactly(&held, given[4], "below", "f", layer.rows * layer.inputs, WRITE)) == NULL)
         return finish(&held, NULL);
     Py_BEGIN_ALLOW_THREADS
-    linear_backward(layer, above, by_weight, below);
+    kernels->linear_backward(layer, above, by_weight, below);
     Py_END_ALLOW_THREADS
     return finish(&held, Py_NewRef(Py_None));
 }

@@ -1,7 +1,10 @@
 /* The Python binding of wire.h. */
 #include "arguments.h"
+#include "kernels.h"
 #include "module.h"
-#include "wire.h"
+
+const size_t wire_itemsize[WIRE_COUNT] = {4, 2, 2};
+const char *const wire_names[WIRE_COUNT] = {"float32", "bfloat16", "float16"};
 
 PyDoc_STRVAR(pack_doc,
 "pack(sources, out, wire='float32')\n--\n\n"
@@ -36,7 +39,7 @@ static PyObject *py_pack(PyObject *Py_UNUSED(module), PyObject *args, PyObject *
     Py_BEGIN_ALLOW_THREADS
     unsigned char *place = out->view.buf;
     for (const struct taken *source = held.first; source != out; source = source->next) {
-        pack(wire, floats_in(source), source->view.buf, place);
+        kernels->pack(wire, floats_in(source), source->view.buf, place);
         place += floats_in(source) * wire_itemsize[wire];
     }
     Py_END_ALLOW_THREADS
@@ -70,7 +73,7 @@ static PyObject *py_all_finite(PyObject *Py_UNUSED(module), PyObject *args, PyOb
                                           "buffer: expected whole values of %s (%zu bytes each), got %zu bytes",
                                           wire_name, wire_itemsize[wire], nbytes));
     Py_BEGIN_ALLOW_THREADS
-    finite = all_finite(wire, nbytes / wire_itemsize[wire], buffer->view.buf);
+    finite = kernels->all_finite(wire, nbytes / wire_itemsize[wire], buffer->view.buf);
     Py_END_ALLOW_THREADS
     return finish(&held, PyBool_FromLong(finite));
 }

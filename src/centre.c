@@ -1,6 +1,6 @@
-#include "centre.h"
+#include "kernels.h"
 
-#include "sparse.h"
+#include "strips.h"
 
 INLINE void add_scaled(size_t count, float factor, const float *restrict from, float *restrict to)
 {
@@ -10,17 +10,18 @@ INLINE void add_scaled(size_t count, float factor, const float *restrict from, f
 
 INLINE float dot(size_t count, const float *one, const float *other)
 {
-    lanes sums = {0};
+    struct dot sums = {0};
     size_t i = 0;
-    for (; i + LANES <= count; i += LANES)
-        sums += *(const lanes *)(one + i) * *(const lanes *)(other + i);
+    for (; i + PARTIAL_SUMS <= count; i += PARTIAL_SUMS)
+        for (size_t p = 0; p < PARTS; p++)
+            sums.part[p] += ((const lanes *)(one + i))[p] * ((const lanes *)(other + i))[p];
     float sum = sum_of(&sums);
     for (; i < count; i++)
         sum += one[i] * other[i];
     return sum;
 }
 
-MULTIVERSION void centre(struct centred layer, const float *mean, float *sums)
+void centre(struct centred layer, const float *mean, float *sums)
 {
     /* Apart from the bias, so that the negated mean takes away exactly the same sums. */
     for (size_t o = 0; o < layer.outputs; o++)

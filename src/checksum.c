@@ -1,10 +1,10 @@
 /* The checksum of a message, and a copy that is checked as it is made. */
-#include "checksum.h"
+#include "kernels.h"
 
 #include <stdatomic.h>
 #include <string.h>
 
-#include "multiversion.h"
+#include "vectors.h"
 
 /* Lanes that do not wait for each other, of words of 8 bytes. Each takes in a word as xxHash64 does: two products with
  * odd numbers and a rotation, which lose nothing, so a change of one word always shows, whatever comes behind it. */
@@ -35,21 +35,29 @@ INLINE void begin_lanes(uint64_t lanes[LANES], uint64_t seed)
         lanes[i] = seed + (uint64_t)i * PRIME_1;
 }
 
+INLINE void take_in_block(uint64_t lanes[LANES], const unsigned char *block)
+{
+    UNROLLED
+    for (int i = 0; i < LANES; i++) {
+        uint64_t word;
+        memcpy(&word, block + i * sizeof word, sizeof word);
+        word = take_in(lanes[i], word);
+        /* Keeps the loop scalar: vector products of 64 bits take up to four times as long. */
+        __asm__("" : "+r"(word));
+        lanes[i] = word;
+    }
+}
+
 /* What does not fill a block is padded with zeros: its length goes into the end. */
 INLINE void take_in_all(uint64_t lanes[LANES], size_t nbytes, const unsigned char *memory)
 {
-    uint64_t words[LANES];
     size_t place = 0;
-    for (; nbytes - place >= BLOCK_BYTES; place += BLOCK_BYTES) {
-        memcpy(words, memory + place, BLOCK_BYTES);
-        for (int i = 0; i < LANES; i++)
-            lanes[i] = take_in(lanes[i], words[i]);
-    }
+    for (; nbytes - place >= BLOCK_BYTES; place += BLOCK_BYTES)
+        take_in_block(lanes, memory + place);
     if (place < nbytes) {
-        memset(words, 0, sizeof words);
-        memcpy(words, memory + place, nbytes - place);
-        for (int i = 0; i < LANES; i++)
-            lanes[i] = take_in(lanes[i], words[i]);
+        unsigned char last[BLOCK_BYTES] = {0};
+        memcpy(last, memory + place, nbytes - place);
+        take_in_block(lanes, last);
     }
 }
 
@@ -61,7 +69,7 @@ INLINE uint64_t end_lanes(const uint64_t lanes[LANES], size_t nbytes)
     return finalise(sum);
 }
 
-MULTIVERSION uint64_t checksum(size_t nbytes, const unsigned char *memory, uint64_t seed)
+uint64_t checksum(size_t nbytes, const unsigned char *memory, uint64_t seed)
 {
     uint64_t lanes[LANES];
     begin_lanes(lanes, seed);
@@ -69,7 +77,7 @@ MULTIVERSION uint64_t checksum(size_t nbytes, const unsigned char *memory, uint6
     return end_lanes(lanes, nbytes);
 }
 
-MULTIVERSION uint64_t checked_copy(size_t nbytes, const unsigned char *from, unsigned char *to, uint64_t seed)
+uint64_t checked_copy(size_t nbytes, const unsigned char *from, unsigned char *to, uint64_t seed)
 {
     uint64_t lanes[LANES];
     begin_lanes(lanes, seed);
@@ -83,7 +91,7 @@ MULTIVERSION uint64_t checked_copy(size_t nbytes, const unsigned char *from, uns
     return end_lanes(lanes, nbytes);
 }
 
-MULTIVERSION uint64_t digest(size_t nbytes, const unsigned char *memory)
+uint64_t digest(size_t nbytes, const unsigned char *memory)
 {
     const size_t whole = nbytes / sizeof(uint64_t), rest = nbytes % sizeof(uint64_t);
     uint64_t sum = 0, word;

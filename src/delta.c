@@ -1,11 +1,11 @@
 /* A layer's sums are z[t] = z[t - 1] + W * (x[t] - x[t - 1]), and the differences that are not 0 go into its log. The
  * backward pass differentiates that recurrence: it reads the log from the end, and so skips the same zeros. */
-#include "delta.h"
+#include "kernels.h"
 
 #include <stdlib.h>
 #include <string.h>
 
-#include "sparse.h"
+#include "strips.h"
 
 enum { CACHE_LINE = 64, ACTIVE_NOW = 1, ACTIVE_BEFORE = 2 };
 
@@ -171,8 +171,8 @@ INLINE float scaled(struct scaling scaling, size_t p, uint8_t pixel, float bound
 }
 
 /* Logs how a stack differs from that of slot `from`, and stores it in slot `to`. */
-MULTIVERSION static void log_pixels(struct delta *chain, size_t entry, size_t from, size_t to, struct scaling scaling,
-                                    const uint8_t *stack)
+OUT_OF_LINE void log_pixels(struct delta *chain, size_t entry, size_t from, size_t to, struct scaling scaling,
+                            const uint8_t *stack)
 {
     struct stage *s = chain->stages;
     struct mark end = s->entries[entry];
@@ -216,7 +216,7 @@ INLINE size_t tap(struct convolution is, struct site site, size_t y, size_t x)
 }
 
 /* Adds the convolution of an entry to `added`. */
-MULTIVERSION static void convolve(const struct stage *stage, size_t entry)
+OUT_OF_LINE void convolve(const struct stage *stage, size_t entry)
 {
     const struct stage s = *stage;
     const struct term *terms = s.terms + s.entries[entry].term;
@@ -234,7 +234,7 @@ MULTIVERSION static void convolve(const struct stage *stage, size_t entry)
 
 /* Moves `added` into `sums`, and logs how that changes the next stage's inputs. An active unit is logged even if its
  * value stays the same: it has a gradient. */
-MULTIVERSION static void log_activations(struct stage *s, size_t entry, float *restrict sums)
+OUT_OF_LINE void log_activations(struct stage *s, size_t entry, float *restrict sums)
 {
     struct stage *next = s + 1;
     struct mark end = next->entries[entry];
@@ -261,7 +261,7 @@ MULTIVERSION static void log_activations(struct stage *s, size_t entry, float *r
     next->entries[entry + 1] = end;
 }
 
-MULTIVERSION static void drain(size_t count, float *restrict from, float *restrict to)
+OUT_OF_LINE void drain(size_t count, float *restrict from, float *restrict to)
 {
     for (size_t i = 0; i < count; i++) {
         to[i] += from[i];
@@ -315,7 +315,7 @@ int delta_begin(struct delta *chain, const struct parameters *parameters, struct
     return advance(chain, 0, 0, 0, scaling, stack);
 }
 
-MULTIVERSION int delta_forward(struct delta *chain, size_t row, struct scaling scaling, const uint8_t *stack, float *out)
+int delta_forward(struct delta *chain, size_t row, struct scaling scaling, const uint8_t *stack, float *out)
 {
     const struct stage *last = chain->stages + chain->depth - 1;
     size_t slot = 1 + row % chain->simulators, width = last->is.outputs, positions = last->size / width;
@@ -330,11 +330,11 @@ MULTIVERSION int delta_forward(struct delta *chain, size_t row, struct scaling s
 }
 
 /* From the gradient of an entry's sums to that of the weights, and of its terms unless they are pixels. */
-MULTIVERSION static void differentiate(const struct stage *stage, size_t entry, const float *grad, int of_pixels)
+OUT_OF_LINE void differentiate(const struct stage *stage, size_t entry, const float *grad, int of_pixels)
 {
     const struct stage s = *stage;
     size_t first = s.entries[entry].term, width = s.is.outputs;
-    _Alignas(CACHE_LINE) lanes dots[MOST_TERMS] = {0};
+    _Alignas(CACHE_LINE) struct dot dots[MOST_TERMS] = {0};
     for (size_t i = s.entries[entry].site; i < s.entries[entry + 1].site; first += s.sites[i++].count) {
         struct site site = s.sites[i];
         struct reach down = s.down[site.y], across = s.across[site.x];
@@ -347,7 +347,7 @@ MULTIVERSION static void differentiate(const struct stage *stage, size_t entry, 
             }
         for (size_t k = 0; !of_pixels && k < site.count; k++) {
             s.sources[first + k].grad = sum_of(dots + k);
-            dots[k] = (lanes){0};
+            dots[k] = (struct dot){0};
         }
     }
 }

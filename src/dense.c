@@ -1,16 +1,15 @@
 /* Rows go through the networks a block at a time. A block's activations are (units, rows), padded to whole vectors:
  * weights are then read as torch stores them, and every sum has one order on every instruction set. */
-#include "dense.h"
+#include "kernels.h"
 
 #include <math.h>
 #include <string.h>
 
-#include "multiversion.h"
+#include "vectors.h"
 
-enum { LANES = 8, BLOCK = 64, TILE = 4 };
+/* Columns after the last whole GROUP are summed in another order, so it does not depend on the width of a vector. */
+enum { GROUP = 8, BLOCK = 64, TILE = 4 };
 static const float HALF_LOG_2_PI = 0.91893853f;
-
-typedef float lanes __attribute__((vector_size(LANES * sizeof(float)), aligned(sizeof(float)), may_alias));
 
 /* Element (i, j) is at[i * down + j * across]. */
 struct strided {
@@ -24,23 +23,23 @@ INLINE void add_tile(size_t high, size_t wide, size_t n, size_t k, struct stride
     lanes sums[TILE][2];
     for (size_t i = 0; i < high; i++)
         for (size_t j = 0; j < wide; j++)
-            sums[i][j] = *(lanes *)(c + i * n + j * LANES);
+            sums[i][j] = *(lanes *)(c + i * n + j * WIDTH);
     for (size_t p = 0; p < k; p++)
         for (size_t i = 0; i < high; i++)
             for (size_t j = 0; j < wide; j++)
-                sums[i][j] += a.at[i * a.down + p * a.across] * *(const lanes *)(b + p * n + j * LANES);
+                sums[i][j] += a.at[i * a.down + p * a.across] * *(const lanes *)(b + p * n + j * WIDTH);
     for (size_t i = 0; i < high; i++)
         for (size_t j = 0; j < wide; j++)
-            *(lanes *)(c + i * n + j * LANES) = sums[i][j];
+            *(lanes *)(c + i * n + j * WIDTH) = sums[i][j];
 }
 
 INLINE void add_rows(size_t high, size_t n, size_t k, struct strided a, const float *restrict b, float *restrict c)
 {
     size_t j = 0;
-    for (; j + 2 * LANES <= n; j += 2 * LANES)
+    for (; j + 2 * WIDTH <= n; j += 2 * WIDTH)
         add_tile(high, 2, n, k, a, b + j, c + j);
-    for (; j + LANES <= n; j += LANES)
-        add_tile(high, 1, n, k, a, b + j, c + j);
+    for (; j + GROUP <= n; j += GROUP)
+        add_tile(high, GROUP / WIDTH, n, k, a, b + j, c + j);
     for (; j < n; j++) {
         float sums[TILE] = {0};
         for (size_t p = 0; p < k; p++)
@@ -52,8 +51,8 @@ INLINE void add_rows(size_t high, size_t n, size_t k, struct strided a, const fl
 }
 
 /* c (m, n) += a (m, k) times b (k, n). */
-MULTIVERSION static void add_product(size_t m, size_t n, size_t k, struct strided a, const float *restrict b,
-                                     float *restrict c)
+OUT_OF_LINE void add_product(size_t m, size_t n, size_t k, struct strided a, const float *restrict b,
+                             float *restrict c)
 {
     for (; m >= TILE; m -= TILE, a.at += TILE * a.down, c += TILE * n)
         add_rows(TILE, n, k, a, b, c);
@@ -77,7 +76,7 @@ INLINE float vector_tanh(float x)
 
 INLINE size_t padded(size_t rows)
 {
-    return (rows + LANES - 1) / LANES * LANES;
+    return (rows + GROUP - 1) / GROUP * GROUP;
 }
 
 INLINE size_t block_of(size_t left)
@@ -113,13 +112,13 @@ static void gather(size_t features, size_t count, const float *observations, con
 }
 
 /* One network on the inputs `x`. Each layer writes behind the one before it. Returns the outputs of the last. */
-MULTIVERSION static float *forward(const struct dense *policy, const struct layer *layer, size_t n, float *x)
+OUT_OF_LINE float *forward(const struct dense *policy, const struct layer *layer, size_t n, float *x)
 {
     for (size_t left = policy->depth; left-- > 0; layer++) {
         size_t inputs = (size_t)layer->inputs, outputs = (size_t)layer->outputs;
         float *y = x + inputs * n;
         for (size_t o = 0; o < outputs; o++)
-            for (size_t r = 0; r < n; r += LANES)
+            for (size_t r = 0; r < n; r += WIDTH)
                 *(lanes *)(y + o * n + r) = (lanes){0} + policy->data[(size_t)layer->bias + o];
         add_product(outputs, n, inputs, (struct strided){policy->data + layer->weight, inputs, 1}, x, y);
         if (left && policy->relu)
@@ -134,8 +133,8 @@ MULTIVERSION static float *forward(const struct dense *policy, const struct laye
 }
 
 /* Back through a network whose outputs `y` were replaced by their gradient, as each layer's are in turn. */
-MULTIVERSION static void backward(const struct dense *policy, const struct layer *first, size_t count, float *y,
-                                  float *restrict grad, float *restrict by_row, float *restrict below)
+OUT_OF_LINE void backward(const struct dense *policy, const struct layer *first, size_t count, float *y,
+                          float *restrict grad, float *restrict by_row, float *restrict below)
 {
     size_t n = padded(count);
     for (const struct layer *layer = first + policy->depth - 1;; layer--) {

@@ -1,8 +1,8 @@
-#include "learn.h"
+#include "kernels.h"
 
 #include <math.h>
 
-#include "multiversion.h"
+#include "vectors.h"
 
 /* Pixels are interleaved a block at a time as bytes, then scaled as one run: both loops become vector code. */
 enum { BLOCK = 64 };
@@ -35,8 +35,8 @@ INLINE void scale_bfloat16(size_t count, const uint8_t *restrict in, uint16_t *r
 
 /* Four planes, the usual number, are known when it is compiled; others may be many: a pixel at a time. */
 #define SCALE_FRAMES(NAME, TYPE, SCALE)                                                                                \
-    MULTIVERSION void NAME(size_t frames, size_t planes, size_t pixels, const uint8_t *restrict in,                    \
-                           TYPE *restrict out)                                                                         \
+    void NAME(size_t frames, size_t planes, size_t pixels, const uint8_t *restrict in,                                 \
+              TYPE *restrict out)                                                                                      \
     {                                                                                                                  \
         uint8_t mixed[4 * BLOCK];                                                                                      \
         for (size_t f = 0; f < frames; f++, in += planes * pixels, out += planes * pixels) {                           \
@@ -70,8 +70,8 @@ INLINE float within(float value, float bound)
 }
 
 #define NORMALISE_FRAMES(NAME, TYPE, CONVERT)                                                                          \
-    MULTIVERSION void NAME(size_t frames, size_t pixels, const uint8_t *restrict in, const float *restrict mean,       \
-                           const float *restrict factor, float farthest, TYPE *restrict out)                           \
+    void NAME(size_t frames, size_t pixels, const uint8_t *restrict in, const float *restrict mean,                    \
+              const float *restrict factor, float farthest, TYPE *restrict out)                                        \
     {                                                                                                                  \
         for (size_t f = 0; f < frames; f++, in += 4 * pixels, out += 4 * pixels) {                                     \
             float bound[4];                                                                                            \
@@ -86,8 +86,8 @@ INLINE float within(float value, float bound)
 NORMALISE_FRAMES(normalise_frames, float, (float))
 NORMALISE_FRAMES(normalise_frames_bfloat16, uint16_t, bits_of_bfloat16)
 
-MULTIVERSION void rmsprop(size_t count, float *restrict data, const float *restrict grad, float *restrict square,
-                          float scale, float learning_rate, double alpha, float inside, float outside)
+void rmsprop(size_t count, float *restrict data, const float *restrict grad, float *restrict square,
+             float scale, float learning_rate, double alpha, float inside, float outside)
 {
     float keep = (float)alpha, rest = (float)(1.0 - alpha);
     for (size_t i = 0; i < count; i++) {
@@ -98,9 +98,9 @@ MULTIVERSION void rmsprop(size_t count, float *restrict data, const float *restr
     }
 }
 
-MULTIVERSION void adam(size_t count, float *restrict data, const float *restrict grad, float *restrict mean,
-                       float *restrict square, float scale, float learning_rate, double beta1, double beta2,
-                       float epsilon)
+void adam(size_t count, float *restrict data, const float *restrict grad, float *restrict mean,
+          float *restrict square, float scale, float learning_rate, double beta1, double beta2,
+          float epsilon)
 {
     float keep_mean = (float)beta1, rest_mean = (float)(1.0 - beta1);
     float keep_square = (float)beta2, rest_square = (float)(1.0 - beta2);
@@ -117,10 +117,11 @@ MULTIVERSION void adam(size_t count, float *restrict data, const float *restrict
 void lambda_returns(size_t steps, size_t count, const float *discounts, const float *values, float trace,
                     float *restrict returns)
 {
-    for (size_t i = steps * count; i-- > 0;) {
-        float following = values[i + count];
-        if (i + count < steps * count)
-            following = (trace < 1.0f ? (1.0f - trace) * following : 0.0f) + trace * returns[i + count];
-        returns[i] += discounts[i] * following;
+    size_t i = steps * count;
+    for (; i > 0 && i + count > steps * count; i--)
+        returns[i - 1] += discounts[i - 1] * values[i - 1 + count];
+    while (i-- > 0) {
+        float estimated = trace < 1.0f ? (1.0f - trace) * values[i + count] : 0.0f;
+        returns[i] += discounts[i] * (estimated + trace * returns[i + count]);
     }
 }

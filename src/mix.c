@@ -1,4 +1,4 @@
-#include "mix.h"
+#include "kernels.h"
 
 #include <math.h>
 #include <string.h>
@@ -24,8 +24,8 @@ INLINE void unpack(enum wire wire, size_t count, const unsigned char *restrict m
 
 /* The squared distance of at most TILE values in double, which holds the square of every float32. Equal values,
  * which ranks have until they part, are seen first: that takes a fifth of the time. */
-MULTIVERSION static double exact_distance(size_t count, const float *restrict state,
-                                          const unsigned char *restrict values)
+OUT_OF_LINE double exact_distance(size_t count, const float *restrict state,
+                                  const unsigned char *restrict values)
 {
     double squares[TILE];
     uint32_t differ = 0;
@@ -162,20 +162,20 @@ INLINE void mix_wire(enum wire wire, size_t count, float *restrict state, float 
         mix_tiles(wire, count, state, own, messages, each);
 }
 
-MULTIVERSION static void mix_float32(size_t count, float *restrict state, float own, size_t messages,
-                                     const struct per_message *each)
+OUT_OF_LINE void mix_float32(size_t count, float *restrict state, float own, size_t messages,
+                             const struct per_message *each)
 {
     mix_wire(WIRE_FLOAT32, count, state, own, messages, each);
 }
 
-MULTIVERSION static void mix_bfloat16(size_t count, float *restrict state, float own, size_t messages,
-                                      const struct per_message *each)
+OUT_OF_LINE void mix_bfloat16(size_t count, float *restrict state, float own, size_t messages,
+                              const struct per_message *each)
 {
     mix_wire(WIRE_BFLOAT16, count, state, own, messages, each);
 }
 
-MULTIVERSION static void mix_float16(size_t count, float *restrict state, float own, size_t messages,
-                                     const struct per_message *each)
+OUT_OF_LINE void mix_float16(size_t count, float *restrict state, float own, size_t messages,
+                             const struct per_message *each)
 {
     mix_wire(WIRE_FLOAT16, count, state, own, messages, each);
 }
@@ -225,7 +225,7 @@ static void end_streams(void)
  * finite; the latter is no longer accepted then. */
 enum outcome { DONE, STATE_NOT_FINITE, MESSAGE_NOT_FINITE };
 
-MULTIVERSION static int tile_finite(size_t count, const unsigned char *restrict values)
+OUT_OF_LINE int tile_finite(size_t count, const unsigned char *restrict values)
 {
     return finite_32(count, values);
 }
@@ -258,10 +258,10 @@ INLINE enum outcome exchange_tile(size_t begin, size_t count, float *restrict st
     return DONE;
 }
 
-MULTIVERSION static enum outcome exchange_tiles(size_t count, float *restrict state, size_t copies,
-                                                unsigned char *const *restrict copy, float own, size_t messages,
-                                                const struct per_message *each, int *restrict accepted,
-                                                size_t *restrict reached)
+OUT_OF_LINE enum outcome exchange_tiles(size_t count, float *restrict state, size_t copies,
+                                        unsigned char *const *restrict copy, float own, size_t messages,
+                                        const struct per_message *each, int *restrict accepted,
+                                        size_t *restrict reached)
 {
     enum outcome outcome = DONE;
     size_t begin = 0;
@@ -299,7 +299,7 @@ int exchange(size_t count, float *restrict state, size_t copies, unsigned char *
     }
 }
 
-MULTIVERSION void average(size_t count, float *restrict state, const unsigned char *restrict message)
+void average(size_t count, float *restrict state, const unsigned char *restrict message)
 {
     add(count, state, 0.5f, message, 0.5f);
 }

@@ -2,6 +2,7 @@
 #include "module.h"
 
 static PyModuleDef_Slot slots[] = {
+    {Py_mod_exec, add_build},
     {Py_mod_exec, add_wire},
     {Py_mod_exec, add_checksum},
     {Py_mod_exec, add_mix},

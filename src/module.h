@@ -5,6 +5,7 @@
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
+int add_build(PyObject *module);
 int add_wire(PyObject *module);
 int add_checksum(PyObject *module);
 int add_mix(PyObject *module);

@@ -1,9 +1,9 @@
-#include "screens.h"
+#include "kernels.h"
 
 #include <math.h>
 #include <string.h>
 
-#include "multiversion.h"
+#include "vectors.h"
 
 enum { WORD = 8, MOST_TAPS = 4, FRAME = FRAME_SIDE * FRAME_SIDE };
 
@@ -15,8 +15,8 @@ INLINE int lines_differ(const uint8_t *one, const uint8_t *other)
     return any;
 }
 
-MULTIVERSION int to_grey(size_t height, const uint8_t *screen, const int16_t *palette, uint8_t *restrict kept,
-                         uint8_t *restrict grey)
+int to_grey(size_t height, const uint8_t *screen, const int16_t *palette, uint8_t *restrict kept,
+            uint8_t *restrict grey)
 {
     for (size_t line = 0; line < height * SCREEN_WIDTH; line += SCREEN_WIDTH) {
         if (!lines_differ(screen + line, kept + line))
@@ -83,8 +83,8 @@ INLINE uint32_t pool_line(const uint8_t *one, const uint8_t *other, uint8_t *res
     return changed;
 }
 
-MULTIVERSION void push_frame(size_t height, const uint8_t *one, const uint8_t *other, uint8_t *restrict pooled,
-                             uint8_t *restrict stack)
+void push_frame(size_t height, const uint8_t *one, const uint8_t *other, uint8_t *restrict pooled,
+                uint8_t *restrict stack)
 {
     uint32_t changed[TALLEST_SCREEN], under[FRAME_SIDE];
     struct cell across[FRAME_SIDE];

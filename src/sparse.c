@@ -1,7 +1,9 @@
 /* The weight is the one array here that no cache near the core holds. It is read in order, once for a block of rows. */
-#include "sparse.h"
+#include "kernels.h"
 
 #include <string.h>
+
+#include "strips.h"
 
 /* The nonzero values of an input in the block of rows from `first` on, and their rows. Returns their number. */
 INLINE size_t column_of(struct linear layer, size_t first, size_t input, struct term *terms, size_t *rows)
@@ -16,7 +18,7 @@ INLINE size_t column_of(struct linear layer, size_t first, size_t input, struct 
     return count;
 }
 
-MULTIVERSION void linear_forward(struct linear layer, const float *bias, float *restrict y)
+void linear_forward(struct linear layer, const float *bias, float *restrict y)
 {
     struct term terms[MOST_TERMS];
     size_t rows[MOST_TERMS], width = layer.outputs;
@@ -34,31 +36,33 @@ MULTIVERSION void linear_forward(struct linear layer, const float *bias, float *
 
 /* `gather_strip` and `dot_strip` with one load of the matrix, which takes a quarter off their time. */
 INLINE void gather_and_dot(size_t count, const struct term *terms, const float *matrix, float *out, const float *in,
-                           lanes *dots)
+                           struct dot *dots)
 {
     lanes sums[VECTORS], held[VECTORS];
-#pragma GCC unroll 4
+    UNROLLED
     for (size_t v = 0; v < VECTORS; v++) {
         sums[v] = ((lanes *)out)[v];
         held[v] = ((const lanes *)in)[v];
     }
     for (size_t k = 0; k < count; k++) {
         const lanes *row = (const lanes *)(matrix + terms[k].offset);
-#pragma GCC unroll 4
+        UNROLLED
         for (size_t v = 0; v < VECTORS; v++)
             sums[v] += terms[k].value * row[v];
-        dots[k] += (held[0] * row[0] + held[1] * row[1]) + (held[2] * row[2] + held[3] * row[3]);
+        UNROLLED
+        for (size_t p = 0; p < PARTS; p++)
+            dots[k].part[p] += strip_product(held + p, row + p);
     }
-#pragma GCC unroll 4
+    UNROLLED
     for (size_t v = 0; v < VECTORS; v++)
         ((lanes *)out)[v] = sums[v];
 }
 
-MULTIVERSION void linear_backward(struct linear layer, const float *above, float *restrict by_weight,
-                                  float *restrict below)
+void linear_backward(struct linear layer, const float *above, float *restrict by_weight,
+                     float *restrict below)
 {
     struct term terms[MOST_TERMS];
-    _Alignas(64) lanes dots[MOST_TERMS];
+    _Alignas(64) struct dot dots[MOST_TERMS];
     size_t rows[MOST_TERMS], width = layer.outputs;
     memset(below, 0, layer.rows * layer.inputs * sizeof *below);
     for (size_t first = 0; first < layer.rows; first += MOST_TERMS)

@@ -1,11 +1,8 @@
-#include "wire.h"
+#include "kernels.h"
 
 #include <string.h>
 
 #include "wire_inline.h"
-
-const size_t wire_itemsize[WIRE_COUNT] = {4, 2, 2};
-const char *const wire_names[WIRE_COUNT] = {"float32", "bfloat16", "float16"};
 
 INLINE void pack_halves(enum wire wire, size_t count, const unsigned char *restrict values, unsigned char *restrict out)
 {
@@ -17,12 +14,12 @@ INLINE void pack_halves(enum wire wire, size_t count, const unsigned char *restr
     }
 }
 
-MULTIVERSION static void pack_bfloat16(size_t count, const unsigned char *restrict values, unsigned char *restrict out)
+OUT_OF_LINE void pack_bfloat16(size_t count, const unsigned char *restrict values, unsigned char *restrict out)
 {
     pack_halves(WIRE_BFLOAT16, count, values, out);
 }
 
-MULTIVERSION static void pack_float16(size_t count, const unsigned char *restrict values, unsigned char *restrict out)
+OUT_OF_LINE void pack_float16(size_t count, const unsigned char *restrict values, unsigned char *restrict out)
 {
     pack_halves(WIRE_FLOAT16, count, values, out);
 }
@@ -37,13 +34,13 @@ void pack(enum wire wire, size_t count, const void *restrict values, unsigned ch
         memcpy(out, values, 4 * count);
 }
 
-MULTIVERSION static int all_finite_32(size_t count, const unsigned char *restrict message)
+OUT_OF_LINE int all_finite_32(size_t count, const unsigned char *restrict message)
 {
     return finite_32(count, message);
 }
 
-MULTIVERSION static int all_finite_16(size_t count, const unsigned char *restrict message, uint16_t exponent,
-                                      uint16_t lowest)
+OUT_OF_LINE int all_finite_16(size_t count, const unsigned char *restrict message, uint16_t exponent,
+                              uint16_t lowest)
 {
     uint16_t gathered = 0;
     for (size_t i = 0; i < count; i++) {

@@ -6,7 +6,7 @@
 #include <stdint.h>
 #include <string.h>
 
-#include "multiversion.h"
+#include "vectors.h"
 
 static inline uint32_t bits_of(float value)
 {

@@ -28,7 +28,9 @@ def decode(message: npt.NDArray[np.uint8], wire: str) -> Floats:
     """Bytes of the wire type as float32 values."""
     if wire == "bfloat16":
         return (message.view(np.uint16).astype(np.uint32) << 16).view(np.float32)
-    return message.view(WIRE_TYPES[wire]).astype(np.float32)
+    # Arm converts in hardware, which flags signalling NaNs.
+    with np.errstate(invalid="ignore"):
+        return message.view(WIRE_TYPES[wire]).astype(np.float32)
 
 
 def mix(
