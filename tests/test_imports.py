@@ -24,6 +24,7 @@ GROUND = {
     "formats",
     "output",
     "poller",
+    "self_check",
     "stopwatch",
     "text_files",
     "units",

@@ -21,14 +21,15 @@ from gala_mpi.envs.tasks import MakeEnv, make_one
 from gala_mpi.errors import UsageError
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
-from gala_mpi.storage.lease import LEASE_FILE, End, Lease
+from gala_mpi.self_check import check_kernels
+from gala_mpi.storage.lease import End, Lease
 from gala_mpi.storage.run_folder import (
     create_run,
     discard_run,
     reopen_run,
 )
 from gala_mpi.train.callbacks.base import Callback
-from gala_mpi.train.rank import Rank, Setup
+from gala_mpi.train.rank import STUCK_FILES, Rank, Setup
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.settings.resolve import Resolution
 from gala_mpi.train.settings.surprises import warn_of_format
@@ -73,6 +74,7 @@ class Launch:
             # Ranks that the launcher started together, and MPI did not join, would all be rank 0.
             for finding in singletons(launch(os.environ), world().size, library_version()):
                 raise UsageError(f"{finding.message}; fix: {finding.fix} (run gala-mpi doctor for details)")
+            on_all_ranks(comm, check_kernels)
             nodes = len(set(node_leaders(comm)))
         config = found.settings.config
         seed_at_start(config.run.seed, comm.rank)
@@ -114,7 +116,7 @@ class Launch:
                 energy_j = [0.0, 0.0] if result.lost else ending.energy_j[1].tolist()
                 if self.verbose:
                     output.say(announcements.closing(rank, result, nodes, energy_j))
-                with rank.limit(f"writing {LEASE_FILE}"):
+                with rank.limit(STUCK_FILES):
                     # Where checkpoints could not be written, the next start is not to count on them.
                     rank.setup.lease.end(End(not result.unwritten, result.exit_code, result.total_steps))
         finally:

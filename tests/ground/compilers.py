@@ -1,0 +1,48 @@
+"""Other compilers and a site's flags give the same bits as the installed build. `make compilers` runs this file."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from harness.builds import INSTRUCTION_SETS, ROOT, build, load
+from harness.kernel_cases import digests
+
+from gala_mpi import _native, self_check
+
+KERNEL_TESTS = """
+import sys, gala_mpi, pytest
+from harness.builds import load
+gala_mpi._native = sys.modules["gala_mpi._native"] = load(sys.argv[1], "")
+assert sys.float_info.min / 2 > 0, "the import flushes denormals"
+sys.exit(pytest.main(["-q", *sys.argv[2:]]))
+"""
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        "CC=gcc-11 CFLAGS=-Werror",
+        "CC=clang-16 CFLAGS='-Werror -Ofast -ffp-model=fast -march=native'",
+        "CC='gcc -fsingle-precision-constant' CFLAGS='-ffast-math -O0 -mfpmath=387' LDFLAGS='-Ofast -ffast-math'",
+        "CC={wrapper}",
+    ],
+)
+def test_a_build_is_right(variables, tmp_path):
+    wrapper = tmp_path / "cc"
+    wrapper.write_text('#!/bin/sh\nexec gcc -Ofast -ffast-math -march=native "$@"\n')
+    wrapper.chmod(0o755)
+    path, expected = build(variables.format(wrapper=wrapper), tmp_path / "build"), digests(_native)
+    tests = Path(__file__).parent.glob("test_native*.py")
+    subprocess.run([sys.executable, "-c", KERNEL_TESTS, path, *tests], cwd=ROOT / "benchmarks", check=True, timeout=900)
+    for instruction_set in INSTRUCTION_SETS:
+        assert digests(load(path, instruction_set)) == expected, instruction_set
+
+
+def test_the_self_check_finds_a_compiler_that_hides_its_fast_math(tmp_path, monkeypatch):
+    wrapper = tmp_path / "cc"
+    hidden = "-O1 -ffast-math -U__FAST_MATH__ -U__FINITE_MATH_ONLY__"
+    wrapper.write_text(f'#!/bin/sh\ncase "$*" in *" -c "*) exec gcc "$@" {hidden};; esac\nexec gcc "$@"\n')
+    wrapper.chmod(0o755)
+    monkeypatch.setattr(self_check, "_native", load(build(f"CC={wrapper}", tmp_path / "build"), ""))
+    assert self_check.wrong_kernels() == ["tanh networks", "NaN detection"]

@@ -1,0 +1,61 @@
+"""Every instruction set gives the same bits, and wrong kernels are refused before they are used."""
+
+import platform
+from pathlib import Path
+
+import pytest
+from harness.builds import INSTRUCTION_SETS, load
+from harness.kernel_cases import digests
+
+from gala_mpi import _native
+from gala_mpi.doctor.kernels import kernels
+from gala_mpi.errors import UsageError
+from gala_mpi.self_check import check_kernels
+
+PLANTED = """
+import sys
+from mpi4py import MPI
+from gala_mpi import _native
+if MPI.COMM_WORLD.rank == 1:
+    _native.adam = lambda *_: None
+"""
+
+
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="other processors have one instruction set")
+def test_the_widest_instruction_set_is_chosen_and_all_give_the_same_bits():
+    flags, path = Path("/proc/cpuinfo").read_text().split(), Path(_native.__file__)
+    supported = INSTRUCTION_SETS[: 1 + ("avx2" in flags) + ("avx512vl" in flags)]
+    assert supported[-1] == load(path, "").INSTRUCTION_SET
+    for name in supported:
+        module = load(path, name)
+        assert name == module.INSTRUCTION_SET and digests(module) == digests(_native)
+
+
+def test_an_unknown_instruction_set_is_refused(monkeypatch):
+    monkeypatch.setenv("GALA_MPI_INSTRUCTION_SET", "avx3")
+    with pytest.raises(UsageError, match="GALA_MPI_INSTRUCTION_SET"):
+        check_kernels()
+
+
+@pytest.mark.parametrize(
+    ("name", "output"), [("dense_values", 2), ("linear_forward", 3), ("adam", 0), ("mix", 0), ("exchange", 0)]
+)
+def test_one_slightly_wrong_value_is_found(name, output, monkeypatch):
+    right = getattr(_native, name)
+
+    def wrong(*arguments):
+        result = right(*arguments)
+        arguments[output].flat[-1] += 1e-4
+        return result
+
+    assert kernels((0,)).status == "OK"
+    monkeypatch.setattr(_native, name, wrong)
+    finding = kernels((0,))
+    assert finding.status == "FAIL" and len(finding.values["wrong"]) == 1
+    assert _native.COMPILER in finding.message and _native.INSTRUCTION_SET in finding.message
+
+
+def test_wrong_kernels_on_one_rank_keep_a_run_from_starting(one_mpi, tmp_path):
+    program = PLANTED + "from gala_mpi.commands.cli import main\nsys.exit(main())"
+    done = one_mpi.run(2, "-c", program, "train", "--preset", "cartpole", "--out", str(tmp_path / "run"))
+    assert done.returncode == 2 and done.stderr.count("CC=gcc") == 1 and not (tmp_path / "run").exists(), done.stderr
