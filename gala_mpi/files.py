@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 FALLOC_FL_KEEP_SIZE = 1
+RESERVE_STEP_BYTES = 256 * 1024
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
@@ -90,9 +91,10 @@ def sync_folder(folder: Path) -> None:
         os.close(handle)
 
 
-def set_aside(handle: int, nbytes: int) -> None:
+def set_aside(handle: int, nbytes: int, reserved: int) -> int:
     """Have the file system keep room for so many bytes more behind an open file, whose size stays as it is.
 
+    Returns the offset up to which room is kept, which the next call takes as `reserved`; the first takes 0.
     Raises OSError if it has not so much free, beside what it keeps already, or if a quota is reached. Where the file
     system cannot keep room, a quota is not seen.
     """
@@ -100,11 +102,21 @@ def set_aside(handle: int, nbytes: int) -> None:
     # Not only behind the file: it may have holes, which are written later.
     if stat.f_bavail * stat.f_frsize < nbytes:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    size, ample = os.fstat(handle).st_size, nbytes + RESERVE_STEP_BYTES
+    if size + nbytes <= reserved:
+        return reserved
+    # On a parallel file system each reservation is a request to a server. The last free space is left to checkpoints.
+    if stat.f_bavail * stat.f_frsize > 1000 * ample:
+        with contextlib.suppress(OSError):
+            _fallocate(handle, size, ample)
+            return size + ample
     try:
-        _fallocate(handle, os.fstat(handle).st_size, nbytes)
+        _fallocate(handle, size, nbytes)
     except OSError as error:
         if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
             raise
+        return size + ample
+    return size + nbytes
 
 
 def give_back(handle: int) -> None:

@@ -1,7 +1,7 @@
 """The lease of a run: tells a second start that a first one still goes on, before it has written anything too.
 
 `lease.json` names the run, and the segment of it that holds the folder. Some ranks touch the file every BEAT_S, each
-from a thread of its own: rank 0, also while the ranks set up; then two of each node, so that one may die; and the one
+from a thread of its own: rank 0, also while the ranks set up; then two on each of up to three nodes; and the one
 that speaks for the run, which notes there how the segment has ended. A start that finds a lease without that note waits
 for WAIT_S: if the file was touched meanwhile, the run goes on. The file is compared with itself alone, so clocks need
 not agree. Whoever finds the lease of an earlier segment, from a start that was slow to write it, writes its own again;

@@ -68,6 +68,7 @@ class Recorder:
         self._flush_every_s = config.flush_every_s
         self._flushed_at_s = time.monotonic() - phase * config.flush_every_s
         self._failing = False
+        self._reserved = 0
         self.dropped_rows = 0
 
     def _lay_out(self, attributes: Mapping[str, Any], config: RecordConfig, seed: int) -> None:
@@ -122,7 +123,8 @@ class Recorder:
         try:
             waiting = sum(len(rows) * self._datasets[name].dtype.itemsize for name, rows in self._rows.items())
             # HDF5 does not always get over a write that failed: rather begin none.
-            set_aside(self._handle(), waiting + sum(table.chunk_bytes for table in TABLES) + ROOM_BYTES)
+            needed = waiting + sum(table.chunk_bytes for table in TABLES) + ROOM_BYTES
+            self._reserved = set_aside(self._handle(), needed, self._reserved)
             for name, rows in self._rows.items():
                 if rows:
                     self._extend(self._datasets[name], np.array(rows, self._datasets[name].dtype))

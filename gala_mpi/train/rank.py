@@ -32,6 +32,11 @@ if TYPE_CHECKING:
 STUCK_FILES = "writing metrics or a checkpoint: the file system has not answered"
 
 
+def file_timeout_s(config: TrainConfig) -> float:
+    """How long a write may block: half an hour by default, since a failover of Lustre takes many minutes."""
+    return 30 * config.exchange.neighbour_timeout_s
+
+
 @dataclass(frozen=True)
 class Setup:
     """What exists before the parts. `comm` has the ranks that learn, and `make` makes one environment."""
@@ -90,4 +95,6 @@ class Rank:
 
     def limit(self, complaint: str) -> AbstractContextManager[None]:
         """The deadline of what waits for nobody that long by its own rules: it is for a library that does."""
+        if complaint == STUCK_FILES:
+            return self.setup.watchdog.limit(file_timeout_s(self.config), complaint)
         return self.setup.watchdog.limit(4 * self.config.exchange.neighbour_timeout_s, complaint)

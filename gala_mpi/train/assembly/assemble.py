@@ -52,7 +52,7 @@ from gala_mpi.train.coordination.cores import threads_of
 from gala_mpi.train.coordination.handover import AttendedSimulators, Handover
 from gala_mpi.train.evaluation.evaluator import Evaluator, make_evaluator
 from gala_mpi.train.process_state import take_process_back
-from gala_mpi.train.rank import Rank, Setup
+from gala_mpi.train.rank import Rank, Setup, file_timeout_s
 from gala_mpi.train.records.metrics import Metrics
 from gala_mpi.train.settings.defaults import for_spaces
 from gala_mpi.train.settings.scaling import describe, for_ranks, ranks_that_count
@@ -133,7 +133,7 @@ def _around(
 ) -> Rank:
     """Make all parts but the simulators. Collective."""
     comm, info = setup.comm, setup.info
-    handover = Handover(setup.watchdog, 4 * config.exchange.neighbour_timeout_s)
+    handover = Handover(setup.watchdog, file_timeout_s(config))
     networks, trial = make_networks(config, comm, simulators), partial(update_fault, config, simulators)
     device = on_all_ranks(comm, lambda: choose_device(comm, device_for(config, networks), trial))
     model = on_all_ranks(comm, lambda: within_memory(lambda: Model(*networks, device)))

@@ -13,7 +13,6 @@ from gala_mpi.doctor.findings import FAIL
 from gala_mpi.doctor.preflight import ruinous
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.exchange import Exchange, make_exchange, window_bytes
-from gala_mpi.gossip.membership.news import heirs_among
 from gala_mpi.gossip.membership.roster import roster_bytes
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
@@ -22,6 +21,7 @@ from gala_mpi.mpi.window import library_version, node_leaders
 from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.storage.checkpoint import LARGEST_COUNT
+from gala_mpi.train.assembly.lease_holders import lease_holders
 from gala_mpi.train.coordination.board import Board, row_type
 from gala_mpi.train.coordination.handover import Handover
 from gala_mpi.train.rank import Setup
@@ -30,8 +30,6 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 log = logging.getLogger(__name__)
-
-HOLDERS_OF_A_NODE = 2
 
 
 def open_windows(
@@ -49,8 +47,7 @@ def open_windows(
     nbytes += roster_bytes(comm.rank, node_leaders(comm), row_type(keys).itemsize)
     look_ahead(comm, nbytes, setup.info.folder)
     courier = Courier(comm, config.exchange.delivery)
-    here = courier.leaders.count(courier.leaders[comm.rank])
-    if courier.node_rank(comm.rank) in heirs_among(here)[:HOLDERS_OF_A_NODE]:
+    if comm.rank in lease_holders(courier.leaders):
         setup.lease.hold()
     board = Board(
         comm, courier, config.exchange.neighbour_timeout_s, keys, config.run.total_steps, config.environment.simulators

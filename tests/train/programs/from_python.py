@@ -142,7 +142,7 @@ def file_system_hangs_in_a_callback():
         state.stop()
         assert writing.wait(60)
 
-    small(cartpole, callbacks=At(2, hang), neighbour_timeout_s=1)
+    small(cartpole, callbacks=At(2, hang), neighbour_timeout_s=0.25)
 
 
 def refusals():

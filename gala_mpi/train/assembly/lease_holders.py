@@ -1,0 +1,22 @@
+"""Which ranks renew the lease beside the logging rank. Local."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from gala_mpi.gossip.membership.news import heirs_among
+
+HOLDERS_OF_A_NODE = 2
+
+
+def lease_holders(leaders: Sequence[int]) -> set[int]:
+    """The ranks that renew the lease, given the lowest rank of each rank's node.
+
+    They are on three nodes at most: a parallel file system passes the file's lock among all nodes that touch it.
+    """
+    nodes = sorted(set(leaders))
+    holders: set[int] = set()
+    for node in heirs_among(len(nodes)):
+        ranks = [rank for rank, leader in enumerate(leaders) if leader == nodes[node]]
+        holders.update(ranks[place] for place in heirs_among(len(ranks))[:HOLDERS_OF_A_NODE])
+    return holders
