@@ -1,5 +1,15 @@
 # shellcheck shell=bash disable=SC2034,SC2154  # variables are shared with job.sh, which reads this file
-# What a job on GPUs does before it trains: start NVIDIA's MPS, and probe for a CUDA-aware MPI.
+# What a job on GPUs does before it trains: place ROCm's caches, start NVIDIA's MPS, and probe for a CUDA-aware MPI.
+
+# MIOpen keeps SQLite databases in the home folder, where processes of several nodes corrupt them. It creates these folders.
+keep_miopen_local() {
+    [[ -e /dev/kfd ]] || command -v rocminfo > /dev/null || return 0
+    export MIOPEN_USER_DB_PATH="${MIOPEN_USER_DB_PATH:-/tmp/miopen-db-$UID}"
+    export MIOPEN_CUSTOM_CACHE_DIR="${MIOPEN_CUSTOM_CACHE_DIR:-/tmp/miopen-cache-$UID}"
+    if [[ "$how" == mpirun && -n "$hosts" ]] && by_open_mpi; then
+        launcher+=(-x MIOPEN_USER_DB_PATH -x MIOPEN_CUSTOM_CACHE_DIR)
+    fi
+}
 
 start_mps() {
     # A daemon that was killed leaves its files.

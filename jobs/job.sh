@@ -109,6 +109,7 @@ begin() {
     unset SLURM_EXPORT_ENV SRUN_CPUS_PER_TASK SLURM_TRES_PER_TASK
     say "$(date '+%Y-%m-%d %H:%M:%S %Z'), $name $job, restart $restarts"
     choose_launcher
+    keep_miopen_local
     say "$ranks ranks of $cores core(s) on $nodes"
     say "$library, started by: ${launcher[*]}"
     if [[ $scheduler == slurm ]] && by_open_mpi; then shield_the_daemons; fi

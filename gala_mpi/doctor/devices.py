@@ -88,7 +88,9 @@ def judge(present: int, usable: int | None, ranks: tuple[int, ...]) -> list[Find
         reason = "torch is not installed" if usable is None else "torch can use none"
         fix = "ask the scheduler for GPUs (Slurm: --gpus-per-node); pip install a torch built for this driver's CUDA "
         fix += "(nvidia-smi shows it), and unset CUDA_VISIBLE_DEVICES"
-        return [Finding("gpu.devices", FAIL, f"{present} GPU(s), but {reason}", fix, values, ranks)]
+        # A job that asked for no GPU still sees the device files.
+        message = f"{present} GPU(s), but {reason}: policies run on the CPU"
+        return [Finding("gpu.devices", WARN, message, f"to use them, {fix}", values, ranks)]
     return [Finding("gpu.devices", OK, f"{usable} GPU(s) that torch can use", "", values, ranks)]
 
 

@@ -171,6 +171,11 @@ def judge_room(out: str, kind: str, found: Room | None, ranks: tuple[int, ...]) 
     if kind in FLEETING:
         message += ", which is lost when the node or the container stops"
         return Finding("output.room", WARN, message, "--out DIR on a disk or a network file system", values, ranks)
+    if kind in ("nfs", "nfs4"):
+        # HDF5's SWMR needs readers to see writes in their order.
+        message += ": training works, but while it runs, readers on other nodes may find metrics old or damaged"
+        fix = "read them again after the run, or --out DIR on a parallel file system"
+        return Finding("output.room", WARN, message, fix, values, ranks)
     return Finding("output.room", OK, message, "", values, ranks)
 
 

@@ -331,6 +331,7 @@ def test_a_full_or_a_fleeting_file_system_is_told() -> None:
         return storage.judge_room("runs", kind, Room(10**13, int(free)), (0,)).status
 
     assert [status("lustre", 1e12), status("ext4", 1e8), status("tmpfs", 1e12)] == [OK, WARN, WARN]
+    assert status("nfs", 1e12) == status("nfs4", 1e12) == WARN
     assert storage.judge_room("runs", "unknown", None, (0,)).status == FAIL
 
 
@@ -359,7 +360,7 @@ def test_a_folder_that_only_rank_0_sees_fails(tmp_path: Path, monkeypatch: pytes
 # GPUs
 
 
-@pytest.mark.parametrize(("present", "usable", "status"), [(0, 0, OK), (4, 4, OK), (4, 0, FAIL), (4, None, FAIL)])
+@pytest.mark.parametrize(("present", "usable", "status"), [(0, 0, OK), (4, 4, OK), (4, 0, WARN), (4, None, WARN)])
 def test_gpus(present: int, usable: int | None, status: str) -> None:
     (finding,) = devices.judge(present, usable, (0, 1))
     assert finding.status == status

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 
 # By these a program would take itself for a rank, should the user's code begin MPI in it.
-LAUNCHERS = ("PMI", "OMPI_", "PRTE_", "HYD")
+LAUNCHERS = ("PMI", "OMPI_", "PRTE_", "HYD", "I_MPI_PMI", "SLURM_STEP_ID", "SLURM_STEPID", "SLURM_STEP_NUM_TASKS")
 # Launchers and terminals send these to all processes: the rank alone ends a run in order, and its children with it.
 HEARD = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
 DIE_WITH_PARENT = 1
