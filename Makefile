@@ -7,6 +7,7 @@
 # make check     before a commit: ruff, mypy, the quick tests without ranks, and one job of each kind
 # make levels    trains environments to their return thresholds, with three seeds: minutes for each
 # make mpis      runs a part of the tests on Debian's MPICH and Open MPI and on Intel MPI
+# make compilers runs the kernels' tests with gcc-11, clang-16 and fast-math flags
 # make lint      ruff, mypy, shellcheck, the C extension and the documentation with warnings as errors
 # make dist      builds a source archive, and a wheel from that alone, into build/dist
 # make docs      builds the documentation into build/site; make docs-serve shows it while you write
@@ -28,7 +29,13 @@ VENV := .venv
 BIN := $(VENV)/bin
 SECOND := .venv-openmpi
 MPIS := debian-mpich debian-openmpi intel
-PIP := -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt
+# The first installation shows its progress.
+QUIET = $(if $(wildcard $@),--quiet)
+PIP = -m pip install $(QUIET) --disable-pip-version-check --no-compile -c constraints.txt
+# An index with another build of torch, such as the one without CUDA; see README.md.
+TORCH_INDEX ?=
+OTHER_TORCH = $(if $(TORCH_INDEX),$(BIN)/python $(PIP) --no-deps --index-url $(TORCH_INDEX) torch)
+SETTING_UP = setting up $(VENV): a few minutes the first time$(if $(TORCH_INDEX),, and up to 3 GB; README.md has a smaller CPU-only route)
 # uv installs the tools faster than pip, but does not read pip's configuration: make setup INSTALLER=uv
 INSTALLER ?= pip
 # pip would compile on one core, the packages' own tests included. Some packages ship files for other versions of Python.
@@ -36,15 +43,15 @@ COMPILE := -W ignore -m compileall -qq -j 0 -x '/tests/' $(VENV)/lib || true
 PYTEST = $(BIN)/python -m pytest $(PYTEST_ARGS) --durations=20
 SOURCES := pyproject.toml constraints.txt CMakeLists.txt $(wildcard src/*)
 
-.PHONY: demo setup style quick check test test-rest test-all levels mpis lint dist sanitize docs docs-serve clean
+.PHONY: demo setup style quick check test test-rest test-all levels mpis lint dist sanitize compilers docs docs-serve clean
 
 demo: $(VENV)/.demo
-	@run=runs/demo-$$(date +%Y%m%d-%H%M%S) && export PATH="$(CURDIR)/$(BIN):$$PATH" && \
+	@run=runs/demo-$$(date +%Y%m%d-%H%M%S) && export PATH="$(CURDIR)/$(BIN):$$PATH" CUDA_VISIBLE_DEVICES= && \
 	echo "== Solving CartPole on $(RANKS) ranks" && \
-	mpirun -n $(RANKS) gala-mpi train --preset cartpole --out $$run/cartpole --progress-every-s 2 && \
+	mpirun -n $(RANKS) gala-mpi train --preset cartpole --device cpu --out $$run/cartpole --progress-every-s 2 && \
 	gala-mpi-analysis report $$run/cartpole && \
 	echo "== Training Pong for $(DEMO_SECONDS) s with the default settings; learning it takes millions of steps" && \
-	mpirun -n $(RANKS) gala-mpi train --out $$run/pong --time-limit-s $(DEMO_SECONDS) --progress-every-s 5 && \
+	mpirun -n $(RANKS) gala-mpi train --device cpu --out $$run/pong --time-limit-s $(DEMO_SECONDS) --progress-every-s 5 && \
 	echo "== Open $$run/cartpole/report.html in a browser"
 
 setup: $(VENV)/.dev $(SECOND)/.ready
@@ -102,36 +109,42 @@ docs: $(VENV)/.dev
 docs-serve: $(VENV)/.dev
 	$(BIN)/mkdocs serve
 
-X86_LEVEL = $(shell ld.so --help 2> /dev/null | grep -m 1 'x86-64-v[34] .supported' | grep -o 'x86-64-v.')
-
-# A sanitized build cannot choose its kernels at run time. So it is built twice: portable, and for this processor.
 sanitize: $(VENV)/.dev
 	bash tests/sanitize.sh $(BIN)/python
-	$(if $(X86_LEVEL),CFLAGS=-march=$(X86_LEVEL) bash tests/sanitize.sh $(BIN)/python)
+
+compilers: $(VENV)/.dev
+	GALA_MPI_SECOND_ENV=none $(BIN)/python -m pytest -q -n 2 tests/ground/compilers.py
 
 clean:
 	rm -rf $(VENV) $(SECOND) $(MPIS:%=$(VENV)-%) build
 
+# With a newer Python, pip would compile NumPy for minutes and then find no torch.
 $(BIN)/python:
+	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' || \
+	  { echo "$(PYTHON): the packages in constraints.txt need Python 3.11 to 3.14; name one, as in PYTHON=python3.14" >&2; exit 2; }
 	$(PYTHON) -m venv $(VENV)
 
 # The two differ in their extras only; the larger one serves both.
 $(VENV)/.demo: $(BIN)/python $(SOURCES)
-	@echo "setting up $(VENV): a few minutes the first time"
+	@echo "$(SETTING_UP)"
+	$(OTHER_TORCH)
 	$(BIN)/python $(PIP) -e '.[mpich,analysis]'
+	@echo "compiling Python modules"
 	@$(BIN)/python $(COMPILE)
 	@touch $@
 
 $(VENV)/.dev: $(BIN)/python $(SOURCES)
-	@test -e $@ && echo "updating $(VENV) and the C extension" || echo "setting up $(VENV): a few minutes the first time"
+	@test -e $@ && echo "updating $(VENV) and the C extension" || echo "$(SETTING_UP)"
+	$(OTHER_TORCH)
 ifeq ($(INSTALLER),uv)
 	@# pip's configuration decides which build of torch it is.
 	$(BIN)/python $(PIP) torch uv==0.13.15
-	$(BIN)/uv pip install --quiet --no-cache --python $(BIN)/python -c constraints.txt -e '.[mpich,dev]' || \
+	$(BIN)/uv pip install $(QUIET) --no-cache --python $(BIN)/python -c constraints.txt -e '.[mpich,dev]' || \
 	  $(BIN)/python $(PIP) -e '.[mpich,dev]'
 else
 	$(BIN)/python $(PIP) -e '.[mpich,dev]'
 endif
+	@echo "compiling Python modules"
 	@$(BIN)/python $(COMPILE)
 	@touch $@ $(VENV)/.demo
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import platform
+import sys
 from pathlib import Path
 
 import h5py
@@ -17,6 +19,8 @@ def test_box2d_mujoco_and_minatar_are_trained(one_mpi: Mpi, tmp_path: Path) -> N
         "mujoco": (*SHORT, "--env", "HalfCheetah-v5", "--workers", "2"),
         "minatar": (*SHORT, "--env", "MinAtar/Breakout-v1"),
     }
+    if sys.version_info >= (3, 14) or platform.machine() != "x86_64":
+        del runs["box2d"]  # It has no wheel there.
     train_all(one_mpi, 2, runs, tmp_path)
     for name in runs:
         with h5py.File(next((tmp_path / name).rglob("rank-00000.h5")), swmr=True) as file:
