@@ -1,0 +1,140 @@
+"""Train with default settings on 16 cheap tasks, and compare with stable-baselines3.
+
+    python benchmarks/learning/suite --ranks 1 8 --peer
+    python benchmarks/learning/suite --ranks 32 --exchange gossip allreduce --tasks gantry heater
+    python benchmarks/learning/suite --ranks 1 --label small-batches --settings '{"minibatches": 32}'
+
+Runs that --out already has are skipped, so the same command resumes. Without --ranks and --peer it only prints the
+tables. Leave the held-out tasks alone until the settings are final. To measure another release, use its Python.
+Needs the extras box2d, mujoco and peers, CMake and a Fortran compiler.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+import zlib
+from importlib import metadata, resources
+from itertools import groupby, product
+from pathlib import Path
+
+sys.path[:1] = map(str, Path(__file__).resolve().parents[1:3])
+from harness.host import launcher
+from harness.launch import MPIS, ROOT
+from suite.results import PEER, Run, append, read, tables
+from suite.tasks import SOLVERS, TASKS
+
+GROUPS = {
+    "tuning": [name for name, task in TASKS.items() if not task.held_out],
+    "held-out": [name for name, task in TASKS.items() if task.held_out],
+}
+FIXED = {"env", "env_command", "total_steps", "seed", "exchange", "out", "verbose"}
+RUN_WITHIN_S = 3600
+
+
+def options() -> argparse.ArgumentParser:
+    """The command line."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--ranks", nargs="+", type=int, default=[], help="train gala-mpi on jobs of these sizes")
+    parser.add_argument("--exchange", nargs="+", choices=["gossip", "allreduce"], default=["gossip"])
+    parser.add_argument("--peer", action="store_true", help=f"train {PEER}")
+    parser.add_argument("--tasks", nargs="+", choices=[*GROUPS, *TASKS], default=["tuning"])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    parser.add_argument("--label", default="default", help="names gala-mpi's column; change it when the code changes")
+    parser.add_argument("--settings", type=json.loads, default={}, help="keywords of gala_mpi.train, as JSON")
+    parser.add_argument("--budget-factor", type=float, default=1.0, help="multiplies every budget")
+    parser.add_argument("--out", type=Path, default=ROOT / "runs" / "suite.jsonl")
+    return parser
+
+
+def our_version() -> str:
+    """With a checksum of the default preset, so that a retuned one does not inherit results."""
+    preset = tomllib.loads((resources.files("gala_mpi") / "config/presets/ppo.toml").read_text())
+    return f"{metadata.version('gala-mpi')}, preset {zlib.crc32(json.dumps(preset, sort_keys=True).encode()):08x}"
+
+
+def missing(args: argparse.Namespace, tasks: list[str]) -> list[Run]:
+    """The runs that are asked for and have no result. Raises ValueError."""
+    if min(args.ranks, default=1) < 1 or min(args.seeds) < 0 or not 0 < args.budget_factor < math.inf:
+        raise ValueError("--ranks and --budget-factor must be above 0, and --seeds at least 0")
+    if not isinstance(args.settings, dict) or FIXED & args.settings.keys():
+        raise ValueError(f"--settings must be a JSON object without {', '.join(sorted(FIXED))}")
+    if args.label == PEER:
+        raise ValueError(f"--label {PEER} is reserved; use --peer")
+    jobs = [
+        (args.label, ranks, exchange if ranks > 1 else "gossip", args.settings, our_version())
+        for ranks, exchange in product(args.ranks, args.exchange)
+    ]
+    if args.peer:
+        jobs.append((PEER, 1, "none", {}, metadata.version(PEER)))
+    done, found = read(args.out), list[Run]()
+    for (label, ranks, exchange, settings, version), seed, task in product(jobs, args.seeds, tasks):
+        if any(run.label == label and (run.settings, run.version) != (settings, version) for run in done):
+            raise ValueError(
+                f"{args.out} has {label!r} with other settings or another version; change --label or --out"
+            )
+        if (run := Run(label, ranks, exchange, args.budget_factor, task, seed, settings, version)) not in done + found:
+            found.append(run)
+    return found
+
+
+def build(name: str, folder: Path) -> None:
+    """Compile a Fortran example. CMake takes further flags from FFLAGS. Raises ValueError."""
+    cmake = shutil.which("cmake", path=Path(sys.executable).parent) or "cmake"
+    library = f"-DGalaSolver_DIR={resources.files('gala_mpi') / 'solver'}"
+    source = ["-S", str(ROOT / "examples" / SOLVERS[name]), library, "-DCMAKE_DISABLE_FIND_PACKAGE_MPI=ON"]
+    try:
+        for words in ([*source, "--no-warn-unused-cli", "-B"], ["--build"]):
+            subprocess.run([cmake, *words, folder / name], check=True, stdout=subprocess.DEVNULL, timeout=600)
+    except (OSError, subprocess.SubprocessError):
+        raise ValueError(f"cannot build {name}; install CMake and gfortran, or leave it out of --tasks") from None
+
+
+def launch(runs: list[Run], folder: Path, out: Path) -> int:
+    """Make runs of the same size in one job; returns its exit code."""
+    (folder / "plan.jsonl").write_text("")
+    for run in runs:
+        append(folder / "plan.jsonl", run)
+    command = [sys.executable, "-m", "suite.trainers", str(folder), str(out.resolve())]
+    if runs[0].ranks > 1:
+        command[:1] = launcher(), "-n", str(runs[0].ranks), sys.executable, "-m", "mpi4py"
+    variables = {name: value for mpi in MPIS.values() for name, value in mpi.environment} | dict(os.environ)
+    paths = [str(ROOT / "benchmarks" / "learning"), str(ROOT / "benchmarks"), os.environ.get("PYTHONPATH")]
+    variables |= {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "OMP_NUM_THREADS": "1"}
+    timeout_s = RUN_WITHIN_S * len(runs) * max(runs[0].budget_factor, 1)
+    # -P: a checkout in the working directory must not hide the installed package.
+    command.insert(command.index(sys.executable) + 1, "-P")
+    return subprocess.run(command, env=variables, stdin=subprocess.DEVNULL, timeout=timeout_s, check=False).returncode
+
+
+def main() -> int:
+    """Make the runs that are missing, and print the tables."""
+    args = options().parse_args()
+    tasks = [task for name in args.tasks for task in GROUPS.get(name, [name])]
+    with tempfile.TemporaryDirectory(prefix="suite-") as scratch:
+        try:
+            if runs := missing(args, tasks):
+                args.out.parent.mkdir(parents=True, exist_ok=True)
+                args.out.touch()
+            for name in SOLVERS.keys() & {TASKS[run.task].env for run in runs}:
+                build(name, Path(scratch))
+        except (ValueError, OSError, metadata.PackageNotFoundError) as error:
+            print(error, file=sys.stderr)
+            return 2
+        for _, job in groupby(runs, lambda run: (run.label, run.ranks)):
+            if code := launch(list(job), Path(scratch), args.out):
+                return code
+    shown = "\n\n".join(tables([run for run in read(args.out) if run.task in tasks]))
+    print(shown or f"{args.out} has no results of these tasks; give --ranks or --peer")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,108 @@
+"""The tasks with their budgets and scores, and the evaluation that all trainers share.
+
+A change to a task or to the evaluation voids its stored results.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import pkgutil
+import shlex
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import gymnasium
+import numpy as np
+
+from suite.plants import Array
+
+FIRST_SEED = 10_000
+# The program of each Fortran example, and its folder.
+SOLVERS = {"ks": "kuramoto_sivashinsky", "film": "falling_film"}
+
+
+@dataclass(frozen=True)
+class Task:
+    """An environment with a budget of `steps`. Over so many `episodes`, `baseline` scores 0 and `reference` 1."""
+
+    env: str
+    steps: int
+    episodes: int
+    baseline: float
+    reference: float
+    held_out: bool = False
+
+    def score(self, mean_return: float) -> float:
+        """Not clipped: below 0 is worse than the baseline."""
+        return (mean_return - self.baseline) / (self.reference - self.baseline)
+
+    def keywords(self, built: Path) -> dict[str, Any]:
+        """What names the environment to `gala_mpi.train`. Solvers have been `built` in that folder."""
+        if self.env in SOLVERS:
+            return {"env_command": shlex.quote(str(built / self.env / self.env))}
+        return {"env": self.env}
+
+    def make(self, built: Path) -> gymnasium.Env[Any, Any]:
+        """One instance."""
+        if self.env in SOLVERS:
+            return solver([str(built / self.env / self.env)])
+        return pkgutil.resolve_name(self.env)() if ":" in self.env else gymnasium.make(self.env)
+
+
+TASKS = {
+    # The reference is the plant's `control`.
+    "gantry": Task("suite.plants:Gantry", 60_000, 20, -63.802, -3.8374),
+    "heater": Task("suite.plants:Heater", 30_000, 20, -1000.6, -108.76),
+    "design": Task("suite.plants:Design", 10_000, 100, 89.351, 90),
+    "reservoirs": Task("suite.plants:Reservoirs", 30_000, 1, -7427, -265.27),
+    "springs": Task("suite.plants:Springs", 60_000, 20, -527.92, -41.722, held_out=True),
+    # Each jet opposes its own sensor, with a gain of 2.
+    "ks": Task("ks", 20_000, 10, -113.81, -7.3249),
+    # 14 % of the uncontrolled cost, which the tuned PPO of the case's authors leaves after 200,000 steps.
+    "film": Task("film", 50_000, 4, -1.9076, -0.26706),
+    # Gymnasium's reward threshold.
+    "acrobot": Task("Acrobot-v1", 30_000, 10, -500, -100),
+    "lunarlander": Task("LunarLander-v3", 60_000, 10, -335.42, 200),
+    "invertedpendulum": Task("InvertedPendulum-v5", 15_000, 5, 25.6, 950),
+    "doublependulum": Task("InvertedDoublePendulum-v5", 60_000, 10, 94.108, 9100, held_out=True),
+    "frozenlake": Task("FrozenLake-v1", 40_000, 100, 0.01, 0.7, held_out=True),
+    "reacher": Task("Reacher-v5", 60_000, 20, -12.158, -3.75, held_out=True),
+    # Round returns of a policy that swings up, runs or hops. Gymnasium has no threshold within reach of these budgets.
+    "pendulum": Task("Pendulum-v1", 60_000, 20, -1066.5, -200),
+    "halfcheetah": Task("HalfCheetah-v5", 60_000, 4, -0.11972, 1500),
+    "hopper": Task("Hopper-v5", 60_000, 10, 149.2, 1000, held_out=True),
+}
+
+
+def solver(words: list[str]) -> gymnasium.Env[Any, Any]:
+    """A solver's process as an environment. The second package is that of version 0.2.0, which the suite runs too."""
+    package = "gala_mpi.envs.solvers" if importlib.util.find_spec("gala_mpi.envs") else "gala_mpi.learning.envs"
+    module = importlib.import_module(f"{package}.solver_env")
+    env: gymnasium.Env[Any, Any] = module.SolverEnv(module.SolverProcess(words, 600), 0, 0, b".")
+    return env
+
+
+def evaluate(task: Task, built: Path, act: Callable[[Array], Any]) -> float:
+    """The mean return of the task's whole episodes, from fixed seeds. `act` maps observations (N, ...) to N actions."""
+    with ExitStack() as stack:
+        envs = [stack.enter_context(task.make(built)) for _ in range(task.episodes)]
+        running, total = {env: env.reset(seed=seed)[0] for seed, env in enumerate(envs, FIRST_SEED)}, 0.0
+        while running:
+            for env, action in zip(list(running), act(np.array(list(running.values()))), strict=True):
+                running[env], reward, terminated, truncated, _ = env.step(action)
+                total += float(reward)
+                if terminated or truncated:
+                    del running[env]
+    return total / task.episodes
+
+
+def baseline(task: Task, built: Path) -> float:
+    """Measure the return of no control, or of random play where actions are discrete."""
+    with task.make(built) as env:
+        space = env.action_space
+    space.seed(0)
+    idle = isinstance(space, gymnasium.spaces.Box)
+    return evaluate(task, built, lambda seen: [0 * space.sample() if idle else space.sample() for _ in seen])

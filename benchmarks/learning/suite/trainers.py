@@ -1,0 +1,92 @@
+"""The program of each rank: `python -m suite.trainers FOLDER RESULTS` makes the runs in FOLDER's plan.
+
+All runs share one launch, since the start of the ranks takes as long as a run. Processor time covers set-up and
+training on all ranks, with their solvers. It leaves out the import of torch and the evaluation.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import shutil
+import sys
+import time
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+from harness.host import machine
+
+import gala_mpi
+from suite.results import PEER, Run, append, read
+from suite.tasks import TASKS, evaluate
+
+EVALUATION_WITHIN_S = 3600
+
+
+def processor_s() -> float:
+    """Of this process, and of its children that have ended."""
+    return sum(os.times()[:4])
+
+
+def train_ours(run: Run, folder: Path) -> Run | None:
+    """The result, on rank 0. Collective."""
+    from mpi4py.MPI import COMM_WORLD
+
+    # Ranks would spin in a blocking call while rank 0 evaluates the previous run.
+    arrived, deadline_s = COMM_WORLD.Ibarrier(), time.monotonic() + EVALUATION_WITHIN_S
+    while not arrived.Test():
+        if time.monotonic() > deadline_s:
+            raise TimeoutError("rank 0 has not finished its evaluation")
+        time.sleep(0.05)
+    task, out, began_s = TASKS[run.task], folder / "run", processor_s()
+    given = task.keywords(folder) | {"total_steps": run.budget, "seed": run.seed, "exchange": run.exchange}
+    try:
+        result = gala_mpi.train(out=out, verbose=False, **given, **run.settings)
+    except gala_mpi.TrainingError as error:
+        # Only divergence is a result of the settings. After another fault the run is to be repeated.
+        if error.result is None or error.result.lost or not error.result.diverged:
+            raise
+        result = error.result
+    run = replace(run, steps=result.total_steps, processor_s=COMM_WORLD.allreduce(processor_s() - began_s))
+    if COMM_WORLD.rank:
+        return None
+    if not result.diverged:
+        policy = gala_mpi.load_policy(out)
+        run = replace(run, mean_return=evaluate(task, folder, lambda seen: policy.predict(seen)[0]))
+    shutil.rmtree(out)
+    return run
+
+
+def train_peer(run: Run, folder: Path) -> Run:
+    """The default PPO of stable-baselines3, on one environment behind `VecNormalize`. Local."""
+    from stable_baselines3 import PPO
+    from stable_baselines3.common.vec_env import DummyVecEnv, VecNormalize
+
+    task, began_s = TASKS[run.task], processor_s()
+    with closing(DummyVecEnv([lambda: task.make(folder)])) as plain:
+        # It refuses to normalise a discrete observation.
+        env = VecNormalize(plain, norm_obs=bool(plain.observation_space.shape))
+        model = PPO("MlpPolicy", env, seed=run.seed, device="cpu").learn(run.budget)
+    run = replace(run, steps=model.num_timesteps, processor_s=processor_s() - began_s)
+    found = evaluate(task, folder, lambda seen: model.predict(env.normalize_obs(seen), deterministic=True)[0])
+    return replace(run, mean_return=found)
+
+
+def main(folder: Path, results: Path) -> None:
+    """Append each result as soon as it is known."""
+    torch.set_num_threads(1)
+    for planned in read(folder / "plan.jsonl"):
+        if run := (train_peer if planned.label == PEER else train_ours)(planned, folder):
+            found = run.mean_return if math.isfinite(run.score) else None
+            append(results, replace(run, mean_return=found, processor_s=round(run.processor_s, 2), machine=machine()))
+            print(f"{run.column}: {run.task}, seed {run.seed}: {run.score:.2f}", file=sys.stderr, flush=True)
+
+
+if __name__ == "__main__":
+    try:
+        main(*map(Path, sys.argv[1:]))
+    except gala_mpi.UsageError as refusal:
+        print(refusal, file=sys.stderr)
+        sys.exit(refusal.exit_code)
