@@ -25,9 +25,11 @@ from importlib import metadata, resources
 from itertools import groupby, product
 from pathlib import Path
 
-sys.path[:1] = map(str, Path(__file__).resolve().parents[1:3])
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from harness.host import launcher
 from harness.launch import MPIS, ROOT
+
 from suite.results import PEER, Run, append, read, tables
 from suite.tasks import SOLVERS, TASKS
 
@@ -89,10 +91,10 @@ def build(name: str, folder: Path) -> None:
     """Compile a Fortran example. CMake takes further flags from FFLAGS. Raises ValueError."""
     cmake = shutil.which("cmake", path=Path(sys.executable).parent) or "cmake"
     library = f"-DGalaSolver_DIR={resources.files('gala_mpi') / 'solver'}"
-    source = ["-S", str(ROOT / "examples" / SOLVERS[name]), library, "-DCMAKE_DISABLE_FIND_PACKAGE_MPI=ON"]
+    source = ["-S", str(ROOT / "examples" / SOLVERS[name]), library]
     try:
-        for words in ([*source, "--no-warn-unused-cli", "-B"], ["--build"]):
-            subprocess.run([cmake, *words, folder / name], check=True, stdout=subprocess.DEVNULL, timeout=600)
+        for words in ([*source, "-B", str(folder / name)], ["--build", str(folder / name), "--target", name]):
+            subprocess.run([cmake, *words], check=True, stdout=subprocess.DEVNULL, timeout=600)
     except (OSError, subprocess.SubprocessError):
         raise ValueError(f"cannot build {name}; install CMake and gfortran, or leave it out of --tasks") from None
 

@@ -15,6 +15,11 @@ from gymnasium.spaces import Box, MultiDiscrete
 Array = npt.NDArray[Any]
 
 
+def saturated(action: npt.ArrayLike) -> Array:
+    """Within the bounds of an actuator."""
+    return np.asarray(np.clip(action, -1, 1))
+
+
 class Plant(gymnasium.Env[Array, Array], ABC):
     """Episodes have a fixed `length`. They end by truncation, unless that is one step."""
 
@@ -55,7 +60,7 @@ class Gantry(Plant):
 
     @staticmethod
     def control(seen: Array) -> Array:
-        return np.clip(-10 * seen[:4] - 5 * seen[4:], -1, 1)
+        return saturated(-10 * seen[:4] - 5 * seen[4:])
 
 
 class Heater(Plant):
@@ -76,7 +81,7 @@ class Heater(Plant):
     @staticmethod
     def control(seen: Array) -> Array:
         predicted = seen[0] + (1 - 0.95**8) * (330 + 40 * seen[2] - seen[0])
-        return np.clip([(seen[1] - 330) / 40 + 0.2 * (seen[1] - predicted)], -1, 1)
+        return saturated([(seen[1] - 330) / 40 + 0.2 * (seen[1] - predicted)])
 
 
 class Design(Plant):
@@ -137,4 +142,4 @@ class Springs(Plant):
 
     @staticmethod
     def control(seen: Array) -> Array:
-        return np.clip(-2 * seen[12:], -1, 1)
+        return saturated(-2 * seen[12:])
