@@ -39,6 +39,7 @@ nav:
   - Results:
       - Summary: results/index.md
       - Learning: results/learning.md
+      - Task suite: results/suite.md
       - Gossip vs. all-reduce: results/gossip-vs-allreduce.md
       - Scaling: results/scaling.md
       - Speed: results/speed.md
