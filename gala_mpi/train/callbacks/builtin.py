@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from gala_mpi.train.callbacks.base import Callback
+from gala_mpi.train.callbacks.decline import DeclineWarning
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.rank import STUCK_FILES, Rank
 from gala_mpi.train.records.monitor import Monitor
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 def builtin_callbacks(rank: Rank, *, verbose: bool) -> Iterator[Callback]:
     """Those of this run."""
     yield LeaseHolder(rank)
+    yield DeclineWarning(rank.parts.board)
     if verbose:
         yield ProgressDisplay(rank)
     if rank.config.record.tensorboard:

@@ -226,6 +226,11 @@ class Board:
             decisive=bool(common & DECISIVE),
         )
 
+    def returns(self) -> tuple[list[float], list[float]]:
+        """What the mean return is made of: this rank's last returns, and the mean of each rank that has one."""
+        heard = self._rows[~self.roster.lost]
+        return [value for _, value in self._recent.state()], heard["value"][heard["simulators"][:, 0] > 0, 0].tolist()
+
     def finish(self, *, diverged: bool = False, failed: bool = False, unwritten: bool = False) -> None:
         """Say that this rank is done, and how."""
         self._mine["flags"] |= diverged * DIVERGED | failed * FAILED | unwritten * UNWRITTEN

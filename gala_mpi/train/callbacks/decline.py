@@ -1,0 +1,84 @@
+"""A warning for a run whose mean return, as `episode_means` defines it, falls clearly below its first. Local."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING
+
+from gala_mpi.train.callbacks.base import Callback
+
+if TYPE_CHECKING:
+    from gala_mpi.config import TrainConfig
+    from gala_mpi.envs.environments import Episode
+    from gala_mpi.train.callbacks.state import TrainingState
+    from gala_mpi.train.coordination.board import Board, Overview
+
+# By so many standard errors the first mean may have been lucky.
+LUCK = 4.0
+# Means of equal returns differ by less than this share.
+ROUNDING = 1e-6
+# In episodes of the whole job. A look costs as much as a short update.
+LOOK_EVERY = 10
+log = logging.getLogger(__name__)
+
+
+def _deviation(values: Collection[float]) -> float:
+    mean = sum(values) / max(len(values), 1)
+    return math.hypot(*(value - mean for value in values)) / math.sqrt(max(len(values) - 1, 1))
+
+
+def episode_deviation(own: Collection[float], of_ranks: Sequence[float], averaged: int) -> float:
+    """That of an episode's return: by this rank's `own` returns, or by the ranks' means of `averaged` episodes in all.
+
+    The larger counts. In a large job a rank has few episodes, and in any job it may miss a rare outcome.
+    """
+    return max(_deviation(own), _deviation(of_ranks) * math.sqrt(averaged / len(of_ranks)))
+
+
+def has_declined(first: Overview, now: Overview, deviation: float) -> bool:
+    """Whether noise of this `deviation` per episode cannot explain the fall, however long the run has been watched."""
+    # The lowest of n independent means lies about sqrt(2 ln n) standard errors below their expectation.
+    windows = 1 + max(now.episodes - first.episodes, 0) / now.averaged
+    noise = LUCK / math.sqrt(first.averaged) + math.sqrt(2 * math.log(windows) / now.averaged)
+    return first.mean_return - now.mean_return > noise * deviation + ROUNDING * abs(first.mean_return)
+
+
+def remedies(config: TrainConfig) -> str:
+    """What to try, given what the run has."""
+    learner = config.learner
+    found = [f"--minibatches {4 * learner.minibatches}"] * (learner.interleave and learner.minibatches < 16)
+    found += ["--normalise-rewards"] * (not learner.normalise_rewards)
+    found += ["--gamma 0.95 if actions take effect within 20 steps"] * (learner.gamma > 0.95)
+    return ", or ".join([*found, "a lower --learning-rate"])
+
+
+class DeclineWarning(Callback):
+    """The logging rank warns once. After a resume, or a change of that rank, the comparison starts anew."""
+
+    def __init__(self, board: Board) -> None:
+        self._board = board
+        self._first: tuple[Overview, float] | None = None
+        self._unseen, self._warned = 0, False
+
+    def on_episode(self, state: TrainingState, episode: Episode) -> None:
+        """The mean has changed."""
+        self._unseen += 1
+
+    def on_update(self, state: TrainingState) -> None:
+        """Compare with the first mean that could decide anything."""
+        if self._warned or self._unseen * state.size < LOOK_EVERY or self._board.speaker != state.rank:
+            return
+        if not (now := self._board.overview()).decisive:
+            return
+        self._unseen, deviation = 0, episode_deviation(*self._board.returns(), now.averaged)
+        first, first_deviation = self._first = self._first or (now, deviation)
+        if has_declined(first, now, max(deviation, first_deviation)):
+            self._warned = True
+            log.warning(
+                "the mean return is getting worse: %s, and %s. Unless the environment gets harder by design or the "
+                "return recovers, start a new run with %s",
+                *(f"{seen.mean_return:.6g} after {seen.agent_steps:,} steps" for seen in (first, now)),
+                remedies(state.config),
+            )
