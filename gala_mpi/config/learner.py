@@ -9,7 +9,7 @@ from gala_mpi.config.algorithms import ALGORITHMS
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
 
-FROM_SPACES = ("learning_rate", "entropy_weight", "normalise_observations")
+FROM_SPACES = ("learning_rate", "entropy_weight", "normalise_observations", "minibatches")
 
 
 def algorithm_names() -> tuple[str, ...]:
@@ -78,7 +78,7 @@ class LearnerConfig:
     through the rollout, and ranks mix after each. Off: classic PPO, with one mix per rollout."""
     from_spaces: tuple[str, ...] = ()
     """Settings to choose from the environment's spaces and the network, unless their flags are given: learning_rate,
-    entropy_weight, normalise_observations."""
+    entropy_weight, normalise_observations, minibatches."""
     epochs: int = 4
     """PPO: passes of an update over its rollout."""
     minibatches: int = 4
@@ -101,6 +101,9 @@ class LearnerConfig:
     their policies."""
     normalise_rewards: bool = False
     """Divide rewards by the running standard deviation of the discounted return. Recorded returns are not scaled."""
+    centre_rewards: bool = False
+    """With --normalise-rewards: shift rewards so that values have a mean of zero, in a way that keeps the best policy.
+    Off: scaled rewards are clipped to 10, so a large constant in them hides their differences."""
     variance_floor: Literal["relative", "absolute"] = "relative"
     """The term added to running variances of observations and returns. relative: it shrinks with the values, so any
     unit works; absolute: 1e-8, which hides variation below 1e-4."""

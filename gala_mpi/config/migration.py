@@ -18,7 +18,7 @@ from gala_mpi.formats import check_format
 
 T = TypeVar("T")
 
-CONFIG_FORMAT = 2
+CONFIG_FORMAT = 3
 CHECKPOINT_FORMAT = 3
 
 CONFIG_HEADER = "# The effective configuration of this run; `--preset` reads it."
@@ -49,7 +49,10 @@ ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
         "clip_range_scaling": "none",
     },
 }
-NEWER_THAN_FORMAT_1 = {name for section in ADDED_IN_FORMAT_2.values() for name in section}
+ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {"learner": {"centre_rewards": False}}
+NEWER_THAN_FORMAT_1 = {
+    name for section in (*ADDED_IN_FORMAT_2.values(), *ADDED_IN_FORMAT_3.values()) for name in section
+}
 # The built-in presets that each revision has retuned, and in which sections. A run that began under an earlier revision
 # keeps these sections if its job repeats the preset. Runs of format 1 began under revision 1.
 RETUNED = {
@@ -58,6 +61,7 @@ RETUNED = {
         "walker2d",
         "environment policy learner",
     ),
+    3: ("ppo", "learner"),
 }
 # A comment, so that all readers of format 2 take it. A configuration of that format without it has revision 2.
 REVISION_MARK = "# Revision of the built-in presets: "
@@ -121,6 +125,9 @@ def upgrade_config(document: Mapping[str, Any], text: str) -> dict[str, Any]:
         isinstance(sections.get(name), dict) and keys <= sections[name].keys() for name, keys in ALWAYS_STORED.items()
     )
     version = check_format(sections.pop("format", 1 if stored else CONFIG_FORMAT), CONFIG_FORMAT)
+    if version == 2 and not stored:
+        # What a file that extends a preset omits is the preset's.
+        version = CONFIG_FORMAT
     return {
         name: {key: value for key, value in values.items() if value is not None} if isinstance(values, dict) else values
         for name, values in upgrade_settings(sections, version).items()
@@ -135,7 +142,8 @@ def upgrade_settings(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
         sections["policy"] = policy | {"hidden": learner.pop("hidden")}
     if version == 1:
         _keep_meaning(sections)
-        for name, values in (*ADDED_IN_FORMAT_1.items(), *ADDED_IN_FORMAT_2.items()):
+    for last_without, added in ((1, ADDED_IN_FORMAT_1), (1, ADDED_IN_FORMAT_2), (2, ADDED_IN_FORMAT_3)):
+        for name, values in added.items() if version <= last_without else ():
             if isinstance(given := sections.get(name, {}), dict):
                 sections[name] = values | given
     return sections

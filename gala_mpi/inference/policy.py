@@ -26,7 +26,7 @@ from gala_mpi.learning.policies.frames import normalise_frames, pixels_of
 from gala_mpi.learning.policies.model import AUXILIARY
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import Policy, drawn_by
-from gala_mpi.learning.policies.normalisation import NormalisedInputs
+from gala_mpi.learning.policies.normalisation import NormalisedInputs, reward_columns
 from gala_mpi.learning.policies.player import GAMES
 from gala_mpi.learning.policies.user_module import is_user_module
 from gala_mpi.storage.checkpoint import ranks_with_checkpoints
@@ -119,7 +119,8 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
 def _see_frames_as_trained(policy: Policy, config: TrainConfig, observations: Observations, learned: Learned) -> None:
     """Have the policy see frames as it did in training. Raises UsageError if this environment does not allow that."""
     learner, pixels = config.learner, pixels_of(config.environment, observations)
-    first = len(observations.numbers) * learner.normalise_observations + learner.normalise_rewards
+    first = len(observations.numbers) * learner.normalise_observations
+    first += reward_columns(learner.normalise_rewards, learner.centre_rewards)
     if learned.moments.shape[1] != first + pixels + spec_for(learner.algorithm).statistics(learner, policy):
         raise UsageError(
             f"{learned.name}: its statistics do not fit {config.environment.env}; --normalise-frames acts on ids that "

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 FIXED = (
     "env",
     *("network", "hidden", "activation", "core", "core_size"),
-    *("normalise_observations", "normalise_rewards", "normalise_frames", "centre_gradients"),
+    *("normalise_observations", "normalise_rewards", "centre_rewards", "normalise_frames", "centre_gradients"),
     *("scale_actions", "variance_floor", "image_scale", "action_masks"),
     "optimiser",
     "seed",

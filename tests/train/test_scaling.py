@@ -174,6 +174,13 @@ def test_what_the_spaces_choose(args, shown, actions, expected):
     assert (learner.learning_rate, learner.entropy_weight, learner.normalise_observations) == expected
 
 
+@pytest.mark.parametrize("args", ["", "--minibatches 4", "--no-interleave", "--core gru", "--preset pendulum"])
+def test_only_the_default_dense_network_gets_more_minibatches(args):
+    config, box = configured(args), spaces.Box(0, 1, (3,))
+    chosen = for_spaces(config, Observations.of(box), Actions.of(box))
+    assert chosen.learner.minibatches == (config.learner.minibatches if args else 16)
+
+
 @pytest.mark.parametrize(
     ("preset", "dtype", "expected"),
     [("minatar", bool, True), ("minatar-long", bool, True), ("minatar", np.uint8, False), ("ppo", bool, False)],

@@ -2,7 +2,7 @@
 
 Of an observation each value becomes (x - mean) / deviation; images other than boolean planes stay as is. Rewards are
 divided by the deviation of the discounted return so far, which begins anew with each episode; their mean stays, as it
-says what is worth doing.
+says what is worth doing, unless `reward_centring` takes it out.
 
 All statistics of a rank are one array, `moments` (3, n), float64: the count, the mean and M2, the sum of squared
 distances to the mean, of n values. They belong to the weights that were learned with them. So an exchange takes that
@@ -26,6 +26,7 @@ from gala_mpi.envs.environments import Episode, Simulators, Step
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.inputs import Inputs
+from gala_mpi.learning.policies.reward_centring import RewardCentring
 
 Array = npt.NDArray[Any]
 
@@ -77,11 +78,17 @@ def _clipped(values: Array) -> Array:
     return values
 
 
+def reward_columns(normalise: bool, centre: bool) -> int:
+    """The number of columns of `moments` that rewards take: two of `RewardCentring`, then one of the return."""
+    return normalise * (1 + 2 * centre)
+
+
 class Normaliser:
     """Normalises what a rank's simulators give; where `observations` or `rewards` is False those stay as they are.
 
     shape: of one observation. gamma: the discount of returns. columns: those of a flat observation that are normalised,
     if not all. further: columns of `moments`, behind its own, that others keep. floor: as --variance-floor.
+    centre: as --centre-rewards.
     """
 
     def __init__(
@@ -95,15 +102,18 @@ class Normaliser:
         columns: Array | None = None,
         further: int = 0,
         floor: str = "absolute",
+        centre: bool = False,
     ) -> None:
         self._size = math.prod(shape)
         self._columns = slice(None) if columns is None or len(columns) == self._size else columns
         width = len(np.arange(self._size)[self._columns]) if observations else 0
-        self.moments = np.zeros((3, width + rewards + further))
-        """Of each value of an observation, then of the return. The exchange's, too."""
+        end = width + reward_columns(rewards, centre)
+        self.moments = np.zeros((3, end + further))
+        """Of each value of an observation, then the `reward_columns`. The exchange's, too."""
         self._gamma, self._returns = gamma, np.zeros(simulators)
         self._seen = RunningStatistics(self.moments[:, :width], floor) if observations else None
-        self._earned = RunningStatistics(self.moments[:, width : width + 1], floor) if rewards else None
+        self._earned = RunningStatistics(self.moments[:, end - 1 : end], floor) if rewards else None
+        self._centring = RewardCentring(self.moments[:, width : end - 1], gamma) if rewards and centre else None
 
     def observe(self, observations: Array, present: Array | None = None) -> Array:
         """Take in what the simulators show, (N, *shape), where an agent is `present`; give all of it normalised."""
@@ -128,6 +138,14 @@ class Normaliser:
         found[:, self._columns] = _clipped(numbers)
         return found.reshape(observations.shape)
 
+    def rewards_of(self, step: Step, rows: slice = slice(None), counted: Array | None = None) -> Array:
+        """As `scale`, but centred first if that is asked for."""
+        over, centring = step.terminated | step.truncated, self._centring
+        if centring is None or self._earned is None:
+            return self.scale(step.rewards, over, rows, counted)
+        scaled = self.scale(centring.centred(step.rewards, step.terminated, counted), over, rows, counted)
+        return centring.exploring(step.terminated) if self._earned.constant[0] else scaled
+
     def scale(
         self, rewards: Array, over: npt.NDArray[np.bool_], rows: slice = slice(None), counted: Array | None = None
     ) -> Array:
@@ -147,7 +165,12 @@ class Normaliser:
             if counted.any():
                 self._earned.update(returns[counted, None])
         returns[over] = 0.0
-        return _clipped(rewards / self._earned.deviation).astype(np.float32)
+        if self._centring and counted is not None:
+            # Outside the statistics, nothing bounds them.
+            rewards = rewards * counted
+        scaled: Array = rewards / self._earned.deviation
+        # A centred reward carries the whole cost of a termination, which a clip would understate.
+        return (scaled if self._centring else _clipped(scaled)).astype(np.float32)
 
     def state(self) -> dict[str, npt.NDArray[np.float64]]:
         """What the next step depends on, by names."""
@@ -191,7 +214,7 @@ class NormalisedSimulators(Simulators):
             step.final_observations = normaliser.normalise(step.final_observations)
         step.observations = normaliser.observe(step.observations, step.present)
         counted = step.valid if self._has_gaps else None
-        step.rewards = normaliser.scale(step.rewards, step.terminated | step.truncated, self.rows(group), counted)
+        step.rewards = normaliser.rewards_of(step, self.rows(group), counted)
         return step
 
     def state(self) -> dict[str, Array] | None:
@@ -262,6 +285,7 @@ def normalised(simulators: Simulators, config: LearnerConfig, further: int = 0) 
         columns=columns,
         further=further,
         floor=config.variance_floor,
+        centre=config.centre_rewards,
     )
     return NormalisedSimulators(simulators, made)
 

@@ -18,7 +18,7 @@ from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.inference.parameters import AUTO, Learned, find
 from gala_mpi.learning.policies.frames import pixels_of
-from gala_mpi.learning.policies.normalisation import RunningStatistics
+from gala_mpi.learning.policies.normalisation import RunningStatistics, reward_columns
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.checkpoint import BEST, FOLDER
 from gala_mpi.storage.run_folder import trained_config
@@ -96,5 +96,6 @@ def _read(source: Path) -> tuple[TrainConfig, Learned]:
 def _by_kind(config: TrainConfig, moments: Moments, observations: Observations) -> dict[str, Moments]:
     """Views of the statistics' columns."""
     seen = len(observations.numbers) * config.learner.normalise_observations
-    ends = np.cumsum([seen, config.learner.normalise_rewards, pixels_of(config.environment, observations)])
+    earned = reward_columns(config.learner.normalise_rewards, config.learner.centre_rewards)
+    ends = np.cumsum([seen, earned, pixels_of(config.environment, observations)])
     return dict(zip(("observations", "returns", "frames", "layers"), np.split(moments, ends, axis=1), strict=True))

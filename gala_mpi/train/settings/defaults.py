@@ -18,6 +18,7 @@ REFERENCE_WIDTH = 64
 # What a convolutional or custom network counts as.
 LARGE_WIDTH = 256
 DISCRETE_ENTROPY_WEIGHT = 0.01
+DENSE_MINIBATCHES = 16
 FEWEST_BATCHES = 25
 # Without one of these, each rank has one instance of an MPI solver.
 SET_SIMULATORS = {"simulators", "total_simulators", "preset", "resume"}
@@ -50,10 +51,13 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
         width = max(width, LARGE_WIDTH)
     # One-hot codes are well scaled as they are, and a custom network may read its inputs as indices.
     plain = custom or not len(observations.numbers) or (_is_discrete(observations.space) and not dense_planes)
+    # More minibatches would shorten a core's sequences, and classic PPO may not be able to fill them.
+    cheap_steps = learner.interleave and policy.core == "none" and not (custom or images)
     chosen: dict[str, Any] = {
         "learning_rate": learner.learning_rate * REFERENCE_WIDTH / width,
         "entropy_weight": DISCRETE_ENTROPY_WEIGHT if actions.choices else 0.0,
         "normalise_observations": not plain,
+        "minibatches": DENSE_MINIBATCHES if cheap_steps else learner.minibatches,
     }
     named = {name: chosen[name] for name in learner.from_spaces}
     return replace(config, learner=replace(learner, from_spaces=(), **named))

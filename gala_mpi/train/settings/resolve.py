@@ -100,6 +100,8 @@ def _keep_stored(found: Resolution, folder: Path, built_in: str | None) -> None:
     now, saved, revision = found.settings, found.saved, first_revision(at_home("resume", folder))
     assert saved is not None
     kept = [*now.values["from_spaces"], "from_spaces"] if now.values["from_spaces"] else []
+    # It cannot change, and a preset from before it existed must still resume a run of the default.
+    kept.append("centre_rewards")
     # Revision 2 knew earlier runs by their learner alone, and so took its own for such if they did not interleave.
     classic = revision == 2 and found.preset and now.values["interleave"] and not saved.learner.interleave
     if retuned := migration.retuned_since(1 if classic else revision, built_in):

@@ -1,0 +1,56 @@
+"""Centred rewards describe the same task, whatever their unit; without early ends also whatever their offset."""
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from gala_mpi.learning.policies.normalisation import Normaliser
+from gala_mpi.learning.policies.reward_centring import RewardCentring
+
+REWARDS = np.random.default_rng(0).normal(size=(300, 4))
+
+
+def learned_from(rewards, terminated, gamma=0.99, counted=None):
+    normaliser = Normaliser(4, (1,), gamma, observations=False, rewards=True, floor="relative", centre=True)
+    ends = np.broadcast_to(terminated, rewards.shape)
+    steps = [
+        SimpleNamespace(rewards=row, terminated=ends[t], truncated=~ends[t] & (t % 50 == 49))
+        for t, row in enumerate(rewards)
+    ]
+    return np.array([normaliser.rewards_of(step, counted=counted) for step in steps])
+
+
+@pytest.mark.parametrize("one_step", [False, True])
+@pytest.mark.parametrize(("unit", "offset"), [(1, 90), (1, -1e4), (1e-9, 1e-7), (1e9, 0)])
+def test_unit_and_offset_do_not_matter(one_step, unit, offset):
+    plain = learned_from(REWARDS, one_step)
+    assert plain.std() > 0.1
+    np.testing.assert_allclose(learned_from(offset + unit * REWARDS, one_step), plain, atol=1e-4)
+
+
+@pytest.mark.parametrize("gamma", [0.0, 0.9, 1.0])
+def test_episodes_of_any_length_lose_the_same(gamma):
+    centring = RewardCentring(np.array([[1e15, 1e15], [3.0, 0.1], [1.0, 1.0]]), gamma)
+    for length in (1, 7, 200):
+        rewards, steps = REWARDS[:length, 0], np.arange(length)
+        lost = (rewards - centring.centred(rewards, steps == length - 1)) @ gamma**steps
+        assert lost == pytest.approx(3 / (1 - 0.9 * gamma))
+
+
+def test_without_discount_and_termination_rewards_keep_their_sign():
+    assert (learned_from(10 + REWARDS, False, gamma=1.0) > 0).all()
+
+
+@pytest.mark.parametrize("constant", [-0.1, 0.0, 7e5])
+def test_steps_cost_until_the_first_success_which_is_not_clipped(constant):
+    rewards = np.full((300, 4), constant)
+    rewards[200, 0] += 1
+    found = learned_from(rewards, False)
+    assert found[:200] == pytest.approx(-0.04) and found[200, 0] > 20 and np.abs(found[-1]).max() < 0.01
+
+
+def test_rows_that_do_not_count_change_nothing():
+    counted = np.array([True, True, True, False])
+    found = [learned_from(REWARDS + junk * ~counted, False, counted=counted) for junk in (0, 1e9)]
+    np.testing.assert_array_equal(*found)
