@@ -58,9 +58,20 @@ static PyObject *py_load(PyObject *Py_UNUSED(module), PyObject *object)
     return finish(&held, word == NULL ? NULL : PyLong_FromLongLong(atomic_load(word)));
 }
 
+PyDoc_STRVAR(fence_doc,
+"fence()\n--\n\n"
+"A full memory barrier: this thread's loads and stores before it take effect before those after it. Local.");
+
+static PyObject *py_fence(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+{
+    atomic_thread_fence(memory_order_seq_cst);
+    Py_RETURN_NONE;
+}
+
 static PyMethodDef methods[] = {
     {"swap", (PyCFunction)(void (*)(void))py_swap, METH_VARARGS | METH_KEYWORDS, swap_doc},
     {"load", py_load, METH_O, load_doc},
+    {"fence", py_fence, METH_NOARGS, fence_doc},
     {NULL, NULL, 0, NULL},
 };
 

@@ -66,6 +66,7 @@ LOWEST = {"train.process_state", "train.rank", "train.result", "train.signals"}
 OFFERED = {"config": "config.sections", "gossip.topology": "gossip.topology.topology"}
 # The doctor's examination asks the library for its version and its thread level; the benchmark times MPI's all-reduce.
 MAY_IMPORT_MPI = {"mpi.window", "gossip.exchange", "commands.job", "doctor.examination", "commands.bench.exchange_cost"}
+MAY_IMPORT_MPI |= {"mpi.openmpi"}
 # Gymnasium copies what environments are made with: a communicator too.
 MAY_IMPORT_MPI |= {"train.solver_ranks", "envs.solvers.solver_launch", "envs.solvers.solver_pool"}
 

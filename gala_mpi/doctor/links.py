@@ -17,6 +17,7 @@ import numpy as np
 
 from gala_mpi.doctor.findings import Finding
 from gala_mpi.doctor.peers import Peers
+from gala_mpi.mpi.threads import join_fully
 from gala_mpi.units import in_units
 
 if TYPE_CHECKING:
@@ -203,6 +204,8 @@ def _probe(peers: Peers, windows: _Windows, target: int, patience_s: float, thre
         thread = threading.Thread(target=run, daemon=True)
         thread.start()
         thread.join(patience_s)
+        if results:
+            join_fully(thread, patience_s)
     else:
         run()
     if results:

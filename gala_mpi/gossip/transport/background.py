@@ -39,7 +39,7 @@ import mmap
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
+from typing import Any, NamedTuple, Unpack
 
 import numpy as np
 import numpy.typing as npt
@@ -55,10 +55,7 @@ from gala_mpi.gossip.transport.mailbox import (
     message_of,
     whole_pages,
 )
-from gala_mpi.mpi.window import PAGE_BYTES, WORD_BYTES, Bytes, Window
-
-if TYPE_CHECKING:
-    from mpi4py.MPI import Request
+from gala_mpi.mpi.window import PAGE_BYTES, WORD_BYTES, Bytes, Pending, Window
 
 # A message is some 30 ms on its way at 1 Gbit/s, and a receiver whose courier does not run answers nothing.
 REPEAT_AFTER_S = 5.0
@@ -125,7 +122,7 @@ class Snapshot:
         self.memory[end : end + WORD_BYTES] = self.header["number"].view(np.uint8)
         return self.memory[: end + WORD_BYTES]
 
-    def puts(self, window: Window, target: int, slot: int) -> Iterator[list[Request]]:
+    def puts(self, window: Window, target: int, slot: int) -> Iterator[list[Pending]]:
         """Seal the message, and start to write it into that slot; each further step once the last is complete."""
         if self.on_device is None or not self.from_device:
             yield [window.start_put(self.sealed(), target, slot)]
@@ -167,7 +164,7 @@ class End:
 
     def __init__(self, window: Window) -> None:
         self._window = window
-        self._puts: list[Request] = []
+        self._puts: list[Pending] = []
         self.failed = False
         """Whether the other end cannot be reached, as far as is known."""
         self.wanted = True
@@ -184,6 +181,11 @@ class End:
     def start(self) -> None:
         """Start what is due."""
         raise NotImplementedError
+
+    @property
+    def window(self) -> Window:
+        """The window that it writes to."""
+        return self._window
 
     def settled(self) -> bool:
         """Whether no Put is under way: its memory may change, and it may not have arrived."""
@@ -209,7 +211,7 @@ class BackgroundOutbox(End):
         self._spare, *self._free = self.snapshots
         self._waiting: Snapshot | None = None
         self._in_flight: Snapshot | None = None
-        self._steps: Iterator[list[Request]] = iter(())
+        self._steps: Iterator[list[Pending]] = iter(())
         self._sent_at_s = 0.0
         self._attempt = 0
         self._ended = False

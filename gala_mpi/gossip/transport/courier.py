@@ -4,7 +4,7 @@ Between nodes a one-sided operation may move only while its target is inside the
 is inside: for messages going out, which it carries in the background, and for those coming in, whose progress
 engine it is. It never blocks on another rank. Every operation is a Put or a read with a request that is polled, so a
 neighbour that is slow, stopped or dead delays its own mailbox alone, and costs no processor time. The protocol is that
-of `background`.
+of `background`; `mpi.openmpi` has the exceptions on Open MPI.
 
 A target may die at any time, and on MPICH over libfabric the call that then starts an operation may never return: it
 tries to connect again and again, with the library locked. An operation already under way is merely never complete. So
@@ -17,6 +17,7 @@ take a twentieth of a core at most.
 
 from __future__ import annotations
 
+import atexit
 import logging
 import math
 import threading
@@ -27,6 +28,7 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from gala_mpi.gossip.transport.background import BackgroundOutbox, End
+from gala_mpi.mpi.threads import join_fully
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import (
     WORD_BYTES,
@@ -139,7 +141,8 @@ class Courier:
                 )
         self.needed = self._delivery == "background" or (self._delivery == "auto" and len(set(self.leaders)) > 1)
         self._peers: dict[int, Peer] = {}
-        self._ending = threading.Event()
+        # `free` asks the thread to stop, the thread says that it has, and `free` lets it exit.
+        self._ending, self._stopped, self._may_exit = threading.Event(), threading.Event(), threading.Event()
         self._round_at_s = time.monotonic()
         self._error: BaseException | None = None
         self._thread: threading.Thread | None = None
@@ -151,6 +154,7 @@ class Courier:
         if self.needed:
             self._thread = threading.Thread(target=self._run, name="courier", daemon=True)
             self._thread.start()
+            atexit.register(self._stop_at_exit)
 
     @property
     def nodes(self) -> list[str]:
@@ -192,7 +196,7 @@ class Courier:
     @property
     def stuck_s(self) -> float:
         """Seconds that the thread has been in one round: in a call of MPI that may never return. 0 if it has ended."""
-        return 0.0 if self._thread is None or self._error is not None else time.monotonic() - self._round_at_s
+        return 0.0 if self._thread is None or self._stopped.is_set() else time.monotonic() - self._round_at_s
 
     def check(self) -> None:
         """Raise what has ended the thread, if anything."""
@@ -213,17 +217,32 @@ class Courier:
     def free(self) -> None:
         """End the thread. Collective."""
         if self._thread is not None:
+            atexit.unregister(self._stop_at_exit)
             self._ending.set()
-            self._thread.join(SETTLE_S)
-            if self._thread.is_alive():
+            if not wait_until(self._stopped.is_set, SETTLE_S):
                 raise TimeoutError(f"the progress thread did not stop: MPI has not responded for {SETTLE_S:g} s")
         for peer in self._peers.values():
             peer.settle(SETTLE_S)
+        if self._thread is not None:
+            # With a thread osc/ucx closes connections, over which other ranks may still expect answers.
+            self._comm.Barrier()
+            self._may_exit.set()
+            if not join_fully(self._thread, SETTLE_S):
+                raise TimeoutError(f"the progress thread did not exit: MPI has not responded for {SETTLE_S:g} s")
         if self._pings is not None:
             self._pings.free()
         self._never.Cancel()
         self._never.Wait()
         self._comm.Free()
+
+    def _ucx_windows(self) -> set[Window]:
+        return {end.window for peer in self._peers.values() for end in peer.ends if end.window.over_ucx}
+
+    def _stop_at_exit(self) -> None:
+        """If the program ends without `free`, let the thread finish its Puts: over osc/ucx MPI_Finalize would hang."""
+        if self._thread is not None and self._thread.is_alive() and self._ucx_windows():
+            self._ending.set()
+            self._stopped.wait(SETTLE_S)
 
     def _run(self) -> None:
         try:
@@ -234,5 +253,9 @@ class Courier:
                 self._never.Test()
                 pinged = sum(peer.pinged for peer in self._peers.values())
                 time.sleep(max(SLEEP_S, SLEEP_A_PING_S * pinged) if self._peers else IDLE_S)
+            for window in self._ucx_windows():
+                window.finish_puts()
         except BaseException as error:
             self._error = error
+        self._stopped.set()
+        self._may_exit.wait()

@@ -104,7 +104,7 @@ class Mailboxes:
     def _open_background(self, comm: Intracomm) -> None:
         """Mailboxes that the courier carries."""
         slots, answers, total_bytes = self._background_places(self._rank)
-        window = Window(comm, total_bytes)
+        window = Window(comm, total_bytes, targets={*slots, *answers})
         self._windows.append(window)
         for source, slot in slots.items():
             answer = self._background_places(source)[1][self._rank]

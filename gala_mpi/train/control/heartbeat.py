@@ -14,6 +14,7 @@ from gala_mpi import _native
 from gala_mpi.config import ExchangeConfig, TrainConfig
 from gala_mpi.gossip.membership.roster import MAY_BLOCK
 from gala_mpi.gossip.membership.shared_rows import FLAGS
+from gala_mpi.mpi.threads import join_fully
 from gala_mpi.mpi.window import may_call_from_threads
 from gala_mpi.train.callbacks.base import Dispatcher
 from gala_mpi.train.control.saving import Saver
@@ -57,7 +58,7 @@ class Heartbeat:
         """End the thread. The caller has the lock, so the thread is idle."""
         self._ending.set()
         if self._thread.is_alive():
-            self._thread.join(self._timeout_s)
+            join_fully(self._thread, self._timeout_s)
 
     def _poll(self) -> None:
         """The loop's turn."""

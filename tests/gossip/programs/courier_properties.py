@@ -119,6 +119,8 @@ class Network:
 class Window:
     """One rank's window on the network."""
 
+    over_ucx = False
+
     def __init__(self, network: Network, rank: int) -> None:
         self._network, self.rank = network, rank
 
@@ -567,6 +569,9 @@ class Communicator:
     """As much of one as a Courier uses."""
 
     rank, size = SENDER, 3
+
+    def Barrier(self) -> None:
+        pass
 
     def Dup(self) -> Communicator:
         return self

@@ -73,6 +73,9 @@ class Words(Window):
     """The words that senders announce by, without a Flush: on MPICH it waits for all that the courier has under way."""
 
     def _fetch_and_op(self, target: int, offset: int, op: MPI.Op) -> int:
+        if self.over_ucx:
+            # Its Rget_accumulate aborts in a window of lock-free atomics.
+            return super()._fetch_and_op(target, offset, op)
         place = [self._shifts[target] + offset, 1, MPI.INT64_T]
         word, result = [self._word, 1, MPI.INT64_T], [self._result, 1, MPI.INT64_T]
         self._win.Rget_accumulate(word, result, target, place, op).Wait()
