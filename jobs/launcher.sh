@@ -21,7 +21,7 @@ from mpi4py import MPI; print(" ".join(MPI.Get_library_version().split("\n")[0].
                     $(compgen -e | grep -E '^(GALA_MPI|UCX|FI|HDF5)_')
             fi
             if [[ "$library" == *"Open MPI v4"* ]]; then
-                # Its other windows refuse threads between nodes.
+                # Its other windows refuse threads between nodes: without UCX or an RDMA transport it cannot serve.
                 export OMPI_MCA_osc="${OMPI_MCA_osc:-sm,rdma,ucx}"
             else
                 # Version 4 may never end with it, once a rank has.
@@ -45,7 +45,9 @@ from mpi4py import MPI; print(" ".join(MPI.Get_library_version().split("\n")[0].
 
 # What helps where mpi4py finds no library.
 remedy() {
-    if command -v mpicc > /dev/null; then
+    if [[ -n "${CRAYPE_VERSION:-}" ]]; then
+        echo "on a Cray, mpi4py's wheel needs the module cray-mpich-abi in place of cray-mpich: load it in jobs/env.sh"
+    elif command -v mpicc > /dev/null; then
         echo "build mpi4py for the MPI of this machine: MPICC=$(command -v mpicc) pip install --force-reinstall --no-deps" \
             "--no-cache-dir --no-binary mpi4py mpi4py"
     else
@@ -75,8 +77,8 @@ choose_launcher() {
     if [[ "$how" == mpirun && $scheduler == slurm ]]; then export SLURM_CPU_BIND=none; fi
     case "$how" in
         mpirun) launcher=("${own[@]}") ;;
-        # Ranks that survive the death of another go on.
-        srun) launcher=(srun --mpi="$pmi" --kill-on-bad-exit=0 --cpus-per-task="$cores") ;;
+        # Ranks that survive the death of another go on, whatever the site's WaitTime.
+        srun) launcher=(srun --mpi="$pmi" --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$cores") ;;
         *)
             words_of "$how"
             launcher=("${words[@]}")

@@ -79,6 +79,8 @@ def under_mpi(command: str, run: Callable[[MPI.Intracomm], int], at_end: Sequenc
 
 def _remedy() -> str:
     """What helps where mpi4py finds no MPI library; of the one that is there, if its compiler is."""
+    if os.environ.get("CRAYPE_VERSION"):
+        return "on a Cray, mpi4py's wheel needs the module cray-mpich-abi in place of cray-mpich"
     compiler = shutil.which("mpicc")
     if compiler is None:
         return "load your site's MPI, or install one: pip install mpich"

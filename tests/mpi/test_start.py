@@ -37,6 +37,12 @@ def test_a_limit_that_is_none_is_refused_in_one_line(one_mpi: Mpi, limit: str) -
     assert done.stderr.count("error:") == 1 and f"{VARIABLE}: invalid value '{limit}'; expected" in done.stderr
 
 
+def test_a_missing_library_on_a_cray_names_the_module(mpich: Mpi) -> None:
+    env = {"MPI4PY_LIBMPI": "/nonexistent/libmpi.so", "CRAYPE_VERSION": "2.7.30"}
+    done = mpich.run(1, "-m", "gala_mpi", "train", env=env)
+    assert done.returncode == 2 and "cray-mpich-abi" in done.stderr
+
+
 @pytest.mark.parametrize("compiler", [True, False])
 def test_a_missing_library_is_told_once_with_what_helps(mpich: Mpi, compiler: bool, tmp_path: Path) -> None:
     mpicc = tmp_path / "mpicc"
