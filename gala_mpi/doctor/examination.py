@@ -1,7 +1,7 @@
 """The doctor's examination of a job: every rank says what it sees, rank 0 judges it.
 
-In this order: what each rank knows of itself, what the first rank of each node finds there, the clocks, the links, and
-those between GPUs.
+In this order: what each rank knows of itself, what the first rank of each node finds there, the clocks, the links, the
+exchange, and the links between GPUs.
 A rank that does not answer ends the examination, with what is known by then.
 """
 
@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 
-from gala_mpi.doctor import devices, libraries, links, placement, storage, verdicts
+from gala_mpi.doctor import devices, exchange, libraries, links, placement, storage, verdicts
 from gala_mpi.doctor.findings import OK, WARN, Finding, merge
 from gala_mpi.doctor.peers import Peers
 from gala_mpi.gossip.topology import Topology
@@ -26,7 +26,7 @@ from gala_mpi.mpi.room import place_of_windows, room
 PACKAGES = ("gala-mpi", "torch", "mpi4py", "h5py", "numpy", "ale-py")
 FACTS, PLAN, CHECKED, ROUNDS, MEASURED = range(1, 6)
 # Beside those of the command.
-GPUS, REACHED = 9, 10
+GPUS, REACHED, EXCHANGE = 9, 10, 13
 
 
 @dataclass(frozen=True)
@@ -89,6 +89,7 @@ class Examination:
             found += self._look_at_nodes(plan)
         found += self._compare_clocks(plan)
         found += self._measure_links(found)
+        found += self._try_exchange(found, graph)
         return found + self._try_gpus(found, graph)
 
     @contextlib.contextmanager
@@ -159,6 +160,14 @@ class Examination:
         if not self.healthy:
             refusal = refusal or "another link or rank did not answer"
         return self._judge_links([link for answer in answers for link in answer.links], mine.windows, refusal)
+
+    def _try_exchange(self, found: Sequence[Finding], graph: Topology) -> list[Finding]:
+        """On rank 0 whether gossip delivers on every edge, unless windows or links have failed already."""
+        usable = any(finding.check == "mpi.window" and finding.status == OK for finding in found)
+        if not self._peers.tell_all(usable and self.healthy and bool(self._edges), EXCHANGE):
+            return []
+        findings, self.healthy = exchange.try_exchange(self._peers, graph)
+        return findings + verdicts.silent(sorted(self._peers.silent), self._watch.doing)
 
     def _try_gpus(self, found: Sequence[Finding], graph: Topology) -> list[Finding]:
         """On rank 0 how messages go between GPUs, if some node has any."""

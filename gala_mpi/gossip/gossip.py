@@ -151,10 +151,11 @@ class Gossip(ClosedTogether):
         self._courier, self._survivors, self._together = made.courier, made.survivors, made.together
         members = roster or made.own_roster
         self._together.lost = lambda: [] if members is None else np.flatnonzero(members.lost).tolist()
+        self._together.stuck = stuck = lambda: members is not None and members.stuck
         self._together.ready = self.arrived
         self.in_neighbours = [InNeighbour(rank, inbox) for rank, inbox in made.mailboxes.inboxes.items()]
         rounds = self.topology.rounds(comm.rank)
-        self._heard = InNeighbours(self.in_neighbours, neighbour_timeout_s, rounds, max_staleness)
+        self._heard = InNeighbours(self.in_neighbours, neighbour_timeout_s, rounds, max_staleness, stuck)
         self._traffic = made.traffic(self._flat, self._wire, self._heard, moments)
         self._targets = [self.topology.targets(comm.rank, turn + 1) for turn in range(self.topology.period)]
 
@@ -167,6 +168,11 @@ class Gossip(ClosedTogether):
     def ways(self) -> dict[int, str]:
         """How messages go to each out-neighbour: inline, background, device (GPU to GPU), device-put (GPU to MPI)."""
         return {target: self._connections.way_to(target) for target in self.outboxes}
+
+    @property
+    def stuck_s(self) -> float:
+        """Seconds since the progress thread last began to poll: milliseconds, unless it is stuck in MPI. Local."""
+        return self._courier.stuck_s
 
     def average_gradient(self, grad: object, enough: bool = False) -> bool:
         """Gossip leaves gradients alone, and each rank knows for itself whether it has had enough of a rollout."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from gala_mpi.mpi.library import STUCK_THREAD
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.units import spans
 
@@ -32,6 +33,8 @@ class BoundedCollectives:
         self.rank, self.size = comm.rank, comm.size
         self.lost: Callable[[], Sequence[int]] = list
         """The ranks that are lost, for who knows them. Nothing is begun while there are some: that may never return."""
+        self.stuck: Callable[[], bool] = bool
+        """Whether this rank's progress thread is stuck, which makes others seem lost."""
         self.ready: Callable[[], bool] = lambda: True
         """Whether this rank may begin: a sum or a broadcast then follows all that the ranks have sent before."""
         self._out_of_step = False
@@ -84,6 +87,8 @@ class BoundedCollectives:
 
     def too_late(self, what: str, timeout_s: float) -> TimeoutError:
         """The error that says to what some rank has not come, and who is lost."""
+        if self.stuck():
+            return TimeoutError(f"{what} was not reached within {timeout_s:g} s: {STUCK_THREAD}")
         lost = self.lost()
         why = f"; lost: {spans(lost)}" if lost else ""
         return TimeoutError(f"some rank has not come to {what} within {timeout_s:g} s{why}")

@@ -8,6 +8,10 @@ from collections.abc import Mapping
 FAMILIES = (("Open MPI", "openmpi"), ("CRAY", "cray"), ("Intel", "intel"), ("MVAPICH", "mvapich"), ("MPICH", "mpich"))
 # MPICH reads each of its settings under three names.
 NETMOD_VARIABLES = ("MPIR_CVAR_CH4_NETMOD", "MPIR_PARAM_CH4_NETMOD", "MPICH_CH4_NETMOD")
+STUCK_THREAD = "this rank's progress thread is stuck in an MPI call"
+ANOTHER_TRANSPORT = (
+    "try another MPI library or transport (Open MPI 5: OMPI_MCA_osc=sm,rdma or sm,ucx; MPICH: MPIR_CVAR_CH4_NETMOD=ofi)"
+)
 
 
 def family(version: str) -> str:

@@ -45,12 +45,14 @@ class TrainResult:
     failed: tuple[int, ...]
     unwritten: tuple[int, ...]
     """Ranks that could not write all metrics, or their last checkpoint."""
+    stuck: bool = False
+    """Whether this rank's progress thread was stuck in MPI at the end. If so, those in `lost` may be healthy."""
 
     @property
     def faults(self) -> list[str]:
         """A line for each kind of fault that ranks had."""
         kinds = {
-            "lost ranks: {}": self.lost,
+            "ranks out of reach of a stuck progress thread: {}" if self.stuck else "lost ranks: {}": self.lost,
             "ranks that ended by an error: {}": self.failed,
             "ranks that could not write all metrics, or their last checkpoint: {} (free disk space, or restore the "
             "folder)": self.unwritten,

@@ -169,6 +169,7 @@ class Shutdown:
             diverged=tuple(board.diverged),
             failed=tuple(board.failed),
             unwritten=tuple(board.unwritten),
+            stuck=board.roster.stuck,
         )
         if not lost and board.early:
             # Only the rank that asked knows why.

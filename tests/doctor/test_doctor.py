@@ -51,6 +51,9 @@ def test_json_holds_all_findings(mpi: Mpi, size: int, tmp_path: Path) -> None:
     expected = {"mpi.library", "mpi.threads", "mpi.window", "ranks.launch", "cores.binding", "cores.threads"}
     expected |= {"versions.packages", "memory.shm", "gpu.devices", "output.room", "output.hdf5", "clocks.offset"}
     assert expected <= checks
+    if size > 1:
+        exchange = one(entries, "links.exchange")
+        assert exchange["status"] == OK and exchange["values"]["edges"] == size
     assert one(entries, "ranks.launch")["values"] == {"size": size, "ranks_per_node": [size]}
     assert one(entries, "output.hdf5")["ranks"] == list(range(size))
     edges = [(e["origin"], e["target"]) for entry in entries for e in entry["values"].get("links", [])]
@@ -335,9 +338,11 @@ main()
 """
 
 
-@pytest.mark.parametrize(("module", "name"), [("examination", "own_facts"), ("links", "measure"), ("links", "_serve")])
+@pytest.mark.parametrize(
+    ("module", "name"), [("examination", "own_facts"), ("links", "measure"), ("links", "_serve"), ("exchange", "_run")]
+)
 def test_a_rank_that_stops_is_named_in_a_report(mpi: Mpi, module: str, name: str, tmp_path: Path) -> None:
-    """Stopped before it says where it is, before the links are measured, or while it is the target of one."""
+    """Stopped before it says where it is, before the links are measured, as the target of one, or in the exchange."""
     code = STOPS.format(module=module, name=name)
     process = mpi.start(3, "-c", code, "--deadline-s", "24", "--json", env={"FI_PROVIDER": "tcp"}, cwd=tmp_path)
     try:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -74,6 +74,7 @@ class InNeighbours:
 
     `rounds` has the weights of messages in each round of the topology (`Topology.rounds`). `max_staleness` is the
     number of updates without a message of a neighbour after which that one is waited for; None: nobody ever is.
+    While this rank is `stuck` (`Roster.stuck`), the log does not blame those that it loses.
     """
 
     def __init__(
@@ -82,9 +83,10 @@ class InNeighbours:
         timeout_s: float,
         rounds: Sequence[Weights],
         max_staleness: int | None = None,
+        stuck: Callable[[], bool] = bool,
     ) -> None:
         self._all, self._timeout_s, self._rounds = neighbours, timeout_s, rounds
-        self._max_staleness = max_staleness
+        self._max_staleness, self._stuck = max_staleness, stuck
         self._looked_at_s: float | None = None
         self._stand_in: InNeighbour | None = None
 
@@ -122,7 +124,8 @@ class InNeighbours:
                 missing.append(neighbour.staleness)
             elif not neighbour.lost:
                 neighbour.lost = True
-                log.warning(
+                log.log(
+                    logging.DEBUG if self._stuck() else logging.WARNING,
                     "nothing heard from rank %d for %g s: it counts as lost and is left out of mixing",
                     neighbour.rank,
                     self._timeout_s,

@@ -56,7 +56,9 @@ from gala_mpi.gossip.membership.shared_rows import BEAT, FLAGS, Rows, SharedRows
 from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.gossip.transport.mailbox import lay_out
 from gala_mpi.gossip.transport.mailboxes import Mailboxes
+from gala_mpi.mpi.library import ANOTHER_TRANSPORT, STUCK_THREAD
 from gala_mpi.mpi.room import NoRoomError, ask_for_room
+from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import PAGE_BYTES, WORD_BYTES, Window, may_hang_on_the_dead
 from gala_mpi.output import event
 from gala_mpi.units import spans
@@ -66,11 +68,12 @@ if TYPE_CHECKING:
 
 # A rank's flags: it is done; it makes long calls in which it cannot come by; it knows by now whether it does.
 FINISHED, MAY_BLOCK, SETTLED = 1, 32, 64
+CHANCE_S = 1.0
 log = logging.getLogger(__name__)
 
 
 class Roster:
-    """This rank's view of all ranks. Making and freeing it are collective; all else is local, and never waits.
+    """This rank's view of all ranks. Making and freeing it are collective; all else is local, and waits for none.
 
     timeout_s: silence after which a rank is lost. Whoever is to be heard must come by, while waiting too.
     row_bytes: a multiple of 64, the same on all ranks, for a layer above that needs more than six words.
@@ -117,6 +120,8 @@ class Roster:
         # Sums of all flags now, when `gone` was found, and when they were told: as flags only rise, so do sums of them.
         self._flags = self._settled = self._told = 0
         self._missing = False
+        self.stuck = False
+        """Whether this rank's progress thread is stuck: then the silence of others is not their fault."""
         self.longest_block_s = 0.0
         """Seconds of silence beyond the timeout that are granted to a rank that may block, or is not settled."""
 
@@ -138,11 +143,29 @@ class Roster:
 
     def publish(self) -> None:
         """Write this rank's row for its node."""
-        if self._courier.stuck_s <= self._patience.timeout_s / 4:
+        self._watch_thread()
+        if not self.stuck:
             self._shared.write(self.mine)
         else:
             # Nobody elsewhere hears of it, nor of its node if it leads: others are to take it for silent, which it is.
             self.mine[BEAT] += 1
+
+    def _watch_thread(self) -> None:
+        """Log when the progress thread gets stuck, and when it runs again."""
+        limit_s = self._patience.timeout_s / 4
+        if self._courier.stuck_s <= limit_s:
+            if self.stuck:
+                log.warning("this rank's progress thread runs again")
+            self.stuck = False
+        # The process may have been suspended, or the GIL held: the thread gets one chance to finish its round.
+        elif not self.stuck and not wait_until(lambda: self._courier.stuck_s <= limit_s, min(limit_s, CHANCE_S)):
+            self.stuck = True
+            log.warning(
+                "%s: for %.1f s it has exchanged nothing with other nodes; unless a rank has just died or stopped, %s",
+                STUCK_THREAD,
+                self._courier.stuck_s,
+                ANOTHER_TRANSPORT,
+            )
 
     def come_by(self) -> None:
         """Write this rank's row, read what others have written, and pass it on if that is due."""
@@ -203,7 +226,9 @@ class Roster:
 
     def _tell_of(self, missed: list[int], found: list[int]) -> None:
         """In one line each, though a whole node may be lost at once."""
-        if missed:
+        if missed and self.stuck:
+            log.warning("%s, so it continues without %s", STUCK_THREAD, spans(missed))
+        elif missed:
             has, them = ("has", "it") if len(missed) == 1 else ("have", "them")
             silent_s = self._patience.timeout_s
             log.warning(
