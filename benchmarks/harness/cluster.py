@@ -35,6 +35,13 @@ RANK_VARIABLES = (b"PMI_RANK=", b"OMPI_COMM_WORLD_RANK=")
 _numbers = itertools.count()
 # UCX would find shared memory between ranks of one kernel, whatever their hosts. It warns on standard output.
 UCX_OVER_TCP = {"UCX_TLS": "tcp,self", "UCX_LOG_LEVEL": "error"}
+# By itself Open MPI takes UCX only where it finds a Mellanox adapter.
+OPENMPI_OVER_UCX = {
+    "OMPI_MCA_osc": "sm,ucx",
+    "OMPI_MCA_pml": "ucx",
+    "UCX_NET_DEVICES": "eth0",
+    **{f"OMPI_MCA_{part}_ucx_{key}": "any" for part in ("opal_common", "pml") for key in ("tls", "devices")},
+}
 
 
 class ClusterUnavailable(Exception):
@@ -65,10 +72,15 @@ class Cluster:
     def __exit__(self, *_: object) -> None:
         _remove(self._prefix)
 
-    def mpi(self, mpi: Mpi, ranks_per_host: int = 1) -> Mpi:
-        """`mpi` with its ranks on this cluster: the first `ranks_per_host` on node0, the next on node1, and so on."""
+    def mpi(self, mpi: Mpi, ranks_per_host: int = 1, *, ucx: bool = False) -> Mpi:
+        """`mpi` with its ranks on this cluster: the first `ranks_per_host` on node0, the next on node1, and so on.
+
+        ucx: Open MPI takes the components that it takes on InfiniBand, in place of osc/rdma.
+        """
         settings = _openmpi if mpi.name == "openmpi" else _mpich
         options, environment = settings(self.hosts, ranks_per_host)
+        if ucx:
+            environment |= OPENMPI_OVER_UCX
         return replace(
             mpi,
             prefix=("ip", "netns", "exec", self._namespace(SWITCH)),

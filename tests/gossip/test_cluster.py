@@ -102,9 +102,19 @@ def test_a_transfer_stops_while_its_receiver_is_cut_off_and_then_goes_on(cluster
 @round_trips
 @pytest.mark.parametrize("delivery", ["inline", "background"])
 def test_the_mailbox_keeps_its_promises_across_hosts(cluster: Cluster, mpi: Mpi, delivery: str) -> None:
+    stress(cluster, cluster.mpi(mpi), delivery)
+
+
+@round_trips
+@pytest.mark.parametrize("delivery", ["inline", "background"])
+def test_the_mailbox_keeps_its_promises_over_ucx(cluster: Cluster, mpis: dict[str, Mpi], delivery: str) -> None:
+    stress(cluster, cluster.mpi(mpis["openmpi"], ucx=True), delivery)
+
+
+def stress(cluster: Cluster, mpi: Mpi, delivery: str) -> None:
     program = str(PROGRAMS / "stress_mailbox.py")
     arguments = ("--exchanges", "2000", "--delivery", delivery, "--deadline-s", "900")
-    done = cluster.mpi(mpi).run(3, program, *arguments, timeout_s=ROUND_TRIPS_S)
+    done = mpi.run(3, program, *arguments, timeout_s=ROUND_TRIPS_S)
     assert done.returncode == 0, done.stderr
     totals = told(done)
     assert totals["posted"] > totals["taken"] >= 2000

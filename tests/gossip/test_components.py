@@ -1,0 +1,61 @@
+"""Open MPI's osc/ucx and osc/rdma between hosts: messages on every edge, a stopped rank harms no other, MPI ends."""
+
+import json
+from pathlib import Path
+
+import h5py
+import pytest
+
+PROGRAM = str(Path(__file__).parent / "programs" / "across_hosts.py")
+VERSION = """
+import ctypes
+from mpi4py import MPI
+path = next(line.split()[-1] for line in open("/proc/self/maps") if "libucp" in line)
+version = ctypes.CDLL(path).ucp_get_version_string
+version.restype = ctypes.c_char_p
+assert [int(part) for part in version().split(b".")] >= [1, 16], version()
+"""
+
+
+def test_the_ucx_under_test_has_the_blocking_fence(cluster, mpis):
+    done = cluster.mpi(mpis["openmpi"], ucx=True).run(1, "-c", VERSION)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("component", "case", "ranks_per_host"),
+    [
+        ("ucx", "healthy_ranks", 1),
+        ("ucx", "healthy_ranks", 2),
+        ("rdma", "healthy_ranks", 2),
+        ("ucx", "never_closed", 1),
+        ("ucx", "suspended", 2),
+        ("rdma", "suspended", 2),
+    ],
+)
+def test_the_library_delivers_and_ends(cluster, mpis, component, case, ranks_per_host):
+    mpi = cluster.mpi(mpis["openmpi"], ranks_per_host, ucx=component == "ucx")
+    # An option of Python keeps the ranks from being forked: they are to end as a user's do.
+    done = mpi.run(2 + ranks_per_host, "-u", "-m", "mpi4py", PROGRAM, component, case, timeout_s=45)
+    assert done.returncode == 0, done.stderr
+
+
+def test_training_over_ucx_mixes_on_every_edge(cluster, mpis, tmp_path):
+    args = ("--preset", "cartpole", "--topology", "complete", "--max-staleness", "2", "--total-steps", "20000")
+    mpi = cluster.mpi(mpis["openmpi"], ucx=True)
+    done = mpi.run(3, "-m", "gala_mpi", "train", *args, "--record-every", "1", "--out", "run", cwd=tmp_path)
+    assert done.returncode == 0 and "MPI_Finalize" not in done.stderr, done.stderr
+    files = list(tmp_path.rglob("*.h5"))
+    assert len(files) == 3
+    for path in files:
+        with h5py.File(path) as file:
+            rows = file["neighbours"][:]
+        late = rows[len(rows) // 2 :]
+        assert len(set(late["rank"][late["staleness"] == 0])) == 2
+
+
+def test_the_doctor_tries_the_exchange_over_ucx(cluster, mpis, tmp_path):
+    done = cluster.mpi(mpis["openmpi"], ucx=True).run(3, "-m", "gala_mpi", "doctor", "--json", cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    [found] = [entry for entry in json.loads(done.stdout) if entry["check"] == "links.exchange"]
+    assert found["status"] == "OK" and found["values"]["edges"] == 3 and found["values"]["fewest_messages"] >= 3
