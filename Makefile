@@ -57,7 +57,7 @@ demo: $(VENV)/.demo
 setup: $(VENV)/.dev $(SECOND)/.ready
 
 test: $(VENV)/.dev
-	GALA_MPI_SECOND_ENV=none $(PYTEST) -m "not level and not extended"
+	CUDA_VISIBLE_DEVICES= GALA_MPI_SECOND_ENV=none $(PYTEST) -m "not level and not extended"
 
 test-rest: setup
 	GALA_MPI_REQUIRE_BOTH=1 GALA_MPI_SECOND_ENV=$(SECOND) $(PYTEST) -m "not level and extended"

@@ -4,6 +4,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+COMPILER: str
+INSTRUCTION_SET: str
 WIRE_ITEMSIZE: dict[str, int]
 
 def pack(sources: Sequence[npt.NDArray[np.float32]], out: npt.NDArray[Any], wire: str = "float32") -> None: ...

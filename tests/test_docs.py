@@ -45,6 +45,7 @@ OTHERS = {
         "ipc",
         "kill-on-bad-exit",
         "mem-per-cpu",
+        "wait",
         "mpi",
         "no-binary",
         "no-cache-dir",

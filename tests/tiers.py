@@ -67,6 +67,8 @@ def mark_extended(items: Iterable[pytest.Item]) -> None:
 
 def _is_needy(item: pytest.Item) -> bool:
     second_mpi = hasattr(item, "callspec") and item.callspec.params.get("mpi") == "openmpi"
+    if item.get_closest_marker("gpu"):
+        return True
     return second_mpi or _among(item, NEEDY) or not NEEDY_FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from gala_mpi.doctor import devices, exchange, libraries, links, placement, storage, verdicts
 from gala_mpi.doctor.findings import OK, WARN, Finding, merge
+from gala_mpi.doctor.kernels import kernels
 from gala_mpi.doctor.peers import Peers
 from gala_mpi.gossip.topology import Topology
 from gala_mpi.mpi.room import place_of_windows, room
@@ -115,6 +116,7 @@ class Examination:
             found.append(storage.shared_memory(there, need, ranks, library, place))
             found += storage.left_behind(there, ranks, place)
             found += devices.devices(ranks)
+            found.append(kernels(ranks))
             watch.doing = f"writing to {self._out} on {node}"
             found += [storage.output_room(self._out, ranks), storage.hdf5(self._out, ranks)]
             if plan.probe and self._rank:

@@ -13,6 +13,7 @@ from gala_mpi.gossip.flat import Flat, FlatArray
 from gala_mpi.gossip.moments import NONE, Moments, check_moments
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology
 from gala_mpi.gossip.topology.shared_topology import known_here
+from gala_mpi.self_check import check_kernels
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -53,6 +54,7 @@ def given_to_gossip(
 
     Raises ValueError, and ConfigError for a topology that is none. Local.
     """
+    check_kernels()
     for name, allowed in ALLOWED.items():
         if options[name] not in allowed:
             raise ValueError(f"{name}: invalid value {options[name]!r}; expected one of {', '.join(allowed)}")

@@ -54,6 +54,7 @@ def test_json_holds_all_findings(mpi: Mpi, size: int, tmp_path: Path) -> None:
     if size > 1:
         exchange = one(entries, "links.exchange")
         assert exchange["status"] == OK and exchange["values"]["edges"] == size
+    assert one(entries, "versions.kernels")["status"] == "OK"
     assert one(entries, "ranks.launch")["values"] == {"size": size, "ranks_per_node": [size]}
     assert one(entries, "output.hdf5")["ranks"] == list(range(size))
     edges = [(e["origin"], e["target"]) for entry in entries for e in entry["values"].get("links", [])]

@@ -59,3 +59,13 @@ def test_wrong_kernels_on_one_rank_keep_a_run_from_starting(one_mpi, tmp_path):
     program = PLANTED + "from gala_mpi.commands.cli import main\nsys.exit(main())"
     done = one_mpi.run(2, "-c", program, "train", "--preset", "cartpole", "--out", str(tmp_path / "run"))
     assert done.returncode == 2 and done.stderr.count("CC=gcc") == 1 and not (tmp_path / "run").exists(), done.stderr
+
+
+def test_wrong_kernels_on_one_rank_make_gossip_raise_on_all(one_mpi):
+    program = """
+import numpy, pytest, gala_mpi
+with pytest.raises(ValueError, match="rank 1.*CC=gcc"):
+    gala_mpi.Gossip(numpy.zeros(4, "f"), MPI.COMM_WORLD)
+"""
+    done = one_mpi.run(2, "-c", PLANTED + program)
+    assert done.returncode == 0, done.stderr

@@ -168,7 +168,7 @@ def test_an_environment_that_is_none_is_told(tmp_path: Path) -> None:
             "MPICH",
             "auto",
             {"SLURM_CPUS_PER_TASK": "4"},
-            "srun --mpi=pmi2 --kill-on-bad-exit=0 --cpus-per-task=4 gala-mpi train",
+            "srun --mpi=pmi2 --kill-on-bad-exit=0 --wait=0 --cpus-per-task=4 gala-mpi train",
         ),
         # With pmix Slurm ends a step that has lost a rank.
         ("Open MPI v5.0.11", "auto", {}, "mpirun -n 2 --enable-recovery gala-mpi train"),
@@ -176,7 +176,7 @@ def test_an_environment_that_is_none_is_told(tmp_path: Path) -> None:
             "Open MPI v5.0.11",
             "auto",
             {"GALA_MPI_PMI": "pmix_v4"},
-            "srun --mpi=pmix_v4 --kill-on-bad-exit=0 --cpus-per-task=1 gala-mpi train",
+            "srun --mpi=pmix_v4 --kill-on-bad-exit=0 --wait=0 --cpus-per-task=1 gala-mpi train",
         ),
         ("Open MPI v5.0.11", "auto", {"SLURM_CPUS_PER_TASK": "4"}, "mpirun -n 2 --bind-to none --enable-recovery"),
         # Version 4 may never end with that option.
