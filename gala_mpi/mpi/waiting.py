@@ -7,8 +7,8 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from operator import attrgetter
 from typing import Protocol
@@ -115,6 +115,21 @@ class Watchdog:
         another limit that ends sooner, that one and its complaint hold.
         """
         return _Limit(self, timeout_s, complaint, renewed) if threading.get_ident() == self._owner else nullcontext()
+
+    @contextmanager
+    def excusing(self, timeout_s: float, complaint: str) -> Iterator[None]:
+        """As `limit`, but the limits around it stand still meanwhile: the block's time is not theirs."""
+        if threading.get_ident() != self._owner:
+            yield
+            return
+        outer, began_s = self._limits, _native.running_s()
+        self._hold((_Limit(self, timeout_s, complaint, False, began_s + timeout_s),))
+        try:
+            yield
+        finally:
+            for limit in outer:
+                limit.deadline_s += _native.running_s() - began_s
+            self._hold(outer)
 
     def close(self) -> None:
         """Stop watching, and give back the handlers of signals."""

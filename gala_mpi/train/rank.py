@@ -96,5 +96,5 @@ class Rank:
     def limit(self, complaint: str) -> AbstractContextManager[None]:
         """The deadline of what waits for nobody that long by its own rules: it is for a library that does."""
         if complaint == STUCK_FILES:
-            return self.setup.watchdog.limit(file_timeout_s(self.config), complaint)
+            return self.setup.watchdog.excusing(file_timeout_s(self.config), complaint)
         return self.setup.watchdog.limit(4 * self.config.exchange.neighbour_timeout_s, complaint)

@@ -92,6 +92,14 @@ def test_of_limits_within_each_other_the_nearest_ends_the_process(
     assert f"[0/1] error: {said}; every thread" in done.stderr and done.stdout == ""
 
 
+def test_a_slow_write_does_not_count_against_the_limit_around_it() -> None:
+    write = "with watchdog.excusing(600, 'write'): time.sleep(3)"
+    program = "import time; from gala_mpi.mpi.waiting import Watchdog\nwatchdog = Watchdog('')\n"
+    program += f"with watchdog.limit(2, 'step'):\n    {write}\n    print('written', flush=True); time.sleep(600)"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=200, check=False)
+    assert (done.returncode, done.stdout) == (1, "written\n") and "error: step;" in done.stderr
+
+
 def test_after_limits_within_each_other_none_is_left() -> None:
     program = (
         NESTED.format(1, 2, "pass", "pass") + "time.sleep(3)\nctypes.PyDLL(None).usleep(3_000_000)\nprint('and on')\n"

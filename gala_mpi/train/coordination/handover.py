@@ -56,7 +56,7 @@ class Handover:
 
     def _acquire(self) -> None:
         if not self.lock.acquire(blocking=False):
-            with self._watchdog.limit(self._timeout_s, STUCK):
+            with self._watchdog.excusing(self._timeout_s, STUCK):
                 self.lock.acquire()
 
     @contextlib.contextmanager
