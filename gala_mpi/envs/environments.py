@@ -182,6 +182,11 @@ class Simulators:
         """Which rows (N,) have an agent now; None stands for all."""
         return ~self._resetting if self.agents > 1 else None
 
+    @property
+    def oldest_episode(self) -> int:
+        """The steps of the longest episode under way."""
+        return int(self._lengths.max())
+
     def take_restarts(self) -> list[Restart]:
         """The restarts since the last call."""
         events, self.restarts.events = self.restarts.events, []

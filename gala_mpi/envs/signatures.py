@@ -30,11 +30,11 @@ class _Reset:
 def layers_of(env: Any) -> Iterator[Any]:
     """An environment and those that it wraps, the outermost first: Gymnasium's, PettingZoo's or shimmy's."""
     seen = set()
-    while id(env) not in seen and callable(getattr(env, "reset", None)):
+    while id(env) not in seen and _derives(env, "gymnasium.", "pettingzoo.", "gym."):
         seen.add(id(env))
         yield env
         held = getattr(env, "__dict__", {})
-        env = held.get("env", held.get("gym_env"))
+        env = held.get("env", held.get("_env", held.get("gym_env")))
 
 
 def adapt_resets(env: Any) -> None:
@@ -49,14 +49,21 @@ def adapt_resets(env: Any) -> None:
             continue
         takes_any = any(one.kind is one.VAR_KEYWORD for one in taken.values())
         lacks = tuple(name for name in KEYWORDS if name not in taken and not takes_any)
+        if takes_any and not isinstance(layer.reset, _Reset) and _parent_lacks_options(layer):
+            lacks = ("options",)
         needs = tuple(name for name in KEYWORDS if name in taken and taken[name].default is inspect.Parameter.empty)
-        if (lacks or needs) and _is_environment(layer):
+        if (lacks or needs) and not _derives(layer, "gym."):
             layer.reset = _Reset(layer.reset, lacks, needs)
 
 
-def _is_environment(layer: object) -> bool:
-    """Not so a simulator that an environment drives by an interface of its own."""
-    return any(base.__module__.startswith(("gymnasium.", "pettingzoo.")) for base in type(layer).__mro__)
+def _derives(layer: object, *packages: str) -> bool:
+    return any(base.__module__.startswith(packages) for base in type(layer).__mro__)
+
+
+def _parent_lacks_options(layer: object) -> bool:
+    methods = (vars(base).get("reset") for base in type(layer).__mro__[1:])
+    specs = (inspect.getfullargspec(method) for method in methods if inspect.isfunction(method))
+    return any(not spec.varkw and "options" not in spec.args + spec.kwonlyargs for spec in specs)
 
 
 def is_unseeded(env: Any) -> bool:

@@ -23,9 +23,13 @@ TURN_BASED = (
 ABSENT = object()
 LATE_REWARD = (
     "agent %r got a reward while it was not in `agents`: the policy cannot learn from it, and it counts in the return "
-    "only if the agent has taken part; keep the agent listed until it is paid"
+    "only if the agent has taken part and it is not its last one repeated; keep the agent listed until it is paid"
 )
-RESPAWNS = "agent %r has ended but stays in `agents`, so it acts again at once; remove it there if it has left"
+RESPAWNS = (
+    "agent %r has ended but stayed in `agents`, and is back: it has missed one turn, and from now on such an agent "
+    "acts again at once; remove it from `agents` for as long as it is away"
+)
+ALL_LISTED = "all agents have ended, so the episode is over, though %r stays in `agents`; empty that list at the end"
 log = logging.getLogger(__name__)
 
 
@@ -71,7 +75,8 @@ class Team(gymnasium.Env[Any, Any]):
         self.metadata = getattr(env, "metadata", {})
         self.present: list[int] = []
         self._took_part, self._flagged = set[int](), set[int]()
-        self._unsaid = {LATE_REWARD, RESPAWNS} if warns else set()
+        self._respawns, self._paid = False, dict[int, float]()
+        self._unsaid = {LATE_REWARD, RESPAWNS, ALL_LISTED} if warns else set()
 
     def begin(self, seed: int | None) -> dict[int, tuple[Any, Any]]:
         """Begin an episode: observation and info of each agent that is present."""
@@ -85,8 +90,8 @@ class Team(gymnasium.Env[Any, Any]):
     def play(self, actions: Array) -> dict[int, tuple[Any, float, bool, bool, Any]]:
         """Take the `actions` (A, ...) of those present: a step of each, and of each that joins or is paid.
 
-        An agent that leaves without a flag has terminated. One that ends but stays listed begins anew, if another
-        goes on and the flag is not left over from the step before.
+        An agent that leaves without a flag has terminated. One that ends but stays listed may be dead or respawning,
+        so it gets its next turn only once an agent has come back that way.
         """
         taken = {self.names[place]: actions[place] for place in self.present}
         seen, rewards, terminated, truncated, infos = _dicts(self.env.step(taken), "step", STEP)
@@ -99,10 +104,13 @@ class Team(gymnasium.Env[Any, Any]):
             flags[place] = ended, cut or (self._steps == self._step_limit and not ended)
         flagged = {place for place, both in flags.items() if any(both)}
         acting = listed - flagged
-        for place in sorted(listed & flagged - self._flagged) if acting else ():
-            if self._can_act(place, seen, infos):
-                self._warn(RESPAWNS, place)
-                acting.add(place)
+        for place in acting & self._flagged:
+            self._respawns = True
+            self._warn(RESPAWNS, place)
+        if acting and self._respawns:
+            acting |= {place for place in listed & flagged if self._can_act(place, seen, infos)}
+        elif listed and not acting and self._steps != self._step_limit:
+            self._warn(ALL_LISTED, min(listed))
         found = {}
         for place, name in enumerate(self.names):
             paid = rewards.get(name, 0.0)
@@ -110,12 +118,16 @@ class Team(gymnasium.Env[Any, Any]):
                 ended, cut = flags[place]
                 gone = place not in acting
                 shown, info = (ABSENT, infos.get(name)) if ended and gone else self._shown(place, seen, infos, gone)
-                found[place] = shown, scalar(f"{name!r} a reward", paid, NUMBERS), ended, cut, info
+                self._paid[place] = scalar(f"{name!r} a reward", paid, NUMBERS)
+                found[place] = shown, self._paid[place], ended, cut, info
             elif paid is not None and (reward := scalar(f"{name!r} a reward", paid, NUMBERS)):
                 self._warn(LATE_REWARD, place)
-                if place in self._took_part:
+                # An entry that has not changed since the agent left is a leftover.
+                if place in self._took_part and reward != self._paid[place]:
                     found[place] = ABSENT, reward, False, False, infos.get(name)
-        self.present, self._flagged = sorted(acting), flagged
+            else:
+                self._paid[place] = 0.0
+        self.present, self._flagged = sorted(acting), listed & flagged & set(self.present)
         return found
 
     def _can_act(self, place: int, seen: Mapping[Any, Any], infos: Mapping[Any, Any]) -> bool:

@@ -22,7 +22,7 @@ def play(config):
     return simulators, steps, {one.episode_return for step in steps for one in step.episodes}
 
 
-@pytest.mark.parametrize("name", ["Bare", "SeedOnly", "SeedOnly-v0", "Demanding", "limited"])
+@pytest.mark.parametrize("name", ["Bare", "SeedOnly", "SeedOnly-v0", "Demanding", "Forwarding", "Holder", "limited"])
 @pytest.mark.parametrize("settings", [{}, {"max_episode_steps": 9, "wrapper": ("untidy:BareWrapper",)}])
 def test_any_reset_and_no_info_will_do(name, settings):
     simulators, _, returns = play(config_of(name, **settings))
@@ -43,6 +43,8 @@ def test_both_flags_get_one_warning(both, caplog):
 def test_simulators_may_not_share_an_object(settings):
     with pytest.raises(ConfigError, match="same SeedOnly object"):
         make_simulators(config_of("the_same", **settings), 1)
+    with pytest.raises(ConfigError, match="same SeedOnly object"):
+        make_simulators(config_of("Holder", "shares_env=true", **settings), 1)
     single = config_of("the_same", simulators=1)
     with closing(make_simulators(single, 1)), pytest.raises(ConfigError, match="same SeedOnly object"):
         make_simulators(single, 1)
@@ -57,8 +59,10 @@ def test_the_old_gym_is_referred_to_shimmy():
 @pytest.mark.parametrize(("fate", "earned"), [("paid", 11), ("respawns", 4), ("lingers", 1)])
 def test_no_reward_or_turn_of_an_agent_is_dropped(fate, earned, caplog):
     _, steps, returns = play(config_of("Pair", f"fate={fate}"))
-    assert returns == {(earned + 4) / 2} and ["'a'" in text for text in caplog.messages] == [True]
-    assert steps[0].terminated[0] and steps[2].valid[0] == (fate == "respawns")
+    # The first respawn cannot be told from a dead agent that stays listed.
+    assert returns == {(earned + 4) / 2, (earned + 4 - (fate == "respawns")) / 2}
+    assert ["'a'" in text for text in caplog.messages] == [True]
+    assert steps[0].terminated[0] and steps[5].valid[0] == (fate == "respawns")
 
 
 @pytest.mark.parametrize(

@@ -76,6 +76,21 @@ class Demanding(Bare):
         return super().reset()
 
 
+class Forwarding(SeedOnly):
+    def reset(self, **given):
+        return super().reset(**given)
+
+
+class Holder(SeedOnly):
+    """All instances hold one environment, or one backend of another kind."""
+
+    backend = type("Backend", (), {"reset": print})()
+
+    def __init__(self, shares_env=False):
+        super().__init__()
+        self._env = ONE if shares_env else self.backend
+
+
 class BareWrapper(gymnasium.Wrapper):
     def reset(self, seed=None):
         return self.env.reset(seed=seed)
@@ -116,7 +131,9 @@ class Pair(ParallelEnv):
         rewards, over = dict.fromkeys(actions, 1.0), self.steps == 4
         if self.fate == "paid":
             self.agents, rewards = ["b"], {"a": 10.0 * over} | rewards
-        if self.fate == "lingers" and self.steps > 1:
-            rewards["a"] = 0.0
+        if self.fate == "lingers":
+            assert self.steps == 1 or "a" not in actions
+            rewards["a"] = 1.0
+        self.agents = [] if over else self.agents
         ended = {"a": over or self.steps == 1 or self.fate == "lingers", "b": over}
         return dict.fromkeys("ab", self.steps), rewards, ended, {}, None
