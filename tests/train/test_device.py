@@ -97,6 +97,7 @@ def test_the_rounding_of_tf32_passes(name, monkeypatch, caplog):
     [
         ("atari", aten.convolution, lambda one: one.flip(-1), "gradient that differs"),
         ("images", aten.convolution_backward, torch.zeros_like, "gradient that differs"),
+        ("atari", aten.sum, lambda one: one * (one.shape[1:] != (512,)), "gradient"),
         ("wide", aten.mm, lambda one: one * torch.nan, "not finite"),
         ("wide", aten.addmm, lambda one: one.cuda(99), "fails"),
     ],

@@ -27,6 +27,7 @@ from gala_mpi.user_code import kind_and_text
 SIMULATORS, STEPS, RATE = 4, 5, 1e-3
 # Of the CPU's norm. Convolutions in TF32 switch some ReLUs, and a first step goes by little but the gradient's signs.
 TOLERANCES = {"gradient": 0.1, "change of the parameters": 0.4}
+OF_TENSOR = 0.5
 # Rounding may also tip the choice of an action, but hardly with both.
 SEEDS = (1, 2)
 log = logging.getLogger(__name__)
@@ -54,8 +55,12 @@ def update_fault(config: TrainConfig, like: Simulators, device: torch.device) ->
 
 
 def _difference(found: list[torch.Tensor], expected: list[torch.Tensor]) -> str | None:
-    for (name, tolerance), own, right in zip(TOLERANCES.items(), found, expected, strict=True):
+    checks = [*TOLERANCES.items(), *[("gradient of one tensor", OF_TENSOR)] * (len(expected) - len(TOLERANCES))]
+    for (name, tolerance), own, right in zip(checks, found, expected, strict=True):
         error, norm = (own - right).norm(), right.norm()
+        if name not in TOLERANCES:
+            # A gradient that should be zero is all rounding.
+            norm = norm.clamp(min=1e-3 * expected[0].norm())
         if norm.isfinite() and not error <= tolerance * norm:
             how = f"differs from the CPU's by {error / norm:.0%}" if error.isfinite() else "is not finite"
             return f"gives a {name} that {how}"
@@ -63,7 +68,7 @@ def _difference(found: list[torch.Tensor], expected: list[torch.Tensor]) -> str 
 
 
 def trial_update(config: TrainConfig, like: Simulators, device: torch.device, seed: int) -> list[torch.Tensor]:
-    """The gradient and the change of the parameters: (n,) float64 on the CPU."""
+    """The gradient and the change of the parameters (n,), then the gradient of each tensor: float64 on the CPU."""
     learner = replace(config.learner, rollout_steps=STEPS, epochs=1, minibatches=1, learning_rate_warmup=0)
     # A flat critic would leave its hidden layers without a gradient.
     config = replace(config, learner=learner, policy=replace(config.policy, initial_value_gain=1.0))
@@ -75,4 +80,7 @@ def trial_update(config: TrainConfig, like: Simulators, device: torch.device, se
         algorithm, before = spec_for(learner.algorithm).build(context), model.flat.data.clone()
         algorithm.start(SIMULATORS * seed, torch.Generator().manual_seed(seed), torch.float32)
         algorithm.advance(0.0, measure=False)
-    return [values.cpu().double() for values in (model.flat.grad, model.flat.data - before)]
+    return [
+        values.cpu().double()
+        for values in (model.flat.grad, model.flat.data - before, *model.flat.by_name(model.flat.grad).values())
+    ]
