@@ -66,6 +66,7 @@ class RecentEpisodes:
         self._each = [[Mean()] * simulators for _ in range(1 + len(keys))]
         self._means = [Mean()] * len(self._each)
         self._awaited, self._short = set(range(simulators)), set(range(simulators))
+        self._overdue = self._settled = False
 
     def add(self, simulator: int, episode_return: float, info: Mapping[str, float] | None = None) -> None:
         """Take in a whole episode. `info` is None if its values are not known."""
@@ -78,9 +79,19 @@ class RecentEpisodes:
         if len(self._returns[simulator]) >= self._enough:
             self._short.discard(simulator)
 
-    def note_reset(self) -> None:
-        """All simulators begin an episode at once, so short ones come first again."""
-        self._awaited = set(range(len(self._returns)))
+    def note_overdue(self, overdue: bool) -> None:
+        """Be told, after new episodes, whether one under way far outlasts all that have ended.
+
+        Long episodes are then missing from the mean. That counts only until it has once been decisive.
+        """
+        self._overdue = overdue and not self._settled
+        self._settled |= self.decisive
+
+    def continue_from(self, earlier: RecentEpisodes) -> None:
+        """Take in the episodes from before a resume, with their info values."""
+        self.restore(earlier.state(), reset=True)
+        for simulator, infos in enumerate(earlier._infos):
+            self._infos[simulator % len(self._infos)] += infos
 
     def state(self) -> list[list[float]]:
         """Simulator and return of each episode that is kept."""
@@ -91,17 +102,18 @@ class RecentEpisodes:
         for simulator, value in state:
             self.add(int(simulator), value)
         if reset:
-            self.note_reset()
+            # All begin an episode at once, so short ones come first again.
+            self._awaited = set(range(len(self._returns)))
 
     @property
     def provisional(self) -> bool:
-        """Whether some simulator has yet to finish an episode."""
-        return bool(self._awaited)
+        """Whether some simulator has yet to finish an episode, or one is overdue."""
+        return bool(self._awaited) or self._overdue
 
     @property
     def decisive(self) -> bool:
         """Whether the mean may decide something: every simulator has its share of ENOUGH_EPISODES."""
-        return not (self._awaited or self._short)
+        return not (self.provisional or self._short)
 
     def means(self) -> list[Mean]:
         """That of the returns, then that of each key."""

@@ -33,7 +33,7 @@ class RunningMeans:
         self._segments = {one.number: one for one in run.segments}
         self._simulators = {n: math.ceil(min(_setting(run, "simulators", n, 1), SIMULATORS)) for n in self._segments}
         self._ranks: dict[int, RecentEpisodes] = {}
-        self._segment, self._layout, self._open = -1, (0, 0, ""), set[int]()
+        self._segment, self._environment, self._open = -1, "", set[int]()
         self._silent_s: dict[tuple[int, int], float] = {}
         updates = run.table("updates", ["time_s", "update"], most=100)
         for (segment, rank), times in updates.groupby(["segment", "rank"])["time_s"]:
@@ -56,16 +56,15 @@ class RunningMeans:
 
     def _begin(self, number: int) -> None:
         segment, simulators = self._segments[number], self._simulators[number]
-        layout = simulators, segment.size, environment_of(segment.config)
-        before = self._ranks if layout == self._layout else {}
-        self._segment, self._layout = number, layout
+        environment = environment_of(segment.config)
+        before = self._ranks if environment == self._environment else {}
+        self._segment, self._environment = number, environment
         self._open = {rank for rank, path in segment.files.items() if left_open(path)}
         self._ranks = {
-            rank: before.get(rank) or RecentEpisodes(simulators, segment.size, self._keys, self._window)
-            for rank in segment.files
+            rank: RecentEpisodes(simulators, segment.size, self._keys, self._window) for rank in segment.files
         }
-        for recent in before.values():
-            recent.note_reset()
+        for rank in before.keys() & self._ranks.keys():
+            self._ranks[rank].continue_from(before[rank])
 
     def at(self, time_s: float) -> tuple[list[Mean], bool, bool]:
         """The means of the return and of each key; whether they are provisional; and whether they are decisive."""

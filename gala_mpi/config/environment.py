@@ -75,7 +75,7 @@ class EnvironmentConfig:
     --max-env-restarts lets it replace a worker."""
     max_env_restarts: int = 0
     """Times that each rank may rebuild a simulator after an exception, a value that is not finite, a dead worker or a
-    worker's timeout. The broken step is dropped and its episode is truncated. One more failure ends the run."""
+    worker's timeout. The broken step is dropped and its episode not recorded. One more failure ends the run."""
     action_masks: bool = False
     """Never choose an action that the environment forbids. The mask is info["action_mask"], the observation's key
     action_mask, or the result of the method action_masks()."""

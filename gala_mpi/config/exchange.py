@@ -16,7 +16,7 @@ class ExchangeConfig:
 
     exchange: Literal["gossip", "allreduce", "none"] = "gossip"
     """gossip: average whole policies with neighbours, without waiting; allreduce: average gradients over all ranks at
-    every update (synchronous A2C); none: independent agents."""
+    every update (synchronous); none: independent agents."""
     topology: str = "auto"
     """Communication graph for gossip: auto, another name that `gala-mpi topology --help` lists, or the path of an edge
     list. auto is ring for up to 8 ranks. For more it is hierarchical if several nodes have several ranks each, else

@@ -129,6 +129,11 @@ def test_a_change_of_a_built_in_preset_has_its_revision():
     )
 
 
+def test_a_new_run_that_does_not_interleave_stays_so_under_its_preset():
+    begin("--preset ppo --no-interleave")
+    assert not resolved("--resume unborn --preset ppo", 8).learner.interleave
+
+
 def test_a_run_of_classic_ppo_stays_one_when_its_job_repeats_the_preset():
     found, saved = resolved("--resume 58a1182-pendulum --preset pendulum", 32), saved_config(Path("58a1182-pendulum"))
     assert (found.environment, found.policy, found.learner) == (saved.environment, saved.policy, saved.learner)

@@ -13,12 +13,16 @@ from gala_analysis.curves import curves
 from gala_analysis.report import findings, verdicts
 from gala_analysis.runs import read_run
 from gala_mpi.commands.watch.observer import Observer
+from gala_mpi.envs.environments import Step
 from gala_mpi.inference import games
+from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.storage.checkpoint import BEST, CheckpointFolder, read, read_facts
 
 PROGRAM = """
 import json, shutil, gala_mpi
 from mpi4py import MPI
+from gala_mpi.envs.environments import Step
+from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.inference import games
 games.LONGEST_EPISODE, rank = 50, MPI.COMM_WORLD.rank
 
@@ -30,6 +34,7 @@ def train(name, env, steps, given, **more):
         json.dump({"mean": result.mean_return, "stopped": result.stopped, "scores": scores}, file)
 
 train("wins", "Lottery", 16_000, {}, stop_at_return=0.95, log_info="won")
+train("lucky", "Lottery", 1000, {"share": 0.95, "long": 9999}, stop_at_return=0.9, simulators=2, rollout_steps=250)
 train("early", "Lottery", 1000, {})
 train("crashes", "Lottery", 3000, {"share": 0.3, "long": 8, "crashes": True}, stop_at_return=-0.9, max_env_restarts=999)
 train("first", "Follow", 1000, {"unit": 1e5})
@@ -73,6 +78,21 @@ def test_a_run_of_first_episodes_gets_no_verdict_and_no_best_checkpoint(runs):
     assert len(found.curve) >= 20 and found.curve["provisional"].all() and "provisional" in (runs / "said").read_text()
     assert {verdicts.learned(found).tone, verdicts.dropped(found).tone} == {"unknown"}
     assert not list((runs / "early").rglob(BEST)) and Observer(runs / "early").look(10).provisional
+
+
+def test_lucky_first_episodes_decide_nothing_while_long_ones_are_under_way(runs):
+    assert result_of(runs / "lucky")["mean"] == 1 and not list((runs / "lucky").rglob(BEST))
+    assert "stopped" not in set(read_run(runs / "lucky").table("events")["kind"])
+
+
+@pytest.mark.parametrize(("reward", "kept"), [(1, True), (1e-3, False), (100, False), (-1, False)])
+def test_statistics_of_centred_rewards_carry_over_if_they_fit(reward, kept):
+    normaliser, no = Normaliser(2, (1,), 0.99, observations=False, rewards=True, centre=True), np.zeros(2, bool)
+    normaliser.moments[:] = [1000] * 3, [1, 0.01, 0], [0, 10, 1e5]
+    normaliser.change_environment()
+    assert not normaliser.moments.any()
+    normaliser.rewards_of(Step(None, np.float32([reward] * 2), no, no, ~no, no, None))
+    assert normaliser.moments[0].tolist() == [1000 * kept + 2] * 3
 
 
 def test_a_crash_is_no_cheap_episode(runs):

@@ -6,7 +6,7 @@ The constants are those rules. Each is tried on runs whose answer is known.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pandas as pd
@@ -55,6 +55,9 @@ class Verdict:
 def learned(found: Findings) -> Verdict:
     """Whether the return improved, and whether its mean reached the environment's reward threshold."""
     verdict, curve, threshold = _improved(found), found.curve, found.threshold
+    if (scores := found.metrics.get(("evaluations", "mean_return"))) is not None:
+        # The mean of training lags behind the policy.
+        verdict = replace(verdict, more=f"{verdict.more} The last evaluation gave {rounded(scores['value'].iat[-1])}.")
     if threshold is None or (full := curve[curve["decisive"]]).empty:
         return verdict
     end, above = full["mean_return"].iloc[-1], full[full["mean_return"] >= threshold]

@@ -26,7 +26,7 @@ from gala_mpi.envs.environments import Episode, Simulators, Step
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.inputs import Inputs
-from gala_mpi.learning.policies.reward_centring import RewardCentring
+from gala_mpi.learning.policies.reward_centring import RewardCentring, fits
 
 Array = npt.NDArray[Any]
 
@@ -114,6 +114,20 @@ class Normaliser:
         self._seen = RunningStatistics(self.moments[:, :width], floor) if observations else None
         self._earned = RunningStatistics(self.moments[:, end - 1 : end], floor) if rewards else None
         self._centring = RewardCentring(self.moments[:, width : end - 1], gamma) if rewards and centre else None
+        self._of_inputs, self._of_rewards = self.moments[:, :width], self.moments[:, width:end]
+        self._inherited: Array | None = None
+
+    def change_environment(self) -> None:
+        """Drop the statistics that may not carry over to another environment: of rewards, and of constant inputs.
+
+        Those of centred rewards return if the first rewards fit them. A policy that never fails would else have only
+        noise to learn from. They are set aside meanwhile, so that unfit ones reach no other rank.
+        """
+        self._inherited = self._of_rewards.copy() if self._centring else None
+        self._of_rewards[:], self._returns[:] = 0, 0
+        if self._seen is not None:
+            # The mean stays until the next observation replaces it.
+            self._of_inputs[::2, self._seen.constant] = 0
 
     def observe(self, observations: Array, present: Array | None = None) -> Array:
         """Take in what the simulators show, (N, *shape), where an agent is `present`; give all of it normalised."""
@@ -143,6 +157,10 @@ class Normaliser:
         over, centring = step.terminated | step.truncated, self._centring
         if centring is None or self._earned is None:
             return self.scale(step.rewards, over, rows, counted)
+        if self._inherited is not None and step.rewards[step.valid].any():
+            if fits(step.rewards[step.valid], *self._inherited[:, 0]):
+                self._of_rewards[:] = self._inherited
+            self._inherited = None
         scaled = self.scale(centring.centred(step.rewards, step.terminated, counted), over, rows, counted)
         return centring.exploring(step.terminated) if self._earned.constant[0] else scaled
 
@@ -288,6 +306,12 @@ def normalised(simulators: Simulators, config: LearnerConfig, further: int = 0) 
         centre=config.centre_rewards,
     )
     return NormalisedSimulators(simulators, made)
+
+
+def change_environment(simulators: Simulators) -> None:
+    """See `Normaliser.change_environment`."""
+    if isinstance(simulators, NormalisedSimulators):
+        simulators.normaliser.change_environment()
 
 
 def moments_of(simulators: Simulators) -> npt.NDArray[np.float64]:

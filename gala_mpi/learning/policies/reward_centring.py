@@ -21,6 +21,13 @@ ROUNDING = 1e-10
 OPTIMISM = 4.0
 
 
+def fits(rewards: Array, count: float, mean: float, squares: float) -> bool:
+    """Whether some rewards have about the unit and the offset of those with these moments."""
+    deviation = np.sqrt(squares / max(count, 1))
+    near = abs(rewards.mean() - mean) <= 3 * deviation + 1e-6 * abs(mean)
+    return bool(near and np.abs(rewards).max() >= np.hypot(mean, deviation) / 10)
+
+
 class RewardCentring:
     """Keeps the statistics of rewards and of terminations in `moments` (3, 2), which an exchange may change too."""
 

@@ -20,7 +20,7 @@ from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.learning.algorithms.base import Context, Controls
 from gala_mpi.learning.algorithms.schedule import rate_of_share
 from gala_mpi.learning.policies.model import Model
-from gala_mpi.learning.policies.normalisation import moments_of
+from gala_mpi.learning.policies.normalisation import change_environment, moments_of
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
 from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
@@ -38,7 +38,7 @@ from gala_mpi.train.assembly.model import (
 )
 from gala_mpi.train.assembly.suitability import action_warnings, keep_layout, match_simulators, scale_warnings
 from gala_mpi.train.assembly.trial import update_fault
-from gala_mpi.train.assembly.warm_start import adopt_layout, forget_environment, warm_start
+from gala_mpi.train.assembly.warm_start import adopt_layout, warm_start
 from gala_mpi.train.assembly.windows import open_windows
 from gala_mpi.train.checkpoints.checkpointer import (
     Checkpointer,
@@ -164,6 +164,8 @@ def _around(
     stream, lines = [config.run.seed, comm.rank], []
     if resumption is None:
         lines = warm_start(config, comm, flat, moments, simulators.observations)
+        if config.run.init_from:
+            change_environment(shown)
     else:
         # What cannot go on begins anew, and not with what it began with before.
         stream += [info.segment, resumption.learner.facts.update]
@@ -180,7 +182,7 @@ def _around(
     )
     origin = Origin(lines=lines) if resumption is None else go_on(comm, resumption, checkpointer, board)
     if resumption and environment_of(resumption.learner.facts.config) != environment_of(identity.config):
-        forget_environment(config, moments, simulators.observations)
+        change_environment(shown)
 
     recorder, journal, position = open_records(config, setup, parts, resumption, origin, dtype)
     # Ranks that exchange stall together.

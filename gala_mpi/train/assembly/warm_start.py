@@ -18,7 +18,7 @@ from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.inference.parameters import AUTO, Learned, find
 from gala_mpi.learning.policies.frames import pixels_of
-from gala_mpi.learning.policies.normalisation import RunningStatistics, reward_columns
+from gala_mpi.learning.policies.normalisation import reward_columns
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.checkpoint import BEST, FOLDER
 from gala_mpi.storage.run_folder import trained_config
@@ -71,16 +71,7 @@ def warm_start(
             own[:] = theirs[kind]
         elif kind in ("observations", "frames"):
             raise ConfigError.because(SETTING, f"the tensor moments in {source} is of other {kind}; {REMEDY}")
-    forget_environment(config, moments, observations)
     return [f"starts from {source} ({learned.name}, update {learned.update:,}), with its network and normalisation"]
-
-
-def forget_environment(config: TrainConfig, moments: Moments, observations: Observations) -> None:
-    """Drop the statistics that do not carry over to another environment: of returns, and of constant inputs. Local."""
-    own = _by_kind(config, moments, observations)
-    own["returns"][:] = 0
-    # The mean stays until the next observation replaces it.
-    own["observations"][::2, RunningStatistics(own["observations"]).constant] = 0
 
 
 def _read(source: Path) -> tuple[TrainConfig, Learned]:

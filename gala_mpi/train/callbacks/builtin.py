@@ -112,8 +112,8 @@ class StopAtReturn(_OfRank):
             self._judge(state, "mean", seen.mean_return)
 
     def on_evaluation(self, state: TrainingState, score: Score) -> None:
-        """With evaluations, they alone decide. Not by costs that were cut short: the whole ones are higher."""
-        if not (score.cut and score.mean_return < 0):
+        """With evaluations, they alone decide. The return of an episode that was cut short is not known."""
+        if not score.cut:
             self._judge(state, "evaluation", score.mean_return)
 
     def _judge(self, state: TrainingState, kind: str, value: float) -> None:

@@ -80,13 +80,22 @@ class Checkpointer:
         self._best_return = -math.inf
         self._recent = RecentEpisodes(simulators)
         self._episodes = self._judged = 0
+        self._patience = max(500, 50 * simulators)
+        """Episodes after which a mean that still decides nothing gets a warning."""
         self.failing = False
 
-    def note_episodes(self, episodes: list[Episode]) -> None:
+    def note_episodes(self, episodes: list[Episode], overdue: bool = False) -> None:
         """Add whole episodes of this rank."""
         self._episodes += len(episodes)
         for episode in episodes:
             self._recent.add(episode.env_index, episode.episode_return)
+        self._recent.note_overdue(overdue)
+        if self._episodes - self._judged >= self._patience and not self._recent.decisive:
+            self._patience = LARGEST_COUNT
+            log.warning(
+                "a simulator finishes hardly any episodes, so the mean return chooses no best checkpoint yet, nor "
+                "reaches --stop-at-return; if its episodes do not end, set --max-episode-steps"
+            )
 
     def due(self, time_s: float) -> bool:
         """Whether the interval has passed."""

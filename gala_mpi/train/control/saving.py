@@ -22,7 +22,7 @@ class Saver:
     def __init__(self, rank: Rank, events: Dispatcher) -> None:
         self._rank, self._events, self._position, self._record = rank, events, rank.position, rank.config.record
         self._interleaves = rank.config.interleaves(rank.setup.comm.size)
-        self._recorded_s = -math.inf
+        self._recorded_s, self._longest = -math.inf, 0
         self._saved_update = self._saved_absences = -1
         self._unrecorded: tuple[float, int, int, Mapping[str, SupportsFloat]] | None = None
         self._unannounced: Path | None = None
@@ -38,8 +38,10 @@ class Saver:
         if episodes:
             rank, position, now_s = self._rank, self._position, self._position.now_s()
             rank.metrics.note_episodes(now_s, position.update, position.agent_steps, episodes)
-            rank.checkpointer.note_episodes(episodes)
-            rank.parts.board.note_episodes(episodes)
+            self._longest = max(self._longest, *(episode.length for episode in episodes))
+            overdue = rank.simulators.oldest_episode > 2 * self._longest
+            rank.checkpointer.note_episodes(episodes, overdue)
+            rank.parts.board.note_episodes(episodes, overdue)
             rank.parts.stopwatch.lap("record")
 
     def note_update(self, metrics: Mapping[str, SupportsFloat]) -> None:

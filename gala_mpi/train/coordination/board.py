@@ -172,12 +172,13 @@ class Board:
         """The lowest rank that the same error has ended, this one included."""
         return int(np.argmax(self._rows["flags"] >> ERROR_AT == error))
 
-    def note_episodes(self, episodes: list[Episode]) -> None:
+    def note_episodes(self, episodes: list[Episode], overdue: bool = False) -> None:
         """Add whole episodes to this rank's last ones."""
         own, recent = self._own, self._recent
         own["episodes"][0] += len(episodes)
         for episode in episodes:
             recent.add(episode.env_index, episode.episode_return, episode.values)
+        recent.note_overdue(overdue)
         for place, (value, simulators, given) in enumerate(recent.means()):
             own["value"][place] = value if simulators else 0.0
             own["simulators"][place], own["given"][place] = min(simulators, LARGEST_WEIGHT), min(given, LARGEST_WEIGHT)

@@ -7,7 +7,7 @@ from gala_mpi.errors import ConfigError
 
 # With other values the same tensors would fit, and be another policy.
 MEANING = ("activation", "image_scale", "scale_actions", "normalise_frames", "normalise_observations", "variance_floor")
-INHERITED = {*MEANING, "action_masks", *vars(PolicyConfig())} - {"probability_floor"}
+INHERITED = {*MEANING, "action_masks", "centre_rewards", *vars(PolicyConfig())} - {"probability_floor"}
 
 
 def check_meaning(config: TrainConfig, trained: TrainConfig) -> None:

@@ -102,8 +102,8 @@ def _keep_stored(found: Resolution, folder: Path, built_in: str | None) -> None:
     kept = [*now.values["from_spaces"], "from_spaces"] if now.values["from_spaces"] else []
     # It cannot change, and a preset from before it existed must still resume a run of the default.
     kept.append("centre_rewards")
-    # Revision 2 knew earlier runs by their learner alone, and so took its own for such if they did not interleave.
-    classic = revision == 2 and found.preset and now.values["interleave"] and not saved.learner.interleave
+    # A run that does not interleave keeps its settings, like one from before the presets did.
+    classic = revision >= 2 and found.preset and now.values["interleave"] and not saved.learner.interleave
     if retuned := migration.retuned_since(1 if classic else revision, built_in):
         # But for the environment, so that the preset of another one is refused.
         kept += [name for section in retuned for name in settings.values(getattr(saved, section)) if name != "env"]
