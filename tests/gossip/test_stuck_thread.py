@@ -19,6 +19,19 @@ if MPI.COMM_WORLD.rank == 1:
 main()
 """
 STUCK, MUTE = PLANTED.format("time.sleep(3600)"), PLANTED.format("None")
+# The run ends once rank 1 has said anything of rank 0.
+UNTIL_NAMED = """
+import logging, pathlib
+from gala_mpi.train.control.stopping import Stopping
+named, record = pathlib.Path("named"), logging.getLogRecordFactory()
+def noting(*args, **options):
+    made = record(*args, **options)
+    if MPI.COMM_WORLD.rank == 1 and "rank 0" in made.getMessage():
+        named.touch()
+    return made
+logging.setLogRecordFactory(noting)
+Stopping.wanted = lambda self: named.exists()
+"""
 
 
 @pytest.mark.parametrize("program", [STUCK, MUTE], ids=["stuck", "mute"])
@@ -33,8 +46,8 @@ def test_the_doctor_fails_an_exchange_that_stalls(mpich, program, tmp_path):
 
 
 def test_a_rank_with_a_stuck_thread_says_so_and_blames_no_other(mpich, tmp_path):
-    args = ("--preset", "cartpole", "--neighbour-timeout-s", "2", "--max-staleness", "0", "--time-limit-s", "5")
-    done = mpich.run(2, "-c", STUCK, "train", *args, "--total-steps", "1000000000", env=NETWORK, cwd=tmp_path)
+    args = ("--preset", "cartpole", "--neighbour-timeout-s", "2", "--max-staleness", "0")
+    done = mpich.run(2, "-c", UNTIL_NAMED + STUCK, "train", *args, "--total-steps", "1000000000", env=NETWORK, cwd=tmp_path)
     assert done.returncode == 3, done.stderr
     said = [line for line in done.stderr.splitlines() if line.startswith("[1/2]")]
     about_the_other = [line for line in said if "rank 0" in line]

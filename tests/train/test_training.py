@@ -457,7 +457,7 @@ def test_cartpole_is_solved(one_mpi: Mpi, exchange: str, precision: str, tmp_pat
     args = ("--preset", "cartpole", "--exchange", exchange, "--seed", "1", "--out", str(tmp_path / "run"))
     done = one_mpi.run(4, "-c", UNTIL_SOLVED, *args, "--precision", precision, timeout_s=280)
     assert done.returncode in (0, 75), done.stderr
-    said = re.search(r"mean return ([\d.]+) over 100 episodes", done.stdout.splitlines()[-2])
+    said = re.search(r"mean return ([\d.]+) over 128 episodes", done.stdout.splitlines()[-2])
     assert said is not None and float(said.group(1)) >= 475
 
 
