@@ -117,7 +117,7 @@ class Collector:
     the turns of a step lie side by side, as if all simulators had stepped at once.
 
     several: whether a learner evaluates a rollout several times, or parts of it: a tape serves one whole pass alone.
-    kernels: those of the fused path, if it is to be taken. poll: called before and after each step of the simulators.
+    kernels: those of the fused path, if it is to be taken. poll: called after each step of the simulators.
     A `generator` of the CPU gives the same draws on any device.
     """
 
@@ -241,7 +241,6 @@ class Collector:
         for turn in range(len(self._chosen)):
             group, following = turn % self._groups, turn + self._groups
             actions = self._staging.down(turn)
-            self._poll()
             lap("sampling")
             step = self._simulators.step(actions, group)
             lap("emulator")
