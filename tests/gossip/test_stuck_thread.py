@@ -47,7 +47,9 @@ def test_the_doctor_fails_an_exchange_that_stalls(mpich, program, tmp_path):
 
 def test_a_rank_with_a_stuck_thread_says_so_and_blames_no_other(mpich, tmp_path):
     args = ("--preset", "cartpole", "--neighbour-timeout-s", "2", "--max-staleness", "0")
-    done = mpich.run(2, "-c", UNTIL_NAMED + STUCK, "train", *args, "--total-steps", "1000000000", env=NETWORK, cwd=tmp_path)
+    done = mpich.run(
+        2, "-c", UNTIL_NAMED + STUCK, "train", *args, "--total-steps", "1000000000", env=NETWORK, cwd=tmp_path
+    )
     assert done.returncode == 3, done.stderr
     said = [line for line in done.stderr.splitlines() if line.startswith("[1/2]")]
     about_the_other = [line for line in said if "rank 0" in line]
