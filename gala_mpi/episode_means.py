@@ -112,7 +112,7 @@ class RecentEpisodes:
 
     @property
     def decisive(self) -> bool:
-        """Whether the mean may decide something: every simulator has its share of ENOUGH_EPISODES."""
+        """Whether the mean may end a run, or give a verdict: every simulator has its share of ENOUGH_EPISODES."""
         return not (self.provisional or self._short)
 
     def means(self) -> list[Mean]:

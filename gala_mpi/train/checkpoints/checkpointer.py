@@ -16,7 +16,7 @@ import numpy.typing as npt
 import torch
 
 from gala_mpi.envs.environments import Episode
-from gala_mpi.episode_means import RecentEpisodes
+from gala_mpi.episode_means import ENOUGH_EPISODES, RecentEpisodes
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.files import first_line
 from gala_mpi.gossip.moments import NONE, Moments
@@ -93,8 +93,8 @@ class Checkpointer:
         if self._episodes - self._judged >= self._patience and not self._recent.decisive:
             self._patience = LARGEST_COUNT
             log.warning(
-                "a simulator finishes hardly any episodes, so the mean return chooses no best checkpoint yet, nor "
-                "reaches --stop-at-return; if its episodes do not end, set --max-episode-steps"
+                "a simulator finishes hardly any episodes, so the mean return may choose no best checkpoint, nor "
+                "reach --stop-at-return; if its episodes do not end, set --max-episode-steps"
             )
 
     def due(self, time_s: float) -> bool:
@@ -125,8 +125,8 @@ class Checkpointer:
         # Ranks in step would each wait for all the others' checkpoints: there all write at once.
         phase = 0.0 if self._parts.exchange.synchronous else identity.rank / identity.size
         self._next_s = next_turn_s(time_s, self._every_s, phase)
-        mean = self._recent.means()[0].value
-        news = self._episodes > self._judged and self._recent.decisive
+        mean, _, averaged = self._recent.means()[0]
+        news = self._episodes > self._judged and averaged >= ENOUGH_EPISODES and not self._recent.provisional
         best = news and mean > self._best_return and not evaluates(identity.config)
         facts = self._facts(update, agent_steps, time_s, mean if best else self._best_return)
         try:
