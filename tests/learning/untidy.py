@@ -33,8 +33,8 @@ class Follow(gymnasium.Env):
 
     observation_space, action_space = Box(-2, 2, (2,)), Box(-1, 1, (1,))
 
-    def __init__(self, unit=1.0, load=0.0):
-        self.unit, self.load = unit, load
+    def __init__(self, unit=1.0, load=0.0, sign=1.0):
+        self.unit, self.load, self.sign = unit, load, sign
 
     def show(self):
         self.signal = self.np_random.uniform(-1, 1)
@@ -45,7 +45,7 @@ class Follow(gymnasium.Env):
         return self.show(), {}
 
     def step(self, action):
-        cost = self.unit * float(action[0] - self.signal) ** 2
+        cost = self.unit * float(action[0] - self.sign * self.signal) ** 2
         return self.show(), -cost, True, False, {}
 
 

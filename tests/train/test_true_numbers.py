@@ -42,6 +42,9 @@ train("second", "Follow", 1000, {"load": 1.1}, init_from="first")
 if rank == 0:
     shutil.copytree("first", "resumed")
 train("resumed", "Follow", 2000, {"load": 1.1})
+if rank == 0:
+    train("sure", "Follow", 8000, {"unit": 1e5}, comm=MPI.COMM_SELF, epochs=8)
+    train("reversed", "Follow", 8000, {"sign": -0.5}, comm=MPI.COMM_SELF, epochs=8, init_from="sure")
 alone = {"comm": MPI.COMM_SELF, "eval_every": 500, "eval_episodes": 1, "stop_at_return": -0.9}
 train(["cut", "limited"][rank], "Lottery", 1500, {"share": 0}, max_episode_steps=[None, 100][rank], **alone)
 """
@@ -123,6 +126,10 @@ def test_an_input_that_never_varied_is_ignored(runs):
         seen = np.float32([[0.5, 0], [0.5, 1e-17], [0.5, -1e-9], [0.5, 1.1], [0.5, 1.1001], [-0.5, 0]])
         *same, other = (policy.predict(one, deterministic=True)[0].item() for one in seen)
         assert len(set(same)) == 1 and other not in same
+
+
+def test_a_trained_policy_learns_the_opposite_in_another_unit(runs):
+    assert gala_mpi.evaluate(runs / "reversed", "untidy:Follow", greedy=True).mean_return > -0.01
 
 
 def test_the_unit_of_earlier_rewards_does_not_matter(runs):

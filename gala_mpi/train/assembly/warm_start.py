@@ -21,6 +21,7 @@ from gala_mpi.learning.policies.frames import pixels_of
 from gala_mpi.learning.policies.normalisation import reward_columns
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.checkpoint import BEST, FOLDER
+from gala_mpi.storage.comparable import TASK
 from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.storage.spaces_file import read_spaces
 from gala_mpi.train.rank import Setup
@@ -29,6 +30,7 @@ from gala_mpi.train.settings.inheritance import check_meaning
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
+LOG_STD = "distribution.log_std"
 SETTING = "init_from"
 REMEDY = "use the same spaces and network"
 log = logging.getLogger(__name__)
@@ -71,7 +73,19 @@ def warm_start(
             own[:] = theirs[kind]
         elif kind in ("observations", "frames"):
             raise ConfigError.because(SETTING, f"the tensor moments in {source} is of other {kind}; {REMEDY}")
-    return [f"starts from {source} ({learned.name}, update {learned.update:,}), with its network and normalisation"]
+    lines = [f"starts from {source} ({learned.name}, update {learned.update:,}), with its network and normalisation"]
+    if LOG_STD in views and _explores_anew(config, trained):
+        views[LOG_STD].clamp_(min=config.policy.initial_log_std)
+        lines += ["the environment differs, so the noise of actions is raised to --initial-log-std"]
+    return lines
+
+
+def _explores_anew(config: TrainConfig, trained: TrainConfig) -> bool:
+    """A run with centred rewards ends with too little noise to find another environment's optimum."""
+    here, there = vars(config.environment), vars(trained.environment)
+    return trained.learner.centre_rewards and any(
+        here[name] != there[name] for name in TASK if name != "max_episode_steps"
+    )
 
 
 def _read(source: Path) -> tuple[TrainConfig, Learned]:
