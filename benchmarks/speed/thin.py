@@ -302,6 +302,7 @@ class Job:
         self._setting, self._folder, self._orders = setting, folder, 0
         (folder / ORDERS).mkdir()
         self.dead: set[int] = set()
+        self._pids: dict[int, int] = {}
         about = subprocess.run([launcher(), "--version"], capture_output=True, text=True, check=True).stdout
         self._open_mpi = "Open MPI" in about or "OpenRTE" in about
         options = ["--oversubscribe", "--enable-recovery"] if self._open_mpi else ["-disable-auto-cleanup"]
@@ -330,12 +331,16 @@ class Job:
         found: dict[int, dict[str, Any]] = {}
         while True:
             ended = self.process.poll() is not None or time.monotonic() > end
+            gone = {rank for rank, pid in self._pids.items() if not Path(f"/proc/{pid}").exists()} - self.dead
             for path in self._folder.glob(f"{name}-*.json"):
                 rank = int(path.stem.rsplit("-", 1)[1])
                 if rank not in found and rank not in self.dead:
                     found[rank] = json.loads(path.read_text())
             if len(found) == self._setting.ranks - len(self.dead):
                 return found
+            if silent := gone - found.keys():
+                self.end()
+                sys.exit(f"{name}: rank {min(silent)} has ended, though it was not killed")
             if ended:
                 self.end()
                 living = self._setting.ranks - len(self.dead)
@@ -376,7 +381,7 @@ class Job:
 
         Returns how many those are.
         """
-        living = sorted(pids.keys() - self.dead)
+        self._pids, living = pids, sorted(pids.keys() - self.dead)
         per_node = self._setting.ranks // self._setting.nodes
         if what == NODE:
             doomed = [rank for rank in living if rank // per_node == living[-1] // per_node]

@@ -35,7 +35,11 @@ def lose(kill: str, tmp_path: Path, *more: str) -> dict[str, Any]:
         str(out),
     ]
     command += ["--update-s", "0.02", "--timeout-s", "8", "--settle-s", "2", "--looks", "1", *more]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=240)
+    for _ in range(3):
+        done = subprocess.run(command, capture_output=True, text=True, timeout=240)
+        # Now and then MPICH itself ends a survivor that has a message under way to the dying one (compatibility.md).
+        if "Fatal error in internal_Test: Other MPI error" not in done.stderr:
+            break
     assert done.returncode == 0, done.stderr
     return json.loads(out.read_text())
 
