@@ -3,6 +3,8 @@
 #include "module.h"
 #include "moments.h"
 
+#include <string.h>
+
 #define ERRORS "All are float64. Raises TypeError for a wrong type, ValueError for a wrong size, layout or overlap. Local."
 
 PyDoc_STRVAR(update_doc,
@@ -53,27 +55,41 @@ static PyObject *py_deviations(PyObject *Py_UNUSED(module), PyObject *args)
 }
 
 PyDoc_STRVAR(merge_doc,
-"merge_moments(populations, weights, out, /)\n--\n\n"
-"out (3, n) <- the moments of populations (K, 3, n) with weights (K,), without those that are not finite.\n\n" ERRORS);
+"merge_moments(moments, payloads, weights, /)\n--\n\n"
+"Merge into `moments` (3, n), float64, those with which the payloads end, but for values that are not finite.\n\n"
+"payloads: bytes at any address. weights: a number for each; `moments` keep what is left of 1. Raises TypeError for a\n"
+"wrong type, ValueError for a wrong size or layout. Local.");
 
 static PyObject *py_merge(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    PyObject *given[3];
-    struct taken *populations;
-    double *weights, *out;
+    PyObject *given[3], *payloads, *shares;
+    struct taken *own;
     struct held held;
 
     begin(&held);
     if (!PyArg_ParseTuple(args, "OOO", given, given + 1, given + 2) ||
-        (populations = take_aligned(&held, given[0], "populations", "d", READ)) == NULL)
+        (own = take_aligned(&held, given[0], "moments", "d", WRITE)) == NULL ||
+        (payloads = take_list(&held, given[1])) == NULL || (shares = take_list(&held, given[2])) == NULL)
         return finish(&held, NULL);
-    if (populations->view.ndim != 3 || populations->view.shape[1] != 3)
-        return finish(&held, PyErr_Format(PyExc_ValueError, "populations: expected the shape (K, 3, n)"));
-    size_t k = (size_t)populations->view.shape[0], n = (size_t)populations->view.shape[2];
-    if ((weights = take_exactly(&held, given[1], "weights", "d", k, READ)) == NULL ||
-        (out = take_exactly(&held, given[2], "out", "d", 3 * n, WRITE)) == NULL)
+    if (own->view.ndim != 2 || own->view.shape[0] != 3 || PyList_Size(payloads) != PyList_Size(shares))
+        return finish(&held, PyErr_Format(PyExc_ValueError, "moments: expected the shape (3, n), and a weight a payload"));
+    size_t k = 1 + (size_t)PyList_Size(payloads), size = items_in(own), bytes = size * sizeof(double);
+    double *weights = reserve(&held, k * (1 + size), sizeof(double)), others = 0.0;
+    if (weights == NULL)
         return finish(&held, NULL);
-    merge_moments(n, k, populations->view.buf, weights, out);
+    double *populations = memcpy(weights + k, own->view.buf, bytes);
+    for (size_t p = 1; p < k; p++) {
+        struct taken *one;
+        others += weights[p] = PyFloat_AsDouble(PyList_GetItem(shares, (Py_ssize_t)p - 1));
+        if (PyErr_Occurred() ||
+            (one = take(&held, PyList_GetItem(payloads, (Py_ssize_t)p - 1), "payloads", "B", READ)) == NULL)
+            return finish(&held, NULL);
+        if (items_in(one) < bytes)
+            return finish(&held, PyErr_Format(PyExc_ValueError, "payloads: expected %zu bytes at least", bytes));
+        memcpy(populations + p * size, (char *)one->view.buf + items_in(one) - bytes, bytes);
+    }
+    weights[0] = 1.0 - others;
+    merge_moments(size / 3, k, populations, weights, own->view.buf);
     return finish(&held, Py_NewRef(Py_None));
 }
 

@@ -17,6 +17,7 @@ A value whose statistics are not finite on some rank is left out there, and the 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -86,18 +87,12 @@ class Appendix:
             for payload in payloads:
                 payload[self._begin :] = self._bytes
 
-    def _read(self, payload: Bytes) -> Moments:
-        return np.ndarray(self._moments.shape, np.float64, payload[self._begin :])
-
     def merge(self, payloads: Sequence[Bytes], weights: Sequence[float], accepted: Sequence[bool]) -> None:
         """Merge the statistics of accepted messages, as parameters were mixed: what is left of 1 is this rank's own."""
         if self._moments.size and any(accepted):
-            others = [self._read(payload) for payload, mixed in zip(payloads, accepted, strict=True) if mixed]
-            shares = [weight for weight, mixed in zip(weights, accepted, strict=True) if mixed]
-            populations = np.array([self._moments, *others])
-            _native.merge_moments(populations, np.array([1 - sum(shares), *shares]), self._moments)
+            _native.merge_moments(self._moments, compress(payloads, accepted), compress(weights, accepted))
 
     def take_over(self, payload: Bytes) -> None:
         """Put a message's statistics, if they are finite, in the place of this rank's own."""
-        if np.isfinite(moments := self._read(payload)).all():
+        if np.isfinite(moments := np.ndarray(self._moments.shape, np.float64, payload[self._begin :])).all():
             self._moments[:] = moments

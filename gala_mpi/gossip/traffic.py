@@ -15,6 +15,7 @@ import time
 from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -29,6 +30,7 @@ from gala_mpi.gossip.moments import NONE, Appendix, Moments
 if TYPE_CHECKING:
     from gala_mpi.gossip.transport.mailbox import About, Delivery, Message
 
+AGE, DISTANCE = attrgetter("message_age_s"), attrgetter("distance")
 log = logging.getLogger(__name__)
 
 
@@ -194,8 +196,8 @@ class Traffic:
         if self._heard.some:
             counters.staleness = 0 if mixed else counters.staleness + 1
         if mixed:
-            counters.message_age_s = max(neighbour.message_age_s for neighbour in mixed)
-            counters.neighbour_distance = sum(neighbour.distance for neighbour in mixed) / len(mixed)
+            counters.message_age_s = max(map(AGE, mixed))
+            counters.neighbour_distance = sum(map(DISTANCE, mixed)) / len(mixed)
 
     def adopt(self, state: npt.NDArray[np.float32]) -> bool:
         """Take over whole the newest message that is held or there, and finite; whether there was one."""

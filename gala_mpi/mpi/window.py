@@ -9,7 +9,7 @@ never against a load or store of the processor.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import Any, Protocol
 
@@ -166,6 +166,8 @@ class Window:
         self._word = np.zeros(1, np.int64)
         self._result = np.zeros(1, np.int64)
         self.rank = comm.rank
+        self.before_free: list[Callable[[], None]] = []
+        """Calls that drop lasting views of the memory."""
         self._memory[:] = 0
         self._win.Lock_all(MPI.MODE_NOCHECK)
         # Win_sync orders the stores above before other ranks' accesses; legal only inside the epoch.
@@ -267,6 +269,8 @@ class Window:
     def free(self) -> None:
         """End the access epoch and free the memory. Collective; views of the memory must be gone."""
         if self._memory is not None:
+            for drop in self.before_free:
+                drop()
             self._memory, self._shared = None, []
             self.finish_puts()
             self._win.Unlock_all()

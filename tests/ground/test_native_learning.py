@@ -81,7 +81,11 @@ def test_merged_moments_are_those_of_all_finite_rows():
         for batch in batches:
             _native.update_moments(batch, *moments)
     parts[2, 1] = np.nan
-    _native.merge_moments(parts, np.array([0.25, 0.25, 0.5]), merged := np.empty((3, 7)))
+    payloads = [np.frombuffer(b"odd" + part.tobytes(), np.uint8) for part in parts[1:]]
+    for wrong in (([payloads[0][4:]], [0.5]), (payloads, [0.5])):
+        with pytest.raises(ValueError):
+            _native.merge_moments(parts[0], *wrong)
+    _native.merge_moments(merged := parts[0], payloads, [0.25, 0.5])
     _native.deviations(*merged, found := np.empty(7), (1.0, 0.0, 3.0))
     np.testing.assert_allclose(merged[:2], [[20] * 7, rows[:2].mean((0, 1, 2))], rtol=1e-12)
     np.testing.assert_allclose(found**2, rows[:2].var((0, 1, 2)) + 3)

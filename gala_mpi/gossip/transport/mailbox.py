@@ -7,14 +7,14 @@ permutation of 0, 1, 2, so no slot is ever written and read at once, and neither
     control word = index of the middle slot (bits 0-1) | FRESH (bit 2)
 
     word         written by                              read by
-    slot back    the sender: stores, done at Win_sync,   nobody
+    slot back    the sender: stores, done at its swap,   nobody
                  or a Put, done at its Flush
     slot front   nobody                                  the receiver, by plain loads
     control      sender and receiver: an atomic swap     the same two
 
-The sender's Win_sync (in a window that is shared inside a node) or Flush orders what it wrote before the swap that
-publishes it; the receiver's swap, flushed, and Win_sync order that publication before its loads, and its loads before
-the swap that gives the slot away.
+The sender's Flush orders what it wrote before the swap that publishes it; the receiver's swap, flushed, and Win_sync
+order that publication before its loads, and its loads before the swap that gives the slot away. In a window that is
+shared inside a node the swaps do all of that alone: they are the processor's, and sequentially consistent (C11).
 
 A payload is the parameters and, behind them, the statistics that go with them (`traffic`). Both lie in the slot, and
 are written before the message is published: what is promised of one holds for the other.
@@ -24,6 +24,7 @@ Between nodes, where a courier carries, there is another protocol: see `backgrou
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, Required, TypedDict, Unpack
@@ -31,7 +32,8 @@ from typing import Any, NamedTuple, Protocol, Required, TypedDict, Unpack
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi.mpi.window import PAGE_BYTES, Bytes, Window
+from gala_mpi import _native
+from gala_mpi.mpi.window import PAGE_BYTES, WORD_BYTES, Bytes, Window
 
 SLOTS = 3
 FRESH = 4
@@ -56,6 +58,8 @@ HEADER = np.dtype(
     ]
 )
 assert HEADER.itemsize == CACHE_LINE_BYTES
+# The same up to `number`, for the path on which microseconds count.
+FIELDS = struct.Struct("<qdqihhqq")
 NBYTES = list(HEADER.fields or ()).index("nbytes")
 
 
@@ -179,7 +183,7 @@ class Outbox:
     def slot(self, nbytes: int) -> Bytes | None:
         """See `Delivery.slot`."""
         self._place.check(nbytes)
-        return self._window.shared_memory(self.target, self._place.slots[self._back], nbytes)
+        return None
 
     def publish(self, nbytes: int, **about: Unpack[About]) -> None:
         """See `Delivery.publish`."""
@@ -233,3 +237,57 @@ class Inbox:
         memory = self._window.memory(slot - HEADER.itemsize, HEADER.itemsize + self._place.capacity)
         header = np.ndarray((), HEADER, memory).item()
         return message_of(header, memory[HEADER.itemsize : HEADER.itemsize + header[NBYTES]])
+
+
+def _views(window: Window, owner: int, place: Place) -> tuple[memoryview, list[memoryview], list[Bytes]]:
+    """The control word, the headers and the payloads of a mailbox in shared memory."""
+    memory = window.shared_memory(owner, 0, place.slots[-1] + place.capacity)
+    assert memory is not None
+    headers = [memory[slot - HEADER.itemsize : slot].data for slot in place.slots]
+    payloads = [memory[slot : slot + place.capacity] for slot in place.slots]
+    control = memory[place.control : place.control + WORD_BYTES].data
+    # A use after that raises an error, where it would touch unmapped memory.
+    window.before_free += control.release, headers.clear, payloads.clear
+    return control, headers, payloads
+
+
+class SharedOutbox(Outbox):
+    """An `Outbox` in a shared window, which makes no call of MPI."""
+
+    def __init__(self, window: Window, target: int, place: Place) -> None:
+        super().__init__(window, target, place)
+        self._control, self._headers, self._payloads = _views(window, target, place)
+
+    def slot(self, nbytes: int) -> Bytes | None:
+        """See `Delivery.slot`."""
+        self._place.check(nbytes)
+        return self._payloads[self._back][:nbytes]
+
+    def publish(self, nbytes: int, **about: Unpack[About]) -> None:
+        """See `Delivery.publish`."""
+        self._number += 1
+        FIELDS.pack_into(
+            self._headers[self._back], 0, about["update"], about["time_s"], about["agent_steps"], self._window.rank,
+            about.get("wire", 0), about.get("last", False), nbytes, self._number,
+        )  # fmt: skip
+        self._back = _native.swap(self._control, self._back | FRESH) & 3
+
+
+class SharedInbox(Inbox):
+    """Likewise an `Inbox`."""
+
+    def __init__(self, window: Window, place: Place) -> None:
+        super().__init__(window, place)
+        self._control, self._headers, self._payloads = _views(window, window.rank, place)
+
+    def fresh(self) -> bool:
+        """See `Inbox.fresh`."""
+        return _native.load(self._control) >= FRESH
+
+    def take(self) -> Message | None:
+        """See `Inbox.take`."""
+        if not self.fresh():
+            return None
+        front = self._front = _native.swap(self._control, self._front) & 3
+        update, time_s, agent_steps, sender, wire, last, nbytes, number = FIELDS.unpack_from(self._headers[front])
+        return Message(sender, number, update, time_s, agent_steps, wire, last != 0, self._payloads[front][:nbytes])

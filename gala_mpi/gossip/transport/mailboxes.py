@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Protocol, cast
 from gala_mpi.gossip.transport import background
 from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox
 from gala_mpi.gossip.transport.courier import Courier
-from gala_mpi.gossip.transport.mailbox import Delivery, Inbox, Outbox, Place, lay_out
+from gala_mpi.gossip.transport.mailbox import Delivery, Inbox, Outbox, Place, SharedInbox, SharedOutbox, lay_out
 from gala_mpi.mpi.room import ask_for_room
 from gala_mpi.mpi.window import PAGE_BYTES, Window
 
@@ -96,10 +96,11 @@ class Mailboxes:
         places, total_bytes = self._places(self._rank, near=near)
         window = Window(comm, total_bytes, shared=near)
         self._windows.append(window)
+        inbox, outbox = (SharedInbox, SharedOutbox) if near else (Inbox, Outbox)
         for source, place in places.items():
-            self.inboxes[source] = Inbox(window, place)
+            self.inboxes[source] = inbox(window, place)
         for target in self._targets(self._rank, near=near):
-            self.outboxes[target] = Outbox(window, number(target), self._places(target, near=near)[0][self._rank])
+            self.outboxes[target] = outbox(window, number(target), self._places(target, near=near)[0][self._rank])
 
     def _open_background(self, comm: Intracomm) -> None:
         """Mailboxes that the courier carries."""

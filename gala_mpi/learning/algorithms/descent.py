@@ -32,13 +32,13 @@ class Descent:
             self._rate.fill_(learning_rate)
             return self._graph.replay()
         data, grad = self._optimiser.data, self._optimiser.grad
-        grad_norm = torch.linalg.vector_norm(grad)
+        grad_norm = torch.linalg.vector_norm(grad).item()
         if math.isinf(grad_norm):
             # Squares are beyond float32 long before the gradient is. The scale would be zero, and nothing learned.
-            grad_norm = torch.linalg.vector_norm(grad, dtype=torch.float64)
+            grad_norm = torch.linalg.vector_norm(grad, dtype=torch.float64).item()
         before = data.clone() if measure else None
         # A norm that is not a number makes all of them so: no half of the parameters goes on.
-        self._optimiser.step(min(self._max_norm / (float(grad_norm) + 1e-6), 1.0), learning_rate)
+        self._optimiser.step(min(self._max_norm / (grad_norm + 1e-6), 1.0), learning_rate)
         return norms(grad_norm, data, before)
 
     @cached_property

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from typing import ClassVar, TypeVar
+from typing import Any, ClassVar, TypeVar
 
+import numpy.typing as npt
 import torch
 
 from gala_mpi import _native
@@ -30,6 +31,7 @@ class Optimiser(ABC):
         """Tensors (n,) by name."""
         self.steps = torch.zeros((), dtype=torch.int64, device=data.device)
         """Steps since the beginning. A tensor, as a CUDA graph counts them itself."""
+        self._arrays: list[npt.NDArray[Any]] = []
 
     def reset(self) -> None:
         """Begin anew, as after parameters that were not finite."""
@@ -39,7 +41,10 @@ class Optimiser(ABC):
 
     def step(self, scale: float, learning_rate: float) -> None:
         """One step on `scale` times the gradient, on a CPU."""
-        self.steps += 1
+        if not self._arrays:
+            # Once: on a small network, making these views takes as long as the step.
+            self._arrays = [one.numpy() for one in (self.steps.view(1), self.data, self.grad, *self.state.values())]
+        self._arrays[0][0] += 1
         self._step(scale, learning_rate)
 
     def step_in_graph(self, scale: torch.Tensor, learning_rate: torch.Tensor) -> None:
@@ -70,7 +75,7 @@ class RMSprop(Optimiser):
         return 0.0, self._config.rmsprop_epsilon
 
     def _step(self, scale: float, learning_rate: float) -> None:
-        data, grad, square = (t.numpy() for t in (self.data, self.grad, self.state["mean_square"]))
+        _, data, grad, square = self._arrays
         _native.rmsprop(data, grad, square, scale, learning_rate, self._config.rmsprop_alpha, *self._epsilons)
 
     def _step_in_graph(self, grad: torch.Tensor, learning_rate: torch.Tensor) -> None:
@@ -100,9 +105,8 @@ class Adam(Optimiser):
         return learning_rate * root / (1 - self._config.adam_beta1**steps), self._config.adam_epsilon * root
 
     def _step(self, scale: float, learning_rate: float) -> None:
-        tensors = self.data, self.grad, self.state["mean"], self.state["mean_square"]
-        data, grad, mean, square = (tensor.numpy() for tensor in tensors)
-        config, (rate, epsilon) = self._config, self._corrected(learning_rate, float(self.steps))
+        steps, data, grad, mean, square = self._arrays
+        config, (rate, epsilon) = self._config, self._corrected(learning_rate, float(steps[0]))
         _native.adam(data, grad, mean, square, scale, rate, config.adam_beta1, config.adam_beta2, epsilon)
 
     def _step_in_graph(self, grad: torch.Tensor, learning_rate: torch.Tensor) -> None:

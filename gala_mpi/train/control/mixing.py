@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import nullcontext
 
 from gala_mpi.train.control.pacing import MixPacer
 from gala_mpi.train.coordination.cores import shares_cores
@@ -18,6 +19,9 @@ class Mixer:
         self._rank, self._parts, self._position = rank, rank.parts, rank.position
         self._pacer = MixPacer()
         self._shares_cores = shares_cores(rank.setup.comm)
+        # Within a node a mix calls nothing that could block, and a deadline would take a fifth of its time.
+        near = all(rank.courier.near(0, other) for other in range(rank.setup.comm.size)) and rank.parts.flat.data.is_cpu
+        self._limit = nullcontext() if near else rank.limit(STUCK)
 
     def after_update(self) -> bool:
         """One step of the exchange, and what the others are to know of this rank."""
@@ -41,7 +45,7 @@ class Mixer:
         if noise is not None:
             self._parts.flat.data.sub_(noise)
         try:
-            with self._rank.limit(STUCK):
+            with self._limit:
                 adopted = self._step()
         finally:
             if noise is not None:
