@@ -47,6 +47,7 @@ def rmsprop(
     inside: float,
     outside: float,
 ) -> None: ...
+def squared_norm(values: npt.NDArray[Any], /) -> float: ...
 def adam(
     data: npt.NDArray[np.float32],
     grad: npt.NDArray[np.float32],

@@ -165,24 +165,25 @@ static int take_minibatch(struct held *held, PyObject *object, const struct dens
 PyDoc_STRVAR(gradient_doc,
 "dense_gradient(network, observations, actions, log_probs, advantages, returns, valid, rows, grad, loss, /)\n--\n\n"
 "grad <- the gradient of the loss of those `rows` (int64) of n transitions that are `valid` (bool).\n\n"
-"loss: (weight of a row, clip range, value weight, entropy weight); a negative clip range selects A2C. Returns policy\n"
-"loss, value loss, entropy, KL divergence and clip fraction. See dense_values. Local.");
+"loss: (weight of a row, clip range, value weight, entropy weight[, KL penalty, action penalty]); a negative clip\n"
+"range selects A2C. Returns policy loss, value loss, entropy, KL divergence and clip fraction. See dense_values. Local.");
 
 static PyObject *py_gradient(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    PyObject *given[9];
+    PyObject *given[10];
     struct network network;
     struct minibatch batch;
-    struct loss loss;
+    struct loss loss = {0};
     float *grad, *scratch;
     double terms[TERMS] = {0};
     size_t count;
     struct held held;
 
     begin(&held);
-    if (!PyArg_ParseTuple(args, "O!OOOOOOOO(ffff)", &PyTuple_Type, given, given + 1, given + 2, given + 3, given + 4,
-                          given + 5, given + 6, given + 7, given + 8, &loss.weight, &loss.clip_range,
-                          &loss.value_weight, &loss.entropy_weight) ||
+    if (!PyArg_ParseTuple(args, "O!OOOOOOOOO!", &PyTuple_Type, given, given + 1, given + 2, given + 3, given + 4,
+                          given + 5, given + 6, given + 7, given + 8, &PyTuple_Type, given + 9) ||
+        !PyArg_ParseTuple(given[9], "ffff|ff", &loss.weight, &loss.clip_range, &loss.value_weight,
+                          &loss.entropy_weight, &loss.kl_penalty, &loss.action_penalty) ||
         take_network(&held, given[0], &network) < 0 ||
         (batch.observations = take_rows(&held, given[1], &network, &count)) == NULL ||
         (batch.actions = take_actions(&held, given[2], &network.policy, count, READ)) == NULL ||

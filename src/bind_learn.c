@@ -133,6 +133,19 @@ static PyObject *py_rmsprop(PyObject *Py_UNUSED(module), PyObject *args, PyObjec
     return finish(&held, Py_NewRef(Py_None));
 }
 
+PyDoc_STRVAR(squared_norm_doc,
+"squared_norm(values, /)\n--\n\n"
+"The sum of squares of a float32 buffer; it may be infinite beyond float32. Raises TypeError or ValueError. Local.");
+
+static PyObject *py_squared_norm(PyObject *Py_UNUSED(module), PyObject *object)
+{
+    struct held held;
+
+    begin(&held);
+    struct taken *values = take_float32(&held, object, "values", READ);
+    return finish(&held, values ? PyFloat_FromDouble(kernels->squared_norm(floats_in(values), values->view.buf)) : NULL);
+}
+
 PyDoc_STRVAR(adam_doc,
 "adam(data, grad, mean, square, scale, learning_rate, beta1, beta2, epsilon)\n--\n\n"
 "One step of Adam on `scale` times the gradient, in place, without correction for bias.\n\n"
@@ -236,6 +249,7 @@ static PyMethodDef methods[] = {
     {"normalise_frames", (PyCFunction)(void (*)(void))py_normalise_frames, METH_VARARGS | METH_KEYWORDS,
      normalise_frames_doc},
     {"rmsprop", (PyCFunction)(void (*)(void))py_rmsprop, METH_VARARGS | METH_KEYWORDS, rmsprop_doc},
+    {"squared_norm", py_squared_norm, METH_O, squared_norm_doc},
     {"adam", (PyCFunction)(void (*)(void))py_adam, METH_VARARGS | METH_KEYWORDS, adam_doc},
     {NULL, NULL, 0, NULL},
 };

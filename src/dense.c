@@ -9,7 +9,7 @@
 
 /* Columns after the last whole GROUP are summed in another order, so it does not depend on the width of a vector. */
 enum { GROUP = 8, BLOCK = 64, TILE = 4 };
-static const float HALF_LOG_2_PI = 0.91893853f;
+static const float HALF_LOG_2_PI = 0.91893853f, LARGEST_LOG_RATIO = 1.0f;
 
 /* Element (i, j) is at[i * down + j * across]. */
 struct strided {
@@ -197,7 +197,7 @@ static float log_prob(const struct dense *policy, size_t n, float *out, const vo
 
 /* After `log_prob`: the loss's gradient into `out`, of its derivatives by that and by the entropy, which it returns. */
 static float differentiate(const struct dense *policy, size_t n, float *out, const void *actions, size_t row,
-                           float by_log_prob, float by_entropy, float *grad)
+                           float by_log_prob, float by_entropy, float action_penalty, float *grad)
 {
     float sum = 0.0f;
     for (size_t c = 0; c < policy->components; c++) {
@@ -217,7 +217,12 @@ static float differentiate(const struct dense *policy, size_t n, float *out, con
             sum += entropy;
         } else {
             float log_std = policy->data[policy->log_std + c], z = out[c * n];
-            out[c * n] = by_log_prob * z * expf(-log_std);
+            float precision = expf(-log_std);
+            out[c * n] = by_log_prob * z * precision;
+            if (action_penalty > 0.0f) {
+                float mean = ((const float *)actions)[row * policy->components + c] - z / precision;
+                out[c * n] += action_penalty * (mean > 1.0f ? 1.0f : mean < -1.0f ? -1.0f : mean);
+            }
             grad[policy->log_std + c] += by_log_prob * (z * z - 1.0f) + by_entropy;
             sum += log_std + HALF_LOG_2_PI + 0.5f;
         }
@@ -241,20 +246,23 @@ static void sample(const struct dense *policy, size_t n, const float *out, const
 }
 
 /* Adds a row to the policy's terms of the loss; returns the derivative by its log-probability. */
-static float surrogate(const struct minibatch *batch, size_t row, float now, float weight, float clip, double *terms)
+static float surrogate(const struct minibatch *batch, size_t row, float now, const struct loss *loss, double *terms)
 {
-    float advantage = weight * batch->advantages[row];
+    float weight = loss->weight, clip = loss->clip_range, advantage = weight * batch->advantages[row];
     if (clip < 0.0f) {
         terms[POLICY_LOSS] -= advantage * now;
         return -advantage;
     }
-    float moved = now - batch->log_probs[row], ratio = expf(moved);
+    float moved = now - batch->log_probs[row];
+    float beyond = loss->kl_penalty > 0.0f && moved > LARGEST_LOG_RATIO ? moved - LARGEST_LOG_RATIO : 0.0f;
+    float slope = expf(beyond > 0.0f ? LARGEST_LOG_RATIO : moved), ratio = slope * (1.0f + beyond);
     float bounded = ratio < 1.0f - clip ? 1.0f - clip : ratio > 1.0f + clip ? 1.0f + clip : ratio;
     int clipped = advantage * bounded < advantage * ratio;
     terms[POLICY_LOSS] -= advantage * (clipped ? bounded : ratio);
-    terms[KL_DIVERGENCE] += weight * (expm1f(moved) - moved);
+    terms[KL_DIVERGENCE] += weight * ((beyond > 0.0f ? ratio - 1.0f : expm1f(moved)) - moved);
     terms[CLIP_FRACTION] += ratio != bounded ? weight : 0.0f;
-    return clipped ? 0.0f : -advantage * ratio;
+    float pull = loss->kl_penalty > 0.0f ? weight * loss->kl_penalty * (slope - 1.0f) : 0.0f;
+    return clipped ? pull : pull - advantage * slope;
 }
 
 void dense_values(const struct dense *policy, size_t count, const float *observations, float *values, float *scratch)
@@ -300,9 +308,9 @@ void dense_gradient(const struct dense *policy, const struct minibatch *batch, c
         for (size_t r = 0; r < count; r++) {
             size_t row = (size_t)rows[r];
             float now = log_prob(policy, n, out + r, batch->actions, row);
-            float slope = surrogate(batch, row, now, weight, loss->clip_range, terms);
+            float slope = surrogate(batch, row, now, loss, terms);
             terms[ENTROPY] += weight * differentiate(policy, n, out + r, batch->actions, row, slope,
-                                                     -weight * loss->entropy_weight, grad);
+                                                     -weight * loss->entropy_weight, weight * loss->action_penalty, grad);
         }
         backward(policy, actor, count, out, grad, scratch + room, scratch + 2 * room);
         out = forward(policy, critic, n, scratch);

@@ -33,9 +33,10 @@ struct minibatch {
     size_t count;
 };
 
-/* Each valid row counts `weight` times. A negative `clip_range` selects A2C's loss, which reads no log_probs. */
+/* Each valid row counts `weight` times. A negative `clip_range` selects A2C's loss, which reads no log_probs.
+ * Interleaved PPO's loss in Python defines the two penalties. */
 struct loss {
-    float weight, clip_range, value_weight, entropy_weight;
+    float weight, clip_range, value_weight, entropy_weight, kl_penalty, action_penalty;
 };
 
 enum { POLICY_LOSS, VALUE_LOSS, ENTROPY, KL_DIVERGENCE, CLIP_FRACTION, TERMS };

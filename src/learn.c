@@ -114,6 +114,27 @@ void adam(size_t count, float *restrict data, const float *restrict grad, float 
     }
 }
 
+double squared_norm(size_t count, const float *values)
+{
+    enum { SUMS = 16, RUN = 256 };
+    double total = 0.0;
+    for (; count >= RUN; count -= RUN, values += RUN) {
+        lanes sums[SUMS / WIDTH] = {{0}};
+        for (size_t i = 0; i < RUN; i += SUMS)
+            for (size_t v = 0; v < SUMS / WIDTH; v++) {
+                lanes some = *(const lanes *)(values + i + v * WIDTH);
+                sums[v] += some * some;
+            }
+        float sum = 0.0f;
+        for (size_t i = 0; i < SUMS; i++)
+            sum += sums[i / WIDTH][i % WIDTH];
+        total += (double)sum;
+    }
+    for (size_t i = 0; i < count; i++)
+        total += (double)values[i] * (double)values[i];
+    return total;
+}
+
 void lambda_returns(size_t steps, size_t count, const float *discounts, const float *values, float trace,
                     float *restrict returns)
 {

@@ -9,7 +9,14 @@ from gala_mpi.config.algorithms import ALGORITHMS
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
 
-FROM_SPACES = ("learning_rate", "entropy_weight", "normalise_observations", "minibatches")
+FROM_SPACES = (
+    "learning_rate",
+    "entropy_weight",
+    "normalise_observations",
+    "epochs",
+    "minibatches",
+    "critic_rate_factor",
+)
 
 
 def algorithm_names() -> tuple[str, ...]:
@@ -46,8 +53,14 @@ class LearnerConfig:
     learning_rate_decay: Literal["none", "linear", "cooldown"] = "none"
     """linear: the learning rate falls to zero by the end of the budget; cooldown: it does so within the last fifth of
     the budget; none: it does not fall."""
+    critic_rate_factor: float = 1.0
+    """The critic's learning rate is so many times the actor's. It applies to the built-in dense network without a
+    core, where the two share no layer. A built-in preset drops it if you give --learning-rate alone."""
     gamma: float = 0.99
     """Discount factor."""
+    gamma_warmup: int = 0
+    """Interleaved PPO: steps of the job, at most half of the budget, over which the discount rises from 0.9 to --gamma.
+    Not with --init-from. A built-in preset drops it if you give --gamma alone."""
     gae_lambda: float = 1.0
     """Lambda of generalised advantage estimation. 1 gives n-step returns; lower values trust the learned value more."""
     entropy_weight: float = 0.01
@@ -78,7 +91,7 @@ class LearnerConfig:
     through the rollout, and ranks mix after each. Off: classic PPO, with one mix per rollout."""
     from_spaces: tuple[str, ...] = ()
     """Settings to choose from the environment's spaces and the network, unless their flags are given: learning_rate,
-    entropy_weight, normalise_observations, minibatches."""
+    entropy_weight, normalise_observations, epochs, minibatches, critic_rate_factor."""
     epochs: int = 4
     """PPO: passes of an update over its rollout."""
     minibatches: int = 4
@@ -90,6 +103,12 @@ class LearnerConfig:
     """PPO: ranks multiplies the clip range under gossip by the fifth root of the number of ranks, up to 64."""
     clip_range_final: float | None = None
     """PPO: clip range at the end of training. It changes linearly to this value. None: it stays the same."""
+    kl_penalty: float = 0.0
+    """PPO: weight in the loss of the KL divergence from the policy that acted. Unlike the clip, it pulls back a policy
+    that has moved too far."""
+    action_penalty: float = 0.0
+    """Interleaved PPO, continuous actions: weight of a Huber loss that draws the mean action towards 0, which is the
+    middle of its range with --scale-actions. Actions then do not drift where rewards say little."""
     target_divergence: float | None = None
     """PPO: an update ends early if the policy's Kullback-Leibler divergence from the rollout's exceeds this (in nat).
     None: it never does."""
@@ -118,14 +137,14 @@ class LearnerConfig:
         if not set(self.from_spaces) <= set(FROM_SPACES):
             raise ConfigError("from_spaces", self.from_spaces, f"some of {', '.join(FROM_SPACES)}")
         at_least(self, 1, "rollout_steps", below=2**20)
-        above_zero(self, "learning_rate", "learning_rate_max", "max_grad_norm")
+        above_zero(self, "learning_rate", "learning_rate_max", "max_grad_norm", "critic_rate_factor")
         # Smaller ones may be zero in float32, and a weight without a gradient would be 0 / 0.
         at_least(self, 1e-30, "rmsprop_epsilon", "adam_epsilon")
         at_least(self, 0, "entropy_weight", "entropy_weight_final", "value_weight", "learning_rate_warmup")
         fraction(self, "gamma", "gae_lambda", "rmsprop_alpha")
         at_least(self, 1, "epochs", "minibatches", below=2**20)
         above_zero(self, "clip_range", "target_divergence")
-        at_least(self, 0, "clip_range_final", "parameter_noise")
+        at_least(self, 0, "clip_range_final", "parameter_noise", "kl_penalty", "action_penalty", "gamma_warmup")
         for name in ("adam_beta1", "adam_beta2"):
             # At 1 a mean would stay what it is at the beginning: nothing.
             if not 0 <= getattr(self, name) < 1:

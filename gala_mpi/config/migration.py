@@ -49,7 +49,16 @@ ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
         "clip_range_scaling": "none",
     },
 }
-ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {"learner": {"centre_rewards": False}}
+ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {
+    "policy": {"initial_value_bias": 0.0},
+    "learner": {
+        "centre_rewards": False,
+        "critic_rate_factor": 1.0,
+        "gamma_warmup": 0,
+        "kl_penalty": 0.0,
+        "action_penalty": 0.0,
+    },
+}
 NEWER_THAN_FORMAT_1 = {
     name for section in (*ADDED_IN_FORMAT_2.values(), *ADDED_IN_FORMAT_3.values()) for name in section
 }
@@ -61,7 +70,10 @@ RETUNED = {
         "walker2d",
         "environment policy learner",
     ),
-    3: ("ppo", "learner"),
+    3: (
+        "acrobot bipedalwalker cartpole-ppo halfcheetah hopper lunarlander minatar minatar-long pendulum ppo walker2d",
+        "environment policy learner",
+    ),
 }
 # A comment, so that all readers of format 2 take it. A configuration of that format without it has revision 2.
 REVISION_MARK = "# Revision of the built-in presets: "

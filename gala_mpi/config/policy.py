@@ -41,6 +41,9 @@ class PolicyConfig:
     initial_value_gain: float = 1.0
     """Gain of the orthogonal initialisation of the value head, from 0 to 1. With a small one, the first advantages
     come from rewards and not from a random critic."""
+    initial_value_bias: float = 0.0
+    """Standard deviation of the first biases in the dense critic's hidden layers, from 0 to 1. Without them a tanh
+    network is an odd function, and is slow to learn a cost that grows on both sides of a set point."""
 
     def __post_init__(self) -> None:
         if self.network not in NETWORKS and ":" not in self.network:
@@ -48,7 +51,7 @@ class PolicyConfig:
         if not self.hidden or not all(0 < width < 2**20 for width in self.hidden):
             raise ConfigError("hidden", self.hidden, "one or more widths from 1 to 2**20 - 1")
         above_zero(self, "image_scale")
-        fraction(self, "probability_floor", "initial_value_gain")
+        fraction(self, "probability_floor", "initial_value_gain", "initial_value_bias")
         at_least(self, 1, "core_size", below=2**20)
         if not abs(self.initial_log_std) <= 20:
             raise ConfigError("initial_log_std", self.initial_log_std, "a number from -20 to 20")

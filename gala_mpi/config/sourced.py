@@ -15,6 +15,8 @@ SCALED_BY = {
     "clip_range": "clip_range_scaling",
     "clip_range_final": "clip_range_scaling",
 }
+# What else would change a given value, and how that is switched off.
+MODIFIED_BY = {"learning_rate": ("critic_rate_factor", 1.0), "gamma": ("gamma_warmup", 0)}
 
 
 class Sourced:
@@ -44,10 +46,12 @@ class Sourced:
     def choose(self, values: Mapping[str, Any], source: str, *, built_in: bool) -> None:
         """Take a user's values, and switch off whatever would derive them. Raises ConfigError.
 
-        On a `built_in` preset, a learning rate or clip range is also exempt from scaling by the ranks.
+        On a `built_in` preset, a learning rate or clip range is also exempt from scaling by the ranks, the rate holds
+        for the critic too, and a discount holds from the start.
         """
         self.take(values, source)
         self.chosen |= values.keys()
+        fixed = set(values)
         for name in values:
             because = f"{name} is given"
             if of_job := DERIVED_FROM.get(name):
@@ -57,4 +61,9 @@ class Sourced:
                 self.take({of_job: None}, because)
             if built_in and (by := SCALED_BY.get(name)) and by not in self.chosen and self.values[by] == "ranks":
                 self.take({by: "none"}, because)
-        self.values["from_spaces"] = tuple(name for name in self.values["from_spaces"] if name not in values)
+            if built_in and name in MODIFIED_BY:
+                by, off = MODIFIED_BY[name]
+                if by not in self.chosen and self.values[by] != off:
+                    self.take({by: off}, because)
+                    fixed.add(by)
+        self.values["from_spaces"] = tuple(name for name in self.values["from_spaces"] if name not in fixed)

@@ -102,9 +102,9 @@ class Traffic:
 
         In one pass over the parameters, where they are sent as they are and by stores.
         """
-        slots = [delivery.slot(self._appendix.end) for delivery in deliveries] if self._as_they_are else []
-        stored = [slot for slot in slots if slot is not None]
-        if not stored or len(stored) < len(slots):
+        end = self._appendix.end
+        stored = [slot for delivery in deliveries if self._as_they_are and (slot := delivery.slot(end)) is not None]
+        if not stored or len(stored) < len(deliveries):
             if not _native.all_finite(state):
                 return False
             self.post(state, deliveries, about)
@@ -116,7 +116,7 @@ class Traffic:
         if finite:
             self._appendix.write(stored)
             for delivery in deliveries:
-                delivery.publish(self._appendix.end, **about)
+                delivery.publish(end, **about)
             self.counters.messages_sent += len(deliveries)
             self._appendix.merge(payloads, weights, accepted)
             self._account(taken, weights, squared, accepted)

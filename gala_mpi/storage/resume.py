@@ -59,6 +59,7 @@ MEANING = {
     "exchange": "applies from now on (under allreduce all ranks resume from one rank's policy)",
     "initial_log_std": "no effect: the learned standard deviation is restored",
     "initial_value_gain": "no effect: the learned critic is restored",
+    "initial_value_bias": "no effect: the learned critic is restored",
     "init_from": "no effect: the run continues from its own checkpoints",
     "max_env_restarts": "applies from now on",
     "log_info": "applies from now on",

@@ -89,3 +89,9 @@ def test_merged_moments_are_those_of_all_finite_rows():
     _native.deviations(*merged, found := np.empty(7), (1.0, 0.0, 3.0))
     np.testing.assert_allclose(merged[:2], [[20] * 7, rows[:2].mean((0, 1, 2))], rtol=1e-12)
     np.testing.assert_allclose(found**2, rows[:2].var((0, 1, 2)) + 3)
+
+
+@pytest.mark.parametrize("count", [0, 1, 255, 256, 257, 1_000_003])
+def test_the_squared_norm_is_that_of_float64(count):
+    values = np.random.default_rng(count).standard_normal(count + 1, np.float32)[1:]
+    assert _native.squared_norm(values) == pytest.approx(np.square(values, dtype=float).sum(), rel=1e-6)

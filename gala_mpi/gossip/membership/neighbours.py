@@ -170,7 +170,9 @@ class InNeighbours:
         The one that stands in has half of what all that are neither lost nor done would leave: over a graph of equal
         weights that is the weight of one that is gone. In a topology of several rounds, of what the messages leave.
         """
-        stands_in = bool(taken) and taken[-1][0] is self._stand_in
+        if not taken:
+            return []
+        stands_in = taken[-1][0] is self._stand_in
         usual = taken[:-1] if stands_in else taken
         weights = mixing_weights(self._rounds, [(neighbour.rank, message.update) for neighbour, message in usual])
         if not stands_in:

@@ -211,6 +211,8 @@ def mixing_weights(rounds: Sequence[Mapping[int, float]], heard: Sequence[tuple[
     """
     if len(rounds) == 1:
         return [rounds[0][source] for source, _ in heard]
+    if len(heard) == 1:
+        return [rounds[_turn_of(rounds, *heard[0])][heard[0][0]]]
     turns = [_turn_of(rounds, source, update) for source, update in heard]
     totals: dict[int, float] = {}
     for turn, (source, _) in zip(turns, heard, strict=True):

@@ -8,9 +8,10 @@ from functools import cached_property
 
 import torch
 
+from gala_mpi import _native
 from gala_mpi.learning.algorithms.optimisers import Optimiser
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph
-from gala_mpi.learning.rollout.engine import Scalar, Terms
+from gala_mpi.learning.rollout.engine import Array, Scalar, Terms
 
 
 def norms(grad_norm: Scalar, data: torch.Tensor, before: torch.Tensor | None) -> Terms:
@@ -32,7 +33,10 @@ class Descent:
             self._rate.fill_(learning_rate)
             return self._graph.replay()
         data, grad = self._optimiser.data, self._optimiser.grad
-        grad_norm = torch.linalg.vector_norm(grad).item()
+        grad_norm = math.sqrt(_native.squared_norm(self._grad))
+        if grad_norm + 1e-6 > 0.99 * self._max_norm:
+            # Far slower on a small network. But its rounding enters the step, and so the result that a seed gives.
+            grad_norm = torch.linalg.vector_norm(grad).item()
         if math.isinf(grad_norm):
             # Squares are beyond float32 long before the gradient is. The scale would be zero, and nothing learned.
             grad_norm = torch.linalg.vector_norm(grad, dtype=torch.float64).item()
@@ -40,6 +44,10 @@ class Descent:
         # A norm that is not a number makes all of them so: no half of the parameters goes on.
         self._optimiser.step(min(self._max_norm / (grad_norm + 1e-6), 1.0), learning_rate)
         return norms(grad_norm, data, before)
+
+    @cached_property
+    def _grad(self) -> Array:
+        return self._optimiser.grad.numpy()
 
     @cached_property
     def _rate(self) -> torch.Tensor:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from typing import Any, ClassVar, TypeVar
+from functools import cached_property
+from typing import ClassVar, TypeVar
 
-import numpy.typing as npt
 import torch
 
 from gala_mpi import _native
 from gala_mpi.config import LearnerConfig
+from gala_mpi.learning.rollout.engine import Array
 
 Number = TypeVar("Number", float, torch.Tensor)
 
@@ -31,7 +32,24 @@ class Optimiser(ABC):
         """Tensors (n,) by name."""
         self.steps = torch.zeros((), dtype=torch.int64, device=data.device)
         """Steps since the beginning. A tensor, as a CUDA graph counts them itself."""
-        self._arrays: list[npt.NDArray[Any]] = []
+        self._groups = [(slice(None), 1.0)]
+        self._factors: torch.Tensor | float = 1.0
+
+    def scale_rate(self, part: slice, factor: float) -> None:
+        """Multiply the learning rate of one range of the parameters. Call it before the first step."""
+        self._groups = [(slice(part.start), 1.0), (part, factor), (slice(part.stop, None), 1.0)]
+        self._factors = torch.ones_like(self.data)
+        self._factors[part] = factor
+
+    @cached_property
+    def _arrays(self) -> list[tuple[list[Array], float]]:
+        """Parameters, gradient and state of each range, and its factor. Making them takes as long as a small step."""
+        tensors = self.data, self.grad, *self.state.values()
+        return [([tensor.numpy()[part] for tensor in tensors], factor) for part, factor in self._groups]
+
+    @cached_property
+    def _steps(self) -> memoryview:
+        return self.steps.view(1).numpy().data
 
     def reset(self) -> None:
         """Begin anew, as after parameters that were not finite."""
@@ -41,16 +59,13 @@ class Optimiser(ABC):
 
     def step(self, scale: float, learning_rate: float) -> None:
         """One step on `scale` times the gradient, on a CPU."""
-        if not self._arrays:
-            # Once: on a small network, making these views takes as long as the step.
-            self._arrays = [one.numpy() for one in (self.steps.view(1), self.data, self.grad, *self.state.values())]
-        self._arrays[0][0] += 1
+        self._steps[0] += 1
         self._step(scale, learning_rate)
 
     def step_in_graph(self, scale: torch.Tensor, learning_rate: torch.Tensor) -> None:
         """The same for a CUDA graph, with numbers that are tensors ()."""
         self.steps += 1
-        self._step_in_graph(self.grad * scale, learning_rate)
+        self._step_in_graph(self.grad * scale, learning_rate * self._factors)
 
     @abstractmethod
     def _step(self, scale: float, learning_rate: float) -> None:
@@ -75,8 +90,10 @@ class RMSprop(Optimiser):
         return 0.0, self._config.rmsprop_epsilon
 
     def _step(self, scale: float, learning_rate: float) -> None:
-        _, data, grad, square = self._arrays
-        _native.rmsprop(data, grad, square, scale, learning_rate, self._config.rmsprop_alpha, *self._epsilons)
+        for (data, grad, square), factor in self._arrays:
+            _native.rmsprop(
+                data, grad, square, scale, factor * learning_rate, self._config.rmsprop_alpha, *self._epsilons
+            )
 
     def _step_in_graph(self, grad: torch.Tensor, learning_rate: torch.Tensor) -> None:
         alpha, square, (inside, outside) = self._config.rmsprop_alpha, self.state["mean_square"], self._epsilons
@@ -105,9 +122,9 @@ class Adam(Optimiser):
         return learning_rate * root / (1 - self._config.adam_beta1**steps), self._config.adam_epsilon * root
 
     def _step(self, scale: float, learning_rate: float) -> None:
-        steps, data, grad, mean, square = self._arrays
-        config, (rate, epsilon) = self._config, self._corrected(learning_rate, float(steps[0]))
-        _native.adam(data, grad, mean, square, scale, rate, config.adam_beta1, config.adam_beta2, epsilon)
+        config, (rate, epsilon) = self._config, self._corrected(learning_rate, float(self._steps[0]))
+        for (data, grad, mean, square), factor in self._arrays:
+            _native.adam(data, grad, mean, square, scale, factor * rate, config.adam_beta1, config.adam_beta2, epsilon)
 
     def _step_in_graph(self, grad: torch.Tensor, learning_rate: torch.Tensor) -> None:
         config, mean, square = self._config, self.state["mean"], self.state["mean_square"]

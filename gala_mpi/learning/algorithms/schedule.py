@@ -8,6 +8,8 @@ REFERENCE_SIMULATORS = 16
 # Beyond so many ranks the batch grows instead of being split further, and scaling by the ranks ends.
 MOST_RANKS = 64
 CLIP_EXPONENT = 0.2
+# A warm-up of the discount runs between these horizons, in steps, at most.
+FIRST_HORIZON, LONGEST_HORIZON = 10, 1000
 # The share of the budget, at its end, in which the learning rate falls.
 FALLING_SHARE = {"linear": 1.0, "cooldown": 0.2}
 
@@ -58,6 +60,16 @@ def scheduled(first: float, last: float | None, progress: float) -> float:
         return first
     left = max(1 - progress, 0)
     return first * left + last * (1 - left)
+
+
+def discount(config: TrainConfig, progress: float) -> float:
+    """The discount at this share of the budget. In its warm-up the horizon, 1 / (1 - gamma), grows geometrically."""
+    gamma, share = config.learner.gamma, min(config.learner.gamma_warmup / config.run.total_steps, 0.5)
+    # A trained critic has the values of the full horizon.
+    if progress >= share or config.run.init_from:
+        return gamma
+    growth = 1 / max(1 - gamma, 1 / LONGEST_HORIZON) / FIRST_HORIZON
+    return min(gamma, 1 - 1 / (FIRST_HORIZON * math.pow(growth, progress / share)))
 
 
 def decayed(rate: float, decay: str, progress: float) -> float:

@@ -131,6 +131,9 @@ def make_policy(
     for outputs, gain in ((distribution.width, 0.01), (1, config.initial_value_gain))[: 1 + critic]:
         hidden = [*dense(features, config.hidden, config.activation, generator)]
         heads.append([*hidden, draw(nn.Linear(config.hidden[-1], outputs), gain, generator)])
+    if critic and config.initial_value_bias:
+        for layer in heads[1][:-1:2]:
+            nn.init.normal_(layer.get_parameter("bias"), 0, config.initial_value_bias, generator)
     return Policy(inputs, [], heads, distribution, critic=critic)
 
 

@@ -40,6 +40,9 @@ RELATIVE_VARIANCE = 1e-12
 VARIANCE_OF_ZERO = 1e-50
 # Merging the statistics of a constant leaves a deviation below this share of it, far below float32's resolution.
 ROUNDING = 1e-12
+LENGTHS = "counted_steps"
+# The state of a `Normaliser` that belongs to the simulators' episodes, by its names among theirs.
+OF_EPISODES = {"discounted": "returns", LENGTHS: LENGTHS}
 
 
 class RunningStatistics:
@@ -79,8 +82,8 @@ def _clipped(values: Array) -> Array:
 
 
 def reward_columns(normalise: bool, centre: bool) -> int:
-    """The number of columns of `moments` that rewards take: two of `RewardCentring`, then one of the return."""
-    return normalise * (1 + 2 * centre)
+    """The number of columns of `moments` that rewards take: four of `RewardCentring`, then one of the return."""
+    return normalise * (1 + 4 * centre)
 
 
 class Normaliser:
@@ -113,7 +116,9 @@ class Normaliser:
         self._gamma, self._returns = gamma, np.zeros(simulators)
         self._seen = RunningStatistics(self.moments[:, :width], floor) if observations else None
         self._earned = RunningStatistics(self.moments[:, end - 1 : end], floor) if rewards else None
-        self._centring = RewardCentring(self.moments[:, width : end - 1], gamma) if rewards and centre else None
+        self._centring = (
+            RewardCentring(self.moments[:, width : end - 1], gamma, simulators) if rewards and centre else None
+        )
         self._of_inputs, self._of_rewards = self.moments[:, :width], self.moments[:, width:end]
         self._inherited: Array | None = None
 
@@ -153,7 +158,7 @@ class Normaliser:
         return found.reshape(observations.shape)
 
     def rewards_of(self, step: Step, rows: slice = slice(None), counted: Array | None = None) -> Array:
-        """As `scale`, but centred first if that is asked for."""
+        """As `scale`, but centred first if that is asked for. The step's observations are normalised already."""
         over, centring = step.terminated | step.truncated, self._centring
         if centring is None or self._earned is None:
             return self.scale(step.rewards, over, rows, counted)
@@ -161,8 +166,14 @@ class Normaliser:
             if fits(step.rewards[step.valid], *self._inherited[:, 0]):
                 self._of_rewards[:] = self._inherited
             self._inherited = None
+        centring.count(step.rewards, step.valid, over, rows)
         scaled = self.scale(centring.centred(step.rewards, step.terminated, counted), over, rows, counted)
-        return centring.exploring(step.terminated) if self._earned.constant[0] else scaled
+        if not self._earned.constant[0]:
+            return scaled
+        if self._seen is None:
+            return centring.exploring(step.terminated, np.empty(0))
+        numbers = step.observations.reshape(-1, self._size)[:, self._columns]
+        return centring.exploring(step.terminated, numbers[:, ~self._seen.constant])
 
     def scale(
         self, rewards: Array, over: npt.NDArray[np.bool_], rows: slice = slice(None), counted: Array | None = None
@@ -192,7 +203,8 @@ class Normaliser:
 
     def state(self) -> dict[str, npt.NDArray[np.float64]]:
         """What the next step depends on, by names."""
-        return {"moments": self.moments.copy(), "returns": self._returns.copy()}
+        found = {"moments": self.moments.copy(), "returns": self._returns.copy()}
+        return found | {LENGTHS: self._centring.lengths.copy()} if self._centring else found
 
     def restore(self, state: Mapping[str, Array]) -> None:
         """Take over what `state` gave; returns so far begin anew if they are missing, or those of other simulators.
@@ -208,6 +220,10 @@ class Normaliser:
         self.moments[:] = moments
         goes_on = returns is not None and returns.shape == self._returns.shape and bool(np.isfinite(returns).all())
         self._returns[:] = returns if goes_on else 0.0
+        if self._centring:
+            lengths = state.get(LENGTHS, np.empty(0))
+            sound = lengths.shape == self._returns.shape and np.isfinite(lengths).all()
+            self._centring.lengths[:] = lengths if sound else 0
 
 
 class NormalisedSimulators(Simulators):
@@ -237,14 +253,14 @@ class NormalisedSimulators(Simulators):
 
     def state(self) -> dict[str, Array] | None:
         """With the returns so far. Not the statistics: they go with the parameters."""
-        state = self._simulators.state()
-        return None if state is None else state | {"discounted": self.normaliser.state()["returns"]}
+        state, own = self._simulators.state(), self.normaliser.state()
+        return None if state is None else state | {name: own[key] for name, key in OF_EPISODES.items() if key in own}
 
     def restore(self, state: Mapping[str, Array]) -> None:
         """Take over what `state` gave. Raises ValueError if it is that of other simulators."""
-        self._simulators.restore({name: values for name, values in state.items() if name != "discounted"})
-        statistics = {"moments": self.normaliser.moments.copy(), "returns": state.get("discounted")}
-        self.normaliser.restore({name: values for name, values in statistics.items() if values is not None})
+        self._simulators.restore({name: values for name, values in state.items() if name not in OF_EPISODES})
+        own = {key: state[name] for name, key in OF_EPISODES.items() if name in state}
+        self.normaliser.restore(own | {"moments": self.normaliser.moments.copy()})
 
     @property
     def under_way(self) -> list[Episode]:

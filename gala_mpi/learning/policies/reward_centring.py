@@ -3,6 +3,9 @@
 Subtracting the mean reward would change the task where the policy decides when episodes end. So a constant b is taken
 from every *value* instead: a reward loses (1 - gamma) b, or all of b if its step terminates the episode. This is
 shaping with a constant potential, which leaves all advantages as they are. b makes the mean of the new rewards zero.
+
+While all episodes have terminated at one length, the policy does not decide it. The last reward of an episode then
+loses the mean of such rewards, and the others theirs. To a critic that cannot see the time, b would be noise.
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ Array = npt.NDArray[Any]
 ROUNDING = 1e-10
 # How much better than the known states an unknown one looks, until rewards tell states apart. In scaled units.
 OPTIMISM = 4.0
+# Likewise, the reward of an observation for each deviation that it lies further from the mean.
+NOVELTY = 0.04
 
 
 def fits(rewards: Array, count: float, mean: float, squares: float) -> bool:
@@ -29,10 +34,25 @@ def fits(rewards: Array, count: float, mean: float, squares: float) -> bool:
 
 
 class RewardCentring:
-    """Keeps the statistics of rewards and of terminations in `moments` (3, 2), which an exchange may change too."""
+    """Keeps statistics in `moments` (3, 4), which an exchange may change too.
 
-    def __init__(self, moments: npt.NDArray[np.float64], gamma: float) -> None:
-        (self._count, self._mean, self._squares), self._gamma = moments, gamma
+    They are of each step's reward and termination, and of each episode's length and last reward.
+    """
+
+    def __init__(self, moments: npt.NDArray[np.float64], gamma: float, simulators: int) -> None:
+        (self._count, self._mean, self._squares), self._of_episodes = moments[:, :2], moments[:, 2:]
+        self._gamma = gamma
+        self.lengths = np.zeros(simulators)
+        """Steps of each simulator's episode so far."""
+
+    def count(self, rewards: Array, valid: Array, over: Array, rows: slice) -> None:
+        """Note a step of these simulators. An episode that ends in a row that is not `valid` has broken off."""
+        lengths = self.lengths[rows]
+        lengths += valid
+        if over.any():
+            if len(ended := np.column_stack((lengths, rewards))[over & valid]):
+                _native.update_moments(ended, *self._of_episodes)
+            lengths[over] = 0
 
     def centred(self, rewards: Array, terminated: Array, counted: Array | None = None) -> Array:
         """The rewards (N,) of a step, in float64, after its `counted` rows have entered the statistics."""
@@ -41,16 +61,25 @@ class RewardCentring:
         if len(taken := rows if counted is None else rows[counted]):
             _native.update_moments(taken, self._count, self._mean, self._squares)
         reward, ending = self._mean.tolist()
-        # Without discount or termination, values have no mean.
-        value = reward / lost if (lost := 1 - self._gamma + self._gamma * ending) > 0 else 0.0
-        found: Array = rows[:, 0] - np.where(terminated, value, (1 - self._gamma) * value)
+        (episodes, _), (length, last), (squares, _) = self._of_episodes.tolist()
+        if ending and squares < episodes * (ROUNDING * length) ** 2:
+            others = (reward - ending * last) / (1 - ending) if length > 1.5 else last
+            found: Array = rows[:, 0] - np.where(terminated, last, others)
+        else:
+            # Without discount or termination, values have no mean.
+            value = reward / lost if (lost := 1 - self._gamma + self._gamma * ending) > 0 else 0.0
+            found = rows[:, 0] - np.where(terminated, value, (1 - self._gamma) * value)
         found[np.abs(found) < ROUNDING * abs(reward)] = 0
         return found
 
-    def exploring(self, terminated: Array) -> Array:
+    def exploring(self, terminated: Array, seen: Array) -> Array:
         """Scaled rewards (N,) for as long as all centred ones were zero, as before a sparse task's first success.
 
-        The policy would follow the critic's noise. This lowers every value alike, but the critic learns that only of
-        the states that it sees, so the policy is drawn to others.
+        The policy would follow the critic's noise. Instead it earns the distance of the normalised observations `seen`
+        (N, n) from their mean. Where there are none, every value is lowered alike. The critic learns that only of the
+        states that it sees, so the policy is drawn to others.
         """
+        if seen.size:
+            found: Array = NOVELTY * (np.sqrt(np.square(seen).mean(1)) - 1)
+            return found
         return (-OPTIMISM * np.where(terminated, 1, 1 - self._gamma)).astype(np.float32)

@@ -28,12 +28,12 @@ class Minibatch(NamedTuple):
     """An actor-critic loss as plain data.
 
     `columns`: inputs, actions, log-probabilities, advantages, returns and validity of all rows. `rows`: those that
-    count. `weights`: that of a row, the clip range, and the weights of value loss and entropy.
+    count. `weights`: that of a row, the clip range, the weights of value loss and entropy, and PPO's two penalties.
     """
 
     columns: Sequence[Array]
     rows: Array
-    weights: tuple[float, float, float, float]
+    weights: tuple[float, ...]
 
 
 @dataclass

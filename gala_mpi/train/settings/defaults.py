@@ -18,8 +18,10 @@ REFERENCE_WIDTH = 64
 # What a convolutional or custom network counts as.
 LARGE_WIDTH = 256
 DISCRETE_ENTROPY_WEIGHT = 0.01
-DENSE_MINIBATCHES = 16
-FEWEST_BATCHES = 25
+DENSE_EPOCHS, DENSE_MINIBATCHES = 12, 8
+# With more inputs than these an actor fits the noise of its advantages. It slows in proportion, up to a limit.
+FEW_INPUTS, MOST_SLOWING = 16, 4
+FEWEST_BATCHES = 40
 # Without one of these, each rank has one instance of an MPI solver.
 SET_SIMULATORS = {"simulators", "total_simulators", "preset", "resume"}
 
@@ -51,12 +53,18 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
         width = max(width, LARGE_WIDTH)
     # One-hot codes are well scaled as they are, and a custom network may read its inputs as indices.
     plain = custom or not len(observations.numbers) or (_is_discrete(observations.space) and not dense_planes)
+    two_networks = policy.core == "none" and not (custom or images)
     # More minibatches would shorten a core's sequences, and classic PPO may not be able to fill them.
-    cheap_steps = learner.interleave and policy.core == "none" and not (custom or images)
+    cheap_steps = learner.interleave and two_networks
+    slowing = 1.0
+    if two_networks and not plain and {"learning_rate", "critic_rate_factor"} <= set(learner.from_spaces):
+        slowing = min(max(len(observations.numbers) / FEW_INPUTS, 1), MOST_SLOWING)
     chosen: dict[str, Any] = {
-        "learning_rate": learner.learning_rate * REFERENCE_WIDTH / width,
+        "learning_rate": learner.learning_rate * REFERENCE_WIDTH / width / slowing,
+        "critic_rate_factor": learner.critic_rate_factor * slowing if two_networks else 1.0,
         "entropy_weight": DISCRETE_ENTROPY_WEIGHT if actions.choices else 0.0,
         "normalise_observations": not plain,
+        "epochs": DENSE_EPOCHS if cheap_steps else learner.epochs,
         "minibatches": DENSE_MINIBATCHES if cheap_steps else learner.minibatches,
     }
     named = {name: chosen[name] for name in learner.from_spaces}

@@ -41,7 +41,7 @@ def test_a_policy_that_stands_still_finds_its_own_probabilities_and_returns_in_t
     rollout = rank.learner.collect(rank.collector, 0.0, measure=False)
     expected = returns_of(rollout, CONFIG.gamma, CONFIG.gae_lambda, rollout.taken()[1])
     torch.testing.assert_close(rank.learner._epoch.returns, expected)
-    rows = torch.cat([part.flatten() for part in rank.learner._minibatches()])
+    rows = torch.cat([torch.as_tensor(part).flatten() for part in rank.learner._minibatches()])
     assert sorted(rows.tolist()) == list(range(expected.numel()))
 
 

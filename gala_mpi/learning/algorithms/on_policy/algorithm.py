@@ -24,6 +24,10 @@ class OnPolicy(Algorithm):
     def __init__(self, context: Context, learner: Learner, *, may_fuse: bool = True) -> None:
         self._context, self._learner, self._may_fuse = context, learner, may_fuse
         self.optimisers = {"optimiser": learner.optimiser}
+        heads, factor = context.model.actor.heads, learner.config.critic_rate_factor
+        if len(heads) == 2 and factor != 1:
+            first, *_, last = heads[1].parameters()
+            learner.optimiser.scale_rate(slice(first.storage_offset(), last.storage_offset() + last.numel()), factor)
         self._watch = StallWatch(context.config.record.record_every, max(context.simulators.actions.choices, default=1))
 
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:

@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
+from itertools import pairwise
+from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -32,6 +34,8 @@ SCALE_ROWS = 512
 # A recurrent core is unrolled over at least so many steps, where the window has them.
 SHORTEST_SEQUENCE = 16
 SCALE = "advantage_scale"
+# On a CPU an array, which is much quicker to split and to hand to the kernels.
+Rows: TypeAlias = torch.Tensor | Array
 
 
 @dataclass(frozen=True)
@@ -61,6 +65,8 @@ class InterleavedLearner(ProximalLearner):
     """Learns within `collect` if it `mixes`, else in `update`, whose rollout must come from `collect`."""
 
     mixes: bool = False
+    discount: Callable[[float], float] | None = None
+    """Of the share of the budget that is spent; by default `gamma` throughout."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -68,7 +74,7 @@ class InterleavedLearner(ProximalLearner):
         # The steps after which the window moves, each with its epochs: several if there are more of them than steps.
         self._moves = np.bincount([math.ceil(steps * (epoch + 1) / epochs) for epoch in range(epochs)]).tolist()
         self._epoch: Epoch | None = None
-        self._waiting: deque[torch.Tensor] = deque()
+        self._waiting: deque[Rows] = deque()
         self._steps_left = 0
         # Decayed sums of squared advantages, and of their number.
         self._scale = np.zeros(2)
@@ -93,6 +99,7 @@ class InterleavedLearner(ProximalLearner):
     def collect(self, collector: Collector, progress: float, *, measure: bool) -> Rollout:
         """Take a rollout, and learn meanwhile if it mixes."""
         self._open(progress, measure)
+        self._gamma = self.discount(progress) if self.discount else self.config.gamma
         self._collector, self._passes = collector, collector.rereading
         self._seen, self._spoilt = 0, False
         rollout = collector.collect(self._after_step if self.mixes else None)
@@ -136,7 +143,7 @@ class InterleavedLearner(ProximalLearner):
     def _assess(self, window: Transitions) -> None:
         """Begin an epoch on `window`, with the values of the current critic."""
         config, values = self.config, self._passes.values_of(window.observations, window.states, window.begins)
-        returns = lambda_returns(window, config.gamma, config.gae_lambda, values)
+        returns = lambda_returns(window, self._gamma, config.gae_lambda, values)
         advantages = (returns - values[:-1]) * window.valid
         counted = int(window.valid.sum())
         self._scale[:] *= 1 - min(counted / SCALE_ROWS, 1) / config.epochs
@@ -145,33 +152,41 @@ class InterleavedLearner(ProximalLearner):
         self._epoch = Epoch(window, values[:-1], returns, advantages, max(counted, 1) / advantages.numel())
         self._lap("loss")
 
-    def _minibatches(self) -> list[torch.Tensor]:
+    def _minibatches(self) -> list[Rows]:
         """Rows (n,) of the window for one epoch; with a core sequences (L, n). A part of a window has fewer."""
         assert self._epoch is not None
         window, shuffled = self._epoch.window, self._collector.shuffled
         steps, count = window.rewards.shape
         parts = min(math.ceil(self.config.minibatches * steps / self.config.rollout_steps), steps * count)
         if not window.states.shape[-1]:
-            return list(shuffled(steps * count).tensor_split(parts))
+            order, (size, longer) = shuffled(steps * count), divmod(steps * count, parts)
+            drawn = order.numpy() if order.is_cpu else order
+            ends = [part * size + min(part, longer) for part in range(parts + 1)]
+            return [drawn[begin:end] for begin, end in pairwise(ends)]
         pieces = max(min(math.ceil(parts / count), steps // SHORTEST_SEQUENCE), 1)
         length, order = math.ceil(steps / pieces), shuffled(pieces * count)
         firsts = (order // count * length).clamp(max=steps - length) * count + order % count
         rows = firsts + count * torch.arange(length, device=order.device)[:, None]
         return list(rows.tensor_split(min(parts, len(order)), 1))
 
-    def _gradient(self, rows: torch.Tensor) -> Terms:
+    def _gradient(self, rows: Rows) -> Terms:
         epoch = self._epoch
         assert epoch is not None
-        weight = 1 / (rows.numel() * epoch.valid_share)
-        loss = partial(self._loss, epoch, rows, weight)
+        weight = 1 / (math.prod(rows.shape) * epoch.valid_share)
         return self._passes.gradient(
-            self.flat.grad, loss, lambda: Minibatch(epoch.arrays, rows.numpy(), self._weights(weight))
+            self.flat.grad,
+            lambda: self._loss(epoch, torch.as_tensor(rows), weight),
+            lambda: Minibatch(epoch.arrays, np.asarray(rows), (weight, *self._weights, self.config.action_penalty)),
         )
 
     def _loss(self, epoch: Epoch, rows: torch.Tensor, weight: float) -> tuple[torch.Tensor, Terms]:
-        window = epoch.window
+        window, config = epoch.window, self.config
         actions, log_probs, advantages, returns, valid = (column.flatten(0, 1)[rows] for column in epoch.columns[1:])
         outputs, values = self._passes.evaluate(window.observations, window.states, window.begins, rows)
         now, entropies = self._collector.distribution.evaluate(outputs, actions)
-        weights = weight * valid, self._clip_range, self.config.value_weight, self._entropy_weight
-        return clipped_loss(now - log_probs, advantages, returns - values, entropies, *weights)
+        weights = weight * valid, self._clip_range, config, self._entropy_weight
+        total, terms = clipped_loss(now - log_probs, advantages, returns - values, entropies, *weights)
+        if config.action_penalty and actions.is_floating_point():
+            sizes = torch.nn.functional.huber_loss(outputs, torch.zeros_like(outputs), reduction="none").sum(-1)
+            total = total + config.action_penalty * (weights[0] * sizes).sum()
+        return total, terms

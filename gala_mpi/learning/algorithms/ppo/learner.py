@@ -22,6 +22,7 @@ from gala_mpi.learning.rollout.engine import Minibatch, Terms
 
 # Added to the standard deviation of advantages, which may be zero.
 LEAST_DEVIATION = 1e-8
+LARGEST_LOG_RATIO = 1.0
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,7 @@ def proximal_loss(
     advantages = standardised(returns - taken.values[rows], weight)
     log_probs, values, entropies = rollout.evaluate(rows)
     moved, errors = log_probs - taken.log_probs[rows], returns - values
-    return clipped_loss(moved, advantages, errors, entropies, weight, clip_range, config.value_weight, entropy_weight)
+    return clipped_loss(moved, advantages, errors, entropies, weight, clip_range, config, entropy_weight)
 
 
 def clipped_loss(
@@ -58,20 +59,29 @@ def clipped_loss(
     entropies: torch.Tensor,
     weight: torch.Tensor,
     clip_range: float,
-    value_weight: float,
+    config: LearnerConfig,
     entropy_weight: torch.Tensor,
 ) -> tuple[torch.Tensor, Terms]:
-    """Total loss and its terms, of rows with a `weight`. `moved` is the log ratio, `errors` those of the values."""
-    ratio = moved.exp()
+    """Total loss and its terms, of rows with a `weight`. `moved` is the log ratio, `errors` those of the values.
+
+    With a KL penalty the ratio follows its tangent beyond LARGEST_LOG_RATIO, so that no row dominates a gradient.
+    """
+    if config.kl_penalty:
+        within = moved.clamp(max=LARGEST_LOG_RATIO)
+        ratio = within.exp() * (1 + (moved - within))
+    else:
+        ratio = moved.exp()
     bounded = ratio.clamp(1 - clip_range, 1 + clip_range)
     policy_loss = -(weight * torch.minimum(advantages * ratio, advantages * bounded)).sum()
     value_loss = (weight * errors.square()).sum()
     entropy = (weight * entropies).sum()
-    total = policy_loss + value_weight * value_loss - entropy_weight * entropy
+    total = policy_loss + config.value_weight * value_loss - entropy_weight * entropy
     terms = {"policy_loss": policy_loss, "value_loss": value_loss, "entropy": entropy}
     # An estimate of the divergence that is never below zero: the mean of r - 1 - log r.
     terms["policy_divergence"] = (weight * (ratio - 1 - moved)).sum()
     terms["clip_fraction"] = (weight * (ratio != bounded)).sum()
+    if config.kl_penalty:
+        total = total + config.kl_penalty * terms["policy_divergence"]
     return total, {name: term.detach() for name, term in terms.items()}
 
 
@@ -98,9 +108,8 @@ class ProximalLearner(Learner):
         self._clip_range = self.clip_factor() * scheduled(config.clip_range, config.clip_range_final, progress)
         self._before = self.flat.data.clone() if measure else None
         self._found: list[Terms] = []
-
-    def _weights(self, of_row: float) -> tuple[float, float, float, float]:
-        return of_row, self._clip_range, self.config.value_weight, float(self._entropy_weight)
+        entropy_weight = scheduled(config.entropy_weight, config.entropy_weight_final, progress)
+        self._weights = self._clip_range, config.value_weight, entropy_weight, config.kl_penalty
 
     def _learn(self, terms: Terms, *, last: bool = False) -> bool:
         """One optimiser step on the gradient that gave `terms`; whether the remaining ones are to be left out.
@@ -154,4 +163,6 @@ class ClassicLearner(ProximalLearner):
             if len(chosen) > 1:
                 advantages -= advantages[chosen].mean()
                 advantages /= np.sqrt(np.square(advantages[chosen]).mean()) + LEAST_DEVIATION
-        return Minibatch([*rollout.arrays, advantages, returns, valid], chosen, self._weights(1 / max(len(chosen), 1)))
+        return Minibatch(
+            [*rollout.arrays, advantages, returns, valid], chosen, (1 / max(len(chosen), 1), *self._weights)
+        )

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.on_policy.spec import ActorCritic
-from gala_mpi.learning.algorithms.schedule import clip_factor
+from gala_mpi.learning.algorithms.schedule import clip_factor, discount
 
 if TYPE_CHECKING:
     from gala_mpi.config import LearnerConfig, TrainConfig
@@ -25,6 +26,9 @@ class PPO(ActorCritic):
         "target_divergence",
         "interleave",
         "clip_range_scaling",
+        "kl_penalty",
+        "action_penalty",
+        "gamma_warmup",
     )
     # Advantages of shorter rollouts would rest on the critic alone.
     shortest_rollout, fewest_updates, usual_updates = 32, 25, 200
@@ -41,7 +45,8 @@ class PPO(ActorCritic):
 
         common = context.model.flat, config.learner, context.rate, controls, context.stopwatch
         if config.learner.interleave:
-            return OnPolicy(context, InterleavedLearner(*common, clip_factor=factor, mixes=config.interleaves(ranks)))
+            mixes, gamma = config.interleaves(ranks), partial(discount, config)
+            return OnPolicy(context, InterleavedLearner(*common, clip_factor=factor, mixes=mixes, discount=gamma))
         return OnPolicy(context, ClassicLearner(*common, clip_factor=factor))
 
     def check(self, config: TrainConfig) -> None:
@@ -76,6 +81,7 @@ class PPO(ActorCritic):
         learner = config.learner
         return [
             f"clip range {learner.clip_range * clip_factor(config, ranks):.2g}",
+            *[f"KL penalty {learner.kl_penalty:g}"] * bool(learner.kl_penalty),
             f"{learner.epochs} epochs",
             f"minibatches of {max(rows // learner.minibatches, 1):,} per rank",
         ]
