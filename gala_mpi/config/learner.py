@@ -59,8 +59,8 @@ class LearnerConfig:
     gamma: float = 0.99
     """Discount factor."""
     gamma_warmup: int = 0
-    """Interleaved PPO: steps of the job, at most half of the budget, over which the discount rises from 0.9 to --gamma.
-    Not with --init-from. A built-in preset drops it if you give --gamma alone."""
+    """Interleaved PPO: updates over which the discount rises from 0.9 to --gamma. Not with --init-from. A built-in
+    preset drops it if you give --gamma alone."""
     gae_lambda: float = 1.0
     """Lambda of generalised advantage estimation. 1 gives n-step returns; lower values trust the learned value more."""
     entropy_weight: float = 0.01

@@ -3,7 +3,7 @@
 import pytest
 from test_suite import read, suite
 
-BOUNDS = {"gantry": 0.4, "design": 0.9, "pendulum": 0.8}
+BOUNDS = {"gantry": 0.8, "design": 0.9, "pendulum": 0.8}
 
 
 @pytest.mark.extended

@@ -16,7 +16,6 @@ from gala_mpi.envs.solvers.solver_env import make_solver
 pytestmark = pytest.mark.extended
 EXAMPLE = ROOT / "examples" / "kuramoto_sivashinsky"
 TRAIN = ("-m", "gala_mpi", "train", "--total-steps", "6000", "--gamma", "0.8")
-RANDOM_CRITIC = ("--initial-value-gain", "1")
 PROJECT = f"""
 cmake_minimum_required(VERSION 3.16)
 project(own LANGUAGES CXX Fortran)
@@ -89,7 +88,7 @@ def mean_return(mpi, run, launch):
 
 
 def test_a_policy_beats_the_uncontrolled_system_alike_in_both_forms(mpi, solver, once):
-    run = once("ks-run", lambda folder: train(mpi, folder, (*RANDOM_CRITIC, *solver("command"))))
+    run = once("ks-run", lambda folder: train(mpi, folder, solver("command")))
     controlled, uncontrolled = (mean_return(mpi, run, solver("command", strength)) for strength in "10")
     assert -135 < uncontrolled < -105 and controlled > 0.75 * uncontrolled
     assert mean_return(mpi, run, solver("mpi")) == pytest.approx(controlled)
@@ -108,5 +107,5 @@ def test_the_defaults_beat_it_in_the_mean_of_three_seeds(mpi, solver, once):
 
 @pytest.mark.level
 def test_it_is_learned_with_the_mpi_solver(mpi, solver, tmp_path):
-    train(mpi, tmp_path, (*RANDOM_CRITIC, *solver("mpi")))
+    train(mpi, tmp_path, solver("mpi"))
     assert mean_return(mpi, tmp_path, solver("mpi")) > 0.75 * mean_return(mpi, tmp_path, solver("mpi", "0"))

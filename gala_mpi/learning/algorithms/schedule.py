@@ -62,14 +62,17 @@ def scheduled(first: float, last: float | None, progress: float) -> float:
     return first * left + last * (1 - left)
 
 
-def discount(config: TrainConfig, progress: float) -> float:
-    """The discount at this share of the budget. In its warm-up the horizon, 1 / (1 - gamma), grows geometrically."""
-    gamma, share = config.learner.gamma, min(config.learner.gamma_warmup / config.run.total_steps, 0.5)
+def discount(config: TrainConfig, batch: int, progress: float) -> float:
+    """The discount at this share of the budget, where one update of all ranks has `batch` steps. Local.
+
+    In its warm-up the horizon, 1 / (1 - gamma), grows geometrically.
+    """
+    learner, updates = config.learner, round(progress * config.run.total_steps) / batch
     # A trained critic has the values of the full horizon.
-    if progress >= share or config.run.init_from:
-        return gamma
-    growth = 1 / max(1 - gamma, 1 / LONGEST_HORIZON) / FIRST_HORIZON
-    return min(gamma, 1 - 1 / (FIRST_HORIZON * math.pow(growth, progress / share)))
+    if updates >= learner.gamma_warmup or config.run.init_from:
+        return learner.gamma
+    growth = 1 / max(1 - learner.gamma, 1 / LONGEST_HORIZON) / FIRST_HORIZON
+    return min(learner.gamma, 1 - 1 / (FIRST_HORIZON * math.pow(growth, updates / learner.gamma_warmup)))
 
 
 def decayed(rate: float, decay: str, progress: float) -> float:

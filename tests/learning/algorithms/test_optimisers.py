@@ -82,3 +82,15 @@ def test_how_far_a_first_gradient_moves_a_weight() -> None:
         optimiser.step(1.0, 1.0)
         moved[name] = -float(optimiser.data)
     assert moved == pytest.approx({"rmsprop": 10, "rmsprop-tf": 0.01, "adam": 1}, rel=0.02)
+
+
+@pytest.mark.parametrize("form", [Optimiser.step, in_graph])
+@pytest.mark.parametrize("name", OPTIMISERS)
+@pytest.mark.parametrize("end", [70, SIZE])
+def test_one_range_can_have_a_higher_rate(name, form, end):
+    plain, scaled = (OPTIMISERS[name](torch.zeros(SIZE), torch.linspace(1, 2, SIZE), CONFIG) for _ in range(2))
+    scaled.scale_rate(slice(20, end), 4)
+    for optimiser in (plain, scaled) * 3:
+        form(optimiser, 1.0, 0.1)
+    plain.data[20:end] *= 4
+    torch.testing.assert_close(scaled.data, plain.data)

@@ -15,7 +15,7 @@ def learned_from(rewards, terminated, gamma=0.99, counted=None):
     normaliser = Normaliser(4, (1,), gamma, observations=False, rewards=True, floor="relative", centre=True)
     ends = np.broadcast_to(terminated, rewards.shape)
     steps = [
-        SimpleNamespace(rewards=row, terminated=ends[t], truncated=~ends[t] & (t % 50 == 49))
+        SimpleNamespace(rewards=row, terminated=ends[t], truncated=~ends[t] & (t % 50 == 49), valid=np.ones(4, bool))
         for t, row in enumerate(rewards)
     ]
     return np.array([normaliser.rewards_of(step, counted=counted) for step in steps])
@@ -29,9 +29,28 @@ def test_unit_and_offset_do_not_matter(one_step, unit, offset):
     np.testing.assert_allclose(learned_from(offset + unit * REWARDS, one_step), plain, atol=1e-4)
 
 
+def test_at_a_fixed_length_neither_an_offset_nor_a_final_bonus_matters():
+    ends = (np.arange(300) % 10 == 9)[:, None]
+    np.testing.assert_allclose(learned_from(REWARDS + 90 - 500 * ends, ends), learned_from(REWARDS, ends), atol=1e-4)
+
+
+@pytest.mark.parametrize("reward", [-1, 1])
+def test_the_first_episode_of_another_length_shows_what_an_end_is_worth(reward):
+    ends = np.zeros((30, 4), bool)
+    ends[[9, 19]] = ends[24, 0] = True
+    assert reward * learned_from(np.full((30, 4), float(reward)), ends)[24, 0] < -1
+
+
+def test_until_rewards_differ_unusual_observations_earn_more():
+    normaliser, no = Normaliser(4, (2,), 0.99, observations=True, rewards=True, centre=True), np.zeros(4, bool)
+    seen = normaliser.observe(np.array([[0, 7], [1, 7], [-1, 7], [9, 7.0]]))
+    step = SimpleNamespace(rewards=-np.ones(4), terminated=no, truncated=no, valid=~no, observations=seen)
+    assert np.sign(normaliser.rewards_of(step)).tolist() == [-1, -1, -1, 1]
+
+
 @pytest.mark.parametrize("gamma", [0.0, 0.9, 1.0])
 def test_episodes_of_any_length_lose_the_same(gamma):
-    centring = RewardCentring(np.array([[1e15, 1e15], [3.0, 0.1], [1.0, 1.0]]), gamma)
+    centring = RewardCentring(np.array([[1e15] * 4, [3.0, 0.1, 10, 0], [1e15] * 4]), gamma, 1)
     for length in (1, 7, 200):
         rewards, steps = REWARDS[:length, 0], np.arange(length)
         lost = (rewards - centring.centred(rewards, steps == length - 1)) @ gamma**steps

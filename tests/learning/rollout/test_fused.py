@@ -17,6 +17,8 @@ from gala_mpi.config import LearnerConfig, PolicyConfig
 ACTIONS = [spaces.Discrete(3), spaces.MultiDiscrete([2, 1, 9]), spaces.Box(-1, 1, (3,))]
 PPO = LearnerConfig(algorithm="ppo", gae_lambda=0.9, epochs=2, minibatches=2, clip_range=0.02)
 LEARNERS = {"a2c": LearnerConfig(), "ppo": PPO, "interleaved": replace(PPO, interleave=True)}
+PENALISED = replace(PPO, kl_penalty=0.3, action_penalty=0.2)
+LEARNERS |= {"penalised": PENALISED, "interleaved, penalised": replace(PENALISED, interleave=True)}
 
 
 @pytest.mark.parametrize("algorithm", LEARNERS)
@@ -47,6 +49,20 @@ def test_the_probability_floor_has_the_gradient_of_autograd(algorithm):
         found.append(torch.stack(rank.gradients))
     torch.testing.assert_close(found[0], found[1], rtol=1e-3, atol=2e-5)
     assert (found[0] - found[2]).abs().max() > 0.01
+
+
+@pytest.mark.parametrize("actions", ACTIONS)
+def test_far_from_the_policy_that_acted_the_penalties_are_those_of_autograd(actions):
+    """Log ratios pass the bound of the tangent, and mean actions that of the Huber loss."""
+    config, found = replace(PENALISED, interleave=True, rollout_steps=40, learning_rate=1e-30, clip_range=3.0), []
+    for fused in (True, False):
+        rank = toy_rank(config, actions=actions, fused=fused, mix=None)
+        rollout = rank.learner.collect(rank.collector, 0.0, measure=False)
+        rank.flat.data[:-3].normal_(0, 0.7, generator=torch.Generator().manual_seed(1))
+        losses = rank.learner.update(rollout, 0.0, measure=False)
+        found.append((torch.stack(rank.gradients), float(losses.policy_divergence), float(losses.policy_loss)))
+    assert found[0][1] > 0.2
+    torch.testing.assert_close(*found, rtol=1e-3, atol=2e-5)
 
 
 @pytest.mark.parametrize("activation", ["tanh", "relu"])

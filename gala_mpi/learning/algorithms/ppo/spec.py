@@ -45,7 +45,8 @@ class PPO(ActorCritic):
 
         common = context.model.flat, config.learner, context.rate, controls, context.stopwatch
         if config.learner.interleave:
-            mixes, gamma = config.interleaves(ranks), partial(discount, config)
+            batch = ranks * context.simulators.count * config.learner.rollout_steps
+            mixes, gamma = config.interleaves(ranks), partial(discount, config, batch)
             return OnPolicy(context, InterleavedLearner(*common, clip_factor=factor, mixes=mixes, discount=gamma))
         return OnPolicy(context, ClassicLearner(*common, clip_factor=factor))
 
