@@ -10,6 +10,7 @@ int add_wire(PyObject *module);
 int add_checksum(PyObject *module);
 int add_mix(PyObject *module);
 int add_learn(PyObject *module);
+int add_relay(PyObject *module);
 int add_dense(PyObject *module);
 int add_sparse(PyObject *module);
 int add_screens(PyObject *module);

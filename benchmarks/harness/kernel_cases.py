@@ -73,6 +73,7 @@ def _learning(native: ModuleType, rng: np.random.Generator) -> Cases:
     data, grad, mean, square = (_floats(rng, VALUES, least=least) for least in (-1, -1, -1, 0.1))
     yield "rmsprop", [(native.rmsprop, data, grad, square, 0.5, 1e-3, 0.99, 1e-5, 0)]
     yield "adam", [(native.adam, data, grad, mean, square, 0.5, 1e-3, 0.9, 0.999, 1e-5)]
+    yield "relay", [(native.relay, grad[:9000].copy(), np.zeros((8, 9216), np.uint32), 3, np.zeros(9001, np.uint32))]
     yield "squared_norm", [(native.squared_norm, grad)]
     layers = [(64,), (64, 9, 64), (64,), (64, 9, 64), (64,)], [(196,), (196, 512), (512,), (196, 512), (512,)]
     yield "centre", [(native.centre, *(_floats(rng, *shape) for shape in shapes)) for shapes in layers]

@@ -18,6 +18,7 @@ from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.gossip.topology.mixing import effective_neighbours
+from gala_mpi.gossip.topology.teams import team_of
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import SET_SIMULATORS, for_spaces
 from gala_mpi.train.settings.resolve import Resolution
@@ -45,7 +46,7 @@ def report(args: list[str]) -> str:
         output.say("\n".join(_table(found)))
         raise UsageError(str(error)) from error
     config = now.config
-    lines = [*_table(found), *describe(config, ranks, _counted(config, ranks), agents), *found.notes]
+    lines = [*_table(found), *_described(config, ranks, agents), *found.notes]
     if config.learner.from_spaces:
         lines.append(f"no simulator was started, so the spaces may yet change {', '.join(config.learner.from_spaces)}")
     if warning := budget_warning(config, ranks, agents):
@@ -75,6 +76,10 @@ def _table(found: Resolution) -> list[str]:
     return lines
 
 
-def _counted(config: TrainConfig, ranks: int) -> float:
-    """The ranks that the learning rate goes by, if all are on one node."""
-    return ranks_that_count(config, ranks, lambda: effective_neighbours(make_topology(config.exchange.topology, ranks)))
+def _described(config: TrainConfig, ranks: int, agents: int) -> list[str]:
+    """The first lines of the run, if all ranks are on one node."""
+    team = len(team_of(0, [0] * ranks)) if config.relays(ranks) and config.run.device != "cuda" else 1
+    counted = ranks_that_count(
+        config, ranks, lambda: effective_neighbours(make_topology(config.exchange.topology, ranks)), team
+    )
+    return describe(config, ranks, counted, agents, team)

@@ -16,6 +16,7 @@ FROM_SPACES = (
     "epochs",
     "minibatches",
     "critic_rate_factor",
+    "relay_gradients",
 )
 
 
@@ -55,7 +56,8 @@ class LearnerConfig:
     the budget; none: it does not fall."""
     critic_rate_factor: float = 1.0
     """The critic's learning rate is so many times the actor's. It applies to the built-in dense network without a
-    core, where the two share no layer. A built-in preset drops it if you give --learning-rate alone."""
+    core, where the two share no layer. Scaling at most doubles that rate, until the actor's reaches it. A built-in
+    preset drops the factor if you give --learning-rate alone."""
     gamma: float = 0.99
     """Discount factor."""
     gamma_warmup: int = 0
@@ -89,9 +91,12 @@ class LearnerConfig:
     interleave: bool = False
     """PPO: learn from a sliding window of the last rollout-steps steps. Under gossip the optimiser steps are spread
     through the rollout, and ranks mix after each. Off: classic PPO, with one mix per rollout."""
+    relay_gradients: bool = False
+    """Interleaved PPO under gossip, on CPUs: teams of up to 32 ranks of a node also share their gradients, without
+    waiting. Only with --topology auto, and with --learning-rate-scaling none or ranks, which then counts teams."""
     from_spaces: tuple[str, ...] = ()
     """Settings to choose from the environment's spaces and the network, unless their flags are given: learning_rate,
-    entropy_weight, normalise_observations, epochs, minibatches, critic_rate_factor."""
+    entropy_weight, normalise_observations, epochs, minibatches, critic_rate_factor, relay_gradients."""
     epochs: int = 4
     """PPO: passes of an update over its rollout."""
     minibatches: int = 4

@@ -56,6 +56,7 @@ ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {
         "critic_rate_factor": 1.0,
         "gamma_warmup": 0,
         "kl_penalty": 0.0,
+        "relay_gradients": False,
         "action_penalty": 0.0,
     },
 }

@@ -54,6 +54,11 @@ class TrainConfig:
         gossips = self.exchange.exchange == "gossip" and ranks > 1
         return gossips and spec_for(self.learner.algorithm).interleaves(vars(self.learner))
 
+    def relays(self, ranks: int) -> bool:
+        """Whether they relay their gradients too, unless they compute on GPUs."""
+        suits = self.exchange.topology == "auto" and self.learner.learning_rate_scaling in ("ranks", "none")
+        return self.learner.relay_gradients and suits and self.interleaves(ranks)
+
     def as_dict(self) -> dict[str, dict[str, Any]]:
         """The sections as plain JSON values."""
         plain = {

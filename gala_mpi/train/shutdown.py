@@ -242,6 +242,8 @@ class Shutdown:
             rank.courier.free()
             self._exchange.free()
             self._board.free()
+            if rank.parts.relay is not None:
+                rank.parts.relay.free()
         timeout_s = rank.config.environment.simulator_timeout_s
         complaint = f"simulators do not close within {timeout_s:g} s (--simulator-timeout-s)"
         with rank.setup.watchdog.limit(timeout_s, complaint, renewed=True):

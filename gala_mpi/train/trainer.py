@@ -53,6 +53,8 @@ class Trainer(Controls):
         parts = self._parts
         parts.poller.poll()
         self.events.emit_directly("on_gradient")
+        if parts.relay is not None:
+            parts.relay.step()
         ends = parts.exchange.average_gradient(parts.flat.grad, enough)
         parts.stopwatch.lap("exchange")
         return ends

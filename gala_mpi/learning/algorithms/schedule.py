@@ -10,6 +10,8 @@ MOST_RANKS = 64
 CLIP_EXPONENT = 0.2
 # A warm-up of the discount runs between these horizons, in steps, at most.
 FIRST_HORIZON, LONGEST_HORIZON = 10, 1000
+# A faster critic that sees only its own rank's few trajectories becomes unstable.
+MOST_CRITIC_SCALING = 2.0
 # The share of the budget, at its end, in which the learning rate falls.
 FALLING_SHARE = {"linear": 1.0, "cooldown": 0.2}
 
@@ -36,6 +38,12 @@ def _split(config: TrainConfig, ranks: float) -> float:
 def clip_factor(config: TrainConfig, ranks: float) -> float:
     """What PPO's clip range is multiplied by: under gossip a rank's distance to the mean uses up part of it. Local."""
     return math.pow(_split(config, ranks), CLIP_EXPONENT) if config.learner.clip_range_scaling == "ranks" else 1.0
+
+
+def critic_factor(config: TrainConfig, rate: float) -> float:
+    """The critic's learning rate over the actor's, where that has been scaled to `rate`. Local."""
+    factor = config.learner.critic_rate_factor
+    return min(factor, max(factor * MOST_CRITIC_SCALING * config.learner.learning_rate / rate, 1))
 
 
 def is_limited(config: TrainConfig, ranks: int) -> bool:

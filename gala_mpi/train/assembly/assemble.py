@@ -142,15 +142,17 @@ def _around(
     shown, statistics = on_all_ranks(comm, lambda: with_statistics(config, attended, policy))
     moments = moments_of(shown)
     stopwatch = Stopwatch(torch.cuda.synchronize if config.run.profile and device.type == "cuda" else None)
-    courier, board, exchange = open_windows(config, setup, flat, moments, handover, stopwatch, poller)
-    for part in (board, exchange, courier):
-        windows.callback(part.free)
+    courier, board, exchange, relay = open_windows(config, setup, flat, moments, handover, stopwatch, poller)
+    for part in (relay, board, exchange, courier):
+        if part is not None:
+            windows.callback(part.free)
 
     def effective() -> float:
         # One rank: it takes the whole graph.
         return float(comm.bcast(effective_neighbours(exchange.topology) if exchange.topology and comm.rank == 0 else 1))
 
-    counted = ranks_that_count(config, comm.size, effective)
+    team = relay.size if relay else 1
+    counted = ranks_that_count(config, comm.size, effective, team)
 
     def rate() -> float:
         return rate_of_share(config, comm.size, counted, exchange.share)
@@ -175,7 +177,7 @@ def _around(
     dtype, precision = choose_precision(config, comm, algorithm, device)
     on_all_ranks(comm, lambda: start(config, algorithm, stream, device, dtype))
     take_process_back()
-    parts = Parts(flat, moments, algorithm, exchange, board, stopwatch, poller)
+    parts = Parts(flat, moments, algorithm, exchange, board, stopwatch, poller, relay)
     identity = Identity(info.run_id, info.segment, comm.rank, comm.size, config.as_dict())
     checkpointer = Checkpointer(
         folder, parts, identity, config.record.checkpoint_every_s, config.environment.simulators
@@ -191,7 +193,7 @@ def _around(
     gauges = make_gauges(config, comm, courier, device, journal)
     chosen = [
         *setting_lines(config, comm, device),
-        *describe(config, comm.size, counted, simulators.agents),
+        *describe(config, comm.size, counted, simulators.agents, team),
         *precision,
     ]
     return Rank(

@@ -16,6 +16,7 @@ from gala_mpi.gossip.exchange import Exchange, make_exchange, window_bytes
 from gala_mpi.gossip.membership.roster import roster_bytes
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.gossip.relay import Relay, relay_bytes
 from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.mpi.window import library_version, node_leaders
 from gala_mpi.poller import Poller
@@ -40,11 +41,13 @@ def open_windows(
     handover: Handover,
     stopwatch: Stopwatch,
     poller: Poller,
-) -> tuple[Courier, Board, Exchange]:
+) -> tuple[Courier, Board, Exchange, Relay | None]:
     """Make all that sends and receives. Collective."""
     comm, keys = setup.comm, config.environment.log_info
     nbytes = window_bytes(config.exchange, flat, comm, moments)
     nbytes += roster_bytes(comm.rank, node_leaders(comm), row_type(keys).itemsize)
+    relays = config.relays(comm.size) and all(comm.allgather(flat.data.is_cpu))
+    nbytes += relay_bytes(flat.size) * relays
     look_ahead(comm, nbytes, setup.info.folder)
     courier = Courier(comm, config.exchange.delivery)
     if comm.rank in lease_holders(courier.leaders):
@@ -67,7 +70,7 @@ def open_windows(
     if courier.on_devices:
         # A message is ready a moment after the update, when the simulators are at work.
         poller.every(0.0, exchange.publish)
-    return courier, board, exchange
+    return courier, board, exchange, Relay(comm, courier.leaders, flat.grad.numpy()) if relays else None
 
 
 def look_ahead(comm: Intracomm, nbytes: int, folder: Path) -> None:

@@ -48,7 +48,7 @@ def has_declined(first: Overview, now: Overview, deviation: float) -> bool:
 def remedies(config: TrainConfig) -> str:
     """What to try, given what the run has."""
     learner = config.learner
-    found = [f"--minibatches {4 * learner.minibatches}"] * (learner.interleave and learner.minibatches < 16)
+    found = ["--kl-penalty 1"] * (learner.interleave and not learner.kl_penalty)
     found += ["--normalise-rewards"] * (not learner.normalise_rewards)
     found += ["--gamma 0.95 if actions take effect within 20 steps"] * (learner.gamma > 0.95)
     return ", or ".join([*found, "a lower --learning-rate"])

@@ -10,6 +10,8 @@ from gala_mpi.train.coordination.cores import shares_cores
 from gala_mpi.train.rank import Rank
 
 STUCK = "the exchange: the MPI library has not returned"
+# Where all ranks step on the same gradients they hardly part, and each mix with older parameters holds them back.
+CHANCES_PER_MIX = 3
 
 
 class Mixer:
@@ -17,7 +19,9 @@ class Mixer:
 
     def __init__(self, rank: Rank) -> None:
         self._rank, self._parts, self._position = rank, rank.parts, rank.position
-        self._pacer = MixPacer()
+        self._pacer, self._chances = MixPacer(), 0
+        relay = rank.parts.relay
+        self._relay_of_all = relay if relay and relay.size == rank.setup.comm.size else None
         self._shares_cores = shares_cores(rank.setup.comm)
         # Within a node a mix calls nothing that could block, and a deadline would take a fifth of its time.
         near = all(rank.courier.near(0, other) for other in range(rank.setup.comm.size)) and rank.parts.flat.data.is_cpu
@@ -35,10 +39,13 @@ class Mixer:
         return adopted
 
     def within_rollout(self) -> bool:
-        """One step of the exchange, unless mixing takes too much of the time."""
+        """One step of the exchange, unless it is not needed yet, or mixing takes too much of the time."""
+        self._chances += 1
+        needed = self._relay_of_all is None or self._relay_of_all.refused or self._chances >= CHANCES_PER_MIX
         # A bound on staleness is converted to mixes, so none may be left out.
-        if not self._pacer.due() and self._rank.config.exchange.max_staleness is None:
+        if not (needed and self._pacer.due()) and self._rank.config.exchange.max_staleness is None:
             return False
+        self._chances = 0
         counters, position = self._parts.exchange.counters, self._position
         before_s = counters.exchange_s - counters.wait_s
         noise, position.noise = position.noise, None

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import pairwise
 from typing import Any
 
 from gymnasium import spaces
@@ -21,6 +23,8 @@ DISCRETE_ENTROPY_WEIGHT = 0.01
 DENSE_EPOCHS, DENSE_MINIBATCHES = 12, 8
 # With more inputs than these an actor fits the noise of its advantages. It slows in proportion, up to a limit.
 FEW_INPUTS, MOST_SLOWING = 16, 4
+# Of actor and critic. With more, reading the gradients of a team takes over a millisecond.
+MOST_RELAYED_WEIGHTS = 100_000
 FEWEST_BATCHES = 40
 # Without one of these, each rank has one instance of an MPI solver.
 SET_SIMULATORS = {"simulators", "total_simulators", "preset", "resume"}
@@ -56,6 +60,7 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
     two_networks = policy.core == "none" and not (custom or images)
     # More minibatches would shorten a core's sequences, and classic PPO may not be able to fill them.
     cheap_steps = learner.interleave and two_networks
+    weights = 2 * sum(map(math.prod, pairwise((math.prod(observations.shape), *policy.hidden))))
     slowing = 1.0
     if two_networks and not plain and {"learning_rate", "critic_rate_factor"} <= set(learner.from_spaces):
         slowing = min(max(len(observations.numbers) / FEW_INPUTS, 1), MOST_SLOWING)
@@ -64,6 +69,7 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
         "critic_rate_factor": learner.critic_rate_factor * slowing if two_networks else 1.0,
         "entropy_weight": DISCRETE_ENTROPY_WEIGHT if actions.choices else 0.0,
         "normalise_observations": not plain,
+        "relay_gradients": cheap_steps and weights <= MOST_RELAYED_WEIGHTS,
         "epochs": DENSE_EPOCHS if cheap_steps else learner.epochs,
         "minibatches": DENSE_MINIBATCHES if cheap_steps else learner.minibatches,
     }

@@ -120,6 +120,10 @@ def test_the_discount_after_0_10_and_20_updates(given, expected):
 
 @pytest.mark.parametrize(("penalty", "expected"), [(0.0, [0, 0]), (1.0, [-1, np.e - 1])])
 def test_the_kl_penalty_pulls_back_with_a_bounded_force_where_the_clip_has_none(penalty, expected):
-    moved, zero, config = torch.tensor([-30.0, 30], requires_grad=True), torch.zeros(()), LearnerConfig(kl_penalty=penalty)
+    moved, zero, config = (
+        torch.tensor([-30.0, 30], requires_grad=True),
+        torch.zeros(()),
+        LearnerConfig(kl_penalty=penalty),
+    )
     clipped_loss(moved, moved.detach().sign(), zero, zero, torch.ones(2), 0.2, config, zero)[0].backward()
     assert moved.grad.tolist() == pytest.approx(expected)

@@ -10,6 +10,7 @@ import torch
 from gala_mpi.learning.algorithms.base import Algorithm, Context, Saved, Update
 from gala_mpi.learning.algorithms.on_policy.learner import Learner
 from gala_mpi.learning.algorithms.on_policy.stalls import StallWatch
+from gala_mpi.learning.algorithms.schedule import critic_factor
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.rollout.allocator import keep_freed_memory
 from gala_mpi.learning.rollout.collector import Collector
@@ -24,7 +25,7 @@ class OnPolicy(Algorithm):
     def __init__(self, context: Context, learner: Learner, *, may_fuse: bool = True) -> None:
         self._context, self._learner, self._may_fuse = context, learner, may_fuse
         self.optimisers = {"optimiser": learner.optimiser}
-        heads, factor = context.model.actor.heads, learner.config.critic_rate_factor
+        heads, factor = context.model.actor.heads, critic_factor(context.config, context.rate())
         if len(heads) == 2 and factor != 1:
             first, *_, last = heads[1].parameters()
             learner.optimiser.scale_rate(slice(first.storage_offset(), last.storage_offset() + last.numel()), factor)

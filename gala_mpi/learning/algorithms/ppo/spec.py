@@ -29,6 +29,7 @@ class PPO(ActorCritic):
         "kl_penalty",
         "action_penalty",
         "gamma_warmup",
+        "relay_gradients",
     )
     # Advantages of shorter rollouts would rest on the critic alone.
     shortest_rollout, fewest_updates, usual_updates = 32, 25, 200

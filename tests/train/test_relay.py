@@ -1,0 +1,81 @@
+"""Relayed gradients on real ranks: who shares them, at which rate, and what a faulty rank does to the others."""
+
+import pytest
+from several import train_all
+from test_scaling import configured, table
+
+from gala_mpi.gossip.topology.teams import team_of
+from gala_mpi.learning.algorithms.schedule import critic_factor, learning_rate
+from gala_mpi.train.settings.scaling import ranks_that_count
+
+RACING = """
+import numpy as np
+from mpi4py.MPI import COMM_WORLD as comm
+from gala_mpi.gossip.relay import Relay
+from gala_mpi.mpi.window import node_leaders
+
+leaders, grad, total = node_leaders(comm), np.zeros(200_000, np.float32), np.zeros(200_000)
+relay, pattern = Relay(comm, leaders, grad), np.arange(len(grad)) % 61 / 64
+for value in [comm.rank + 1] * 20 + [0]:
+    # Keeps the backlog short. Between two barriers, rows are read while they are written.
+    comm.Barrier()
+    for _ in range(3):
+        grad[:] = value * pattern
+        relay.step()
+        total += relay.size * grad
+team = [rank for rank in range(comm.size) if leaders[rank] == leaders[comm.rank]]
+assert len(team) == 2 and (total == 60 * (sum(team) + 2) * pattern).all()
+relay.free()
+"""
+SPOILING = """
+import itertools
+from gala_mpi.train.trainer import Trainer
+average, calls = Trainer.average_gradient, itertools.count()
+def spoiling(self, enough=False):
+    if self.state.rank == 1 and next(calls) == 150:
+        self.rank.parts.flat.grad[0] = float("nan")
+    return average(self, enough)
+Trainer.average_gradient = spoiling
+"""
+
+
+@pytest.mark.parametrize(
+    ("nodes", "sizes"),
+    [([0] * 32, [32]), ([0] * 70, [24, 23, 23]), ([0, 1, 0, 1, 4], [2, 2, 1]), ([0] * 128, [32] * 4)],
+)
+def test_teams_divide_each_node_evenly(nodes, sizes):
+    teams = sorted({tuple(team_of(rank, nodes)) for rank in range(len(nodes))})
+    assert [*map(len, teams)] == sizes and all(len({nodes[rank] for rank in team}) == 1 for team in teams)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "team", "actor", "critic"),
+    [(32, 32, 1, 4), (32, 8, 2, 8), (16, 1, 4, 8), (1024, 16, 2, 8), (1024, 1, 8, 8)],
+)
+def test_rates_go_by_the_teams(ranks, team, actor, critic):
+    config = configured("", ranks)
+    rate = learning_rate(config, ranks_that_count(config, ranks, float, team))
+    assert (1000 * rate, 1000 * rate * critic_factor(config, rate)) == pytest.approx((actor, critic))
+
+
+def test_no_gradient_is_lost_or_doubled_in_a_race(mpi):
+    done = mpi.run(2, "-m", "mpi4py", "-c", RACING)
+    assert done.returncode == 0, done.stderr
+
+
+def test_each_host_has_its_own_team(cluster, mpi):
+    done = cluster.mpi(mpi, ranks_per_host=2).run(4, "-m", "mpi4py", "-c", RACING)
+    assert done.returncode == 0, done.stderr
+
+
+def test_ranks_stay_close_and_only_the_one_with_a_bad_gradient_diverges(one_mpi, tmp_path):
+    args = ("--env", "Pendulum-v1", "--total-steps", "6k", "--budget", "per-rank", "--record-every", "1")
+    args += ("--max-staleness", "0")
+    runs = {"relayed": args, "plain": (*args, "--no-relay-gradients"), "ring": (*args, "--topology", "ring")}
+    done = train_all(one_mpi, 2, runs, tmp_path, first=SPOILING)
+    assert done.stdout.count("relayed among 2") == 1
+    assert [table(tmp_path / "relayed", "updates", rank)["divergences"][-1] for rank in range(2)] == [0, 1]
+    relayed, plain = (
+        table(tmp_path / name, "updates")["neighbour_distance"][4:9].mean() for name in ("relayed", "plain")
+    )
+    assert relayed < plain
