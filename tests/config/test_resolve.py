@@ -109,22 +109,22 @@ def test_a_requeued_job_keeps_its_settings_before_and_after_a_retuning(case, mon
     assert effective(again) == as_toml(saved_config(Path("unborn")))
 
     def retuned(text, option, name):
-        found, new = read(text, option, name), {"epochs": 99, "activation": "relu", "total_steps": 77_000}
+        found, new = read(text, option, name), {"value_weight": 99.0, "activation": "relu", "total_steps": 77_000}
         return replace(found, values=found.values | new) if name == "ppo" else found
 
     monkeypatch.setattr(files, "_read", retuned)
     monkeypatch.setitem(migration.RETUNED, 99, ("ppo", "run policy learner"))
     assert effective(again) == as_toml(saved_config(Path("unborn"))) != effective(case)
     # For a run of the new revision the preset counts again.
-    begin(case | {"epochs": 1})
-    assert resolved(again, 8).learner.epochs == 99
+    begin(case | {"value_weight": 1.0})
+    assert resolved(again, 8).learner.value_weight == 99
 
 
 def test_a_change_of_a_built_in_preset_has_its_revision():
     plain = flat(TrainConfig()).items()
     presets = [sorted(flat(files.load_preset(name)).items() - plain) for name in files.preset_names()]
     found = max(migration.RETUNED), hashlib.sha256(repr(presets).encode()).hexdigest()[:8]
-    assert found == (3, "2dd7947d"), (
+    assert found == (3, "ca828fd7"), (
         "list what is retuned since the last release in migration.RETUNED, then update this"
     )
 

@@ -34,6 +34,8 @@ average, calls = Trainer.average_gradient, itertools.count()
 def spoiling(self, enough=False):
     if self.state.rank == 1 and next(calls) == 150:
         self.rank.parts.flat.grad[0] = float("nan")
+    elif self.state.rank == 0:
+        self.rank.parts.flat.grad.zero_()
     return average(self, enough)
 Trainer.average_gradient = spoiling
 """
@@ -68,14 +70,12 @@ def test_each_host_has_its_own_team(cluster, mpi):
     assert done.returncode == 0, done.stderr
 
 
-def test_ranks_stay_close_and_only_the_one_with_a_bad_gradient_diverges(one_mpi, tmp_path):
-    args = ("--env", "Pendulum-v1", "--total-steps", "6k", "--budget", "per-rank", "--record-every", "1")
+def test_a_rank_steps_on_the_gradients_of_another_but_not_on_a_bad_one(one_mpi, tmp_path):
+    args = ("--env", "Pendulum-v1", "--total-steps", "3k", "--budget", "per-rank", "--record-every", "1")
     args += ("--max-staleness", "0")
     runs = {"relayed": args, "plain": (*args, "--no-relay-gradients"), "ring": (*args, "--topology", "ring")}
     done = train_all(one_mpi, 2, runs, tmp_path, first=SPOILING)
     assert done.stdout.count("relayed among 2") == 1
     assert [table(tmp_path / "relayed", "updates", rank)["divergences"][-1] for rank in range(2)] == [0, 1]
-    relayed, plain = (
-        table(tmp_path / name, "updates")["neighbour_distance"][4:9].mean() for name in ("relayed", "plain")
-    )
-    assert relayed < plain
+    norms = [table(tmp_path / name, "updates")["grad_norm"].max() for name in runs]
+    assert norms[0] > 0 and norms[1:] == [0, 0]

@@ -41,19 +41,23 @@ def table(run, name, rank=0):
 @pytest.mark.parametrize(
     ("args", "ranks", "expected"),
     [
-        ("", 1, (16, 128, RATE, 0.2)),
-        ("", 32, (1, 64, RATE * math.sqrt(32), 0.4)),
-        ("", 1024, (1, 32, RATE * 8, 0.4595)),
-        ("--exchange allreduce", 32, (1, 64, RATE, 0.2)),
-        ("--exchange none", 32, (16, 128, RATE, 0.2)),
+        ("", 1, (16, 128, RATE, 0.6)),
+        ("", 32, (1, 64, RATE * math.sqrt(32), 0.6)),
+        ("", 1024, (1, 32, RATE * 8, 0.6)),
+        ("--exchange allreduce", 32, (1, 64, RATE, 0.6)),
+        ("--exchange none", 32, (16, 128, RATE, 0.6)),
         ("--num-envs 3 --rollout-steps 5 --lr 0.01 --clip-range 0.1", 32, (3, 5, 0.01, 0.1)),
-        ("--workers 2 --simulator-groups 2 --lr 1 --learning-rate-scaling ranks", 32, (4, 32, math.sqrt(32), 0.4)),
-        ("--clip-range-final 0.1", 32, (1, 64, RATE * math.sqrt(32), 0.2)),
-        ("--rollout-steps 8 --batch-steps None --simulators 2 --total-simulators None", 1, (2, 8, RATE, 0.2)),
-        ("--workers 600", 1, (16, 128, RATE, 0.2)),
-        ("--simulators 500", 1, (500, 32, RATE, 0.2)),
-        ("--total-simulators 12 --simulator-groups 3 --no-interleave --minibatches 64", 1, (12, 171, RATE, 0.2)),
-        ("--total-steps 25600", 1, (16, 64, RATE, 0.2)),
+        ("--workers 2 --simulator-groups 2 --lr 1 --learning-rate-scaling ranks", 32, (4, 32, math.sqrt(32), 0.6)),
+        ("--clip-range-final 0.1", 32, (1, 64, RATE * math.sqrt(32), 0.6)),
+        ("--rollout-steps 8 --batch-steps None --simulators 2 --total-simulators None", 1, (2, 8, RATE, 0.6)),
+        ("--workers 600", 1, (16, 128, RATE, 0.6)),
+        ("--simulators 500", 1, (500, 32, RATE, 0.6)),
+        ("--total-simulators 12 --simulator-groups 3 --no-interleave --minibatches 64", 1, (12, 171, RATE, 0.6)),
+        ("--total-steps 25600", 1, (16, 40, RATE, 0.6)),
+        ("--preset lunarlander", 32, (1, 64, 0.002 * math.sqrt(32), 0.4)),
+        ("--preset lunarlander", 1024, (1, 32, 0.002 * 8, 0.4595)),
+        ("--preset lunarlander --exchange allreduce", 32, (1, 64, 0.002, 0.2)),
+        ("--preset lunarlander --clip-range-final 0.1", 32, (1, 64, 0.002 * math.sqrt(32), 0.2)),
         ("--env ALE/Pong-v5", 2, (32, 5, 0.00198, 0.2)),
         ("--env ALE/Pong-v5", 8, (8, 5, 0.00396, 0.2)),
         ("--env ALE/Pong-v5", 32, (2, 5, 0.004, 0.2)),
@@ -174,11 +178,11 @@ def test_what_the_spaces_choose(args, shown, actions, expected):
     assert (learner.learning_rate, learner.entropy_weight, learner.normalise_observations) == expected
 
 
-@pytest.mark.parametrize("args", ["", "--minibatches 4", "--no-interleave", "--core gru", "--preset pendulum"])
+@pytest.mark.parametrize("args", ["", "--minibatches 4", "--no-interleave", "--core gru", "--preset lunarlander"])
 def test_only_the_default_dense_network_gets_more_minibatches(args):
     config, box = configured(args), spaces.Box(0, 1, (3,))
     chosen = for_spaces(config, Observations.of(box), Actions.of(box))
-    assert chosen.learner.minibatches == (config.learner.minibatches if args else 16)
+    assert chosen.learner.minibatches == (config.learner.minibatches if args else 8)
 
 
 @pytest.mark.parametrize(

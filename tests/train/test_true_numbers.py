@@ -91,11 +91,11 @@ def test_lucky_first_episodes_decide_nothing_while_long_ones_are_under_way(runs)
 @pytest.mark.parametrize(("reward", "kept"), [(1, True), (1e-3, False), (100, False), (-1, False)])
 def test_statistics_of_centred_rewards_carry_over_if_they_fit(reward, kept):
     normaliser, no = Normaliser(2, (1,), 0.99, observations=False, rewards=True, centre=True), np.zeros(2, bool)
-    normaliser.moments[:] = [1000] * 3, [1, 0.01, 0], [0, 10, 1e5]
+    normaliser.moments[:] = [1000, 1000, 10, 10, 1000], [1, 0.01, 100, 1, 0], [0, 10, 50, 0, 1e5]
     normaliser.change_environment()
     assert not normaliser.moments.any()
     normaliser.rewards_of(Step(None, np.float32([reward] * 2), no, no, ~no, no, None))
-    assert normaliser.moments[0].tolist() == [1000 * kept + 2] * 3
+    assert normaliser.moments[0, [0, 1, 4]].tolist() == [1000 * kept + 2] * 3
 
 
 def test_a_crash_is_no_cheap_episode(runs):

@@ -48,7 +48,18 @@ from gala_mpi.gossip.transport import background
 from gala_mpi.gossip.transport import courier as couriers
 from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox
 from gala_mpi.gossip.transport.courier import Courier
-from gala_mpi.gossip.transport.mailbox import CACHE_LINE_BYTES, HEADER, About, Delivery, Inbox, Message, Outbox, lay_out
+from gala_mpi.gossip.transport.mailbox import (
+    CACHE_LINE_BYTES,
+    HEADER,
+    About,
+    Delivery,
+    Inbox,
+    Message,
+    Outbox,
+    SharedInbox,
+    SharedOutbox,
+    lay_out,
+)
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import Window
 
@@ -58,7 +69,7 @@ ELEMENT_BYTES = 8
 ORDINALS = tuple(np.arange(CAPACITY // ELEMENT_BYTES).astype(wire) for wire in WIRES)
 POSTS_PER_PHASE = 250
 # A broken outbox is wrong in its `post`.
-STORING = (Outbox, BackgroundOutbox)
+STORING = (SharedOutbox, BackgroundOutbox)
 # Posts before a look at the inboxes, looks, and the longest pause after them in seconds.
 ROLES = {"fast sender": (5, 1, 0.0), "even": (1, 1, 50e-6), "slow sender": (1, 4, 200e-6)}
 # The courier sleeps 0.5 ms at least between its Put and a look at the answer, so posts that waited would take longer.
@@ -251,8 +262,9 @@ class Rank:
         self, window: Window, source: int, target: int, index: int, sizes: list[int], broken: str | None
     ) -> tuple[Inbox, Delivery]:
         place = lay_out(sizes)[0][index]
-        outbox = BROKEN_OUTBOXES.get(broken or "", Outbox)(window, target, place)
-        return BROKEN_INBOXES.get(broken or "", Inbox)(window, place), outbox
+        shared = window.shared_memory(target, 0, 0) is not None
+        outbox = BROKEN_OUTBOXES.get(broken or "", SharedOutbox if shared else Outbox)(window, target, place)
+        return BROKEN_INBOXES.get(broken or "", SharedInbox if shared else Inbox)(window, place), outbox
 
     def _in_background(
         self, window: Window, source: int, target: int, index: int, sizes: list[int], broken: str | None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -19,6 +20,7 @@ from scripted import vector
 from test_environments import LIVES, TERMINATES, TRUNCATES
 from test_rollout import rollout_of
 
+from gala_mpi import _native
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, TrainConfig
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.tasks import make_simulators
@@ -269,7 +271,7 @@ def test_what_is_not_measured_is_not_a_number() -> None:
     learner, _, collector = small_learner(LearnerConfig())
     losses = learner.update(collector.collect(), 0.0, measure=False)
     unknown = {"update_norm", "explained_variance", "policy_divergence", "clip_fraction", "dead_units"}
-    assert {name for name, value in vars(losses).items() if value.isnan()} == unknown
+    assert {name for name, value in vars(losses).items() if math.isnan(value)} == unknown
 
 
 @pytest.mark.parametrize(("decay", "left"), [("linear", {0.75: 0.25}), ("cooldown", {0.5: 1, 0.8: 1, 0.95: 0.25})])
@@ -417,7 +419,7 @@ def test_the_gradient_is_averaged_before_it_is_clipped() -> None:
     learner, flat, collector = small_learner(config, average_gradient=enlarge)
     losses = learner.update(collector.collect(), 0.0, measure=False)
     assert len(seen) == 1 and seen[0].shape == (flat.size,)
-    torch.testing.assert_close(losses.grad_norm, 1000 * seen[0].norm())
+    torch.testing.assert_close(torch.tensor(losses.grad_norm), 1000 * seen[0].norm())
     # The optimiser's first mean square is a share of the gradient that it took.
     taken = (learner.optimiser.state["mean_square"].sum() / (1 - config.rmsprop_alpha)).sqrt()
     torch.testing.assert_close(taken, torch.tensor(0.5), rtol=1e-4, atol=0)
@@ -427,7 +429,9 @@ def test_a_short_gradient_is_left_as_it_is() -> None:
     config = dataclasses.replace(LearnerConfig(), max_grad_norm=1e6)
     learner, flat, collector = small_learner(config)
     losses = learner.update(collector.collect(), 0.0, measure=False)
-    torch.testing.assert_close(flat.grad.norm(), losses.grad_norm, rtol=0, atol=0)
+    assert (
+        losses.grad_norm == math.sqrt(_native.squared_norm(flat.grad.numpy())) == pytest.approx(float(flat.grad.norm()))
+    )
     torch.testing.assert_close(learner.optimiser.state["mean_square"], (1 - config.rmsprop_alpha) * flat.grad.square())
 
 

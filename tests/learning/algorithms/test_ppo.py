@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Iterator
 
 import numpy as np
@@ -186,5 +187,5 @@ def test_a_run_that_is_to_end_is_heard_between_two_steps() -> None:
 def test_what_an_update_cannot_tell() -> None:
     learner, _, collector = small_learner(CONFIG)
     losses = learner.update(collector.collect(), 0.0, measure=True)
-    unknown = {name for name, value in vars(losses).items() if value.isnan()}
+    unknown = {name for name, value in vars(losses).items() if math.isnan(value)}
     assert unknown == {"dead_units"}, "ProximalLearner.update gives these fields of Losses no value"

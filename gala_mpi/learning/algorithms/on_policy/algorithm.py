@@ -25,10 +25,10 @@ class OnPolicy(Algorithm):
     def __init__(self, context: Context, learner: Learner, *, may_fuse: bool = True) -> None:
         self._context, self._learner, self._may_fuse = context, learner, may_fuse
         self.optimisers = {"optimiser": learner.optimiser}
-        heads, factor = context.model.actor.heads, critic_factor(context.config, context.rate())
-        if len(heads) == 2 and factor != 1:
+        if learner.config.critic_rate_factor != 1 and len(heads := context.model.actor.heads) == 2:
             first, *_, last = heads[1].parameters()
-            learner.optimiser.scale_rate(slice(first.storage_offset(), last.storage_offset() + last.numel()), factor)
+            critic = slice(first.storage_offset(), last.storage_offset() + last.numel())
+            learner.optimiser.scale_rate(critic, critic_factor(context.config, context.rate()))
         self._watch = StallWatch(context.config.record.record_every, max(context.simulators.actions.choices, default=1))
 
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:

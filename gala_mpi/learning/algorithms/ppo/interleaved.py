@@ -1,4 +1,4 @@
-"""Interleaved PPO: optimiser steps spread through the rollout, with a mix after each.
+"""Interleaved PPO: optimiser steps spread through the rollout, with a chance to mix after each.
 
 Ranks are not in step, so one that learned in a burst would find its neighbours simulating, and overfit its own few
 rows. Here the last T steps form a sliding window. `epochs` times a rollout the window moves on, its advantages are
