@@ -90,7 +90,7 @@ class LearnerConfig:
     """A2C: each layer learns as if its inputs had a mean of zero. Fewer units die at a high learning rate."""
     interleave: bool = False
     """PPO: learn from a sliding window of the last rollout-steps steps. Under gossip the optimiser steps are spread
-    through the rollout, and ranks mix after each. Off: classic PPO, with one mix per rollout."""
+    through the rollout, and ranks mix between them. Off: classic PPO, with one mix per rollout."""
     relay_gradients: bool = False
     """Interleaved PPO under gossip, on CPUs: teams of up to 32 ranks of a node also share their gradients, without
     waiting. Only with --topology auto, and with --learning-rate-scaling none or ranks, which then counts teams."""

@@ -53,7 +53,7 @@ class Trainer(Controls):
         parts = self._parts
         parts.poller.poll()
         self.events.emit_directly("on_gradient")
-        if parts.relay is not None:
+        if parts.relay is not None and not enough:
             parts.relay.step()
         ends = parts.exchange.average_gradient(parts.flat.grad, enough)
         parts.stopwatch.lap("exchange")

@@ -328,7 +328,8 @@ def learner_of(config: LearnerConfig, seed: int = 1) -> tuple[FlatParameters, Le
 def around(learner):
     """Its algorithm, without simulators."""
     simulators = SimpleNamespace(actions=SimpleNamespace(choices=()))
-    algorithm = OnPolicy(SimpleNamespace(config=TrainConfig(), simulators=simulators), learner)
+    model = SimpleNamespace(actor=SimpleNamespace(heads=()))
+    algorithm = OnPolicy(SimpleNamespace(config=TrainConfig(), model=model, simulators=simulators), learner)
     algorithm._collector = SimpleNamespace(state=dict)
     return algorithm
 

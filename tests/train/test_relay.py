@@ -5,7 +5,7 @@ from several import train_all
 from test_scaling import configured, table
 
 from gala_mpi.gossip.topology.teams import team_of
-from gala_mpi.learning.algorithms.schedule import critic_factor, learning_rate
+from gala_mpi.learning.algorithms.schedule import critic_factor, learning_rate, rate_of_share
 from gala_mpi.train.settings.scaling import ranks_that_count
 
 RACING = """
@@ -60,6 +60,11 @@ def test_rates_go_by_the_teams(ranks, team, actor, critic):
     assert (1000 * rate, 1000 * rate * critic_factor(config, rate)) == pytest.approx((actor, critic))
 
 
+def test_the_rate_follows_the_teams_that_are_left():
+    rates = [rate_of_share(configured("", 32), 32, 4, share, 8) for share in (1, 0.25, 0.1)]
+    assert rates == pytest.approx([0.002, 0.001, 0.001])
+
+
 def test_no_gradient_is_lost_or_doubled_in_a_race(mpi):
     done = mpi.run(2, "-m", "mpi4py", "-c", RACING)
     assert done.returncode == 0, done.stderr
@@ -72,10 +77,12 @@ def test_each_host_has_its_own_team(cluster, mpi):
 
 def test_a_rank_steps_on_the_gradients_of_another_but_not_on_a_bad_one(one_mpi, tmp_path):
     args = ("--env", "Pendulum-v1", "--total-steps", "3k", "--budget", "per-rank", "--record-every", "1")
+    first = {"spoilt": args}
+    # So that neither rank can finish before the other has begun.
     args += ("--max-staleness", "0")
     runs = {"relayed": args, "plain": (*args, "--no-relay-gradients"), "ring": (*args, "--topology", "ring")}
-    done = train_all(one_mpi, 2, runs, tmp_path, first=SPOILING)
-    assert done.stdout.count("relayed among 2") == 1
-    assert [table(tmp_path / "relayed", "updates", rank)["divergences"][-1] for rank in range(2)] == [0, 1]
+    done = train_all(one_mpi, 2, first | runs, tmp_path, first=SPOILING)
+    assert done.stdout.count("relayed among 2") == 2
+    assert [table(tmp_path / "spoilt", "updates", rank)["divergences"][-1] for rank in range(2)] == [0, 1]
     norms = [table(tmp_path / name, "updates")["grad_norm"].max() for name in runs]
     assert norms[0] > 0 and norms[1:] == [0, 0]

@@ -54,9 +54,9 @@ def is_limited(config: TrainConfig, ranks: int) -> bool:
     return learner.learning_rate < learning_rate(config, ranks) == learner.learning_rate_max
 
 
-def rate_of_share(config: TrainConfig, size: int, counted: float, share: float) -> float:
+def rate_of_share(config: TrainConfig, size: int, counted: float, share: float, team: int = 1) -> float:
     """The learning rate while a `share` of `size` ranks takes part, of which at most `counted` count. Local."""
-    return learning_rate(config, min(share * size, counted))
+    return learning_rate(config, min(max(share * size / team, 1), counted))
 
 
 def scheduled(first: float, last: float | None, progress: float) -> float:

@@ -166,7 +166,7 @@ class Normaliser:
             if fits(step.rewards[step.valid], *self._inherited[:, 0]):
                 self._of_rewards[:] = self._inherited
             self._inherited = None
-        centring.count(step.rewards, step.valid, over, rows)
+        centring.count(step, rows)
         scaled = self.scale(centring.centred(step.rewards, step.terminated, counted), over, rows, counted)
         if not self._earned.constant[0]:
             return scaled

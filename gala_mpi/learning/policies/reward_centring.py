@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi import _native
+from gala_mpi.envs.environments import Step
 
 Array = npt.NDArray[Any]
 # What is left of a constant reward is rounding below this share of it. Scaling must not blow that up.
@@ -45,14 +46,24 @@ class RewardCentring:
         self.lengths = np.zeros(simulators)
         """Steps of each simulator's episode so far."""
 
-    def count(self, rewards: Array, valid: Array, over: Array, rows: slice) -> None:
-        """Note a step of these simulators. An episode that ends in a row that is not `valid` has broken off."""
-        lengths = self.lengths[rows]
-        lengths += valid
+    def count(self, step: Step, rows: slice) -> None:
+        """Note a step of these simulators. An episode that ends in a row that is not valid has broken off.
+
+        One that is truncated, or outlasts those that have terminated, counts with a length of 0, and so as different.
+        """
+        lengths, over = self.lengths[rows], step.terminated | step.truncated
+        lengths += step.valid
         if over.any():
-            if len(ended := np.column_stack((lengths, rewards))[over & valid]):
+            if len(ended := np.column_stack((lengths * step.terminated, step.rewards))[over & step.valid]):
                 _native.update_moments(ended, *self._of_episodes)
             lengths[over] = 0
+        if (length := self._fixed_length()) and lengths.max() >= length:
+            _native.update_moments(np.zeros((1, 2)), *self._of_episodes)
+
+    def _fixed_length(self) -> int:
+        """At which all episodes have terminated; 0 if there is none."""
+        episodes, length, squares = self._of_episodes[:, 0].tolist()
+        return round(length) if squares < episodes * (ROUNDING * length) ** 2 else 0
 
     def centred(self, rewards: Array, terminated: Array, counted: Array | None = None) -> Array:
         """The rewards (N,) of a step, in float64, after its `counted` rows have entered the statistics."""
@@ -61,10 +72,11 @@ class RewardCentring:
         if len(taken := rows if counted is None else rows[counted]):
             _native.update_moments(taken, self._count, self._mean, self._squares)
         reward, ending = self._mean.tolist()
-        (episodes, _), (length, last), (squares, _) = self._of_episodes.tolist()
-        if ending and squares < episodes * (ROUNDING * length) ** 2:
-            others = (reward - ending * last) / (1 - ending) if length > 1.5 else last
-            found: Array = rows[:, 0] - np.where(terminated, last, others)
+        if length := self._fixed_length():
+            episodes, last, _ = self._of_episodes[:, 1].tolist()
+            others = (reward - ending * last) / (1 - ending) if length > 1 and ending < 1 else last
+            # The very first end may be a rare success, which its own mean would erase.
+            found: Array = rows[:, 0] - np.where(terminated, others if episodes == 1 else last, others)
         else:
             # Without discount or termination, values have no mean.
             value = reward / lost if (lost := 1 - self._gamma + self._gamma * ending) > 0 else 0.0

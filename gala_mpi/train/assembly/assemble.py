@@ -155,7 +155,7 @@ def _around(
     counted = ranks_that_count(config, comm.size, effective, team)
 
     def rate() -> float:
-        return rate_of_share(config, comm.size, counted, exchange.share)
+        return rate_of_share(config, comm.size, counted, exchange.share, team)
 
     context = Context(config, comm.size, model, shown, statistics, rate, controls, stopwatch)
     algorithm = on_all_ranks(comm, lambda: spec_for(config.learner.algorithm).build(context))

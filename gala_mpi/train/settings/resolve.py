@@ -14,7 +14,7 @@ from typing import Any
 
 from gala_mpi.config import TrainConfig, migration, settings
 from gala_mpi.config.files import Preset, load_preset, preset_names, read_preset
-from gala_mpi.config.sourced import Sourced
+from gala_mpi.config.sourced import MODIFIED_BY, Sourced
 from gala_mpi.errors import ConfigError, at_home, reaching
 from gala_mpi.storage.run_folder import LEFT_OUT, first_revision, saved_config, trained_config
 from gala_mpi.train.settings.defaults import default_preset, largest_batch
@@ -60,8 +60,16 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
         if now.sources["learning_rate"] == RESUMED and "learning_rate" not in found.saved.learner.from_spaces:
             # A repeated --from-spaces would divide the run's rate by the network's width once more.
             now.values["from_spaces"] = tuple(name for name in now.values["from_spaces"] if name != "learning_rate")
-    of_preset = built_in and "batch_steps" not in now.chosen and now.sources["batch_steps"] != RESUMED
-    if of_preset and (now.values["batch_steps"] or 0) > (largest := largest_batch(now.values["total_steps"])):
+
+    def of_preset(name: str) -> bool:
+        return built_in and name not in now.chosen and now.sources[name] != RESUMED
+
+    if of_preset("action_penalty") and now.values["action_penalty"] and not now.values["scale_actions"]:
+        # 0 may then be a bound of the actions, or beyond it.
+        now.take({"action_penalty": 0.0}, "scale_actions is off")
+    if of_preset("batch_steps") and (now.values["batch_steps"] or 0) > (
+        largest := largest_batch(now.values["total_steps"])
+    ):
         now.take({"batch_steps": largest}, "derived from total_steps")
     return found
 
@@ -91,6 +99,7 @@ def _start_from_config(found: Resolution, base: TrainConfig, given: Mapping[str,
     now.take(values, CONFIG)
     if found.saved is not None:
         _keep_stored(found, given["resume"], built_in)
+    edits = dict(off for name, off in MODIFIED_BY.items() if name in edits) | edits
     fixed = edits.keys() & original["from_spaces"]
     now.take(edits | {"from_spaces": tuple(name for name in now.values["from_spaces"] if name not in fixed)}, CONFIG)
 

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from gala_mpi.config import TrainConfig, migration
+from gala_mpi.config.policy import MLP
 from gala_mpi.config.sourced import DEFAULT
 from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.envs.environments import Simulators
@@ -25,8 +26,9 @@ log = logging.getLogger(__name__)
 
 def unused(given: Mapping[str, Any], config: TrainConfig, ranks: int) -> Iterator[str]:
     """Warnings on the `given` settings that change nothing on so many learning ranks."""
+    left = dict(given)
     for names, why in _idle(config, ranks):
-        if flags := [f"--{name.replace('_', '-')}" for name in names if given.get(name, False) is not False]:
+        if flags := [f"--{name.replace('_', '-')}" for name in names if left.pop(name, False) is not False]:
             yield f"{', '.join(flags)}: ignored because {why}"
 
 
@@ -47,6 +49,17 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
         yield ("core_size",), "--core is none"
     if ":" in policy.network:
         yield ("hidden", "activation"), f"--network is {policy.network}"
+    if policy.core != "none" or policy.network not in ("auto", MLP):
+        yield ("critic_rate_factor", "initial_value_bias"), "actor and critic share their layers"
+    if not learner.interleave:
+        yield ("action_penalty", "gamma_warmup", "relay_gradients"), "--interleave is off"
+    if config.run.init_from:
+        yield ("gamma_warmup",), "the critic of --init-from is trained"
+    if ranks > 1 and (not config.relays(ranks) or config.run.device == "cuda"):
+        yield (
+            ("relay_gradients",),
+            "it needs gossip on CPUs, --topology auto, and --learning-rate-scaling ranks or none",
+        )
 
 
 def warn_of_format(found: Resolution, simulators: Simulators) -> None:

@@ -189,6 +189,13 @@ def test_survivors_of_interleaved_ppo_keep_mixing_within_their_rollouts(one_mpi:
     assert np.ptp(rows(run, 0, "updates")["messages_sent"][-6:]) > 5 * 4
 
 
+def test_relayed_gradients_outlive_the_rank_that_owns_their_memory(mpi: Mpi, tmp_path: Path) -> None:
+    with started(mpi.surviving(), tmp_path / "run", 3, "--preset", "ppo") as process:
+        os.kill(rank_process(process.pid, 0), signal.SIGKILL)
+        assert_survived(done := finish(process, 90), tmp_path / "run", 3, {0})
+    assert "relayed among 3" in done.stdout and rows(tmp_path / "run", 1, "updates")["grad_norm"][-1] > 0
+
+
 def test_a_staleness_bound_does_not_hold_survivors_up(mpi: Mpi, tmp_path: Path) -> None:
     with started(mpi.surviving(), tmp_path / "run", 3, "--max-staleness", "0") as process:
         os.kill(rank_process(process.pid, 1), signal.SIGKILL)

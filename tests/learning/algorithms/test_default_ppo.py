@@ -11,6 +11,7 @@ from gymnasium.spaces import Box, Discrete
 from learners import make_algorithm
 
 from gala_mpi.config import LearnerConfig
+from gala_mpi.config.files import load_preset
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.learning.algorithms.ppo.learner import clipped_loss
@@ -18,6 +19,7 @@ from gala_mpi.learning.algorithms.schedule import discount
 from gala_mpi.train.settings.defaults import for_spaces
 from gala_mpi.train.settings.resolve import resolve
 from gala_mpi.train.settings.scaling import for_ranks
+from gala_mpi.train.settings.surprises import unused
 
 
 class Tank(gymnasium.Env):
@@ -127,3 +129,29 @@ def test_the_kl_penalty_pulls_back_with_a_bounded_force_where_the_clip_has_none(
     )
     clipped_loss(moved, moved.detach().sign(), zero, zero, torch.ones(2), 0.2, config, zero)[0].backward()
     assert moved.grad.tolist() == pytest.approx(expected)
+
+
+def test_a_rate_and_a_discount_in_an_edited_configuration_hold_as_flags_do():
+    base = load_preset("ppo")
+    found = resolve({}, replace(base, learner=replace(base.learner, learning_rate=3e-4, gamma=0.999))).settings.values
+    assert (found["critic_rate_factor"], found["gamma_warmup"]) == (1, 0)
+
+
+def test_unscaled_actions_have_a_penalty_only_on_request():
+    found = [default(scale_actions=False, **more).learner.action_penalty for more in ({}, {"action_penalty": 0.5})]
+    assert found == [0, 0.5]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "spoiler"),
+    [
+        ("action_penalty", 1.0, {"interleave": False}),
+        ("gamma_warmup", 5, {"interleave": False}),
+        ("critic_rate_factor", 3.0, {"core": "gru"}),
+        ("relay_gradients", True, {"topology": "ring"}),
+        ("relay_gradients", True, {"algorithm": "a2c"}),
+    ],
+)
+def test_a_setting_without_effect_gets_one_warning(name, value, spoiler):
+    quiet, (warning,) = (list(unused({name: value}, default(**{name: value}, **more), 2)) for more in ({}, spoiler))
+    assert not quiet and name.replace("_", "-") in warning

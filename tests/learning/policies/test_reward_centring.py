@@ -12,10 +12,14 @@ REWARDS = np.random.default_rng(0).normal(size=(300, 4))
 
 
 def learned_from(rewards, terminated, gamma=0.99, counted=None):
-    normaliser = Normaliser(4, (1,), gamma, observations=False, rewards=True, floor="relative", centre=True)
+    normaliser = Normaliser(
+        rewards.shape[1], (1,), gamma, observations=False, rewards=True, floor="relative", centre=True
+    )
     ends = np.broadcast_to(terminated, rewards.shape)
     steps = [
-        SimpleNamespace(rewards=row, terminated=ends[t], truncated=~ends[t] & (t % 50 == 49), valid=np.ones(4, bool))
+        SimpleNamespace(
+            rewards=row, terminated=ends[t], truncated=~ends[t] & (t % 50 == 49), valid=np.ones(len(row), bool)
+        )
         for t, row in enumerate(rewards)
     ]
     return np.array([normaliser.rewards_of(step, counted=counted) for step in steps])
@@ -39,6 +43,27 @@ def test_the_first_episode_of_another_length_shows_what_an_end_is_worth(reward):
     ends = np.zeros((30, 4), bool)
     ends[[9, 19]] = ends[24, 0] = True
     assert reward * learned_from(np.full((30, 4), float(reward)), ends)[24, 0] < -1
+
+
+@pytest.mark.parametrize("simulators", [1, 4])
+def test_a_first_success_that_ends_the_first_episode_counts(simulators):
+    ends = np.zeros((40, simulators), bool)
+    ends[30, 0] = True
+    assert learned_from(100.0 * ends, ends)[30, 0] > 1
+
+
+def test_crashes_at_one_step_count_while_other_episodes_go_on():
+    ends = np.zeros((40, 4), bool)
+    ends[4::5, :2] = True
+    found = learned_from(np.ones((40, 4)), ends)[4:]
+    assert (found[ends[4:]] < -0.5).all() and (found[~ends[4:]] > 0).all()
+
+
+def test_a_success_at_the_time_limit_is_no_episode_of_fixed_length():
+    ends = np.zeros((100, 4), bool)
+    ends[49::50, :2] = True
+    success, _, failure, _ = learned_from(-np.ones((100, 4)), ends)[-1]
+    assert success > failure + 1
 
 
 def test_until_rewards_differ_unusual_observations_earn_more():
