@@ -113,7 +113,7 @@ class LearnerConfig:
     that has moved too far."""
     action_penalty: float = 0.0
     """Interleaved PPO, continuous actions: weight of a Huber loss that draws the mean action towards 0, which is the
-    middle of its range with --scale-actions. Actions then do not drift where rewards say little."""
+    middle of its range with --scale-actions. Actions then drift less where rewards say little."""
     target_divergence: float | None = None
     """PPO: an update ends early if the policy's Kullback-Leibler divergence from the rollout's exceeds this (in nat).
     None: it never does."""
