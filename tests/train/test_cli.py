@@ -444,8 +444,9 @@ def test_a_second_signal_to_one_rank_ends_the_job(mpi: Mpi, tmp_path: Path) -> N
     stuck = 0
     while stuck < 2:
         line = process.stdout.readline()
-        assert line, "ended before it was stuck"
-        stuck += line == "stuck\n"
+        assert line, f"ended before it was stuck: {finish(process, 30).stderr}"
+        # Without a buffer, print writes the end of a line apart, so the words of two ranks may share a line.
+        stuck += line.count("stuck")
     rank = rank_process(process.pid, 1)
     os.kill(rank, signal.SIGTERM)
     tell_again(rank, signal.SIGTERM, process)
