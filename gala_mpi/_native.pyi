@@ -105,6 +105,14 @@ def linear_backward(
     below: npt.NDArray[np.float32],
     /,
 ) -> None: ...
+def sac_gradient(
+    networks: tuple[npt.NDArray[Any], ...],
+    of_actor: bool,
+    batch: tuple[npt.NDArray[Any], ...],
+    noise: npt.NDArray[Any],
+    weights: tuple[float, float, float, float],
+    /,
+) -> tuple[float, float]: ...
 def to_grey(
     screen: npt.NDArray[np.uint8],
     palette: npt.NDArray[np.int16],

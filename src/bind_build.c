@@ -16,7 +16,7 @@ static const char *choose(const char *wanted)
 #ifdef __x86_64__
     /* The features are those that CMakeLists.txt enables. */
 #define HAS __builtin_cpu_supports
-    if (strcmp(wanted, "sse2") == 0 || !(HAS("avx2") && HAS("bmi") && HAS("bmi2")))
+    if (strcmp(wanted, "sse2") == 0 || !(HAS("avx2") && HAS("bmi") && HAS("bmi2") && HAS("fma")))
         return "sse2";
     kernels = &kernels_avx2;
     if (strcmp(wanted, "avx2") == 0 || !(HAS("avx512f") && HAS("avx512bw") && HAS("avx512dq") && HAS("avx512vl")))

@@ -60,20 +60,6 @@ OUT_OF_LINE void add_product(size_t m, size_t n, size_t k, struct strided a, con
         add_rows(1, n, k, a, b, c);
 }
 
-/* tanh x = e / (e + 2) with e = exp(2x) - 1, in a form that becomes vector code. NaN stays NaN. */
-INLINE float vector_tanh(float x)
-{
-    x = x > 10.0f ? 10.0f : x;
-    x = x < -10.0f ? -10.0f : x;
-    /* 2x = k log 2 + r. Adding 1.5 * 2^23 rounds k and leaves it in the low bits. */
-    union { float value; uint32_t bits; } power = {.value = x * 2.88539008f + 12582912.0f};
-    float r = 2.0f * x - (power.value - 12582912.0f) * 0.69314718f;
-    float series = r + r * r * (0.5f + r * (1.0f / 6 + r * (1.0f / 24 + r * (1.0f / 120 + r * (1.0f / 720)))));
-    power.bits = (power.bits + 127u) << 23;
-    float e = power.value * series + (power.value - 1.0f);
-    return e / (e + 2.0f);
-}
-
 INLINE size_t padded(size_t rows)
 {
     return (rows + GROUP - 1) / GROUP * GROUP;

@@ -12,6 +12,7 @@ int add_mix(PyObject *module);
 int add_learn(PyObject *module);
 int add_relay(PyObject *module);
 int add_dense(PyObject *module);
+int add_sac(PyObject *module);
 int add_sparse(PyObject *module);
 int add_screens(PyObject *module);
 int add_moments(PyObject *module);

@@ -1,0 +1,88 @@
+/* The Python binding of sac.h. */
+#include "arguments.h"
+#include "kernels.h"
+#include "module.h"
+
+/* They keep all sizes far from overflow. */
+enum { WIDEST = 1 << 24, DEEPEST = 1 << 10 };
+
+PyDoc_STRVAR(sac_doc,
+"sac_gradient(networks, of_actor, batch, noise, weights, /)\n--\n\n"
+"Write the gradient of SAC's actor, or of its critics. Returns the loss, and the entropy or the mean value.\n\n"
+"networks: the widths of the actor and of a critic, int64, inputs first; then parameters, targets and gradient.\n"
+"batch: observations, actions, rewards, discounts and following observations. noise: as large as the actions.\n"
+"All of these are float32. weights: temperature, target entropy, pessimism and action penalty. Releases the GIL.\n"
+"Raises TypeError for a wrong type, ValueError for a wrong size, layout or overlap. Local.");
+
+static int take_widths(struct held *held, PyObject *object, struct perceptron *net)
+{
+    struct taken *taken = take_aligned(held, object, "widths", INT64, READ);
+    if (taken == NULL)
+        return -1;
+    net->widths = taken->view.buf;
+    net->depth = items_in(taken) - 1;
+    int sound = net->depth >= 1 && net->depth <= DEEPEST;
+    for (size_t l = 0; sound && l <= net->depth; l++)
+        sound = net->widths[l] >= 1 && net->widths[l] <= WIDEST;
+    if (!sound)
+        PyErr_SetString(PyExc_ValueError, "widths: expected 2 to 1,025 numbers from 1 to 2**24");
+    return sound - 1;
+}
+
+static int take_batch(struct held *held, PyObject **given, size_t features, size_t components, struct replayed *batch)
+{
+    struct taken *rewards = take_float32(held, given[2], "rewards", READ);
+    if (rewards == NULL)
+        return -1;
+    size_t count = batch->count = floats_in(rewards);
+    batch->rewards = rewards->view.buf;
+    if ((batch->observations = take_exactly(held, given[0], "observations", "f", count * features, READ)) == NULL ||
+        (batch->actions = take_exactly(held, given[1], "actions", "f", count * components, READ)) == NULL ||
+        (batch->discounts = take_exactly(held, given[3], "discounts", "f", count, READ)) == NULL ||
+        (batch->following = take_exactly(held, given[4], "following", "f", count * features, READ)) == NULL ||
+        (batch->noise = take_exactly(held, given[5], "noise", "f", count * components, READ)) == NULL)
+        return -1;
+    return 0;
+}
+
+static PyObject *py_sac_gradient(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *nets[5], *rows[6];
+    struct sac sac;
+    struct replayed batch;
+    struct held held;
+    double means[2] = {0};
+    float *scratch;
+    int of_actor;
+
+    begin(&held);
+    if (!PyArg_ParseTuple(args, "(OOOOO)p(OOOOO)O(ffff)", nets, nets + 1, nets + 2, nets + 3, nets + 4, &of_actor, rows,
+                          rows + 1, rows + 2, rows + 3, rows + 4, rows + 5, &sac.temperature, &sac.target_entropy,
+                          &sac.pessimism, &sac.action_penalty) ||
+        take_widths(&held, nets[0], &sac.actor) < 0 || take_widths(&held, nets[1], &sac.critic) < 0)
+        return finish(&held, NULL);
+    int64_t components = sac.critic.widths[0] - sac.actor.widths[0];
+    if (sac.actor.widths[sac.actor.depth] != 2 * components || sac.critic.widths[sac.critic.depth] != 1)
+        return finish(&held, PyErr_Format(PyExc_ValueError, "widths: expected two outputs for each action, and one value"));
+    size_t critics = 2 * parameters_of(&sac.critic), all = parameters_of(&sac.actor) + critics;
+    if (take_batch(&held, rows, (size_t)sac.actor.widths[0], (size_t)components, &batch) < 0 ||
+        (sac.data = take_exactly(&held, nets[2], "parameters", "f", all, READ)) == NULL ||
+        (sac.targets = take_exactly(&held, nets[3], "targets", "f", critics, READ)) == NULL ||
+        (sac.grad = take_exactly(&held, nets[4], "gradient", "f", all, WRITE)) == NULL ||
+        (scratch = reserve(&held, kernels->sac_scratch(&sac), sizeof *scratch)) == NULL)
+        return finish(&held, NULL);
+    Py_BEGIN_ALLOW_THREADS
+    (of_actor ? kernels->sac_actor : kernels->sac_critics)(&sac, &batch, means, scratch);
+    Py_END_ALLOW_THREADS
+    return finish(&held, Py_BuildValue("dd", means[0], means[1]));
+}
+
+static PyMethodDef methods[] = {
+    {"sac_gradient", py_sac_gradient, METH_VARARGS, sac_doc},
+    {NULL, NULL, 0, NULL},
+};
+
+int add_sac(PyObject *module)
+{
+    return PyModule_AddFunctions(module, methods);
+}
