@@ -47,7 +47,7 @@ class UserCode:
 
     What would end the program (SystemExit, KeyboardInterrupt and the like, os._exit) becomes an EndedProgramError. An
     exit within C cannot be undone: the process ends with its stack, and exit code 1. So does one by os._exit(0) in a
-    thread of the user's, from here on until `let_go`. Local; the main thread alone calls it. Does not nest.
+    thread of the user's, from here on until `let_go`. Local; other threads only get the errors. Does not nest.
     """
 
     def __init__(self, name: Callable[[], str]) -> None:
@@ -55,14 +55,17 @@ class UserCode:
 
     def __enter__(self) -> None:
         global _inside, _watched_process
-        os._exit = _end_of_process  # type: ignore[assignment]
-        _inside, _watched_process = True, os.getpid()
-        _native.guard_exit(True)
+        self._guards = threading.current_thread() is threading.main_thread()
+        if self._guards:
+            os._exit = _end_of_process  # type: ignore[assignment]
+            _inside, _watched_process = True, os.getpid()
+            _native.guard_exit(True)
 
     def __exit__(self, kind: object, error: BaseException | None, stack: object) -> None:
         global _inside
-        _native.guard_exit(False)
-        _inside = False
+        if self._guards:
+            _native.guard_exit(False)
+            _inside = False
         if error is not None:
             self.translate(error)
 

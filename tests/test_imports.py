@@ -39,10 +39,11 @@ BELOW = {
     "storage": {"config", "mpi"},
     "envs": {"config", "mpi.collective", "mpi.waiting"},
     "learning": {"config", "envs", "gossip.parameters"},
+    "datasets": {"config", "storage", "envs"},
     "doctor": {"config", "mpi", "gossip"},
-    "inference": {"config", "gossip.moments", "storage", "envs", "learning"},
-    "train": {"config", "mpi", "gossip", "storage", "envs", "learning", "doctor", "inference"},
-    "commands": {"config", "mpi", "gossip", "storage", "envs", "learning", "doctor", "inference", "train"},
+    "inference": {"config", "gossip.moments", "storage", "envs", "datasets", "learning"},
+    "train": {"config", "mpi", "gossip", "storage", "envs", "datasets", "learning", "doctor", "inference"},
+    "commands": {"config", "mpi", "gossip", "storage", "envs", "datasets", "learning", "doctor", "inference", "train"},
 }
 # Sub-packages from the lowest up; None stands for the modules beside them.
 LAYERS = {

@@ -9,6 +9,7 @@ hdf5         one file, whose tables show the rows of all ranks to any HDF5 tool
 tensorboard  curves of all ranks together, and of each
 wandb        curves of all ranks together, as an offline run of Weights & Biases, to be sent later
 mlflow       curves of all ranks together, in a database of MLflow
+minari       the stored transitions of a run or an evaluation, as a Minari dataset
 
 A curve has the name of a table and a column, and up to 500 points over the agent steps of all ranks. A point is the
 mean of the rows in an interval; for a cumulative column, the mean increase per update. Your own metrics are
@@ -23,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from gala_analysis import table_files, trackers
+from gala_analysis import datasets, table_files, trackers
 from gala_analysis.command_line import given_path, parser_of, say
 from gala_analysis.runs import Run, read_run
 from gala_mpi.storage.reader import RunError
@@ -43,12 +44,12 @@ def main(arguments: Sequence[str]) -> None:
     """The command line."""
     parser = parser_of("convert", __doc__)
     parser.add_argument("run", type=given_path, metavar="RUN", help="folder of a run")
-    parser.add_argument("--to", required=True, type=str.lower, choices=WAYS, help="see above")
+    parser.add_argument("--to", required=True, type=str.lower, choices=[*WAYS, "minari"], help="see above")
     parser.add_argument("--out", type=given_path, help="folder for the files; default: RUN/FORMAT")
     args = parser.parse_args(arguments)
-    run, folder = read_run(args.run), args.out or args.run / args.to
+    folder = args.out or args.run / args.to
     try:
-        say(*WAYS[args.to](run, folder))
+        say(*(WAYS[args.to](read_run(args.run), folder) if args.to in WAYS else datasets.to_minari(args.run, folder)))
     except ModuleNotFoundError as error:
         wanted = f"pip install 'gala-mpi[{args.to}]'"
         raise RunError(f"--to {args.to} needs {error.name}, which is not installed: {wanted}") from error

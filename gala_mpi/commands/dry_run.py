@@ -12,6 +12,7 @@ import mpi4py
 from gala_mpi import output
 from gala_mpi.commands.train_options import DryRunOptions, TrainOptions
 from gala_mpi.config import TrainConfig, arguments, settings
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.doctor.libraries import launch
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.envs.tasks import make_simulators
@@ -58,6 +59,7 @@ def _read_spaces(found: Resolution, ranks: int) -> int:
     """Derive what depends on the spaces from one simulator, which is neither reset nor stepped. Returns its agents."""
     now, config = found.settings, found.settings.config
     with closing(make_simulators(replace(config.environment, simulators=1, simulator_groups=1, workers=0), 1)) as one:
+        spec_for(config.learner.algorithm).check_spaces(config, one.observations, one.actions)
         now.sources |= dict.fromkeys(config.learner.from_spaces, "derived from the spaces")
         now.derive(for_spaces(config, one.observations, one.actions), "derived from the spaces")
         now.derive(for_ranks(now.config, ranks, one.agents), f"derived from batch_steps, for {one.agents} agents")

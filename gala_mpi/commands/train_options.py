@@ -45,7 +45,7 @@ COMMON = {
     },
     "learning": {
         "--preset": 'A built-in preset, or your own TOML file, which may begin with extends = "ppo".',
-        "--algorithm": "The algorithm.",
+        "--algorithm": "sac suits slow simulators with continuous actions.",
         "--learning-rate": "Base learning rate.",
         "--gamma": "Discount factor.",
         "--hidden": "Widths of the hidden layers.",
@@ -93,7 +93,7 @@ def help_text(args: list[str]) -> str:
 
 def defaults(given: Mapping[str, Any]) -> tuple[str, dict[str, str]]:
     """Whose defaults apply beside the `given` settings, and each of them as text."""
-    if given.keys() & {"preset", "env", "env_command"}:
+    if given.keys() & {"preset", "env", "env_command"} or given.get("algorithm") == "sac":
         preset = given.get("preset") or default_preset(given)
         return f"The defaults are those of the preset {preset}.", _defaults_of(preset)
     general, games = default_preset({**given, "env": ""}), default_preset(given)

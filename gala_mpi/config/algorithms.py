@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 ALGORITHMS = {
     "a2c": "gala_mpi.learning.algorithms.a2c.spec:A2C",
     "ppo": "gala_mpi.learning.algorithms.ppo.spec:PPO",
+    "sac": "gala_mpi.learning.algorithms.sac.spec:SAC",
 }
 
 

@@ -31,7 +31,8 @@ class LearnerConfig:
 
     algorithm: Annotated[str, algorithm_names] = "a2c"
     """a2c: advantage actor-critic, one step for each rollout; ppo: proximal policy optimisation, several steps on
-    minibatches of each rollout."""
+    minibatches of each rollout; sac: soft actor-critic, which replays every step many times, for slow simulators with
+    continuous actions."""
     rollout_steps: int = 5
     """Steps of every simulator between two updates (T)."""
     batch_steps: int | None = None
@@ -136,8 +137,36 @@ class LearnerConfig:
     always use float32. bfloat16 is faster on a CPU with AMX or AVX512_BF16, and much slower on most others. auto: each
     rank times both at the start, and takes bfloat16 if it is at least a tenth faster; on a GPU it takes float32. On
     NVIDIA GPUs, convolutions in float32 use TF32, as is torch's default."""
+    replay_ratio: float = 1.0
+    """SAC: gradient steps that each rank takes for a step of the job, at least. Given alone, it fixes the ratio."""
+    replay_ratio_max: float | None = None
+    """SAC: the same at most, where the simulators leave time for it. None, and under allreduce: the ratio is fixed."""
+    replay_batch: int = 128
+    """SAC: transitions in one gradient step of all ranks together. A rank's share is rounded up to a multiple of 32."""
+    replay_mb: float = 256.0
+    """SAC: megabytes of each rank's replay. Beyond them it keeps the newest transitions."""
+    learning_starts: int = 128
+    """SAC: steps of the job before the first gradient step."""
+    cautious_steps: int = 0
+    """SAC: steps of the job over which a short horizon and a high entropy give way to --gamma and --target-entropy.
+    Not with --init-from."""
+    return_steps: int = 3
+    """SAC: rewards that a target sums before it takes the critics' value."""
+    tau: float = 0.03
+    """SAC: share of the way to the critics that their target networks go in a gradient step."""
+    target_entropy: float = -1.0
+    """SAC: the entropy that the temperature holds, in nat for each component of an action. Uniform noise has 0.69."""
 
     def __post_init__(self) -> None:
+        above_zero(self, "replay_ratio", "replay_mb", "tau")
+        at_least(self, 0, "replay_ratio", "replay_mb", below=2**20)
+        at_least(self, self.replay_ratio, "replay_ratio_max", below=2**20)
+        at_least(self, 1, "replay_batch", below=2**20)
+        at_least(self, 1, "return_steps", below=2**10)
+        at_least(self, 0, "learning_starts", "cautious_steps")
+        fraction(self, "tau")
+        if not -4 <= self.target_entropy <= 0.6:
+            raise ConfigError("target_entropy", self.target_entropy, "a number from -4 to 0.6, for each component")
         at_least(self, 1, "batch_steps", below=2**31)
         if not set(self.from_spaces) <= set(FROM_SPACES):
             raise ConfigError("from_spaces", self.from_spaces, f"some of {', '.join(FROM_SPACES)}")

@@ -50,7 +50,9 @@ ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
     },
 }
 ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {
-    "policy": {"initial_value_bias": 0.0},
+    "run": {"replay_from": [], "eval_greedy": False},
+    "record": {"record_transitions": False},
+    "policy": {"initial_value_bias": 0.0, "critic_hidden": [128, 128]},
     "learner": {
         "centre_rewards": False,
         "critic_rate_factor": 1.0,
@@ -58,6 +60,15 @@ ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {
         "kl_penalty": 0.0,
         "relay_gradients": False,
         "action_penalty": 0.0,
+        "replay_ratio": 1.0,
+        "replay_ratio_max": None,
+        "replay_batch": 128,
+        "replay_mb": 256.0,
+        "learning_starts": 128,
+        "cautious_steps": 0,
+        "return_steps": 3,
+        "tau": 0.03,
+        "target_entropy": -1.0,
     },
 }
 NEWER_THAN_FORMAT_1 = {

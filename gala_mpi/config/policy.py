@@ -44,8 +44,12 @@ class PolicyConfig:
     initial_value_bias: float = 0.0
     """Standard deviation of the first biases in the dense critic's hidden layers, from 0 to 1. Without them a tanh
     network is an odd function, and is slow to learn a cost that grows on both sides of a set point."""
+    critic_hidden: tuple[int, ...] = (128, 128)
+    """SAC: widths of the hidden layers of each critic."""
 
     def __post_init__(self) -> None:
+        if not 0 < len(self.critic_hidden) <= 8 or not all(3 <= width <= 4096 for width in self.critic_hidden):
+            raise ConfigError("critic_hidden", self.critic_hidden, "1 to 8 widths from 3 to 4096")
         if self.network not in NETWORKS and ":" not in self.network:
             raise ConfigError("network", self.network, f"one of {', '.join(NETWORKS)}, or module:function")
         if not self.hidden or not all(0 < width < 2**20 for width in self.hidden):

@@ -38,6 +38,8 @@ class RecordConfig:
     writes one as it ends."""
     keep_checkpoints: int = 3
     """Newest checkpoints to keep for each rank. The one with the best mean return is kept as well."""
+    record_transitions: bool = False
+    """Store every transition in the run's folder, for --replay-from or as a dataset. SAC always does."""
 
     def __post_init__(self) -> None:
         if self.out is not None:

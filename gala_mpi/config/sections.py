@@ -57,6 +57,7 @@ class TrainConfig:
     def relays(self, ranks: int) -> bool:
         """Whether they relay their gradients too, unless they compute on GPUs."""
         suits = self.exchange.topology == "auto" and self.learner.learning_rate_scaling in ("ranks", "none")
+        suits = suits and "relay_gradients" in spec_for(self.learner.algorithm).settings
         return self.learner.relay_gradients and suits and self.interleaves(ranks)
 
     def as_dict(self) -> dict[str, dict[str, Any]]:

@@ -16,7 +16,11 @@ SCALED_BY = {
     "clip_range_final": "clip_range_scaling",
 }
 # What else would change a given value, and how that is switched off.
-MODIFIED_BY = {"learning_rate": ("critic_rate_factor", 1.0), "gamma": ("gamma_warmup", 0)}
+MODIFIED_BY = {
+    "learning_rate": ("critic_rate_factor", 1.0),
+    "gamma": ("gamma_warmup", 0),
+    "replay_ratio": ("replay_ratio_max", None),
+}
 
 
 class Sourced:

@@ -41,7 +41,9 @@ ALIASES = {
 RELATED = {
     "anneal_lr": "learning_rate_decay",
     "batch_size": "minibatches",
+    "buffer_size": "replay_mb",
     "cuda": "device",
+    "gradient_steps": "replay_ratio",
     "minibatch_size": "minibatches",
     "normalize": "normalise_observations",
     "tensorboard_log": "tensorboard",

@@ -16,6 +16,7 @@ import numpy.typing as npt
 from gymnasium.vector import AutoresetMode, VectorEnv
 
 from gala_mpi.envs import simulator_state
+from gala_mpi.envs.background import Background
 from gala_mpi.envs.finite import LARGEST_REWARD, flaws, surely_fit
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.masks import HINT
@@ -23,6 +24,7 @@ from gala_mpi.envs.restarts import Restart, Restarts, advised
 from gala_mpi.envs.rows import RowVectorEnv, Stepped
 from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.envs.spaces import Actions, Observations, SpaceError, arranged, part_names
+from gala_mpi.envs.transitions import Transcriber
 from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER, Chain
 from gala_mpi.user_code import SimulatorError, note_progress, summary
 
@@ -75,6 +77,8 @@ class Step:
     final_observations: npt.NDArray[Any] | None
     episodes: list[Episode] = field(default_factory=list)
     present: Bools | None = None
+    transitions: npt.NDArray[np.void] | None = None
+    """The valid rows as raw transitions, if the simulators have a `transcriber`."""
 
 
 class Simulators:
@@ -109,6 +113,10 @@ class Simulators:
         self.checks_flags, self._both_flags = False, 0
         """Whether truncations are still to be checked for a `terminated` beside them."""
         self.after_close: Callable[[], object] = lambda: None
+        self.transcriber: Transcriber | None = None
+        """Set it before the first reset."""
+        self.background: Background[Step] | None = None
+        """Where the groups may step side by side."""
         self.observations = Observations.of(one.single_observation_space)
         self.actions = Actions.of(one.single_action_space, scaled=scale_actions)
         spaces = [(env.single_observation_space, env.single_action_space, env.num_envs) for env in groups]
@@ -157,7 +165,10 @@ class Simulators:
         """Seed the global generators and start an episode in every simulator; returns the observations (N, ...)."""
         seed_globals(seed)
         # Each simulator has a seed of its own, whichever group it is in.
-        begun = [env.reset(seed=seed + self._first(group)) for group, env in enumerate(self.groups)]
+        each = self.background.pool.map if self.background else map
+        begun = list(
+            each(lambda group: self.groups[group].reset(seed=seed + self._first(group)), range(len(self.groups)))
+        )
         for group, env in enumerate(self.groups):
             if self.restarts.limit and isinstance(env, RowVectorEnv):
                 self.restarts.after_reset(env, self._first(group), *begun[group])
@@ -175,6 +186,8 @@ class Simulators:
                 self._lives[self.rows(group)] = info["lives"]
             if self.agents > 1:
                 self._resetting[self.rows(group)] = ~info["present"]
+        if self.transcriber:
+            self.transcriber.begin(observations)
         return observations
 
     @property
@@ -207,7 +220,8 @@ class Simulators:
         if self._fire_after_life and np.count_nonzero(fire_next := self._fire_next[self.rows(group)]):
             taken = np.where(fire_next, FIRE, taken)
         try:
-            stepped, broken = env.step(taken), []
+            # An environment may change its action in place.
+            stepped, broken = env.step(taken.copy() if self.transcriber else taken), []
             if self.restarts.limit and isinstance(env, RowVectorEnv):
                 broken = self.restarts.after_step(env, self._first(group), stepped)
             step = (
@@ -217,7 +231,10 @@ class Simulators:
             if self._advice:
                 advised(error, self._advice)
             raise
-        if self.looks:
+        if self.transcriber:
+            finals = None if self._resets_next_step else stepped[4].get("final_obs")
+            step.transitions = self.transcriber.note(self.rows(group), taken, stepped[1], step, finals)
+        if self.looks > 0:
             self._compare(step.observations, self._views[group][0])
         return step
 
@@ -343,6 +360,7 @@ class Simulators:
             "lives": self._lives,
             "resetting": self._resetting,
             "fire_next": self._fire_next,
+            **({"transcribed": self.transcriber.shown} if self.transcriber else {}),
         }
 
     @property
@@ -388,6 +406,8 @@ class Simulators:
 
     def close(self) -> None:
         """Free the simulators. What goes wrong with that is a warning: all has been learned by then."""
+        if self.background:
+            self.background.settle()
         for env in self.groups:
             try:
                 env.close()
@@ -395,4 +415,6 @@ class Simulators:
                 log.warning("the simulators could not be closed (%s)", summary(error))
         # ALE's library prints what is still there when the process ends.
         self.groups = ()
+        if self.background:
+            self.background.pool.shutdown()
         self.after_close()

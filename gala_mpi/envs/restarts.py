@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import threading
 import time
 from collections import Counter
 from dataclasses import dataclass
@@ -38,7 +39,7 @@ class Restarts:
     def __init__(self, limit: int, site: Site) -> None:
         self.limit, self._site = limit, site
         self.events: list[Restart] = []
-        self._used = 0
+        self._used, self._lock = 0, threading.Lock()
         self._of_simulator: Counter[int] = Counter()
 
     def after_reset(self, env: RowVectorEnv, first: int, observations: Array, info: Info) -> None:
@@ -69,7 +70,8 @@ class Restarts:
             broken.update(indices if failure.in_step else ())
             # A worker that is lost during a restart takes its other simulators along.
             failures = [other for other in failures if other.indices.start not in indices]
-            self._count(failure, first, attempts[indices.start])
+            with self._lock:
+                self._count(failure, first, attempts[indices.start])
             # The traceback holds the old simulator, and with it the sockets and files that it has not closed.
             failure.error.__traceback__ = failure.error.__cause__ = failure.error.__context__ = None
             if attempts[indices.start]:

@@ -137,6 +137,11 @@ class Observations:
         return ", ".join(f"{name} ({_size(box)})" for name, box in _leaves(self.space))
 
     @property
+    def boxes(self) -> dict[str, spaces.Box]:
+        """The parts of a flat row by name; choices as Boxes of zeros and ones."""
+        return dict(_leaves(self.space))
+
+    @property
     def bounds(self) -> Array:
         """The lower and upper bound of each number of a flat row, (2, n), float64."""
         boxes = [box for _, box in _leaves(self.space)]
@@ -201,6 +206,13 @@ class Actions:
             "MultiDiscrete, MultiBinary or a Box of floats"
         )
 
+    def encode(self, taken: Array) -> Array:
+        """The inverse of `decode` for real numbers: rows (..., k), float32, of flat actions (..., k)."""
+        if self.scaling is not None:
+            centre, half_range = (values.ravel() for values in self.scaling)
+            taken = (taken - centre) / np.where(half_range > 0, half_range, 1)
+        return taken.astype(np.float32)
+
     def decode(self, actions: Array) -> Array:
         """What the environment takes, (N, ...) of its space's shape and type, of rows (N, k)."""
         space = self.space
@@ -226,13 +238,19 @@ def masked_space(observations: Space, actions: Space) -> Masked:
     return Masked(observations, choices)
 
 
+def has_bounds(box: spaces.Box) -> Array:
+    """Which components of an action have two real bounds."""
+    low, high = box.low.astype(np.float64), box.high.astype(np.float64)
+    return np.asarray((low > -UNBOUNDED) & (high < UNBOUNDED) & (np.minimum(-low, high) < PLACEHOLDER))
+
+
 def _scaling(box: spaces.Box) -> tuple[Array, Array] | None:
     """Centre and half range, float64, that map -1 to 1 onto a Box; None for the identity.
 
     A component with one bound keeps its unit, and is shifted just enough for -1 to 1 to lie inside the bound.
     """
     low, high = box.low.astype(np.float64), box.high.astype(np.float64)
-    bounded = (low > -UNBOUNDED) & (high < UNBOUNDED) & (np.minimum(-low, high) < PLACEHOLDER)
+    bounded = has_bounds(box)
     inside = np.clip(0.0, low + 1, high - 1)
     low, high = np.where(bounded, low, inside - 1), np.where(bounded, high, inside + 1)
     centre, half_range = np.asarray((low + high) / 2), np.asarray((high - low) / 2)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import shutil
 import tempfile
 import uuid
@@ -26,7 +27,8 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.config.keywords import has_placeholder, keyword
 from gala_mpi.envs.atari.emulators import check_atari, is_atari, make_atari
 from gala_mpi.envs.atari.ids import current_id
-from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.background import Background
+from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.instance import Site, current_instance, making
 from gala_mpi.envs.masks import WithMasks
 from gala_mpi.envs.own_vector import OwnVectorEnv
@@ -45,6 +47,7 @@ from gala_mpi.files import first_line
 from gala_mpi.user_code import EndedProgramError, SimulatorError, import_named, pack_provided, provided, unpack_provided
 
 Env = gymnasium.Env[Any, Any]
+Vector = VectorEnv[Any, Any, Any]
 MakeEnv = Callable[[EnvironmentConfig], Env]
 MINATAR = "MinAtar/"
 # Games without a limit of their own can last for ever: a ball that hits nothing, say.
@@ -181,11 +184,12 @@ def make_simulators(
     stream: tuple[int, ...] = (),
     rendered: bool = False,
     site: Site | None = None,
+    apart: bool = False,
 ) -> Simulators:
     """The simulators of one rank; by `make`, if several ranks share each.
 
     `stream` seeds the global generators for imports and constructors. If `rendered`, the first simulator can render.
-    `site` says which instances of the job they are.
+    `site` says which instances of the job they are. With `apart`, workers and solvers get a `background`.
     Raises ConfigError if the id is not known, if they cannot be made, or have spaces that cannot be served.
     """
     seed_at_start(*stream)
@@ -200,10 +204,14 @@ def make_simulators(
     site = replace(site, root=(site.root or temporary).absolute())
     remove = partial(shutil.rmtree, temporary, ignore_errors=True)
     groups: list[VectorEnv[Any, Any, Any]] = []
+    background: Background[Step] | None = None
+    if apart and (config.workers or (config.env == SOLVER and not config.wrapper)):
+        config = _split(config)
+        background = Background(config.simulator_groups)
+    makers = [partial(_vectorised, config, numbers, make, stream, rendered, site) for numbers in config.groups]
     with refused(config.env):
         try:
-            for numbers in config.groups:
-                groups.append(_vectorised(config, numbers, make, stream, rendered, site))
+            _make_groups(groups, makers, None if _is_mpi_solver(config) else background)
             simulators = Simulators(
                 *groups,
                 scale_actions=config.scale_actions,
@@ -217,9 +225,31 @@ def make_simulators(
                     made.close()
             remove()
             raise
+    simulators.background = background
     simulators.checks_flags = not (site.first or site.evaluation)
     simulators.after_close = weakref.finalize(simulators, remove)
     return simulators
+
+
+def _split(config: EnvironmentConfig) -> EnvironmentConfig:
+    """With a group for each worker or solver, as far as groups of equal size allow."""
+    size = config.simulators // config.simulator_groups
+    workers = min(config.workers, size)
+    parts = math.gcd(size, workers)
+    return replace(config, simulator_groups=config.simulator_groups * parts, workers=workers // parts)
+
+
+def _make_groups(
+    groups: list[Vector], makers: Sequence[Callable[[], Vector]], background: Background[Step] | None
+) -> None:
+    """Add to `groups` what is made, also if some maker raises."""
+    if background is None:
+        groups.extend(make() for make in makers)
+        return
+    futures = [background.pool.submit(make) for make in makers]
+    groups.extend(one.result() for one in futures if one.exception() is None)
+    for one in futures:
+        one.result()
 
 
 def _is_mpi_solver(config: EnvironmentConfig) -> bool:

@@ -7,11 +7,13 @@ import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import gymnasium
 import torch
 
+from gala_mpi.datasets.recording import check_unused, record_evaluation
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.tasks import make_simulators, refused
 from gala_mpi.errors import ConfigError
@@ -56,6 +58,7 @@ def evaluate(
     simulators: int | None = None,
     noop_max: int | None = None,
     sticky_actions: float | None = None,
+    record_transitions: str | os.PathLike[str] | None = None,
 ) -> Evaluation:
     """Play the episodes that `gala-mpi eval` plays. Local; needs no MPI, and runs no code but what is passed here.
 
@@ -78,6 +81,7 @@ def evaluate(
         simulators: Instances that play side by side: at most 8, and by default no more than in training.
         noop_max: Atari: replaces the run's setting.
         sticky_actions: Likewise.
+        record_transitions: A new folder that gets every transition.
 
     Raises:
         UsageError: As for `load_policy`, or the environment cannot be made. What it raises in a step is passed on.
@@ -90,7 +94,9 @@ def evaluate(
     with call_from_python(run, env, env_kwargs, wrapper, import_, network) as given:
         given |= {"episodes": episodes, "greedy": greedy, "seed": seed, "max_episode_steps": max_episode_steps}
         given |= {"simulators": simulators, "noop_max": noop_max, "sticky_actions": sticky_actions}
+        given |= {"record_transitions": None if record_transitions is None else Path(record_transitions)}
         options = PlayOptions(policy=one_policy(policy), env_command=env_command, log_info=several(log_info), **given)
+        check_unused(options.record_transitions)
         borrowed = isinstance(env, gymnasium.Env)
         job = prepare(options, keywords=True, environment=not borrowed, loaded=loaded)
         if borrowed and not wrapper and (trained := trained_config(options.run, RUN).environment.wrapper):
@@ -108,9 +114,11 @@ def _play(job: Job, *, borrowed: bool) -> Evaluation:
     simulators = make_simulators(
         played, threads, stream=(config.run.seed, 0), site=site_of(options.run, config, options.seed)
     )
-    with contextlib.closing(simulators):
+    with contextlib.closing(simulators), contextlib.ExitStack() as files:
         rules = Rules(options.seed, options.greedy, options.max_episode_steps or longest_episode(played, simulators))
         (policy,) = make_policies(job, simulators, log.warning)
+        if options.record_transitions:
+            files.callback(record_evaluation(config, simulators, options.record_transitions, 0).close)
         for block, count in enumerate(blocks(options.episodes)):
             games += play(policy, simulators, rules, block, count)
     found = summarise(job.policies[0], games, options.seed)

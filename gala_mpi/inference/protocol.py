@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from numbers import Integral
+from pathlib import Path
 
 from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
-from gala_mpi.errors import ConfigError
+from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.inference.options import RunOptions, configuration, stored_layout
 from gala_mpi.inference.parameters import Learned, find
 
@@ -37,9 +38,16 @@ class PlayOptions(RunOptions):
     processes if the run had them."""
     log_info: Repeated = ()
     """A key of the environment's info to report, beside the run's and is_success. Repeat the option for each."""
+    record_transitions: Path | None = None
+    """Store every transition in this new folder, for --replay-from or as a dataset."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if self.record_transitions is not None:
+            # An environment may change the working folder.
+            object.__setattr__(
+                self, "record_transitions", at_home("record_transitions", self.record_transitions).absolute()
+            )
         for name in ("episodes", "max_episode_steps", "seed", "simulators", "noop_max"):
             if not isinstance(value := getattr(self, name), Integral) and value is not getattr(PlayOptions, name):
                 raise ConfigError(name, value, "an integer")

@@ -18,7 +18,8 @@ def evaluates(config: dict[str, Any]) -> bool:
 
 def task_of(config: dict[str, Any]) -> str:
     """What must be equal for the `best_return` of two checkpoints to be comparable."""
-    return environment_of(config) + " evaluated" * evaluates(config)
+    greedy = evaluates(config) and config["run"].get("eval_greedy") is True
+    return environment_of(config) + " evaluated" * evaluates(config) + " greedily" * greedy
 
 
 def environment_of(config: dict[str, Any]) -> str:

@@ -26,15 +26,15 @@ MASK = 0xFFFFFFFF
 
 
 @contextlib.contextmanager
-def growing_file(path: Path) -> Iterator[tuple[h5py.File, bool]]:
-    """The file as it is now, and whether its writer has closed it.
+def growing_file(path: Path, *, cut: bool = False) -> Iterator[tuple[h5py.File, bool]]:
+    """The file as it is now, and whether its writer has closed it. With `cut`, a closed file may lack its end.
 
     Raises one of `reader.UNREADABLE`, here or in what is read from it, if it cannot be read.
     """
     # Opening a pipe would wait for its writer.
     if not stat.S_ISREG(path.stat().st_mode):
         raise ValueError("it is not a regular file")
-    with _AsIfClosed(path) as source, h5py.File(source, "r", locking=False) as file:
+    with _AsIfClosed(path, cut) as source, h5py.File(source, "r", locking=False) as file:
         yield file, not source.left_open
 
 
@@ -51,11 +51,11 @@ def _tells_of_a_writer(head: bytes | bytearray) -> bool:
 class _AsIfClosed(io.FileIO):
     """The bytes of a file for HDF5, those of one that is `left_open` behind a superblock of now."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, cut: bool = False) -> None:
         super().__init__(path)
         head = bytearray(self.read(LENGTH))
         self.left_open = _tells_of_a_writer(head)
-        if self.left_open:
+        if self.left_open or (cut and len(head) == LENGTH and head[:9] == SIGNATURE + bytes([VERSION])):
             head[OPEN_FOR], head[END] = 0, os.fstat(self.fileno()).st_size.to_bytes(8, "little")
             head[CHECKSUM] = checksum(head[: CHECKSUM.start]).to_bytes(4, "little")
         self._head = bytes(head)

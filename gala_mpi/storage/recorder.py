@@ -12,6 +12,7 @@ import json
 import logging
 import os
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -30,30 +31,28 @@ ROOM_BYTES = 64 * 1024
 log = logging.getLogger(__name__)
 
 
-class Recorder:
-    """Writes the tables of `schema` to a new file at `path`. Local.
+class TableFile(ABC):
+    """A new file of tables that grow. Local. Raises OSError, and FileExistsError if the file is there.
 
-    `attributes` become the root's attributes, dicts as JSON; `seed` is that of the sketches' hash. `phase` is the share
-    of a flush interval by which the first flush comes earlier: many ranks are not to flush at once. Raises
-    FileExistsError if the file is there.
+    `phase` is the share of a flush interval by which the first flush comes earlier: ranks are not to flush at once.
 
     What cannot be written later (a full disk, say) is kept, as far as KEPT_ROWS, and tried again with the next flush;
     the file then is as after the last one that succeeded.
     """
 
-    def __init__(
-        self, path: Path, attributes: Mapping[str, Any], config: RecordConfig, seed: int, phase: float = 0.0
-    ) -> None:
+    contents: str
+
+    def __init__(self, path: Path, flush_every_s: float, phase: float) -> None:
         # Readers on shared file systems often cannot take HDF5's locks, and each file has one writer: no locks.
         # Until readers may follow it, what a killed rank left could not be opened: it has another name till then.
         scratch = path.with_name(f"{path.name}.tmp")
         scratch.unlink(missing_ok=True)
         self._datasets: dict[str, Any] = {}
-        self._rows: dict[str, list[tuple[Any, ...]]] = {}
-        self._columns: dict[str, dict[str, None]] = {}
+        self._rows: dict[str, list[Any]] = {}
+        self._chunk_bytes = 0
         try:
             self._file = h5py.File(scratch, "x", libver=("v110", "v110"), locking=False)
-            self._lay_out(attributes, config, seed)
+            self._lay_out()
             self._file.swmr_mode = True
             give_new_name(scratch, path)
         # h5py raises either, for want of space too.
@@ -65,47 +64,26 @@ class Recorder:
                 raise
             raise OSError(errno.EIO, first_line(error), str(path)) from error
         self._path, self._place = path, path.stat()
-        self._flush_every_s = config.flush_every_s
-        self._flushed_at_s = time.monotonic() - phase * config.flush_every_s
+        self._flush_every_s = flush_every_s
+        self._flushed_at_s = time.monotonic() - phase * flush_every_s
         self._failing = False
         self._reserved = 0
         self.dropped_rows = 0
 
-    def _lay_out(self, attributes: Mapping[str, Any], config: RecordConfig, seed: int) -> None:
-        """Make all attributes and datasets."""
-        self._file.attrs["schema"] = SCHEMA_VERSION
-        for name, value in attributes.items():
-            self._file.attrs[name] = json.dumps(value) if isinstance(value, dict) else value
-        for table in TABLES:
-            dtype = table.dtype(config.sketch_dimension)
-            chunk = max(table.chunk_bytes // dtype.itemsize, 1)
-            dataset = self._file.create_dataset(table.name, (0,), _in_file(dtype), maxshape=(None,), chunks=(chunk,))
-            _make_index(dataset)
-            dataset.attrs["units"] = table.units()
-            dataset.attrs["row"] = table.row_is
-            dataset.attrs["meaning"] = json.dumps({column.name: column.meaning for column in table.columns})
-            self._datasets[table.name], self._rows[table.name] = dataset, []
-            self._columns[table.name] = dict.fromkeys(column.name for column in table.columns)
-        self._datasets["sketches"].attrs.update(
-            {"interval_s": config.sketch_every_s, "seed": seed, "dimension": config.sketch_dimension}
-        )
+    @abstractmethod
+    def _lay_out(self) -> None:
+        """Make all attributes and tables."""
 
-    def append(self, table: str, /, **row: Any) -> None:
-        """Add a row, which gives each column of the table its value; it reaches the file with the next flush.
+    def _add_table(self, name: str, dtype: np.dtype[np.void], chunk_bytes: int) -> Any:
+        chunk = max(chunk_bytes // dtype.itemsize, 1)
+        dataset = self._file.create_dataset(name, (0,), _in_file(dtype), maxshape=(None,), chunks=(chunk,))
+        _make_index(dataset)
+        self._datasets[name], self._rows[name] = dataset, []
+        self._chunk_bytes += max(chunk_bytes, dtype.itemsize)
+        return dataset
 
-        Raises ValueError for a column that is left out, or that the table does not have.
-        """
-        names = self._columns[table]
-        if row.keys() != names.keys():
-            missing, unknown = sorted(names.keys() - row.keys()), sorted(row.keys() - names.keys())
-            raise ValueError(f"a row of {table}: columns without values: {missing}; values without columns: {unknown}")
-        self._rows[table].append(tuple([row[name] for name in names]))
-
-    def append_in_order(self, table: str, *row: Any) -> None:
-        """The same for frequent rows, with the values in the order of the table's columns."""
-        if len(row) != len(self._columns[table]):
-            raise ValueError(f"a row of {table} has {len(row)} values for the columns {list(self._columns[table])}")
-        self._rows[table].append(row)
+    def _kept_rows(self) -> int:
+        return KEPT_ROWS
 
     @property
     def due(self) -> bool:
@@ -123,7 +101,7 @@ class Recorder:
         try:
             waiting = sum(len(rows) * self._datasets[name].dtype.itemsize for name, rows in self._rows.items())
             # HDF5 does not always get over a write that failed: rather begin none.
-            needed = waiting + sum(table.chunk_bytes for table in TABLES) + ROOM_BYTES
+            needed = waiting + self._chunk_bytes + ROOM_BYTES
             self._reserved = set_aside(self._handle(), needed, self._reserved)
             for name, rows in self._rows.items():
                 if rows:
@@ -163,14 +141,15 @@ class Recorder:
     def _keep_waiting(self, error: Exception) -> None:
         """Note that rows could not be written, and keep the newest of them."""
         for rows in self._rows.values():
-            self.dropped_rows += max(len(rows) - KEPT_ROWS, 0)
-            del rows[:-KEPT_ROWS]
+            self.dropped_rows += max(len(rows) - self._kept_rows(), 0)
+            del rows[: -self._kept_rows()]
         if not self._failing:
             self._failing = True
             log.warning(
-                "%s: metrics cannot be written (%s); training continues, retrying every %g s: free disk space, or "
+                "%s: %s cannot be written (%s); training continues, retrying every %g s: free disk space, or "
                 "restore the folder",
                 self._path,
+                self.contents,
                 first_line(error),
                 self._flush_every_s,
             )
@@ -188,6 +167,51 @@ class Recorder:
             give_back(own)
         os.close(own)
         return written and not self.dropped_rows
+
+
+class Recorder(TableFile):
+    """Writes the tables of `schema`. `attributes` become the root's, dicts as JSON; `seed` is that of the sketches."""
+
+    contents = "metrics"
+
+    def __init__(
+        self, path: Path, attributes: Mapping[str, Any], config: RecordConfig, seed: int, phase: float = 0.0
+    ) -> None:
+        self._given = attributes, config, seed
+        self._columns: dict[str, dict[str, None]] = {}
+        super().__init__(path, config.flush_every_s, phase)
+
+    def _lay_out(self) -> None:
+        attributes, config, seed = self._given
+        self._file.attrs["schema"] = SCHEMA_VERSION
+        for name, value in attributes.items():
+            self._file.attrs[name] = json.dumps(value) if isinstance(value, dict) else value
+        for table in TABLES:
+            dataset = self._add_table(table.name, table.dtype(config.sketch_dimension), table.chunk_bytes)
+            dataset.attrs["units"] = table.units()
+            dataset.attrs["row"] = table.row_is
+            dataset.attrs["meaning"] = json.dumps({column.name: column.meaning for column in table.columns})
+            self._columns[table.name] = dict.fromkeys(column.name for column in table.columns)
+        self._datasets["sketches"].attrs.update(
+            {"interval_s": config.sketch_every_s, "seed": seed, "dimension": config.sketch_dimension}
+        )
+
+    def append(self, table: str, /, **row: Any) -> None:
+        """Add a row, which gives each column of the table its value; it reaches the file with the next flush.
+
+        Raises ValueError for a column that is left out, or that the table does not have.
+        """
+        names = self._columns[table]
+        if row.keys() != names.keys():
+            missing, unknown = sorted(names.keys() - row.keys()), sorted(row.keys() - names.keys())
+            raise ValueError(f"a row of {table}: columns without values: {missing}; values without columns: {unknown}")
+        self._rows[table].append(tuple([row[name] for name in names]))
+
+    def append_in_order(self, table: str, *row: Any) -> None:
+        """The same for frequent rows, with the values in the order of the table's columns."""
+        if len(row) != len(self._columns[table]):
+            raise ValueError(f"a row of {table} has {len(row)} values for the columns {list(self._columns[table])}")
+        self._rows[table].append(row)
 
 
 def _make_index(dataset: Any) -> None:

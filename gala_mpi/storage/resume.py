@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 # What would make another run of it: its parameters, streams or metrics would not fit.
 FIXED = (
     "env",
-    *("network", "hidden", "activation", "core", "core_size"),
+    *("network", "hidden", "critic_hidden", "activation", "core", "core_size"),
     *("normalise_observations", "normalise_rewards", "centre_rewards", "normalise_frames", "centre_gradients"),
     *("scale_actions", "variance_floor", "image_scale", "action_masks"),
     "optimiser",

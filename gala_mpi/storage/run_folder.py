@@ -37,7 +37,7 @@ from gala_mpi.config.migration import (
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.exit_codes import EXIT_HELD
 from gala_mpi.files import first_line, read_file, write_file, write_new_file
-from gala_mpi.formats import OLD_METRICS, RUN_FORMAT, NewerFormatError, check_format
+from gala_mpi.formats import OLD_METRICS, RUN_FORMAT, TRANSITIONS, NewerFormatError, check_format
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.lease import LEASE_FILE, End, HeldError, LeaseError, check_free, write_lease
 
@@ -51,7 +51,7 @@ LEFT_OUT = ("preset", "out", "resume", "time_limit_s")
 # Of files and folders, those of checkpoints too.
 SEGMENT_OF = re.compile(
     r"config(?:\.(?P<later>\d{1,9}))?\.toml|rank-\d{5,9}\.h5|"
-    r"segment-(?P<folder>\d{1,9})(?:-update-\d{1,18}\.safetensors)?"
+    r"segment-(?P<folder>\d{1,9})(?:-update-\d{1,18}\.safetensors|-rank-\d{5,9}\.h5)?"
 )
 LAST_SEGMENT = 10**9 - 1
 SCRATCH = re.compile(r"(?:(?:config(?:\.\d{1,9})?\.toml|lease\.json|run\.json)\.[0-9a-f]{12}|rank-\d{5,9}\.h5)\.tmp")
@@ -103,12 +103,15 @@ def _metrics_folder(folder: Path, segment: int) -> Path:
 
 def holds_a_run(folder: Path) -> bool:
     """Whether there is something of a run."""
-    return any(folder.glob("rank-*.h5")) or any((folder / name).exists() for name in OF_A_RUN)
+    files = *folder.glob("rank-*.h5"), *folder.glob(f"{TRANSITIONS}/segment-*-rank-*.h5")
+    return bool(files) or any((folder / name).exists() for name in OF_A_RUN)
 
 
 def segments(folder: Path) -> list[int]:
     """The numbers of the segments that left something, ascending."""
-    return _segments_of([*folder.iterdir(), *folder.glob("checkpoints/rank-*/segment-*")])
+    return _segments_of(
+        [*folder.iterdir(), *folder.glob("checkpoints/rank-*/segment-*"), *folder.glob(f"{TRANSITIONS}/segment-*")]
+    )
 
 
 def _segments_of(paths: Iterable[Path]) -> list[int]:
@@ -146,6 +149,10 @@ def discard_run(info: RunInfo) -> None:
         if SEGMENT_OF.fullmatch(path.name):
             with contextlib.suppress(OSError):
                 path.unlink()
+    with contextlib.suppress(OSError):
+        for path in info.folder.glob(f"{TRANSITIONS}/segment-{info.segment}-rank-*.h5"):
+            path.unlink()
+    _remove([info.folder / TRANSITIONS])
     if info.segment:
         _remove([metrics])
     else:

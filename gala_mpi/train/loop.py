@@ -23,6 +23,20 @@ def run_loop(trainer: Trainer) -> None:
             for episode in _update(trainer, progress).episodes:
                 trainer.events.emit("on_episode", episode)
             trainer.events.emit("on_update")
+    if last := trainer.rank.parts.algorithm.finish():
+        _count(trainer, last)
+        trainer.saver.note_update(last.metrics)
+        trainer.rank.parts.board.report(trainer.rank.position.agent_steps, exchange.counters.staleness)
+        for episode in last.episodes:
+            trainer.events.emit("on_episode", episode)
+
+
+def _count(trainer: Trainer, update: Update) -> None:
+    position = trainer.rank.position
+    position.update += 1
+    position.agent_steps += update.steps
+    position.metrics = update.metrics
+    trainer.saver.note_episodes([episode for episode in update.episodes if not episode.broken])
 
 
 def _update(trainer: Trainer, progress: float) -> Update:
@@ -38,10 +52,7 @@ def _update(trainer: Trainer, progress: float) -> Update:
             update = algorithm.advance(progress, measure=measure)
         finally:
             position.noise = None
-    position.update += 1
-    position.agent_steps += update.steps
-    position.metrics = update.metrics
-    saver.note_episodes([episode for episode in update.episodes if not episode.broken])
+    _count(trainer, update)
     try:
         if trainer.mixer.after_update():
             algorithm.forget()

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from gala_mpi.learning.policies.networks import Policy
     from gala_mpi.mpi.waiting import Watchdog
     from gala_mpi.storage.lease import Lease
-    from gala_mpi.storage.recorder import Recorder
+    from gala_mpi.storage.recorder import Recorder, TableFile
     from gala_mpi.storage.run_folder import RunInfo
     from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Parts
     from gala_mpi.train.checkpoints.origin import Origin
@@ -92,6 +92,12 @@ class Rank:
     position: Position
     chosen: list[str]
     """Lines on what was chosen: devices, Atari's rules, the precision."""
+    transitions: TableFile | None = None
+
+    @property
+    def files(self) -> list[TableFile]:
+        """Those that grow. Transitions come first: they cannot be had again."""
+        return [self.transitions, self.recorder] if self.transitions else [self.recorder]
 
     def limit(self, complaint: str) -> AbstractContextManager[None]:
         """The deadline of what waits for nobody that long by its own rules: it is for a library that does."""

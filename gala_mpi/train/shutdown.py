@@ -61,6 +61,10 @@ class Shutdown:
             with self._catching():
                 yield
                 self._save_last()
+            if background := self._rank.simulators.background:
+                # After an error the steps under way are still stored.
+                with self._rank.handover:
+                    background.settle()
             with contextlib.suppress(RuntimeError):
                 trainer.saver.write_row()
             with self._catching():
@@ -151,7 +155,7 @@ class Shutdown:
         rank.journal.write(rank.position.update)
         rank.journal.close()
         with rank.limit(STUCK_FILES):
-            self._all_written = rank.recorder.close()
+            self._all_written = all([file.close() for file in rank.files])
 
     def meet(self) -> TrainResult:
         """Wait until all ranks are done or lost. Collective if none is lost."""
@@ -215,7 +219,8 @@ class Shutdown:
                     # Even to start a barrier with a dead rank may take for ever.
                     return True
                 # The last parameters of this rank have arrived before any rank may free its windows.
-                if not met and self._exchange.arrived():
+                stream = self._rank.parts.stream
+                if not met and self._exchange.arrived() and (stream is None or stream.arrived()):
                     # A sum has all ranks' parts: it is known to none before the last has come.
                     met.append(self._comm.Iallreduce(*self.energy_j))
                 return bool(met) and bool(met[0].Test())
@@ -242,8 +247,9 @@ class Shutdown:
             rank.courier.free()
             self._exchange.free()
             self._board.free()
-            if rank.parts.relay is not None:
-                rank.parts.relay.free()
+            for part in (rank.parts.relay, rank.parts.stream):
+                if part is not None:
+                    part.free()
         timeout_s = rank.config.environment.simulator_timeout_s
         complaint = f"simulators do not close within {timeout_s:g} s (--simulator-timeout-s)"
         with rank.setup.watchdog.limit(timeout_s, complaint, renewed=True):

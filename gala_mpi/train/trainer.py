@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.base import Controls
 from gala_mpi.train.callbacks.base import Callback, Dispatcher
 from gala_mpi.train.callbacks.builtin import builtin_callbacks
@@ -61,6 +62,15 @@ class Trainer(Controls):
 
     def mix(self) -> bool:
         return self.mixer.within_rollout()
+
+    def trade(self, own: Array) -> Array:
+        if self._parts.stream is None:
+            return own[:0]
+        with self.mixer.limit:
+            return self._parts.stream.trade(own)
+
+    def missed(self) -> int:
+        return self._parts.stream.missed if self._parts.stream else 0
 
     @contextmanager
     def collecting(self) -> Iterator[None]:

@@ -55,6 +55,8 @@ class Verdict:
 def learned(found: Findings) -> Verdict:
     """Whether the return improved, and whether its mean reached the environment's reward threshold."""
     verdict, curve, threshold = _improved(found), found.curve, found.threshold
+    if verdict.head == TOO_EARLY:
+        verdict = _by_rewards(found, verdict)
     if (scores := found.metrics.get(("evaluations", "mean_return"))) is not None:
         # The mean of training lags behind the policy.
         verdict = replace(verdict, more=f"{verdict.more} The last evaluation gave {rounded(scores['value'].iat[-1])}.")
@@ -72,6 +74,19 @@ def learned(found: Findings) -> Verdict:
         verdict = Verdict("good", "It meets the reward threshold", verdict.more)
     tone = "look" if verdict.tone == "good" and end < threshold else verdict.tone
     return Verdict(tone, verdict.head, f"{verdict.more} The reward threshold of {threshold:,g} was {how}.")
+
+
+def _by_rewards(found: Findings, early: Verdict) -> Verdict:
+    """Without enough episodes: whether the reward per step has moved by more than it varies, if the run records it."""
+    rewards = found.metrics.get(("scalars", "reward_per_step"))
+    if rewards is None or len(rewards) < 4:
+        return early
+    first, *_, last = np.array_split(rewards["value"].to_numpy(), min(len(rewards) // 2, 4))
+    more = f"{early.more} The reward per step went from {first.mean():.4g} to {last.mean():.4g}."
+    if abs(gained := last.mean() - first.mean()) <= LARGE * (first.std(ddof=1) + last.std(ddof=1)):
+        return replace(early, more=more)
+    caveat = "It may also change in the course of an episode; gala-mpi eval plays whole ones."
+    return Verdict("look", f"Rewards are {'rising' if gained > 0 else 'falling'}", f"{more} {caveat}")
 
 
 def _improved(found: Findings) -> Verdict:

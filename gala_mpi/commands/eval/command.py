@@ -56,7 +56,7 @@ def run(args: list[str], comm: Intracomm) -> int:
     contest = on_all_ranks(comm, start)
     with contextlib.closing(contest):
         played = contest.play()
-    games = comm.gather(played)
+    games, unstored = comm.gather(played), comm.reduce(not contest.all_stored)
     if games is None:
         return EXIT_OK
     results = [
@@ -68,7 +68,7 @@ def run(args: list[str], comm: Intracomm) -> int:
         log.warning("%s", warning)
     job = replace(job, options=replace(options, max_episode_steps=contest.rules.max_steps))
     output.say(report.as_json(job, results) if options.json else report.as_text(job, results, shown, options.video))
-    written = shown is not None or options.video is None
+    written = not unstored and (shown is not None or options.video is None)
     if options.csv is not None:
         try:
             write_file(options.csv, report.as_csv(results).encode())
@@ -86,4 +86,8 @@ def _prepare(args: list[str]) -> tuple[EvalOptions, Job]:
             check_writable(name, path)
             # An environment may change the working folder.
             options = replace(options, **{name: path.absolute()})
+    if options.record_transitions:
+        from gala_mpi.datasets.recording import check_unused
+
+        check_unused(options.record_transitions)
     return options, prepare(options)

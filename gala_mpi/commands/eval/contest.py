@@ -13,6 +13,7 @@ from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.eval.pictures import shown
 from gala_mpi.commands.eval.screens import find_display
 from gala_mpi.commands.eval.showing import Showing
+from gala_mpi.datasets.recording import record_evaluation
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.inference.evaluation import make_policies
 from gala_mpi.inference.games import Game, Rules, blocks, laid_out, longest_episode, play
@@ -48,9 +49,12 @@ class Contest:
         self.rules = Rules(options.seed, options.greedy, longest)
         self.shown: Game | None = None
         """The first game of the first policy, once it has been shown whole."""
+        self.all_stored = True
         try:
             self._policies = make_policies(job, self._simulators, log.warning if self._speaks else log.debug)
             self._showing = Showing(options, environment.env, seen) if seen else None
+            folder = options.record_transitions
+            self._file = record_evaluation(job.config, self._simulators, folder, rank) if folder else None
         except BaseException:
             self._simulators.close()
             raise
@@ -87,5 +91,6 @@ class Contest:
             yield
 
     def close(self) -> None:
-        """Free the simulators."""
+        """Close the file of transitions, and free the simulators."""
+        self.all_stored = self._file is None or self._file.close()
         self._simulators.close()

@@ -33,6 +33,14 @@ class Controls:
         """Gossip within an update (see `Spec.mixes`). If True, the parameters were replaced: call `forget`."""
         return False
 
+    def trade(self, own: Array) -> Array:
+        """Send new transitions (n,) to the other ranks, and get theirs, each once. It never waits."""
+        return own[:0]
+
+    def missed(self) -> int:
+        """The transitions of other ranks that have passed this one by."""
+        return 0
+
     def collecting(self) -> AbstractContextManager[None]:
         """Step the simulators within this. It bounds their time, and after their errors a checkpoint is written."""
         return nullcontext()
@@ -68,6 +76,8 @@ class Context:
     """The learning rate for the ranks that take part, before warm-up and decay."""
     controls: Controls
     stopwatch: Stopwatch
+    unattended: Simulators | None = None
+    """The raw simulators, whose steps leave the loop's lock alone: for their `background`."""
 
 
 class Update(NamedTuple):
@@ -91,6 +101,18 @@ class Saved:
     same_environment: bool
 
 
+class Earlier(NamedTuple):
+    """Transitions from disk: those of each source of --replay-from, and this rank's part of the run's `own`.
+
+    The job has a `total`, of which no checkpoint has seen the `unlearned`. Ranks in step get the same numbers.
+    """
+
+    prior: list[Array]
+    own: Array
+    total: int
+    unlearned: int
+
+
 class Algorithm(ABC):
     """Collects experience and learns from it. The run calls `start`, `restore` if it resumes, and then `advance`."""
 
@@ -106,6 +128,13 @@ class Algorithm(ABC):
     @abstractmethod
     def advance(self, progress: float, *, measure: bool) -> Update:
         """Make one update, at this share of the budget. Costly metrics are needed only with `measure`."""
+
+    def refill(self, earlier: Earlier) -> None:  # noqa: B027
+        """Fill the replay before the first update, if `Spec.replays`."""
+
+    def finish(self) -> Update | None:
+        """After the last update: wait for the simulators' steps that are under way, if any. It does not learn."""
+        return None
 
     def state(self) -> dict[str, Array]:
         """What checkpoints hold beside the parameters and the optimisers."""

@@ -26,6 +26,12 @@ class Spec(ABC):
     """The built-in preset for a run that names none."""
     settings: tuple[str, ...] = ()
     """Its own settings, whose flags get a warning under other algorithms."""
+    ignores: tuple[str, ...] = ()
+    """General settings that it has no use for, whose flags get a warning."""
+    replays = False
+    """Whether it learns from a replay. Transitions are then stored and shared, and simulators may step apart."""
+    gpus = True
+    """Whether --device auto may choose one."""
     shortest_rollout = 1
     """From here on the batch grows with the ranks."""
     fewest_updates, usual_updates = 1, 1
@@ -59,6 +65,9 @@ class Spec(ABC):
 
     def check(self, config: TrainConfig) -> None:  # noqa: B027
         """Raise ConfigError for settings of a rank that it cannot train with."""
+
+    def check_spaces(self, config: TrainConfig, observations: Observations, actions: Actions) -> None:  # noqa: B027
+        """Raise ConfigError for spaces that it cannot serve."""
 
     def fewest_simulators(self, config: TrainConfig) -> float:
         """The least that a rank gets of --total-simulators."""

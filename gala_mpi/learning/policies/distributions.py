@@ -124,6 +124,46 @@ class DiagonalGaussian(Distribution):
         return log_probs, (self.log_std + HALF_LOG_2_PI_E).sum().expand_as(log_probs)
 
 
+class SquashedGaussian(Distribution):
+    """The tanh of Gaussian numbers. Outputs are their means, then what gives logarithms of deviations from -5 to 1."""
+
+    dtype = torch.float32
+    CENTRE, REACH = -2.0, 3.0
+
+    def __init__(self, count: int) -> None:
+        super().__init__()
+        self.width, self.noise = 2 * count, count
+
+    def draw(self, noise: torch.Tensor, generator: torch.Generator) -> None:
+        """Standard normal numbers."""
+        noise.normal_(generator=generator)
+
+    def _log_std(self, outputs: torch.Tensor) -> torch.Tensor:
+        return self.CENTRE + self.REACH * outputs[..., self.noise :].tanh()
+
+    def choose(self, outputs: torch.Tensor, noise: torch.Tensor, out: torch.Tensor) -> None:
+        """As `sample`."""
+        torch.tanh(outputs[..., : self.noise] + noise * self._log_std(outputs).exp(), out=out)
+
+    def mode(self, outputs: torch.Tensor) -> torch.Tensor:
+        """The medians."""
+        return outputs[..., : self.noise].tanh()
+
+    def sample(self, outputs: torch.Tensor, noise: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """The actions (..., k) that the noise picks, and their log-probabilities (...); both have gradients."""
+        log_std = self._log_std(outputs)
+        drawn = outputs[..., : self.noise] + noise * log_std.exp()
+        # The logarithm of the tanh's slope, in a form that stays exact where the tanh rounds to 1.
+        slope = 2 * (drawn.abs().tanh().log1p() - drawn.abs())
+        return drawn.tanh(), -(0.5 * noise.square() + log_std + HALF_LOG_2_PI + slope).sum(-1)
+
+    def evaluate(self, outputs: torch.Tensor, actions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """The entropy has no closed form, so the actions estimate it."""
+        apart = actions.clamp(-1 + 1e-6, 1 - 1e-6).atanh() - outputs[..., : self.noise]
+        log_probs = self.sample(outputs, apart / self._log_std(outputs).exp())[1]
+        return log_probs, -log_probs
+
+
 def distribution_for(actions: Actions, log_std: float = 0.0, floor: float = 0.0) -> Distribution:
     """The distribution that serves a task's actions; `log_std` is for real numbers, and `floor` for choices."""
     return Categorical(actions.choices, floor) if actions.choices else DiagonalGaussian(actions.count, log_std)

@@ -230,7 +230,7 @@ class NormalisedSimulators(Simulators):
     """Others, as a policy is to see them and to learn from. What is recorded of their games stays as it is."""
 
     def __init__(self, simulators: Simulators, normaliser: Normaliser) -> None:
-        self._simulators, self.normaliser = simulators, normaliser
+        self.raw, self.normaliser = simulators, normaliser
         self.groups, self.count = simulators.groups, simulators.count
         self.observations, self.actions = simulators.observations, simulators.actions
         self.agents, self.restarts = simulators.agents, simulators.restarts
@@ -239,11 +239,11 @@ class NormalisedSimulators(Simulators):
 
     def reset(self, seed: int) -> Array:
         """Normalised observations (N, ...)."""
-        return self.normaliser.observe(self._simulators.reset(seed), self._simulators.present)
+        return self.normaliser.observe(self.raw.reset(seed), self.raw.present)
 
     def step(self, actions: Array, group: int = 0) -> Step:
         """Observations, final ones and rewards are normalised."""
-        step, normaliser = self._simulators.step(actions, group), self.normaliser
+        step, normaliser = self.raw.step(actions, group), self.normaliser
         if step.final_observations is not None:
             step.final_observations = normaliser.normalise(step.final_observations)
         step.observations = normaliser.observe(step.observations, step.present)
@@ -253,23 +253,23 @@ class NormalisedSimulators(Simulators):
 
     def state(self) -> dict[str, Array] | None:
         """With the returns so far. Not the statistics: they go with the parameters."""
-        state, own = self._simulators.state(), self.normaliser.state()
+        state, own = self.raw.state(), self.normaliser.state()
         return None if state is None else state | {name: own[key] for name, key in OF_EPISODES.items() if key in own}
 
     def restore(self, state: Mapping[str, Array]) -> None:
         """Take over what `state` gave. Raises ValueError if it is that of other simulators."""
-        self._simulators.restore({name: values for name, values in state.items() if name not in OF_EPISODES})
+        self.raw.restore({name: values for name, values in state.items() if name not in OF_EPISODES})
         own = {key: state[name] for name, key in OF_EPISODES.items() if name in state}
         self.normaliser.restore(own | {"moments": self.normaliser.moments.copy()})
 
     @property
     def under_way(self) -> list[Episode]:
         """The games that are played now, as far as they are."""
-        return self._simulators.under_way
+        return self.raw.under_way
 
     def close(self) -> None:
         """Free the simulators."""
-        self._simulators.close()
+        self.raw.close()
         self.groups = ()
 
 

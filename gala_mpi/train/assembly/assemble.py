@@ -11,9 +11,12 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.datasets.recording import record, transcribe
+from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.seeding import seeds_of
+from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.topology.mixing import effective_neighbours
@@ -22,6 +25,7 @@ from gala_mpi.learning.algorithms.schedule import rate_of_share
 from gala_mpi.learning.policies.model import Model
 from gala_mpi.learning.policies.normalisation import change_environment, moments_of
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
+from gala_mpi.mpi.window import may_call_from_threads
 from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.storage.comparable import environment_of
@@ -36,10 +40,11 @@ from gala_mpi.train.assembly.model import (
     with_statistics,
     within_memory,
 )
+from gala_mpi.train.assembly.replay import disk_lines, load_replay
 from gala_mpi.train.assembly.suitability import action_warnings, keep_layout, match_simulators, scale_warnings
 from gala_mpi.train.assembly.trial import update_fault
 from gala_mpi.train.assembly.warm_start import adopt_layout, warm_start
-from gala_mpi.train.assembly.windows import open_windows
+from gala_mpi.train.assembly.windows import open_stream, open_windows
 from gala_mpi.train.checkpoints.checkpointer import (
     Checkpointer,
     Identity,
@@ -87,7 +92,9 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
         set_up_process(config, threads)
         try:
             rank = _around(simulators, evaluator, config, setup, controls, windows)
-            for part in (rank.recorder, rank.journal, rank.gauges):
+            for file in rank.files:
+                undo.callback(file.close)
+            for part in (rank.journal, rank.gauges):
                 undo.callback(part.close)
             # Later ones reach the journal as warnings.
             for restart in simulators.take_restarts():
@@ -108,7 +115,10 @@ def _simulators(config: TrainConfig, setup: Setup, threads: int, undo: ExitStack
     site = Site(rank * environment.simulators, seed, setup.info.folder)
     # By the rank's number in the whole job, as the launch has seeded it.
     stream = config.run.seed, rank * environment.ranks_per_simulator
-    simulators = make_simulators(environment, threads, setup.make, stream=stream, site=site)
+    # Only for an MPI solver would those threads call MPI.
+    by_mpi = environment.env == SOLVER and environment.env_command is None
+    apart = spec_for(config.learner.algorithm).replays and (may_call_from_threads() or not by_mpi)
+    simulators = make_simulators(environment, threads, setup.make, stream=stream, site=site, apart=apart)
     undo.callback(simulators.close)
     return simulators
 
@@ -137,13 +147,19 @@ def _around(
     networks, trial = make_networks(config, comm, simulators), partial(update_fault, config, simulators)
     device = on_all_ranks(comm, lambda: choose_device(comm, device_for(config, networks), trial))
     model = on_all_ranks(comm, lambda: within_memory(lambda: Model(*networks, device)))
+    spec, spaces = spec_for(config.learner.algorithm), Spaces.of(simulators)
+    if spec.replays or config.record.record_transitions:
+        on_all_ranks(comm, lambda: transcribe(config, simulators, info.segment, comm.rank))
     policy, flat, poller = model.actor, model.flat, Poller()
     attended = cast("Simulators", AttendedSimulators(simulators, handover))
     shown, statistics = on_all_ranks(comm, lambda: with_statistics(config, attended, policy))
     moments = moments_of(shown)
     stopwatch = Stopwatch(torch.cuda.synchronize if config.run.profile and device.type == "cuda" else None)
-    courier, board, exchange, relay = open_windows(config, setup, flat, moments, handover, stopwatch, poller)
-    for part in (relay, board, exchange, courier):
+    courier, board, exchange, relay = open_windows(
+        config, setup, flat, moments, handover, stopwatch, poller, spaces.row
+    )
+    shared = open_stream(config, comm, courier, spaces.row)
+    for part in (shared, relay, board, exchange, courier):
         if part is not None:
             windows.callback(part.free)
 
@@ -157,8 +173,8 @@ def _around(
     def rate() -> float:
         return rate_of_share(config, comm.size, counted, exchange.share, team)
 
-    context = Context(config, comm.size, model, shown, statistics, rate, controls, stopwatch)
-    algorithm = on_all_ranks(comm, lambda: spec_for(config.learner.algorithm).build(context))
+    context = Context(config, comm.size, model, shown, statistics, rate, controls, stopwatch, simulators)
+    algorithm = on_all_ranks(comm, lambda: within_memory(lambda: spec.build(context)))
     folder = on_all_ranks(comm, lambda: make_checkpoint_folder(info.folder, comm.rank, config.record.keep_checkpoints))
     resumption = (
         find_resumption(config, comm, info, algorithm, flat, moments, exchange, rate()) if info.segment else None
@@ -173,11 +189,15 @@ def _around(
         stream += [info.segment, resumption.learner.facts.update]
         # The first observations are seen by them.
         restore_moments(moments, resumption)
+    stored = list[str]()
+    if spec.replays:
+        earlier, resumption, stored = load_replay(config, setup, spaces, resumption)
+        algorithm.refill(earlier)
 
     dtype, precision = choose_precision(config, comm, algorithm, device)
     on_all_ranks(comm, lambda: start(config, algorithm, stream, device, dtype))
     take_process_back()
-    parts = Parts(flat, moments, algorithm, exchange, board, stopwatch, poller, relay)
+    parts = Parts(flat, moments, algorithm, exchange, board, stopwatch, poller, relay, shared)
     identity = Identity(info.run_id, info.segment, comm.rank, comm.size, config.as_dict())
     checkpointer = Checkpointer(
         folder, parts, identity, config.record.checkpoint_every_s, config.environment.simulators
@@ -186,6 +206,10 @@ def _around(
     if resumption and environment_of(resumption.learner.facts.config) != environment_of(identity.config):
         change_environment(shown)
 
+    transitions = None
+    if simulators.transcriber:
+        transitions = on_all_ranks(comm, lambda: record(config, simulators, info.folder, info.segment, comm.rank))
+        stored += disk_lines(config, spaces, info.folder, origin.total_steps)
     recorder, journal, position = open_records(config, setup, parts, resumption, origin, dtype)
     # Ranks that exchange stall together.
     review = algorithm.review if comm.rank == 0 or config.exchange.exchange == "none" else None
@@ -195,8 +219,9 @@ def _around(
         *setting_lines(config, comm, device),
         *describe(config, comm.size, counted, simulators.agents, team),
         *precision,
+        *stored,
     ]
     return Rank(
         config, setup, simulators, evaluator, policy, courier, handover, parts,
-        checkpointer, recorder, metrics, journal, gauges, origin, position, chosen,
+        checkpointer, recorder, metrics, journal, gauges, origin, position, chosen, transitions,
     )  # fmt: skip

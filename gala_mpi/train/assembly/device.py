@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.doctor.devices import kernel_fault
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.rollout.fused import MOST_PARAMETERS
@@ -26,6 +27,8 @@ log = logging.getLogger(__name__)
 
 def device_for(config: TrainConfig, networks: Networks) -> str:
     """--device, with "cpu" for "auto" if the networks are small and dense: a GPU would mostly wait for them. Local."""
+    if not spec_for(config.learner.algorithm).gpus:
+        return "cpu"
     if config.run.device != "auto" or config.exchange.delivery == "device":
         return config.run.device
     whole = nn.ModuleList(one for one in networks if one is not None)

@@ -7,6 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.doctor.findings import FAIL
@@ -17,7 +19,10 @@ from gala_mpi.gossip.membership.roster import roster_bytes
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.relay import Relay, relay_bytes
+from gala_mpi.gossip.stream import Circulant, Stream, message_bytes
 from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.transport.mailbox import lay_out
+from gala_mpi.gossip.transport.mailboxes import Mailboxes
 from gala_mpi.mpi.window import library_version, node_leaders
 from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
@@ -41,13 +46,16 @@ def open_windows(
     handover: Handover,
     stopwatch: Stopwatch,
     poller: Poller,
+    row: np.dtype[np.void],
 ) -> tuple[Courier, Board, Exchange, Relay | None]:
-    """Make all that sends and receives. Collective."""
+    """Make all that sends and receives, and check the room for a stream of such a `row` too. Collective."""
     comm, keys = setup.comm, config.environment.log_info
     nbytes = window_bytes(config.exchange, flat, comm, moments)
     nbytes += roster_bytes(comm.rank, node_leaders(comm), row_type(keys).itemsize)
     relays = config.relays(comm.size) and all(comm.allgather(flat.data.is_cpu))
     nbytes += relay_bytes(flat.size) * relays
+    if _streams(config, comm):
+        nbytes += lay_out([message_bytes(row)] * len(Circulant(comm.size).in_neighbours(comm.rank)))[1]
     look_ahead(comm, nbytes, setup.info.folder)
     courier = Courier(comm, config.exchange.delivery)
     if comm.rank in lease_holders(courier.leaders):
@@ -71,6 +79,17 @@ def open_windows(
         # A message is ready a moment after the update, when the simulators are at work.
         poller.every(0.0, exchange.publish)
     return courier, board, exchange, Relay(comm, courier.leaders, flat.grad.numpy()) if relays else None
+
+
+def open_stream(config: TrainConfig, comm: Intracomm, courier: Courier, row: np.dtype[np.void]) -> Stream | None:
+    """What ranks share their transitions by, if they do: an all-reduce averages over all replays anyway. Collective."""
+    if not _streams(config, comm):
+        return None
+    return Stream(comm.rank, comm.size, row, Mailboxes(comm, courier, Circulant(comm.size), message_bytes(row)))
+
+
+def _streams(config: TrainConfig, comm: Intracomm) -> bool:
+    return spec_for(config.learner.algorithm).replays and config.exchange.exchange == "gossip" and comm.size > 1
 
 
 def look_ahead(comm: Intracomm, nbytes: int, folder: Path) -> None:

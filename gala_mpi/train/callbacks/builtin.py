@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from gala_mpi import output
+from gala_mpi.config.algorithms import spec_for
+from gala_mpi.errors import ConfigError
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.decline import DeclineWarning
 from gala_mpi.train.callbacks.state import TrainingState
@@ -16,6 +21,9 @@ from gala_mpi.train.result import Score
 if TYPE_CHECKING:
     from gala_mpi.train.records.curves import Curves
 
+# For each transition. From here on SAC's gradient steps cost less than the steps that they save.
+SLOW_STEP_S = 0.005
+
 
 def builtin_callbacks(rank: Rank, *, verbose: bool) -> Iterator[Callback]:
     """Those of this run."""
@@ -23,6 +31,7 @@ def builtin_callbacks(rank: Rank, *, verbose: bool) -> Iterator[Callback]:
     yield DeclineWarning(rank.parts.board)
     if verbose:
         yield ProgressDisplay(rank)
+        yield SlowStepsHint(rank)
     if rank.config.record.tensorboard:
         yield TensorBoard(rank)
     if rank.config.record.sketch_gradients:
@@ -74,9 +83,40 @@ class _Display(_OfRank, ABC):
 class ProgressDisplay(_Display):
     """The line of progress."""
 
+    _first = math.nan
+
     def _open(self, every_s: float, total_steps: int) -> Monitor:
         rank = self._rank
-        return Monitor(rank.config.run, every_s, rank.position.zero_s + rank.origin.time_s, total_steps)
+        return Monitor(rank.config.run, every_s, rank.position.zero_s + rank.origin.time_s, total_steps, self._rewards)
+
+    def on_update(self, state: TrainingState) -> None:
+        """Keep the reward of the policy before it has learned."""
+        if "entropy" not in self._rank.position.metrics or math.isnan(self._first):
+            self._first = self._reward()
+
+    def _reward(self) -> float:
+        return float(self._rank.position.metrics.get("reward_per_step", math.nan))
+
+    def _rewards(self) -> str:
+        return "" if math.isnan(self._first) else f"reward per step {self._reward():.4g} (at first {self._first:.4g})"
+
+
+class SlowStepsHint(_OfRank):
+    """Rank 0 points to SAC, once."""
+
+    _done = False
+
+    def on_poll(self, state: TrainingState) -> None:
+        """If the last steps were all slow, and SAC could take this run."""
+        simulators, step_s = self._rank.simulators, min(self._rank.handover.step_s)
+        if self._done or state.rank or step_s < SLOW_STEP_S * simulators.count / len(simulators.groups):
+            return
+        self._done, sac = True, spec_for("sac")
+        with suppress(ConfigError):
+            sac.check(state.config)
+            sac.check_spaces(state.config, simulators.observations, simulators.actions)
+            if not spec_for(state.config.learner.algorithm).replays:
+                output.say(f"hint: a step takes {step_s:.2g} s; --algorithm sac often needs far fewer steps")
 
 
 class TensorBoard(_Display):

@@ -41,6 +41,7 @@ from gala_mpi.storage.turns import next_turn_s, turn_s
 if TYPE_CHECKING:
     from gala_mpi.gossip.exchange import Exchange
     from gala_mpi.gossip.relay import Relay
+    from gala_mpi.gossip.stream import Stream
     from gala_mpi.train.coordination.board import Board
 
 log = logging.getLogger(__name__)
@@ -58,6 +59,7 @@ class Parts:
     stopwatch: Stopwatch
     poller: Poller
     relay: Relay | None = None
+    stream: Stream | None = None
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ class Mixer:
         self._shares_cores = shares_cores(rank.setup.comm)
         # Within a node a mix calls nothing that could block, and a deadline would take a fifth of its time.
         near = all(rank.courier.near(0, other) for other in range(rank.setup.comm.size)) and rank.parts.flat.data.is_cpu
-        self._limit = nullcontext() if near else rank.limit(STUCK)
+        self.limit = nullcontext() if near else rank.limit(STUCK)
 
     def after_update(self) -> bool:
         """One step of the exchange, and what the others are to know of this rank."""
@@ -52,7 +52,7 @@ class Mixer:
         if noise is not None:
             self._parts.flat.data.sub_(noise)
         try:
-            with self._limit:
+            with self.limit:
                 adopted = self._step()
         finally:
             if noise is not None:

@@ -73,7 +73,8 @@ class Saver:
         self._rank.journal.write(self._position.update)
         if self._rank.recorder.due:
             with self._rank.limit(STUCK_FILES):
-                self._rank.recorder.flush()
+                for file in self._rank.files:
+                    file.flush()
 
     @property
     def behind(self) -> bool:
@@ -89,7 +90,8 @@ class Saver:
         with rank.limit(STUCK_FILES):
             # A run that goes on from a checkpoint then misses no row before it.
             rank.journal.write(position.update)
-            rank.recorder.flush()
+            for file in rank.files:
+                file.flush()
             if path := rank.checkpointer.save(position.update, position.agent_steps, position.now_s(), position.noise):
                 self._saved_update, self._saved_absences = position.update, rank.handover.absences
                 self._unannounced = path

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+from collections import deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -46,6 +47,8 @@ class Handover:
         """Whether to begin no further step."""
         self.blocked_s = 0.0
         """Duration of the last step of the simulators, if the thread could not run in it; else 0."""
+        self.step_s = deque([0.0], maxlen=5)
+        """Durations of the last steps of the simulators."""
 
     def __enter__(self) -> None:
         self.absences += 1
@@ -97,6 +100,7 @@ class AttendedSimulators:
         with handover:
             step = self._simulators.step(actions, group)
         took_s = _native.running_s() - begin_s
+        handover.step_s.append(took_s)
         blocked = took_s >= BLOCKING_S and (handover.looks - looks) * LOOK_EVERY_S < took_s / 4
         handover.blocked_s = took_s if blocked else 0.0
         return step

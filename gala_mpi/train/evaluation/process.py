@@ -59,7 +59,7 @@ class Arena:
             self._simulators = make_simulators(played, threads, make, stream=(config.run.seed, 0), site=site)
         except UsageError as error:
             raise ConfigError.because("eval_every", f"its simulators cannot be made ({error})") from error
-        self._rules = Rules(config.run.seed, False, longest_episode(played, self._simulators))
+        self._rules = Rules(config.run.seed, config.run.eval_greedy, longest_episode(played, self._simulators))
         adopt(self._simulators, played, layout, "training")
         # The simulators of training give the warnings on spaces.
         self._simulators.looks = 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from datetime import timedelta
 
 from rich.console import Console
@@ -22,10 +23,13 @@ SPEED_OVER_S = 30.0
 class Monitor:
     """Shows an Overview every `every_s` seconds. The run began at `begin_s`, and has taken `agent_steps` until now.
 
-    `begin_s` and the like are seconds of the monotonic clock.
+    `begin_s` and the like are seconds of the monotonic clock. `note` gives a further part of the line, or nothing.
     """
 
-    def __init__(self, run: RunConfig, every_s: float, begin_s: float, agent_steps: int) -> None:
+    def __init__(
+        self, run: RunConfig, every_s: float, begin_s: float, agent_steps: int, note: Callable[[], str] = str
+    ) -> None:
+        self._note = note
         self._console = Console(file=output.stdout(), highlight=False)
         self._live = Live(console=self._console, auto_refresh=False) if _on_a_screen() else None
         self._every_s = LIVE_EVERY_S if self._live else every_s
@@ -60,8 +64,9 @@ class Monitor:
         parts = [
             f"{timedelta(seconds=round(now - self._begin_s))}",
             f"{steps:,} of {self._total_steps:,} steps",
-            f"{speed:,.0f} steps/s",
+            f"{speed:.2g} steps/s" if speed < 10 else f"{speed:,.0f} steps/s",
             returns_line(overview),
+            *filter(None, [self._note()]),
             f"staleness {overview.staleness}",
             f"{self._left(steps, speed, now)} left",
         ]

@@ -18,7 +18,7 @@ from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.envs.atari.ids import preprocessing_settings
 from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.envs.tasks import check_environment
-from gala_mpi.errors import ConfigError, reaching
+from gala_mpi.errors import ConfigError, at_home, reaching
 from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
 from gala_mpi.storage.resume import check_changes
 from gala_mpi.storage.run_folder import LEFT_OUT, as_toml, holds_a_run, run_id_of
@@ -86,6 +86,8 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
         config = replace(config, exchange=replace(config.exchange, topology=str(Path(name).absolute())))
     if config.run.init_from is not None:
         config = replace(config, run=replace(config.run, init_from=config.run.init_from.absolute()))
+    sources = dict.fromkeys(os.path.abspath(at_home("replay_from", Path(one))) for one in config.run.replay_from)  # noqa: PTH100
+    config = replace(config, run=replace(config.run, replay_from=tuple(sources)))
     if config.run.eval_every and config.environment.env == "solver" and not config.environment.env_command:
         raise ConfigError.because("eval_every", "all ranks of an MPI solver serve training; use gala-mpi eval instead")
     _check_kept(config)

@@ -38,7 +38,7 @@ def default_preset(given: Mapping[str, Any]) -> str:
 def foreign_settings(algorithm: str) -> tuple[str, ...]:
     """The settings that only other algorithms use."""
     named = dict.fromkeys(name for other in ALGORITHMS for name in spec_for(other).settings)
-    return tuple(name for name in named if name not in spec_for(algorithm).settings)
+    return *(name for name in named if name not in spec_for(algorithm).settings), *spec_for(algorithm).ignores
 
 
 def largest_batch(total_steps: int) -> int:

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from gala_mpi.config import TrainConfig, migration, settings
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.files import Preset, load_preset, preset_names, read_preset
-from gala_mpi.config.sourced import MODIFIED_BY, Sourced
+from gala_mpi.config.sourced import DEFAULT, MODIFIED_BY, Sourced
 from gala_mpi.errors import ConfigError, at_home, reaching
 from gala_mpi.storage.run_folder import LEFT_OUT, first_revision, saved_config, trained_config
 from gala_mpi.train.settings.defaults import default_preset, largest_batch
@@ -54,7 +55,9 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
     if given.get("log_info"):
         given["log_info"] = (*now.values["log_info"], *given["log_info"])
     now.choose(given, "flag", built_in=built_in)
-    if found.saved is not None:
+    if found.saved is None:
+        _check_family(found)
+    else:
         stored = found.saved.environment.env_kwargs
         now.values["env_kwargs"] = migration.repeated_keywords(now.values["env_kwargs"], stored)
         if now.sources["learning_rate"] == RESUMED and "learning_rate" not in found.saved.learner.from_spaces:
@@ -72,6 +75,30 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
     ):
         now.take({"batch_steps": largest}, "derived from total_steps")
     return found
+
+
+def _check_family(found: Resolution) -> None:
+    """Settings that are tuned for a replay, or for none, would silently cripple the other kind. Raises ConfigError."""
+    name, preset = found.settings.values["algorithm"], found.preset
+    spec = spec_for(name)
+    if (run := found.settings.values["init_from"]) and spec_for(
+        other := _trained(run).learner.algorithm
+    ).family != spec.family:
+        remedy = f"give --algorithm {other}" + ", or use its transitions with --replay-from" * spec.replays
+        raise ConfigError.because("init_from", f"{run} has the networks of {other}, not of {name}; {remedy}")
+    if (
+        preset
+        and preset.built_in
+        and spec_for(other := load_preset(preset.built_in).learner.algorithm).replays != spec.replays
+    ):
+        raise ConfigError.because(
+            "preset",
+            f"{preset.built_in} is for {other}, not {name}; use {spec.preset}, and name the environment with --env",
+        )
+    if spec.replays and found.settings.sources["replay_ratio"] == DEFAULT:
+        found.notes.append(
+            f'warning: what the preset omits is not tuned for {name}; begin it with extends = "{spec.preset}"'
+        )
 
 
 def _start_from_preset(found: Resolution, given: Mapping[str, Any]) -> None:

@@ -67,7 +67,9 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, t
     how += spec_for(learner.algorithm).describe(config, ranks, _job_steps(config, 1, agents))
     how += ["interleaved with gossip"] * config.interleaves(ranks)
     how += [f"gradients relayed among {team} ranks of a node"] * (team > 1)
-    how += [f"entropy weight {learner.entropy_weight:g}"]
+    how += [f"entropy weight {learner.entropy_weight:g}"] * (
+        "entropy_weight" not in spec_for(learner.algorithm).ignores
+    )
     how += ["normalised observations"] * learner.normalise_observations
     return [
         f"batch: {batch:,} steps (ranks x simulators x rollout = {sizes}), {updates:,} update{'s' * (updates != 1)}",

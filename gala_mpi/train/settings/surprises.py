@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from gala_mpi.config import TrainConfig, migration
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.policy import MLP
 from gala_mpi.config.sourced import DEFAULT
 from gala_mpi.envs.atari.emulators import is_atari
@@ -44,9 +45,15 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
     if not is_atari(env):
         yield OF_ATARI, f"{env} is not an Atari game"
     if config.run.eval_every is None:
-        yield ("eval_episodes",), "--eval-every is not given"
+        yield ("eval_episodes", "eval_greedy"), "--eval-every is not given"
     if policy.core == "none":
         yield ("core_size",), "--core is none"
+    if spec_for(learner.algorithm).replays:
+        if config.exchange.exchange == "allreduce":
+            yield ("replay_ratio_max",), "--exchange allreduce fixes the ratio"
+        if config.run.init_from:
+            yield ("cautious_steps",), "the critic of --init-from is trained"
+        return
     if ":" in policy.network:
         yield ("hidden", "activation"), f"--network is {policy.network}"
     if policy.core != "none" or policy.network not in ("auto", MLP):

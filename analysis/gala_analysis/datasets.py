@@ -1,0 +1,22 @@
+"""`convert --to minari`: the stored transitions of a run or an evaluation as a dataset."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from gala_mpi.errors import UsageError
+from gala_mpi.storage.reader import RunError
+
+
+def to_minari(run: Path, folder: Path) -> list[str]:
+    """Write it, and say how to open it. Raises RunError."""
+    # It imports Gymnasium, which the rest of the analysis does without.
+    from gala_mpi.datasets.minari import DATA, write_dataset
+
+    try:
+        episodes, steps = write_dataset(run, folder)
+    except (ValueError, UsageError) as error:
+        raise RunError(str(error)) from error
+    return [
+        f"{folder}: {episodes:,} episodes, {steps:,} steps; open it with minari.MinariDataset({str(folder / DATA)!r})"
+    ]

@@ -1,0 +1,52 @@
+"""Reads transitions for a replay: all of them, or as many as it has room for. Local; it runs no code of theirs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+
+from gala_mpi.datasets.minari import Dataset, data_folder
+from gala_mpi.datasets.spaces import Spaces
+from gala_mpi.envs.spaces import Array
+from gala_mpi.errors import ConfigError
+from gala_mpi.files import first_line
+from gala_mpi.storage.reader import UNREADABLE
+from gala_mpi.storage.transitions import Stored, examine, transition_files
+
+
+def joined(parts: Iterable[Array], spaces: Spaces) -> Array:
+    """All rows in one array."""
+    return np.concatenate([np.zeros(0, spaces.row), *parts])
+
+
+def newest(files: Sequence[Stored], share: float, spaces: Spaces, *, bounds: bool = True) -> Iterator[Array]:
+    """This `share` of each file's rows, from its end. Raises ValueError if they are not of these `spaces`."""
+    for file in files:
+        columns = spaces.columns_in(Spaces.read(file.about), bounds=bounds)
+        yield from (spaces.adopt(rows, columns) for rows in file.chunks(int(file.count * (1 - share))))
+
+
+def load(source: Path, spaces: Spaces, most: int) -> tuple[Array, int]:
+    """Up to `most` transitions of a run, an evaluation or a Minari dataset, and how many it has. Raises UsageError."""
+    try:
+        if folder := data_folder(source):
+            dataset = Dataset(folder)
+            count, columns = dataset.count, spaces.columns_in(dataset.spaces)
+            rows = joined((spaces.adopt(one, columns) for one in dataset.episodes(most / max(count, most))), spaces)
+        else:
+            files = list(filter(None, map(examine, transition_files(source).values())))
+            count = sum(file.count for file in files)
+            rows = joined(newest(files, most / max(count, most), spaces), spaces)
+    except ImportError as error:
+        raise ConfigError.because(
+            "replay_from", f"{source} needs Minari: pip install 'gala-mpi[minari]' ({first_line(error)})"
+        ) from error
+    except (*UNREADABLE, AssertionError) as error:
+        reason = str(error) if type(error) is ValueError else f"it cannot be read ({first_line(error)}); restore it"
+        raise ConfigError.because("replay_from", f"{source}: {reason}") from error
+    if not len(rows):
+        remedy = "give the folder of a Minari dataset, of a SAC run, or of one made with --record-transitions"
+        raise ConfigError.because("replay_from", f"{source} has no transitions; {remedy}")
+    return rows[-most:], count

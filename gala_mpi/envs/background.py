@@ -1,0 +1,43 @@
+"""Threads that each wait for one worker or solver, so that a slow step, reset or restart holds up nobody else. Local.
+
+They run no code of the user's, and every wait in them has the deadline of --simulator-timeout-s. From `begin` to
+`collect` a group and its rows belong to its thread. `Restarts` is shared, and has a lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+
+
+class Background(Generic[T]):
+    """For so many `groups`. A worker dies with the thread that has started it, so close the groups first."""
+
+    def __init__(self, groups: int) -> None:
+        self.pool = ThreadPoolExecutor(groups, "simulators")
+        self.running: dict[int, Future[T]] = {}
+
+    def begin(self, group: int, work: Callable[[], T]) -> None:
+        """Start work on an idle group."""
+        self.running[group] = self.pool.submit(work)
+
+    def ready(self, together: bool) -> bool:
+        """Whether one of the running groups is done, or all `together`."""
+        return (all if together else any)(one.done() for one in self.running.values())
+
+    def wait(self, together: bool, timeout_s: float) -> None:
+        """Sleep until then, at most."""
+        wait(self.running.values(), timeout_s, ALL_COMPLETED if together else FIRST_COMPLETED)
+
+    def collect(self) -> list[tuple[int, T]]:
+        """The groups that are done, in order, with their results. Raises what their work has raised."""
+        done = sorted(group for group, one in self.running.items() if one.done())
+        return [(group, self.running.pop(group).result()) for group in done]
+
+    def settle(self) -> None:
+        """Wait for all, and drop their results."""
+        wait(self.running.values())
+        self.running.clear()

@@ -1,0 +1,112 @@
+"""A stream of rows that every rank adds to, and every rank gets: flooded through mailboxes, without a wait.
+
+Each rank keeps a log of the rows that were new to it, and has up to six neighbours. A message holds the end of the log,
+from the row that its receiver has last acknowledged, and the sender's own acknowledgement. So a message that a newer
+one replaces loses nothing, and the mailboxes give out only whole ones. No word is shared beside theirs.
+
+Rows carry their origin and a number. Logs keep each origin's order, so a row is new if its number is above the highest
+seen. Numbers that are passed over count as missed. That happens where a rank is more than one message behind a
+neighbour, which leaves it a sample of the stream.
+
+Growth: three slots of a message for each neighbour, and 8 bytes for each rank. A row takes at most 1.5 times the cube
+root of the ranks in hops, and goes round a lost rank by the other edges.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import numpy.typing as npt
+
+if TYPE_CHECKING:
+    from gala_mpi.gossip.transport.mailboxes import Mailboxes
+
+MESSAGE_BYTES, FEWEST_ROWS = 2**18, 32
+# Between two messages to a neighbour, which bounds the traffic.
+PAUSE_S = 0.01
+Rows = npt.NDArray[Any]
+
+
+class Circulant:
+    """The graph of a stream: edges both ways, at distances of 1, the cube root of `size` and its square."""
+
+    def __init__(self, size: int) -> None:
+        self._size, self._strides = size, [round(size ** (power / 3)) for power in range(3)]
+
+    def in_neighbours(self, rank: int) -> list[int]:
+        """Ascending."""
+        return sorted({(rank + sign * stride) % self._size for stride in self._strides for sign in (1, -1)} - {rank})
+
+    out_neighbours = in_neighbours
+
+
+def _entry(row: np.dtype[Any]) -> np.dtype[np.void]:
+    return np.dtype([("origin", "<i8"), ("number", "<i8"), ("row", f"V{row.itemsize}")])
+
+
+def message_bytes(row: np.dtype[Any]) -> int:
+    """The capacity of a mailbox for rows of this type."""
+    return max(MESSAGE_BYTES, FEWEST_ROWS * _entry(row).itemsize)
+
+
+class Stream:
+    """The end of one `rank` of `size`, with its mailboxes over a `Circulant`. Local.
+
+    In a message's header, `update` is the length of the sender's log, and `agent_steps` its acknowledgement.
+    """
+
+    def __init__(self, rank: int, size: int, row: np.dtype[Any], mailboxes: Mailboxes) -> None:
+        self._rank, self._row, self._entry, self._mailboxes = rank, row, _entry(row), mailboxes
+        self._inboxes, self._outboxes = inboxes, outboxes = mailboxes.inboxes, mailboxes.outboxes
+        self._capacity = message_bytes(row) // self._entry.itemsize
+        self._log, self._length, self._posted, self._next_s = bytearray(), 0, 0, -math.inf
+        self._highest = np.zeros(size, np.int64)
+        self._read, self._acknowledged = dict.fromkeys(inboxes, 0), dict.fromkeys(outboxes, 0)
+        self.missed = 0
+        """Rows of other ranks that this one will never get."""
+
+    def trade(self, own: Rows) -> Rows:
+        """Add this rank's new rows (n,); returns those of other ranks that have arrived since the last call."""
+        due = time.monotonic() >= self._next_s
+        found = b"".join([self._take(source) for source in self._inboxes]) if due else b""
+        entries = np.zeros(len(own), self._entry)
+        entries["origin"], entries["row"] = self._rank, own.view(self._entry["row"])
+        entries["number"] = self._highest[self._rank] + 1 + np.arange(len(own))
+        self._highest[self._rank] += len(own)
+        self._log += found + entries.tobytes()
+        self._length += len(found) // self._entry.itemsize + len(own)
+        del self._log[: -self._capacity * self._entry.itemsize]
+        if due and self._length > self._posted:
+            self._post()
+        return np.frombuffer(found, self._entry)["row"].copy().view(self._row)
+
+    def arrived(self) -> bool:
+        """Whether no message is under way."""
+        return not any(outbox.pending for outbox in self._outboxes.values())
+
+    def free(self) -> None:
+        """Free the mailboxes, after their courier. Collective."""
+        self._mailboxes.free()
+
+    def _take(self, source: int) -> bytes:
+        """The entries of a neighbour's message that are new here."""
+        if (message := self._inboxes[source].take()) is None:
+            return b""
+        entries = message.payload.view(self._entry)
+        self._read[source], self._acknowledged[source] = message.update, message.agent_steps
+        if len(entries := entries[entries["number"] > self._highest[entries["origin"]]]):
+            before = self._highest.sum()
+            np.maximum.at(self._highest, entries["origin"], entries["number"])
+            self.missed += int(self._highest.sum() - before) - len(entries)
+        return bytes(entries.tobytes())
+
+    def _post(self) -> None:
+        self._posted, self._next_s = self._length, time.monotonic() + PAUSE_S
+        for target, outbox in self._outboxes.items():
+            unread = self._log[(self._acknowledged[target] - self._length) * self._entry.itemsize :]
+            outbox.post(
+                np.frombuffer(unread, np.uint8), update=self._length, time_s=0.0, agent_steps=self._read[target]
+            )

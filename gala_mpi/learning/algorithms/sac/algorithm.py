@@ -1,0 +1,199 @@
+"""SAC on one rank: when it acts, trades transitions, learns and mixes.
+
+Simulators in the rank's own process take turns with the learner. Workers and solvers compute while it learns, and each
+gets its next action as soon as it is done. With a fixed replay ratio they step together, so timing decides nothing.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import cast
+
+import numpy as np
+import torch
+
+from gala_mpi.envs.background import Background
+from gala_mpi.envs.environments import Episode, Step
+from gala_mpi.envs.spaces import Array
+from gala_mpi.envs.transitions import Transcriber, transition_type
+from gala_mpi.learning.algorithms.base import Algorithm, Context, Earlier, Saved, Update
+from gala_mpi.learning.algorithms.sac.learner import Learner
+from gala_mpi.learning.algorithms.sac.replay import Replay, capacity
+from gala_mpi.learning.algorithms.sac.scales import Scales
+from gala_mpi.learning.algorithms.sac.schedule import Quota, sharing
+from gala_mpi.learning.policies.normalisation import NormalisedSimulators
+
+TARGETS = "targets"
+# In gradient steps.
+MIX_EVERY, TRADE_EVERY = 4, 16
+# Beyond the floor, a rank that steps its simulators itself learns for at most this share of their time.
+SPARE_SHARE = 0.25
+IDLE_S = 0.05
+# Transitions that are read from disk count for gradient steps up to so many.
+MOST_CREDITED = 10_000
+RECENT_REWARDS = 256
+
+
+class SoftActorCritic(Algorithm):
+    """See `Algorithm`."""
+
+    def __init__(self, context: Context) -> None:
+        config, shown = context.config, cast(NormalisedSimulators, context.simulators)
+        self._context, self._config, self._controls = context, config.learner, context.controls
+        self._attended, self._simulators = shown.raw, context.unattended or shown.raw
+        row = transition_type(shown.observations, shown.actions)
+        self._transcriber = self._simulators.transcriber = self._simulators.transcriber or Transcriber(row, shown.count)
+        self._nothing = np.zeros(0, row)
+        self._replay = Replay(row, capacity(row, config.learner.replay_mb))
+        self._scales = Scales(shown.normaliser, context.statistics, shown.actions)
+        self._learner = Learner(context, self._replay, self._scales)
+        self.optimisers, self.engine = self._learner.optimisers, self._learner.gradients.name
+        floor, self._in_step = config.learner.replay_ratio, config.exchange.exchange == "allreduce"
+        self._quota = Quota(floor, floor if self._in_step else config.learner.replay_ratio_max or floor)
+        self._ranks, self._mixes = sharing(config, context.ranks), config.interleaves(context.ranks)
+        self._uncredited, self._ends = 0, False
+        self._steps, self._episodes = 0, list[Episode]()
+
+    def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
+        self._learner.generator = np.random.default_rng(generator.initial_seed())
+        self._learner.reset_targets()
+        self._context.simulators.reset(seed)
+
+    def refill(self, earlier: Earlier) -> None:
+        for rows in earlier.prior:
+            self._replay.pin(rows)
+        self._replay.add(earlier.own)
+        # A checkpoint brings the statistics of what it has learned from.
+        if not self._context.statistics[0].any():
+            for rows in filter(len, (*earlier.prior, earlier.own)):
+                self._scales.count(rows)
+        self._quota.estimated = self._quota.received = credited = min(earlier.unlearned, MOST_CREDITED)
+        self._uncredited = earlier.total - credited
+
+    def advance(self, progress: float, *, measure: bool) -> Update:
+        self._learner.follow(progress, self._transitions)
+        before, background = self._learner.steps, self._simulators.background
+        with self._controls.collecting():
+            # Transitions from disk are learned from before any step is paid for.
+            if not before:
+                self._learn(lambda: False)
+            for _ in range(self._config.rollout_steps):
+                self._overlap(background) if background else self._take_turns()
+                self._controls.poll()
+        if self._in_step and self._learner.steps == before:
+            # Statistics and requests to stop travel with the gradient.
+            self._context.model.flat.grad.zero_()
+            self._controls.average_gradient()
+        return self._update()
+
+    def finish(self) -> Update | None:
+        if not (background := self._simulators.background) or not background.running:
+            return None
+        with self._controls.collecting():
+            while not background.ready(True):
+                self._idle(background, True)
+            self._absorb([step for _, step in background.collect()])
+        return self._update()
+
+    @property
+    def _transitions(self) -> float:
+        return self._uncredited + self._quota.estimated
+
+    def _update(self) -> Update:
+        metrics = self._learner.metrics | {
+            "reward_per_step": self._replay.recent_reward(RECENT_REWARDS),
+            "replay_ratio": self._learner.steps / max(self._quota.estimated, self._quota.received, 1),
+            "replay_transitions": len(self._replay),
+            "missed_transitions": self._controls.missed(),
+        }
+        update = Update(self._steps, self._episodes, metrics)
+        self._steps, self._episodes = 0, []
+        return update
+
+    @torch.no_grad()
+    def _act(self) -> Array:
+        """For all simulators. The rows of those that are running mean nothing."""
+        actor, seen = self._context.model.actor, self._scales.observations(self._transcriber.shown.copy())
+        noise = torch.from_numpy(
+            self._learner.generator.standard_normal((len(seen), actor.distribution.noise), np.float32)
+        )
+        actor.distribution.choose(actor(torch.from_numpy(seen))[0], noise, actions := torch.empty_like(noise))
+        self._context.stopwatch.lap("forward")
+        return actions.numpy()
+
+    def _take_turns(self) -> None:
+        actions, simulators, began_s = self._act(), self._attended, time.monotonic()
+        steps = [simulators.step(actions[simulators.rows(group)], group) for group in range(len(simulators.groups))]
+        until_s = (1 + SPARE_SHARE) * time.monotonic() - SPARE_SHARE * began_s
+        self._absorb(steps)
+        self._learn(lambda: time.monotonic() < until_s)
+
+    def _overlap(self, background: Background[Step]) -> None:
+        actions, simulators = self._act(), self._simulators
+        for group in range(len(simulators.groups)):
+            if group not in background.running:
+                background.begin(group, partial(simulators.step, actions[simulators.rows(group)], group))
+        together = self._quota.cap == self._quota.floor
+
+        def running() -> bool:
+            return not background.ready(together)
+
+        self._learn(running)
+        while running():
+            self._idle(background, together)
+            self._trade(self._nothing)
+            self._learn(running)
+        self._absorb([step for _, step in background.collect()])
+
+    def _idle(self, background: Background[Step], together: bool) -> None:
+        background.wait(together, IDLE_S)
+        self._context.stopwatch.lap("emulator")
+        self._controls.poll()
+
+    def _absorb(self, steps: list[Step]) -> None:
+        self._context.stopwatch.lap("emulator")
+        count = sum(len(step.rewards) for step in steps)
+        self._steps += count
+        self._episodes += [episode for step in steps for episode in step.episodes]
+        self._quota.estimated += count * self._ranks * self._controls.share()
+        self._trade(self._joined(*(cast(Array, step.transitions) for step in steps)))
+
+    def _joined(self, *parts: Array) -> Array:
+        # np.concatenate compares the fields in Python, which takes longer than a small gradient step.
+        return np.frombuffer(b"".join(part.tobytes() for part in parts), self._nothing.dtype)
+
+    def _trade(self, own: Array) -> None:
+        if len(rows := self._joined(self._controls.trade(own), own)):
+            self._replay.add(rows)
+            self._scales.count(rows)
+            self._quota.received += len(rows)
+        self._context.stopwatch.lap("exchange")
+
+    def _learn(self, has_time: Callable[[], bool]) -> None:
+        """Take the gradient steps of the floor, and more while there is time, up to the cap."""
+        learner, quota, controls = self._learner, self._quota, self._controls
+        if self._transitions < self._config.learning_starts:
+            return
+        while not self._ends and (learner.steps < quota.must or (learner.steps < quota.may and has_time())):
+            if self._mixes and learner.steps % MIX_EVERY == 0 and controls.mix():
+                self.forget()
+            self._ends = learner.step()
+            if learner.steps % TRADE_EVERY == 0 and not self._in_step:
+                self._trade(self._nothing)
+                self._ends = controls.should_stop()
+
+    def state(self) -> dict[str, Array]:
+        return {TARGETS: self._learner.targets.numpy()}
+
+    def restore(self, saved: Saved) -> bool:
+        own, stored = self._learner.targets.numpy(), saved.of_parameters.get(TARGETS)
+        self._learner.reset_targets()
+        if stored is not None and stored.shape == own.shape and np.isfinite(stored).all():
+            own[:] = stored
+        return False
+
+    def forget(self) -> None:
+        super().forget()
+        self._learner.reset_targets()

@@ -1,0 +1,84 @@
+"""SAC's actor, its two critics and its temperature. Each network has a body of its own, if it needs one. Local."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Sequence
+from itertools import pairwise
+
+import torch
+from torch import nn
+
+from gala_mpi.config import PolicyConfig
+from gala_mpi.config.policy import MLP
+from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.learning.policies.bodies import ACTIVATIONS, SideBySide
+from gala_mpi.learning.policies.distributions import SquashedGaussian
+from gala_mpi.learning.policies.inputs import Inputs
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.policies.user_module import is_user_module, make_user_module
+
+# Without a bias, a layer norm would hide the size of the inputs.
+FIRST_BIAS = 0.7
+OUTPUT_GAIN = 0.01
+INITIAL_TEMPERATURE = 0.05
+
+
+def perceptron(widths: Sequence[int], activation: str, generator: torch.Generator) -> list[nn.Module]:
+    """Layers from the first width to the last, with a layer norm before each activation."""
+    layers: list[nn.Module] = []
+    for number, (inputs, outputs) in enumerate(pairwise(widths), 2):
+        linear, gain = nn.Linear(inputs, outputs), OUTPUT_GAIN if number == len(widths) else 1.0
+        nn.init.normal_(linear.weight, 0, gain / math.sqrt(inputs), generator)
+        nn.init.normal_(linear.bias, 0, 0 if layers else FIRST_BIAS, generator)
+        layers += [linear, nn.LayerNorm(outputs, elementwise_affine=False), ACTIVATIONS[activation]()]
+    return layers[:-2]
+
+
+def widths_of(network: nn.Module) -> list[int]:
+    """The inverse of `perceptron`."""
+    layers = [layer for layer in network.children() if isinstance(layer, nn.Linear)]
+    return [layers[0].in_features, *(layer.out_features for layer in layers)]
+
+
+def make_actor(
+    config: PolicyConfig, observations: Observations, actions: Actions, generator: torch.Generator
+) -> Policy:
+    """The policy. Raises ConfigError if the user's network is flawed."""
+    observations = observations.with_image_scale(config.image_scale)
+    inputs = Inputs(observations, as_numbers=not is_user_module(config.network))
+    body, features = list[nn.Module](), math.prod(inputs.shape)
+    if is_user_module(config.network):
+        body, features = make_user_module(config.network, observations.space, inputs.shape, generator)
+    elif not observations.plain and any(part.sides for part in observations.parts):
+        body = [SideBySide(observations.parts, MLP, generator)]
+    distribution = SquashedGaussian(actions.count)
+    head = perceptron([features, *config.hidden, distribution.width], config.activation, generator)
+    first = math.atanh((config.initial_log_std - distribution.CENTRE) / distribution.REACH)
+    nn.init.constant_(head[-1].get_parameter("bias")[actions.count :], first)
+    return Policy(inputs, body, [head], distribution, critic=False)
+
+
+class Critic(nn.Module):
+    """The value of an action."""
+
+    def __init__(self, config: PolicyConfig, actor: Policy, generator: torch.Generator) -> None:
+        super().__init__()
+        self.body = copy.deepcopy(actor.body)
+        inputs = widths_of(actor.heads[0])[0] + actor.distribution.noise
+        self.head = nn.Sequential(*perceptron([inputs, *config.critic_hidden, 1], config.activation, generator))
+
+    def forward(self, inputs: torch.Tensor, actions: torch.Tensor) -> torch.Tensor:
+        """(N,), of the actor's inputs (N, ...) and actions (N, k)."""
+        values: torch.Tensor = self.head(torch.cat([self.body(inputs), actions], 1))
+        return values[:, 0]
+
+
+class Auxiliary(nn.Module):
+    """What follows the actor in the flat buffer."""
+
+    def __init__(self, config: PolicyConfig, actor: Policy, generator: torch.Generator) -> None:
+        super().__init__()
+        self.critics = nn.ModuleList(Critic(config, actor, generator) for _ in range(2))
+        self.log_temperature = nn.ParameterList([torch.tensor([math.log(INITIAL_TEMPERATURE)])])

@@ -1,0 +1,95 @@
+"""The replay: raw transitions, each linked to its successor, which become n-step returns as they are drawn. Local."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from gala_mpi.envs.spaces import Array
+
+LINK_BYTES = 8
+FEWEST_ROWS = 64
+
+
+class Batch(NamedTuple):
+    """The target of a row's value is its `rewards`, plus its `discounts` times the value of what is `following`."""
+
+    observations: Array
+    actions: Array
+    rewards: Array
+    discounts: Array
+    following: Array
+
+
+def capacity(row: np.dtype[np.void], megabytes: float) -> int:
+    """The transitions that fit."""
+    return max(int(megabytes * 1e6) // (row.itemsize + LINK_BYTES), FEWEST_ROWS)
+
+
+class Replay:
+    """Holds `size` rows: first those that are pinned, then a ring of the newest. Memory is taken as it fills."""
+
+    def __init__(self, row: np.dtype[np.void], size: int) -> None:
+        self._rows = np.zeros(size, row)
+        # The place of each row's successor, or its own. A successor is newer, so it is overwritten later.
+        self._next = np.zeros(size, np.int64)
+        # Of each trajectory within an episode: the step that it expects, and the number of its last row.
+        self._open: dict[int, tuple[int, int]] = {}
+        self._ring, self.pinned, self.added = size, 0, 0
+
+    def __len__(self) -> int:
+        return self.pinned + min(self.added, self._ring)
+
+    def add(self, rows: Array) -> None:
+        """Add transitions (n,). Those of a trajectory come in order, and may have gaps."""
+        rows, first, ring = rows[-self._ring :], self.pinned, self._ring
+        self._rows[first + (self.added + np.arange(len(rows))) % ring] = rows
+        columns = rows["trajectory"].tolist(), rows["step"].tolist(), (rows["terminated"] | rows["truncated"]).tolist()
+        for number, (trajectory, step, ends) in enumerate(zip(*columns, strict=True), self.added):
+            place = self._next[first + number % ring] = first + number % ring
+            expected, before = self._open.pop(trajectory, (None, 0))
+            if step == expected and number - before < ring:
+                self._next[first + before % ring] = place
+            if not ends:
+                self._open[trajectory] = step + 1, number
+        self.added += len(rows)
+
+    def pin(self, rows: Array) -> None:
+        """Add transitions for good, before any others. They must leave room for these."""
+        self.add(rows)
+        self._ring, self.pinned, self.added = self._ring - len(rows), self.pinned + len(rows), 0
+        self._open.clear()
+
+    def recent_reward(self, count: int) -> float:
+        """The mean reward of the newest rows that are not pinned; NaN without any."""
+        places = self.pinned + (self.added - 1 - np.arange(min(count, len(self) - self.pinned))) % self._ring
+        return float(self._rows["reward"][places].mean()) if len(places) else np.nan
+
+    def draw(self, generator: np.random.Generator, shape: tuple[int, ...], few: int) -> Array:
+        """Places at random. In the ring the chance grows in a straight line from the oldest row to the newest.
+
+        Pinned rows get their share, but at most half once the ring has more than a `few`.
+        """
+        held = len(self) - self.pinned
+        ages = (held * (1 - np.sqrt(1 - generator.random(shape)))).astype(np.int64)
+        places: Array = self.pinned + (self.added - 1 - ages) % self._ring
+        if not self.pinned:
+            return places
+        weight = min(self.pinned, max(held, few))
+        return np.where(
+            generator.random(shape) * (weight + held) < weight, generator.integers(self.pinned, size=shape), places
+        )
+
+    def returns(self, places: Array, steps: int, gamma: float) -> Batch:
+        """Returns of up to so many `steps`: they end with an episode, at a gap, and with the newest row."""
+        rows, last = self._rows, places
+        rewards, discounts = rows["reward"][places], np.full(places.shape, gamma, np.float64)
+        for _ in range(steps - 1):
+            goes_on = last != (last := self._next[last])
+            rewards += goes_on * discounts * rows["reward"][last]
+            discounts *= np.where(goes_on, gamma, 1)
+        ended, following = rows["terminated"][last], rows["next_observation"][last]
+        # What follows a termination need not be finite.
+        discounts[ended], following[ended] = 0, 0
+        return Batch(rows["observation"][places], rows["action"][places], rewards, discounts, following)

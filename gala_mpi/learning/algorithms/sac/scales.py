@@ -1,0 +1,59 @@
+"""Brings replayed transitions to the networks' scale, by running statistics that go with the parameters. Local.
+
+Critics learn (Q - centre) / unit. The centre is the mean value, given the mean reward and how often episodes terminate.
+This changes no policy's rank, and makes the units of rewards irrelevant.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from gala_mpi.envs.spaces import Actions, Array
+from gala_mpi.learning.algorithms.sac.replay import Batch
+from gala_mpi.learning.policies.normalisation import Normaliser, RunningStatistics
+
+# Of the rewards that critics see.
+DEVIATION = 0.3
+# Rewards that vary by less than this share of their mean count as constant.
+ROUNDING = 1e-7
+LONGEST_HORIZON = 1e4
+
+
+class Scales:
+    """`moments` (3, 3) are those of the reward, of `terminated`, and of their product."""
+
+    def __init__(self, normaliser: Normaliser, moments: Array, actions: Actions) -> None:
+        self._normaliser, self._moments, self._actions = normaliser, moments, actions
+
+    def count(self, rows: Array) -> None:
+        """Take in new transitions (n,)."""
+        self._normaliser.observe(rows["observation"])
+        rewards, ended = rows["reward"], rows["terminated"]
+        RunningStatistics(self._moments).update(np.column_stack([rewards, ended, rewards * ended]))
+
+    def observations(self, raw: Array) -> Array:
+        """As the networks see them, float32."""
+        return self._normaliser.normalise(raw).astype(np.float32, copy=False)
+
+    def of_values(self, gamma: float) -> tuple[float, float]:
+        """The centre and the unit."""
+        (count, *_), (reward, ended, both), (squares, *_) = self._moments.tolist()
+        centre = reward / max(1 - gamma * (1 - ended), 1 / LONGEST_HORIZON)
+        # A termination forfeits the centre.
+        loss = gamma * centre
+        variance = squares / max(count, 1e-9) + loss**2 * ended * (1 - ended) - 2 * loss * (both - reward * ended)
+        deviation = math.sqrt(max(variance, 0))
+        return centre, (deviation if deviation > ROUNDING * abs(reward) else abs(reward) or 1.0) / DEVIATION
+
+    def batch(self, raw: Batch, gamma: float) -> Batch:
+        """All in float32."""
+        centre, unit = self.of_values(gamma)
+        return Batch(
+            self.observations(raw.observations),
+            self._actions.encode(raw.actions).clip(-1, 1),
+            ((raw.rewards - centre * (1 - raw.discounts)) / unit).astype(np.float32),
+            raw.discounts.astype(np.float32),
+            self.observations(raw.following),
+        )

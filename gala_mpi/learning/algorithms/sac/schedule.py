@@ -1,0 +1,67 @@
+"""SAC's batch on a number of ranks, its number of gradient steps, and what changes as transitions come in. Local."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from gala_mpi.config import TrainConfig
+
+# The kernel takes as long for fewer.
+FEWEST_ROWS = 32
+FIRST_HORIZON, LONGEST_HORIZON = 15, 1000
+FIRST_ENTROPY = 0.0
+
+
+def sharing(config: TrainConfig, ranks: int) -> int:
+    """The ranks that learn one policy."""
+    return 1 if config.exchange.exchange == "none" else ranks
+
+
+def batch_rows(config: TrainConfig, ranks: int) -> int:
+    """Of one rank's gradient step."""
+    batch = config.learner.replay_batch
+    return min(batch, FEWEST_ROWS * math.ceil(batch / sharing(config, ranks) / FEWEST_ROWS))
+
+
+class Scheduled(NamedTuple):
+    """Present values of the settings of these names."""
+
+    gamma: float
+    target_entropy: float
+    return_steps: int
+    action_penalty: float
+
+
+def scheduled_for(config: TrainConfig, transitions: float) -> Scheduled:
+    """A critic with few transitions supports only a short horizon and a cautious actor. A trained one needs neither."""
+    learner = config.learner
+    if transitions >= learner.cautious_steps or config.run.init_from:
+        return Scheduled(learner.gamma, learner.target_entropy, learner.return_steps, 0.0)
+    done = transitions / learner.cautious_steps
+    horizon = FIRST_HORIZON ** (1 - done) / max(1 - learner.gamma, 1 / LONGEST_HORIZON) ** done
+    entropy = max(FIRST_ENTROPY * (1 - done) + learner.target_entropy * done, learner.target_entropy)
+    return Scheduled(min(learner.gamma, 1 - 1 / horizon), entropy, learner.return_steps, 0.0)
+
+
+@dataclass
+class Quota:
+    """How many gradient steps a rank must have taken since its start, and how many it may.
+
+    The floor goes by its own steps times the ranks, so a slow learner slows down its own simulators, and nobody else's.
+    The cap goes by the transitions that have reached it, if those are more.
+    """
+
+    floor: float
+    cap: float
+    estimated: float = 0.0
+    received: int = 0
+
+    @property
+    def must(self) -> int:
+        return int(self.floor * self.estimated)
+
+    @property
+    def may(self) -> int:
+        return int(self.cap * max(self.estimated, self.received)) if self.cap > self.floor else self.must
