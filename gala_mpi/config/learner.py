@@ -148,13 +148,13 @@ class LearnerConfig:
     learning_starts: int = 128
     """SAC: steps of the job before the first gradient step."""
     cautious_steps: int = 0
-    """SAC: steps of the job over which a short horizon and a high entropy give way to --gamma and --target-entropy.
-    Not with --init-from."""
+    """SAC: steps of the job over which the horizon grows to that of --gamma, the entropy falls to --target-entropy,
+    and a pull towards the middle of the actions' range fades. Not with --init-from."""
     return_steps: int = 3
     """SAC: rewards that a target sums before it takes the critics' value."""
     tau: float = 0.03
     """SAC: share of the way to the critics that their target networks go in a gradient step."""
-    target_entropy: float = -1.0
+    target_entropy: float = -0.5
     """SAC: the entropy that the temperature holds, in nat for each component of an action. Uniform noise has 0.69."""
 
     def __post_init__(self) -> None:

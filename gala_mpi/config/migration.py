@@ -68,7 +68,7 @@ ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {
         "cautious_steps": 0,
         "return_steps": 3,
         "tau": 0.03,
-        "target_entropy": -1.0,
+        "target_entropy": -0.5,
     },
 }
 NEWER_THAN_FORMAT_1 = {

@@ -3,6 +3,7 @@
     python benchmarks/learning/suite --ranks 1 8 --peer
     python benchmarks/learning/suite --ranks 32 --exchange gossip allreduce --tasks gantry heater
     python benchmarks/learning/suite --ranks 1 --label small-batches --settings '{"minibatches": 32}'
+    python benchmarks/learning/suite --algorithm sac --ranks 8 --peer --budget-factor 0.1
 
 Runs that --out already has are skipped, so the same command resumes. Without --ranks and --peer it only prints the
 tables. Leave the held-out tasks alone until the settings are final. To measure another release, use its Python.
@@ -31,7 +32,7 @@ from harness.host import launcher
 from harness.launch import MPIS, ROOT
 
 from suite.results import PEER, Run, append, read, tables
-from suite.tasks import SOLVERS, TASKS
+from suite.tasks import DISCRETE, SOLVERS, TASKS
 
 GROUPS = {
     "tuning": [name for name, task in TASKS.items() if not task.held_out],
@@ -46,6 +47,7 @@ def options() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--ranks", nargs="+", type=int, default=[], help="train gala-mpi on jobs of these sizes")
     parser.add_argument("--exchange", nargs="+", choices=["gossip", "allreduce"], default=["gossip"])
+    parser.add_argument("--algorithm", choices=["ppo", "sac"], default="ppo", help="of both; sac skips discrete tasks")
     parser.add_argument("--peer", action="store_true", help=f"train {PEER}")
     parser.add_argument("--tasks", nargs="+", choices=[*GROUPS, *TASKS], default=["tuning"])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
@@ -56,9 +58,9 @@ def options() -> argparse.ArgumentParser:
     return parser
 
 
-def our_version() -> str:
+def our_version(algorithm: str = "ppo") -> str:
     """With a checksum of the default preset, so that a retuned one does not inherit results."""
-    preset = tomllib.loads((resources.files("gala_mpi") / "config/presets/ppo.toml").read_text())
+    preset = tomllib.loads((resources.files("gala_mpi") / f"config/presets/{algorithm}.toml").read_text())
     return f"{metadata.version('gala-mpi')}, preset {zlib.crc32(json.dumps(preset, sort_keys=True).encode()):08x}"
 
 
@@ -68,14 +70,21 @@ def missing(args: argparse.Namespace, tasks: list[str]) -> list[Run]:
         raise ValueError("--ranks and --budget-factor must be above 0, and --seeds at least 0")
     if not isinstance(args.settings, dict) or FIXED & args.settings.keys():
         raise ValueError(f"--settings must be a JSON object without {', '.join(sorted(FIXED))}")
-    if args.label == PEER:
+    if args.label.startswith(PEER):
         raise ValueError(f"--label {PEER} is reserved; use --peer")
+    suffix, chosen = (" SAC", {"algorithm": "sac"}) if args.algorithm == "sac" else ("", {})
     jobs = [
-        (args.label, ranks, exchange if ranks > 1 else "gossip", args.settings, our_version())
+        (
+            args.label + suffix,
+            ranks,
+            exchange if ranks > 1 else "gossip",
+            chosen | args.settings,
+            our_version(args.algorithm),
+        )
         for ranks, exchange in product(args.ranks, args.exchange)
     ]
     if args.peer:
-        jobs.append((PEER, 1, "none", {}, metadata.version(PEER)))
+        jobs.append((PEER + suffix, 1, "none", chosen, metadata.version(PEER)))
     done, found = read(args.out), list[Run]()
     for (label, ranks, exchange, settings, version), seed, task in product(jobs, args.seeds, tasks):
         if any(run.label == label and (run.settings, run.version) != (settings, version) for run in done):
@@ -120,6 +129,7 @@ def main() -> int:
     """Make the runs that are missing, and print the tables."""
     args = options().parse_args()
     tasks = [task for name in args.tasks for task in GROUPS.get(name, [name])]
+    tasks = [task for task in tasks if args.algorithm == "ppo" or task not in DISCRETE]
     with tempfile.TemporaryDirectory(prefix="suite-") as scratch:
         try:
             if runs := missing(args, tasks):

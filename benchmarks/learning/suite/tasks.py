@@ -22,6 +22,7 @@ from suite.plants import Array
 FIRST_SEED = 10_000
 # The program of each Fortran example, and its folder.
 SOLVERS = {"ks": "kuramoto_sivashinsky", "film": "falling_film"}
+DISCRETE = {"reservoirs", "acrobot", "lunarlander", "frozenlake"}
 
 
 @dataclass(frozen=True)

@@ -30,16 +30,22 @@ def processor_s() -> float:
     return sum(os.times()[:4])
 
 
-def train_ours(run: Run, folder: Path) -> Run | None:
-    """The result, on rank 0. Collective."""
+def meet() -> None:
+    """Wait for all ranks, which would spin in a blocking call while rank 0 evaluates. Collective."""
     from mpi4py.MPI import COMM_WORLD
 
-    # Ranks would spin in a blocking call while rank 0 evaluates the previous run.
     arrived, deadline_s = COMM_WORLD.Ibarrier(), time.monotonic() + EVALUATION_WITHIN_S
     while not arrived.Test():
         if time.monotonic() > deadline_s:
             raise TimeoutError("rank 0 has not finished its evaluation")
         time.sleep(0.05)
+
+
+def train_ours(run: Run, folder: Path) -> Run | None:
+    """The result, on rank 0. Collective."""
+    from mpi4py.MPI import COMM_WORLD
+
+    meet()
     task, out, began_s = TASKS[run.task], folder / "run", processor_s()
     given = task.keywords(folder) | {"total_steps": run.budget, "seed": run.seed, "exchange": run.exchange}
     try:
@@ -60,15 +66,16 @@ def train_ours(run: Run, folder: Path) -> Run | None:
 
 
 def train_peer(run: Run, folder: Path) -> Run:
-    """The default PPO of stable-baselines3, on one environment behind `VecNormalize`. Local."""
-    from stable_baselines3 import PPO
+    """The default PPO or SAC of stable-baselines3, on one environment behind `VecNormalize`. Local."""
+    from stable_baselines3 import PPO, SAC
     from stable_baselines3.common.vec_env import DummyVecEnv, VecNormalize
 
     task, began_s = TASKS[run.task], processor_s()
     with closing(DummyVecEnv([lambda: task.make(folder)])) as plain:
         # It refuses to normalise a discrete observation.
         env = VecNormalize(plain, norm_obs=bool(plain.observation_space.shape))
-        model = PPO("MlpPolicy", env, seed=run.seed, device="cpu").learn(run.budget)
+        kind = SAC if run.settings.get("algorithm") == "sac" else PPO
+        model = kind("MlpPolicy", env, seed=run.seed, device="cpu").learn(run.budget)
     run = replace(run, steps=model.num_timesteps, processor_s=processor_s() - began_s)
     found = evaluate(task, folder, lambda seen: model.predict(env.normalize_obs(seen), deterministic=True)[0])
     return replace(run, mean_return=found)
@@ -78,7 +85,7 @@ def main(folder: Path, results: Path) -> None:
     """Append each result as soon as it is known."""
     torch.set_num_threads(1)
     for planned in read(folder / "plan.jsonl"):
-        if run := (train_peer if planned.label == PEER else train_ours)(planned, folder):
+        if run := (train_peer if planned.label.startswith(PEER) else train_ours)(planned, folder):
             found = run.mean_return if math.isfinite(run.score) else None
             append(results, replace(run, mean_return=found, processor_s=round(run.processor_s, 2), machine=machine()))
             print(f"{run.column}: {run.task}, seed {run.seed}: {run.score:.2f}", file=sys.stderr, flush=True)

@@ -23,7 +23,7 @@ from gala_mpi.learning.algorithms.schedule import critic_factor, decayed
 ACTOR_EVERY = 2
 TEMPERATURE_RATE = 0.005
 LOG_TEMPERATURES = -12.0, 5.0
-PESSIMISM = 0.5
+PESSIMISM = 0.3
 # Rows that are drawn at once, for several steps.
 DRAWN_ROWS = 512
 # The running means of a unit that gets no gradient would sink to denormal numbers, which are very slow.
@@ -59,7 +59,7 @@ class Learner:
         config, rate = self._context.config, self._context.rate()
         self._rate = decayed(rate, self._config.learning_rate_decay, progress)
         self._critic_rate = self._rate * critic_factor(config, rate)
-        self._now = scheduled_for(config, transitions)
+        self._now = scheduled_for(config, progress, transitions)
 
     def _draw(self) -> tuple[Array, ...]:
         """The noise (2, N, k) of both losses, and the arrays of a batch."""
@@ -67,7 +67,7 @@ class Learner:
             return drawn
         shape, gamma = (max(DRAWN_ROWS // self._rows, 1), self._rows), self._now.gamma
         places = self._replay.draw(self.generator, shape, DRAWN_ROWS)
-        batches = self._scales.batch(self._replay.returns(places, self._now.return_steps, gamma), gamma)
+        batches = self._scales.batch(self._replay.returns(places, self._config.return_steps, gamma), gamma)
         noise = self.generator.standard_normal((shape[0], 2, *batches.actions.shape[1:]), np.float32)
         self._drawn = zip(noise, *batches, strict=True)
         self._context.stopwatch.lap("loss")

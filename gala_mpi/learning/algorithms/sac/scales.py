@@ -15,7 +15,7 @@ from gala_mpi.learning.algorithms.sac.replay import Batch
 from gala_mpi.learning.policies.normalisation import Normaliser, RunningStatistics
 
 # Of the rewards that critics see.
-DEVIATION = 0.3
+DEVIATION = 0.2
 # Rewards that vary by less than this share of their mean count as constant.
 ROUNDING = 1e-7
 LONGEST_HORIZON = 1e4

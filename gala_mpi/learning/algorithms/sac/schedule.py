@@ -10,8 +10,10 @@ from gala_mpi.config import TrainConfig
 
 # The kernel takes as long for fewer.
 FEWEST_ROWS = 32
-FIRST_HORIZON, LONGEST_HORIZON = 15, 1000
-FIRST_ENTROPY = 0.0
+FIRST_HORIZON, LONGEST_HORIZON = 20, 1000
+FIRST_ENTROPY, FIRST_PENALTY = 0.0, 10.0
+# The penalty biases the policy, so it is gone after this share of even a small budget.
+PENALISED_SHARE = 0.8
 
 
 def sharing(config: TrainConfig, ranks: int) -> int:
@@ -26,23 +28,23 @@ def batch_rows(config: TrainConfig, ranks: int) -> int:
 
 
 class Scheduled(NamedTuple):
-    """Present values of the settings of these names."""
+    """Present values. The penalty draws the mean action to the middle of its range, in units of the temperature."""
 
     gamma: float
     target_entropy: float
-    return_steps: int
     action_penalty: float
 
 
-def scheduled_for(config: TrainConfig, transitions: float) -> Scheduled:
+def scheduled_for(config: TrainConfig, progress: float, transitions: float) -> Scheduled:
     """A critic with few transitions supports only a short horizon and a cautious actor. A trained one needs neither."""
     learner = config.learner
     if transitions >= learner.cautious_steps or config.run.init_from:
-        return Scheduled(learner.gamma, learner.target_entropy, learner.return_steps, 0.0)
+        return Scheduled(learner.gamma, learner.target_entropy, 0.0)
     done = transitions / learner.cautious_steps
     horizon = FIRST_HORIZON ** (1 - done) / max(1 - learner.gamma, 1 / LONGEST_HORIZON) ** done
     entropy = max(FIRST_ENTROPY * (1 - done) + learner.target_entropy * done, learner.target_entropy)
-    return Scheduled(min(learner.gamma, 1 - 1 / horizon), entropy, learner.return_steps, 0.0)
+    penalty = FIRST_PENALTY * max(1 - max(done, progress / PENALISED_SHARE), 0)
+    return Scheduled(min(learner.gamma, 1 - 1 / horizon), entropy, penalty)
 
 
 @dataclass

@@ -1,0 +1,181 @@
+"""Steps and seconds until the greedy policy reaches a return, with simulators that sleep for log-normal times.
+
+    mpirun -n 32 python benchmarks/learning/time_to_policy.py sac ppo --tasks pendulum --step-s 1 0.1
+    python benchmarks/learning/time_to_policy.py sb3-sac sbx-sac sbx-tqc sbx-droq sbx-crossq --step-s 1 0.1
+
+Each rank has one simulator. The policy of rank 0 plays the suite's episodes, each time the steps have grown by a tenth.
+A peer has 32 simulators, and does not sleep: its time is its processor time without evaluations, plus the longest of 32
+drawn durations for each step. `waiting_s` is that second part, which no faster processor would shorten.
+
+Each run adds a line of JSON to --out, and is skipped if it has one. SBX needs benchmarks/speed/peers/setup.sh.
+"""
+
+from __future__ import annotations
+
+import argparse
+import copy
+import json
+import pkgutil
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from harness.host import machine
+from slow_pendulum import MEAN_S, SIGMA, Slow
+from suite.plants import Array
+from suite.tasks import TASKS, evaluate
+from suite.trainers import meet
+
+import gala_mpi
+from gala_mpi.learning.policies.normalisation import NormalisedInputs
+
+SIMULATORS, FIRST_EVALUATION, GROWTH = 32, 400, 1.1
+# Class, gradient steps per transition, and settings beside its defaults. The rate is the zoo's for Pendulum.
+PEERS: dict[str, tuple[str, int, dict[str, Any]]] = {
+    "sb3-sac": ("stable_baselines3:SAC", 1, {"learning_rate": 1e-3}),
+    "sbx-sac": ("sbx:SAC", 1, {"learning_rate": 1e-3}),
+    "sbx-tqc": ("sbx:TQC", 1, {"learning_rate": 1e-3}),
+    "sbx-crossq": ("sbx:CrossQ", 1, {}),
+    "sbx-droq": (
+        "sbx:SAC",
+        10,
+        {"qf_learning_rate": 1e-3, "policy_delay": 10, "policy_kwargs": {"dropout_rate": 0.01, "layer_norm": True}},
+    ),
+}
+
+
+@dataclass
+class Judge:
+    """Evaluates when that is due. The threshold is the task's reference."""
+
+    task: str
+    next_steps: float = FIRST_EVALUATION
+    steps: int = 0
+    mean_return: float = -np.inf
+
+    def look(self, steps: int, act: Callable[[Array], Any]) -> None:
+        self.steps, self.next_steps = steps, GROWTH * steps
+        self.mean_return = evaluate(TASKS[self.task], Path(), act)
+
+    @property
+    def reached(self) -> bool:
+        return self.mean_return >= TASKS[self.task].reference
+
+    @property
+    def result(self) -> dict[str, Any]:
+        return {"reached": self.reached, "steps": self.steps, "mean_return": round(self.mean_return, 1)}
+
+
+class Watch(gala_mpi.Callback):
+    """Rank 0 evaluates, while the clock and the other ranks go on."""
+
+    def __init__(self, judge: Judge) -> None:
+        self.judge, self.seconds, self.ratio = judge, 0.0, 0.0
+
+    def on_update(self, state: gala_mpi.TrainingState) -> None:
+        if state.rank or self.judge.reached or state.total_steps < self.judge.next_steps:
+            return
+        rank, policy = state._rank, copy.copy(state._rank.policy)
+        policy.inputs = NormalisedInputs(rank.simulators.observations, rank.parts.moments, "relative")
+        self.seconds, self.ratio = state.time_s, state.losses.get("replay_ratio", 0.0)
+        with torch.no_grad():
+            decode = rank.simulators.actions.decode
+            self.judge.look(
+                state.total_steps,
+                lambda seen: decode(policy.distribution.mode(policy(torch.from_numpy(seen))[0]).numpy()),
+            )
+        if self.judge.reached:
+            state.stop()
+
+
+def ours(program: str, task: str, seed: int, step_s: float, settings: dict[str, Any]) -> dict[str, Any]:
+    """With the task's budget in the suite, or SAC's default. Collective."""
+    from mpi4py.MPI import COMM_WORLD
+
+    meet()
+    watch, budget = Watch(Judge(task)), {"total_steps": TASKS[task].steps} if program == "ppo" else {}
+    with tempfile.TemporaryDirectory() as scratch:
+        given = {
+            "algorithm": program,
+            "simulators": 1,
+            "seed": seed,
+            "out": COMM_WORLD.bcast(scratch),
+            **budget,
+            **settings,
+        }
+        gala_mpi.train(
+            lambda: Slow(TASKS[task].make(Path()), step_s / MEAN_S), callbacks=[watch], verbose=False, **given
+        )
+    return watch.judge.result | {"seconds": round(watch.seconds, 1), "replay_ratio": round(watch.ratio, 1)}
+
+
+def peer(program: str, task: str, seed: int, most_steps: int) -> tuple[dict[str, Any], float, float]:
+    """The result, its processor seconds, and its wait for simulators with a mean step of 1 s. Local."""
+    from stable_baselines3.common.vec_env import DummyVecEnv
+
+    (kind, ratio, more), judge, spent_s = PEERS[program], Judge(task), 0.0
+    envs = DummyVecEnv([lambda: TASKS[task].make(Path())] * SIMULATORS)
+    model = pkgutil.resolve_name(kind)(
+        "MlpPolicy", envs, gradient_steps=ratio * SIMULATORS, seed=seed, **copy.deepcopy(more)
+    )
+    while not judge.reached and judge.steps < most_steps:
+        began_s = time.process_time()
+        model.learn(int(judge.next_steps) - judge.steps, reset_num_timesteps=False)
+        spent_s += time.process_time() - began_s
+        judge.look(model.num_timesteps, lambda seen: model.predict(seen, deterministic=True)[0])
+    durations = np.random.default_rng(seed).lognormal(-(SIGMA**2) / 2, SIGMA, (judge.steps // SIMULATORS, SIMULATORS))
+    return judge.result, spent_s, durations.max(1).sum()
+
+
+def main() -> None:
+    """Make the runs that are missing."""
+    from mpi4py.MPI import COMM_WORLD
+
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("programs", nargs="+", choices=["sac", "ppo", *PEERS])
+    parser.add_argument("--tasks", nargs="+", choices=["pendulum", "doublependulum"], default=["pendulum"])
+    parser.add_argument("--step-s", nargs="+", type=float, default=[1.0])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    parser.add_argument("--settings", type=json.loads, default={}, help="keywords of gala_mpi.train, as JSON")
+    parser.add_argument("--most-steps", type=int, default=20_000, help="after which a peer is given up")
+    parser.add_argument("--out", type=Path, default=Path("time-to-policy.jsonl"))
+    args, trained = parser.parse_args(), {}
+    torch.set_num_threads(1)
+    done = COMM_WORLD.bcast(
+        [json.loads(line)["run"] for line in args.out.read_text().splitlines()] if args.out.exists() else []
+    )
+    for program, task, seed, step_s in product(args.programs, args.tasks, args.seeds, args.step_s):
+        run = {
+            "program": program,
+            "ranks": COMM_WORLD.size,
+            "task": task,
+            "seed": seed,
+            "step_s": step_s,
+            **args.settings,
+        }
+        if run in done:
+            continue
+        if program in PEERS:
+            if (key := (program, task, seed)) not in trained:
+                trained[key] = peer(*key, args.most_steps)
+            result, spent_s, waits = trained[key]
+            result = result | {"seconds": round(spent_s + step_s * waits, 1), "waiting_s": round(step_s * waits, 1)}
+        else:
+            result = ours(program, task, seed, step_s, args.settings)
+        if COMM_WORLD.rank == 0:
+            print(*run.values(), result, flush=True)
+            with args.out.open("a") as file:
+                file.write(json.dumps({"run": run, **result, "machine": machine()}) + "\n")
+
+
+if __name__ == "__main__":
+    main()
