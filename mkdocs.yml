@@ -30,6 +30,7 @@ nav:
       - Solvers in C and Fortran: solvers.md
       - Networks: networks.md
       - Algorithms and scaling: algorithms.md
+      - SAC for slow simulators: sac.md
       - Evaluation and export: using-a-policy.md
       - Clusters: clusters.md
       - Fault tolerance: fault-tolerance.md
@@ -40,6 +41,7 @@ nav:
       - Summary: results/index.md
       - Learning: results/learning.md
       - Task suite: results/suite.md
+      - SAC: results/sac.md
       - Gossip vs. all-reduce: results/gossip-vs-allreduce.md
       - Scaling: results/scaling.md
       - Speed: results/speed.md

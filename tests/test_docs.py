@@ -282,6 +282,7 @@ DESCRIBES = {
     "fault-tolerance.md": ("gala_mpi/learning/algorithms/ppo/interleaved.py",),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
     "python.md": ("gala_mpi/train/**/*.py", "gala_mpi/inference/*.py"),
+    "sac.md": ("gala_mpi/learning/algorithms/sac/*.py",),
     "simulators.md": ("gala_mpi/envs/*.py", "gala_mpi/storage/schema.py"),
     "solvers.md": ("gala_mpi/solver/*.h",),
     "troubleshooting.md": ("jobs/*.sh",),

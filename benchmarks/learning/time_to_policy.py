@@ -133,7 +133,7 @@ def peer(program: str, task: str, seed: int, most_steps: int) -> tuple[dict[str,
         spent_s += time.process_time() - began_s
         judge.look(model.num_timesteps, lambda seen: model.predict(seen, deterministic=True)[0])
     durations = np.random.default_rng(seed).lognormal(-(SIGMA**2) / 2, SIGMA, (judge.steps // SIMULATORS, SIMULATORS))
-    return judge.result, spent_s, durations.max(1).sum()
+    return judge.result, spent_s, float(durations.max(1).sum())
 
 
 def main() -> None:

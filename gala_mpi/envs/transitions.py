@@ -59,6 +59,9 @@ class Transcriber:
         for row in np.flatnonzero(step.terminated | step.truncated) if finals is not None else ():
             if finals[row] is not None:
                 found["next_observation"][row] = self._flat(np.asarray(finals[row])[None])
+        if step.present is not None:
+            # One of several agents need not show anything once it has terminated.
+            found["next_observation"][step.terminated] = found["observation"][step.terminated]
         self.keep(valid := found[step.valid])
         return valid
 

@@ -216,7 +216,7 @@ class SerialVectorEnv(RowVectorEnv):
                 self._values.note(row, told)
                 if seen is not ABSENT:
                     self._keep(observations, row, "step", seen)
-                    if terminated[row] or truncated[row]:
+                    if truncated[row]:
                         self._keep_final(row, observations, info)
             if team.present:
                 self._seat(index, team, observations, info)

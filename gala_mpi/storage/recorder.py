@@ -40,7 +40,7 @@ class TableFile(ABC):
     the file then is as after the last one that succeeded.
     """
 
-    contents: str
+    complaint: str
 
     def __init__(self, path: Path, flush_every_s: float, phase: float) -> None:
         # Readers on shared file systems often cannot take HDF5's locks, and each file has one writer: no locks.
@@ -146,10 +146,9 @@ class TableFile(ABC):
         if not self._failing:
             self._failing = True
             log.warning(
-                "%s: %s cannot be written (%s); training continues, retrying every %g s: free disk space, or "
-                "restore the folder",
+                "%s: %s (%s); training continues, retrying every %g s: free disk space, or restore the folder",
                 self._path,
-                self.contents,
+                self.complaint,
                 first_line(error),
                 self._flush_every_s,
             )
@@ -172,7 +171,7 @@ class TableFile(ABC):
 class Recorder(TableFile):
     """Writes the tables of `schema`. `attributes` become the root's, dicts as JSON; `seed` is that of the sketches."""
 
-    contents = "metrics"
+    complaint = "metrics cannot be written"
 
     def __init__(
         self, path: Path, attributes: Mapping[str, Any], config: RecordConfig, seed: int, phase: float = 0.0

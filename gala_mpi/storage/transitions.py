@@ -45,7 +45,7 @@ class TransitionFile(TableFile):
     Any thread may `append`. Those that flush must take turns.
     """
 
-    contents = "transitions"
+    complaint = "transitions cannot be written"
 
     def __init__(
         self, run: Path, segment: int, rank: int, row: np.dtype[np.void], about: Mapping[str, Any], flush_every_s: float

@@ -270,7 +270,7 @@ def test_every_setting_is_explained_in_the_help() -> None:
             "--learning-rat=1 --xy 1",
             "--learning-rat: no such option (did you mean --learning-rate?); --xy: no such option",
         ),
-        ("--algorithm sac", "--algorithm: invalid value 'sac'; expected one of 'a2c', 'ppo'"),
+        ("--algorithm dqn", "--algorithm: invalid value 'dqn'; expected one of 'a2c', 'ppo', 'sac'"),
         ("--learning-rate fast", "--learning-rate: invalid value 'fast'; expected a number such as 0.001"),
         (
             "--simulators many",

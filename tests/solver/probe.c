@@ -55,6 +55,7 @@ int main(int argc, char **argv) {
         steps = request == GALA_RESET ? 0 : steps + 1;
         const int now = request == GALA_STEP && ++all_steps == fault_at;
         if (is("meet") || is("count")) meet(requests++);
+        if (is("ledger") && request == GALA_STEP) note("ledger", steps);
         if (now) note("stepping", 1);
         if (now && rank == ranks - 1) {
             if (is("exit")) exit(3);

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections import deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
@@ -96,11 +97,12 @@ class AttendedSimulators:
         handover = self._handover
         if handover.abandon:
             raise RolloutAbandonedError
-        begin_s, looks = _native.running_s(), handover.looks
+        # The first clock leaves out suspensions, but is too coarse for one step.
+        begin_s, exact_s, looks = _native.running_s(), time.monotonic(), handover.looks
         with handover:
             step = self._simulators.step(actions, group)
         took_s = _native.running_s() - begin_s
-        handover.step_s.append(took_s)
+        handover.step_s.append(time.monotonic() - exact_s)
         blocked = took_s >= BLOCKING_S and (handover.looks - looks) * LOOK_EVERY_S < took_s / 4
         handover.blocked_s = took_s if blocked else 0.0
         return step

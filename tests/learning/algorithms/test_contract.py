@@ -23,14 +23,16 @@ from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Controls
 from gala_mpi.storage.checkpoint import CheckpointFolder, read
+from gala_mpi.train.assembly.device import device_for
 
 EXAMPLE = {"reinforce": "reinforce:ReinforceSpec"}
 VARIANTS = {name: {"algorithm": name, "interleave": False} for name in ALGORITHMS | EXAMPLE}
 VARIANTS |= {
     f"{name}-interleaved": {"algorithm": name, "interleave": True}
     for name in ALGORITHMS
-    if spec_for(name).interleaves({"interleave": True})
+    if "interleave" in spec_for(name).settings
 }
+VARIANTS["sac"] |= {"learning_starts": 0, "replay_ratio": 0.25, "replay_batch": 32}
 # Everything that has a schedule changes between two updates.
 SCHEDULES = {"learning_rate_decay": "linear", "entropy_weight_final": 0.5, "clip_range_final": 0.01}
 CASES = {
@@ -137,6 +139,12 @@ def test_it_obeys_the_rules_of_a_gpu(name, case):
         with pytest.raises(ConfigError, match="--core"):
             small(name, **CASES[case])
         return
+    if not spec_for(VARIANTS[name]["algorithm"]).gpus:
+        config, _ = small(name)
+        assert device_for(config, (torch.nn.Conv2d(1, 1, 1), None)) == "cpu"
+        with pytest.raises(ConfigError, match=r"--device.*PPO"):
+            replace(config, run=replace(config.run, device="cuda"))
+        return
     with meta_gpu() as gpu:
         algorithm, _ = make_algorithm(*small(name, **CASES[case]), controls := Controls(), 2, DEVICE)
         for progress in (0.0, 0.5):
@@ -162,6 +170,6 @@ def test_it_learns_on_two_ranks_resumes_evaluates_and_exports(name, one_mpi, onc
     assert any(all(np.array_equal(resumed.tensors[key], one[2].tensors[key]) for key in learned) for one in ranks)
     assert all(np.array_equal(last.tensors[key], other.tensors[key]) for key in learned)
     said = export.report([str(run), "--env", "untidy:Follow", "--out", str(tmp_path / "policy.pt2")])
-    assert "gives actions" in said and ("gives values" in said) == (name not in EXAMPLE)
+    assert "gives actions" in said and ("gives values" in said) == (name not in {*EXAMPLE, "sac"})
     found = find(read_run(run), name)
     assert page([found]) and (("scalars", "loss") in found.metrics) == (name in EXAMPLE)

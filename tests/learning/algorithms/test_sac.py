@@ -1,0 +1,168 @@
+"""SAC in one process: its gradients, its replay, its pace, and what it refuses."""
+
+import time
+from contextlib import closing
+
+import numpy as np
+import pytest
+import torch
+from gymnasium.spaces import Box, Discrete
+from gymnasium.wrappers import TransformObservation, TransformReward
+from learners import make_algorithm
+
+from gala_mpi.config.algorithms import spec_for
+from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.transitions import transition_type
+from gala_mpi.errors import ConfigError
+from gala_mpi.learning.algorithms.base import Controls
+from gala_mpi.learning.algorithms.sac.gradients import Autograd, Fused, Weights
+from gala_mpi.learning.algorithms.sac.replay import Batch, Replay
+from gala_mpi.learning.policies.distributions import SquashedGaussian
+from gala_mpi.train.settings.resolve import resolve
+
+UNIT = Box(-1, 1, (1,))
+ROW = transition_type(Observations.of(UNIT), Actions.of(UNIT))
+
+
+def configured(**given):
+    usual = {"algorithm": "sac", "simulators": 2, "learning_starts": 0, "normalise_observations": True}
+    return resolve(usual | given).settings.config
+
+
+def started(controls=None, **given):
+    config = configured(**given)
+    simulators = make_simulators(config.environment, 2, apart=True)
+    return *make_algorithm(config, simulators, controls), simulators
+
+
+@pytest.mark.parametrize("part", ["of_critics", "of_actor"])
+def test_the_kernel_agrees_with_autograd(part):
+    algorithm, model, _ = started(hidden=(9, 40), critic_hidden=(33, 7, 64))
+    rng, found = np.random.default_rng(0), []
+    model.flat.data.add_(0.2 * torch.from_numpy(rng.standard_normal(model.flat.size, "f")))
+    *batch, noise = (rng.standard_normal((45, *shape), "f") for shape in ([3], [1], [], [], [3], [1]))
+    for kind in (Autograd, Fused):
+        model.flat.grad.fill_(7)
+        engine = kind(model, torch.from_numpy(algorithm.state()["targets"]))
+        found.append(np.append(getattr(engine, part)(Batch(*batch), noise, Weights(0.2, -1, 0.3, 4)), model.flat.grad))
+    np.testing.assert_allclose(*found, rtol=1e-4, atol=1e-5)
+    assert algorithm.engine == Fused.name and started(activation="tanh")[0].engine == Autograd.name
+
+
+def test_the_density_of_actions_is_that_of_their_samples():
+    distribution, outputs, actions = SquashedGaussian(1), torch.tensor([0.4, 0.5]), torch.empty(100_000, 1)
+    grid = torch.linspace(-1, 1, 2001)[1:-1]
+    density = distribution.evaluate(outputs, grid[:, None])[0].exp() / 1000
+    distribution.choose(outputs, torch.randn(actions.shape, generator=torch.Generator().manual_seed(0)), actions)
+    assert [float(density.sum()), float(density @ grid)] == pytest.approx([1, float(actions.mean())], abs=0.005)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_returns_follow_a_trajectory_up_to_an_end_or_a_gap(seed):
+    rng, rows, replay = np.random.default_rng(seed), np.zeros(300, ROW), Replay(ROW, 70)
+    rows["trajectory"], rows["reward"] = rng.choice(3, 300, p=[0.7, 0.28, 0.02]), rng.random(300)
+    for own in rows["trajectory"] == np.arange(3)[:, None]:
+        rows["step"][own] = np.cumsum(1 + (rng.random(own.sum()) < 0.1))
+    rows["terminated"], rows["truncated"] = rng.random((2, 300)) < 0.1
+    rows["observation"] = rows["next_observation"] = np.arange(300)[:, None]
+    replay.pin(rows[:20])
+    for part in np.array_split(rows[20:], 37):
+        replay.add(part)
+    batch = replay.returns(replay.draw(rng, (20_000,), 1), 3, 0.5)
+    firsts, places = np.unique(batch.observations.astype(int), return_index=True)
+    assert firsts.tolist() == [*range(20), *range(250, 300)]
+    for first, place in zip(firsts, places, strict=True):
+        chain = [rows[first]]
+        for row in rows[first : 20 if first < 20 else None]:
+            trajectory, step, *_, terminated, truncated = chain[-1]
+            if (row["trajectory"], row["step"]) == (trajectory, step + 1) and not (
+                terminated or truncated or chain[2:]
+            ):
+                chain.append(row)
+        assert batch.rewards[place] == pytest.approx(sum(row["reward"] / 2**n for n, row in enumerate(chain)))
+        expected = (0, 0) if chain[-1]["terminated"] else (0.5 ** len(chain), chain[-1]["next_observation"])
+        assert (batch.discounts[place], batch.following[place]) == expected
+
+
+def test_earlier_data_takes_at_most_half_of_a_batch():
+    replay, rng = Replay(ROW, 2000), np.random.default_rng(0)
+    replay.pin(np.zeros(1000, ROW))
+    assert replay.draw(rng, (1000,), 8).max() < 1000
+    replay.add(np.zeros(10, ROW))
+    assert (replay.draw(rng, (10_000,), 8) < 1000).mean() == pytest.approx(0.5, abs=0.02)
+
+
+def in_other_units(env):
+    env = TransformObservation(env, lambda seen: 1e-5 * seen.astype(float) + 1e-4, Box(-1, 1, (3,), float))
+    return TransformReward(env, lambda reward: 1e4 * reward + 1e7)
+
+
+def test_units_and_offsets_do_not_matter():
+    found = []
+    for wrapper in ((), ("test_sac:in_other_units",)):
+        algorithm, model, _ = started(wrapper=wrapper, replay_ratio=0.25, learning_starts=32)
+        before = model.flat.data.clone()
+        for _ in range(20):
+            algorithm.advance(0.0, measure=False)
+        found.append(model.flat.data - before)
+    assert (found[0] - found[1]).norm() < 0.02 * found[0].norm()
+
+
+def test_a_stuck_worker_holds_up_neither_another_nor_the_learner(tmp_path):
+    gate = tmp_path / "gate"
+    algorithm, _, simulators = started(env="valves:Valve", env_kwargs=(f"gate={gate}",), workers=2)
+    with closing(simulators):
+        updates = [algorithm.advance(0.0, measure=False) for _ in range(9)]
+        gate.touch()
+        assert [episode.env_index for one in updates for episode in one.episodes] == [1, 1, 1]
+        assert 2 * 8 <= algorithm.optimisers["critics"].steps <= 4 * 8
+        assert algorithm.finish().metrics["replay_transitions"] == 10 and algorithm.finish() is None
+
+
+def test_it_learns_up_to_the_cap_while_a_worker_computes(tmp_path):
+    gate, controls = tmp_path / "gate", Controls()
+    algorithm, _, simulators = started(
+        controls, env="valves:Valve", env_kwargs=(f"gate={gate}",), simulators=1, workers=1
+    )
+    # It polls only when it has nothing to learn.
+    controls.poll = gate.touch
+    with closing(simulators):
+        for done in range(4):
+            algorithm.advance(0.0, measure=False)
+            gate.unlink()
+            assert algorithm.optimisers["critics"].steps == 4 * done
+
+
+def test_a_fixed_ratio_repeats_a_run_whatever_the_timing():
+    found = []
+    for pause_s in (0, 0.01):
+        controls = Controls()
+        controls.average_gradient = lambda enough=False, pause_s=pause_s: time.sleep(pause_s)
+        algorithm, model, simulators = started(controls, workers=2, replay_ratio=0.5)
+        with closing(simulators):
+            assert [algorithm.advance(0.0, measure=False).steps for _ in range(8)] == [2] * 8
+        assert algorithm.optimisers["critics"].steps == 7
+        found.append(model.flat.data)
+    assert torch.equal(*found)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"core": "gru"},
+        {"scale_actions": False},
+        {"network": "impala"},
+        {"precision": "bfloat16"},
+        {"preset": "pendulum"},
+    ],
+)
+def test_settings_of_ppo_are_refused(given):
+    with pytest.raises(ConfigError, match=f"(?i){next(iter(given)).replace('_', '-')}.*ppo"):
+        configured(**given)
+
+
+@pytest.mark.parametrize(("seen", "taken"), [(UNIT, Discrete(2)), (UNIT, Box(0, np.inf)), (Box(0, 1, (8, 8, 3)), UNIT)])
+def test_spaces_for_ppo_are_refused(seen, taken):
+    with pytest.raises(ConfigError, match="--algorithm ppo"):
+        spec_for("sac").make_actor(configured(), Observations.of(seen), Actions.of(taken), torch.Generator())

@@ -1,0 +1,117 @@
+"""Whole SAC jobs: they learn, use earlier data, and lose no step that a solver has computed."""
+
+import os
+import signal
+
+import h5py
+import pytest
+from conftest import ROOT, finish, rank_process, read_until, wait_while_running
+from solver_programs import assert_all_ended, beside, built_probe, noted
+
+import gala_mpi
+from gala_analysis.report import verdicts
+from gala_analysis.report.findings import find
+from gala_analysis.runs import read_run
+from gala_mpi.storage.transitions import examine, transition_files
+
+SAC = ("-m", "gala_mpi", "train", "--algorithm", "sac")
+PATH = {"PYTHONPATH": str(ROOT / "tests" / "learning")}
+REUSING = """
+import gala_mpi
+gala_mpi.train("untidy:Follow", total_steps=512, record_transitions=True, out="ppo")
+gala_mpi.evaluate("ppo", "untidy:Follow", episodes=8, record_transitions="played")
+sac = dict(algorithm="sac", total_steps=8, replay_ratio=1, cautious_steps=0)
+judged = dict(eval_every=8, eval_greedy=True, eval_episodes=30)
+gala_mpi.train("untidy:Follow", **sac, replay_from=["ppo", "played"], **judged, out="sac")
+sac.update(total_steps=40, learning_starts=0, simulators=2)
+gala_mpi.train("valves:Valve", **sac, network="valves:network", out="own")
+gala_mpi.train("valves:Crew", **sac, out="crew")
+gala_mpi.train("valves:Leaky", **sac, env_kwargs={"faults": ["die"]}, workers=2, max_env_restarts=1, out="leaky")
+"""
+
+
+def stored(run, segment=None):
+    return sum(examine(path).count for key, path in transition_files(run).items() if segment in (None, key[0]))
+
+
+def scalars(path):
+    with h5py.File(path) as file:
+        return {row["name"].decode(): row["value"] for row in file["scalars"][:]}
+
+
+@pytest.mark.check
+def test_the_defaults_swing_up_within_the_first_episodes(one_mpi, tmp_path):
+    done = one_mpi.run(
+        2,
+        *SAC,
+        "--total-steps",
+        "3k",
+        "--simulators",
+        "8",
+        "--budget",
+        "per-rank",
+        "--max-staleness",
+        "8",
+        "--progress-every-s",
+        "0.2",
+        "--out",
+        str(tmp_path),
+    )
+    assert done.returncode == 0 and "no episode yet  |  reward per step" in done.stdout, done
+    # No control gets about -1,200.
+    assert gala_mpi.evaluate(tmp_path, greedy=True, episodes=16).mean_return > -400
+    assert scalars(tmp_path / "rank-00000.h5")["replay_transitions"] > 2500 and stored(tmp_path) == 3008
+    assert "rising" in verdicts.learned(find(read_run(tmp_path), "run")).head
+
+
+def test_earlier_data_and_other_kinds_of_environment(one_mpi, tmp_path):
+    done = one_mpi.run(1, "-c", REUSING, cwd=tmp_path, env=PATH)
+    assert done.returncode == 0, done.stderr
+    counts = [stored(tmp_path / name) for name in ("ppo", "played", "sac", "own", "crew", "leaky")]
+    assert counts == [512, 8, 8, 40, 20, 39]
+    greedy = gala_mpi.evaluate(tmp_path / "sac", "untidy:Follow", greedy=True).mean_return
+    assert read_run(tmp_path / "sac").table("evaluations")["mean_return"].tolist() == pytest.approx([greedy], rel=1e-4)
+    # Doing nothing costs 1/3.
+    assert greedy > -0.05
+    policy = gala_mpi.load_policy(tmp_path / "own", network="valves:network")
+    assert policy.predict(policy.observation_space.sample())[0] in policy.action_space
+
+
+def test_a_signal_loses_no_step_and_a_kill_no_stored_one(mpich, once, tmp_path):
+    run, given = tmp_path / "run", (*SAC, "--env-command", f"{built_probe(once)} ledger", "--flush-every-s", "0.1")
+    job = mpich.start(2, *given, "--total-steps", "1M", "--out", str(run), forked=True)
+    wait_while_running(job, lambda: stored(run) > 150, "stored transitions")
+    job.send_signal(signal.SIGTERM)
+    done = finish(job, 60)
+    assert stored(run) == sum(map(len, noted(run, "ledger"))) and f": {stored(run):,} steps" in done.stdout, done
+    job = mpich.start(1, *given, "--resume", str(run), forked=True)
+    wait_while_running(job, lambda: stored(run, 1) > 50, "more of them")
+    os.kill(rank_process(job.pid, 0), signal.SIGKILL)
+    finish(job, 60)
+    kept = stored(run)
+    done = mpich.run(3, *given, "--resume", str(run), "--total-steps", str(kept + 60), "--budget", "per-rank")
+    assert done.returncode == 0 and f"from {kept:,} steps" in done.stdout, done
+    assert scalars(run / "segment-2" / "rank-00002.h5")["replay_transitions"] > kept
+    assert_all_ended(run)
+
+
+@pytest.mark.parametrize("exchange", ["gossip", "allreduce"])
+def test_beside_an_mpi_solver(exchange, mpi, once, tmp_path):
+    options = ("--simulators", "2", "--total-steps", "160", "--exchange", exchange, "--out", str(tmp_path))
+    done = mpi.run(2, *SAC, *options, *beside(4, built_probe(once, mpi), "ledger"))
+    assert done.returncode == 0 and 160 <= stored(tmp_path) == sum(map(len, noted(tmp_path, "ledger"))), done
+
+
+def test_ranks_share_across_hosts(cluster, mpi, tmp_path):
+    options = ("--total-steps", "400", "--budget", "per-rank", "--max-staleness", "8", "--out", str(tmp_path))
+    done = cluster.mpi(mpi, ranks_per_host=2).run(4, *SAC, *options)
+    assert done.returncode == 0, done.stderr
+    assert 200 < scalars(tmp_path / "rank-00000.h5")["replay_transitions"] <= stored(tmp_path) == 400
+
+
+def test_ppo_points_to_sac_once_where_steps_are_slow(mpich, tmp_path):
+    slow = ("--env", "valves:Leaky", "--env-kwargs", "pause_s=0.02", "--simulators", "1", "--out", str(tmp_path))
+    job = mpich.start(1, *SAC[:3], *slow, "--rollout-steps", "32", env=PATH, forked=True)
+    said = read_until(job, job.stdout, lambda text: "hint:" in text)
+    job.send_signal(signal.SIGTERM)
+    assert (said + finish(job, 60).stdout).count("--algorithm sac") == 1
