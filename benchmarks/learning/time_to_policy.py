@@ -118,7 +118,7 @@ def ours(program: str, task: str, seed: int, step_s: float, settings: dict[str, 
     return watch.judge.result | {"seconds": round(watch.seconds, 1), "replay_ratio": round(watch.ratio, 1)}
 
 
-def peer(program: str, task: str, seed: int, most_steps: int) -> tuple[dict[str, Any], float, float]:
+def peer(program: str, task: str, seed: int, most_s: float) -> tuple[dict[str, Any], float, float]:
     """The result, its processor seconds, and its wait for simulators with a mean step of 1 s. Local."""
     from stable_baselines3.common.vec_env import DummyVecEnv
 
@@ -127,13 +127,15 @@ def peer(program: str, task: str, seed: int, most_steps: int) -> tuple[dict[str,
     model = pkgutil.resolve_name(kind)(
         "MlpPolicy", envs, gradient_steps=ratio * SIMULATORS, seed=seed, **copy.deepcopy(more)
     )
-    while not judge.reached and judge.steps < most_steps:
+    durations, waits = np.random.default_rng(seed), list[float]()
+    while not judge.reached and spent_s + sum(waits) < most_s:
         began_s = time.process_time()
         model.learn(int(judge.next_steps) - judge.steps, reset_num_timesteps=False)
         spent_s += time.process_time() - began_s
         judge.look(model.num_timesteps, lambda seen: model.predict(seen, deterministic=True)[0])
-    durations = np.random.default_rng(seed).lognormal(-(SIGMA**2) / 2, SIGMA, (judge.steps // SIMULATORS, SIMULATORS))
-    return judge.result, spent_s, float(durations.max(1).sum())
+        rounds = judge.steps // SIMULATORS - len(waits)
+        waits += durations.lognormal(-(SIGMA**2) / 2, SIGMA, (rounds, SIMULATORS)).max(1).tolist()
+    return judge.result, spent_s, sum(waits)
 
 
 def main() -> None:
@@ -146,7 +148,9 @@ def main() -> None:
     parser.add_argument("--step-s", nargs="+", type=float, default=[1.0])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--settings", type=json.loads, default={}, help="keywords of gala_mpi.train, as JSON")
-    parser.add_argument("--most-steps", type=int, default=20_000, help="after which a peer is given up")
+    parser.add_argument(
+        "--most-s", type=float, default=3600, help="seconds at 1 s a step after which a peer is given up"
+    )
     parser.add_argument("--out", type=Path, default=Path("time-to-policy.jsonl"))
     args, trained = parser.parse_args(), {}
     torch.set_num_threads(1)
@@ -166,7 +170,7 @@ def main() -> None:
             continue
         if program in PEERS:
             if (key := (program, task, seed)) not in trained:
-                trained[key] = peer(*key, args.most_steps)
+                trained[key] = peer(*key, args.most_s)
             result, spent_s, waits = trained[key]
             result = result | {"seconds": round(spent_s + step_s * waits, 1), "waiting_s": round(step_s * waits, 1)}
         else:

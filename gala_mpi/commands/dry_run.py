@@ -6,6 +6,7 @@ import os
 import sys
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 
 import mpi4py
 
@@ -13,6 +14,7 @@ from gala_mpi import output
 from gala_mpi.commands.train_options import DryRunOptions, TrainOptions
 from gala_mpi.config import TrainConfig, arguments, settings
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.doctor.libraries import launch
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.envs.tasks import make_simulators
@@ -20,6 +22,7 @@ from gala_mpi.errors import UsageError
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.gossip.topology.teams import team_of
+from gala_mpi.learning.algorithms.sac.replay import capacity
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import SET_SIMULATORS, for_spaces
 from gala_mpi.train.settings.resolve import Resolution
@@ -64,6 +67,15 @@ def _read_spaces(found: Resolution, ranks: int) -> int:
         now.derive(for_spaces(config, one.observations, one.actions), "derived from the spaces")
         now.derive(for_ranks(now.config, ranks, one.agents), f"derived from batch_steps, for {one.agents} agents")
         warn_of_format(found, one)
+        spaces, replays = Spaces.of(one), spec_for(config.learner.algorithm).replays
+        if replays or config.record.record_transitions:
+            # It imports torch.
+            from gala_mpi.train.assembly.replay import disk_lines, load_prior
+
+            out = (config.run.resume or config.record.out or Path()).absolute()
+            found.notes += disk_lines(config, spaces, next(filter(Path.exists, (out, *out.parents))), 0)
+            if replays:
+                found.notes += load_prior(config, spaces, capacity(spaces.row, config.learner.replay_mb) // 2)[1]
         return one.agents
 
 

@@ -158,10 +158,13 @@ class LearnerConfig:
     """SAC: the entropy that the temperature holds, in nat for each component of an action. Uniform noise has 0.69."""
 
     def __post_init__(self) -> None:
-        above_zero(self, "replay_ratio", "replay_mb", "tau")
-        at_least(self, 0, "replay_ratio", "replay_mb", below=2**20)
-        at_least(self, self.replay_ratio, "replay_ratio_max", below=2**20)
-        at_least(self, 1, "replay_batch", below=2**20)
+        above_zero(self, "tau")
+        at_least(self, 0.001, "replay_ratio", "replay_ratio_max", below=2**20)
+        if (self.replay_ratio_max or self.replay_ratio) < self.replay_ratio:
+            raise ConfigError(
+                "replay_ratio_max", self.replay_ratio_max, f"at least --replay-ratio, {self.replay_ratio:g}"
+            )
+        at_least(self, 1, "replay_mb", "replay_batch", below=2**20)
         at_least(self, 1, "return_steps", below=2**10)
         at_least(self, 0, "learning_starts", "cautious_steps")
         fraction(self, "tau")

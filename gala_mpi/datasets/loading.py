@@ -13,7 +13,7 @@ from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
 from gala_mpi.storage.reader import UNREADABLE
-from gala_mpi.storage.transitions import Stored, examine, transition_files
+from gala_mpi.storage.transitions import FOLDER, Stored, examine, transition_files
 
 
 def joined(parts: Iterable[Array], spaces: Spaces) -> Array:
@@ -36,7 +36,8 @@ def load(source: Path, spaces: Spaces, most: int) -> tuple[Array, int]:
             count, columns = dataset.count, spaces.columns_in(dataset.spaces)
             rows = joined((spaces.adopt(one, columns) for one in dataset.episodes(most / max(count, most))), spaces)
         else:
-            files = list(filter(None, map(examine, transition_files(source).values())))
+            run = source.parent if source.name == FOLDER and not transition_files(source) else source
+            files = list(filter(None, map(examine, transition_files(run).values())))
             count = sum(file.count for file in files)
             rows = joined(newest(files, most / max(count, most), spaces), spaces)
     except ImportError as error:

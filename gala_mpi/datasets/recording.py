@@ -40,7 +40,7 @@ def record(config: TrainConfig, simulators: Simulators, folder: Path, segment: i
     except OSError as error:
         remedy = "free disk space, or choose another folder"
         raise UsageError(f"{folder / FOLDER} cannot be written ({first_line(error)}); {remedy}") from error
-    simulators.transcriber.keep = file.append
+    simulators.transcriber.keep, file.skipped = file.append, simulators.transcriber.skipped
     return file
 
 

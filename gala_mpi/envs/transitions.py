@@ -41,6 +41,8 @@ class Transcriber:
         self.keep: Callable[[Array], object] = lambda rows: None
         """Gets them as soon as they are made."""
         self._open["trajectory"] = first + np.arange(count)
+        self.skipped = np.zeros(count, np.int64)
+        """Steps of each agent that gave no transition."""
         self.shown: Array = self._open["observation"]
         """What each agent sees now."""
 
@@ -62,6 +64,7 @@ class Transcriber:
         if step.present is not None:
             # One of several agents need not show anything once it has terminated.
             found["next_observation"][step.terminated] = found["observation"][step.terminated]
+        self.skipped[rows] += ~step.valid
         self.keep(valid := found[step.valid])
         return valid
 

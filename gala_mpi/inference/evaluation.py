@@ -118,9 +118,12 @@ def _play(job: Job, *, borrowed: bool) -> Evaluation:
         rules = Rules(options.seed, options.greedy, options.max_episode_steps or longest_episode(played, simulators))
         (policy,) = make_policies(job, simulators, log.warning)
         if options.record_transitions:
-            files.callback(record_evaluation(config, simulators, options.record_transitions, 0).close)
+            file = record_evaluation(config, simulators, options.record_transitions, 0)
+            files.callback(file.close)
         for block, count in enumerate(blocks(options.episodes)):
             games += play(policy, simulators, rules, block, count)
+    if options.record_transitions and not file.close():
+        raise ConfigError.because("record_transitions", "some could not be written; free disk space")
     found = summarise(job.policies[0], games, options.seed)
     for warning in caveats(job, found):
         log.warning("%s", warning)

@@ -25,6 +25,7 @@ from gala_mpi.storage.recorder import TableFile
 
 FORMAT = 1
 FOLDER = TABLE = TRANSITIONS
+SKIPPED = "skipped"
 FILE_NAME = re.compile(r"segment-(\d{1,9})-rank-(\d{5,9})\.h5")
 CHECKSUM = np.dtype("<u4")
 # A file that has lost its end loses the whole chunk that was cut.
@@ -53,12 +54,15 @@ class TransitionFile(TableFile):
         self.row, self._about = np.dtype([*row.descr, ("checksum", CHECKSUM)]), about
         self._new = deque[Rows]()
         self.append = self._new.append
+        self.skipped, self._skipped = np.zeros(0, np.int64), 0
+        """Counts of steps that gave no transition. Their sum gets a row whenever it has grown."""
         (run / FOLDER).mkdir(parents=True, exist_ok=True)
         super().__init__(run / FOLDER / f"segment-{segment}-rank-{rank:05d}.h5", flush_every_s, 0.0)
 
     def _lay_out(self) -> None:
         self._file.attrs.update(format=FORMAT, about=json.dumps(self._about))
         self._add_table(TABLE, self.row, CHUNK_BYTES)
+        self._add_table(SKIPPED, np.dtype([("steps", "<i8")]), 512)
 
     def _kept_rows(self) -> int:
         # Each is a Python object too.
@@ -71,16 +75,19 @@ class TransitionFile(TableFile):
             stored = np.pad(plain, ((0, 0), (0, CHECKSUM.itemsize))).view(self.row)[:, 0]
             stored["checksum"] = _checksums(stored)
             self._rows[TABLE].extend(stored)
+        if (skipped := int(self.skipped.sum())) > self._skipped:
+            self._skipped, self._rows[SKIPPED] = skipped, [(skipped,)]
         return super().flush()
 
 
 @dataclass(frozen=True)
 class Stored:
-    """A file, with the number of its rows when it was opened."""
+    """A file, with the number of its rows and of its `skipped` steps when it was opened."""
 
     path: Path
     about: dict[str, Any]
     count: int
+    skipped: int
 
     def chunks(self, first: int = 0) -> Iterator[Rows]:
         """The sound rows from `first` on, with their checksums. Damaged ones get a warning."""
@@ -109,7 +116,10 @@ def examine(path: Path) -> Stored | None:
     try:
         with growing_file(path, cut=True) as (file, _):
             check_format(int(file.attrs["format"]), FORMAT)
-            return Stored(path, dict(json.loads(file.attrs["about"])), len(file[TABLE]))
+            skipped = 0
+            with contextlib.suppress(*UNREADABLE):
+                skipped = int(file[SKIPPED][-1]["steps"])
+            return Stored(path, dict(json.loads(file.attrs["about"])), len(file[TABLE]), skipped)
     except NewerFormatError as error:
         raise UsageError(f"{path} cannot be read: {error}") from error
     except UNREADABLE as error:

@@ -15,15 +15,15 @@ if TYPE_CHECKING:
 
 def run_loop(trainer: Trainer) -> None:
     """Train to the end of the budget, the time limit or a request to stop. Collective only under all-reduce."""
-    stopping, exchange = trainer.stopping, trainer.rank.parts.exchange
+    stopping, exchange, algorithm = trainer.stopping, trainer.rank.parts.exchange, trainer.rank.parts.algorithm
     trainer.events.emit("on_start")
     trainer.saver.save_in_turn()
     with suppress(RolloutAbandonedError):
-        while (progress := stopping.progress()) < 1 and not exchange.agree(stopping.wanted()):
+        while ((progress := stopping.progress()) < 1 or algorithm.behind) and not exchange.agree(stopping.wanted()):
             for episode in _update(trainer, progress).episodes:
                 trainer.events.emit("on_episode", episode)
             trainer.events.emit("on_update")
-    if last := trainer.rank.parts.algorithm.finish():
+    if last := algorithm.finish():
         _count(trainer, last)
         trainer.saver.note_update(last.metrics)
         trainer.rank.parts.board.report(trainer.rank.position.agent_steps, exchange.counters.staleness)

@@ -11,7 +11,9 @@ from solver_programs import assert_all_ended, beside, built_probe, noted
 import gala_mpi
 from gala_analysis.report import verdicts
 from gala_analysis.report.findings import find
+from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
+from gala_mpi.storage.checkpoint import CheckpointFolder, read
 from gala_mpi.storage.transitions import examine, transition_files
 
 SAC = ("-m", "gala_mpi", "train", "--algorithm", "sac")
@@ -27,6 +29,22 @@ sac.update(total_steps=40, learning_starts=0, simulators=2)
 gala_mpi.train("valves:Valve", **sac, network="valves:network", out="own")
 gala_mpi.train("valves:Crew", **sac, out="crew")
 gala_mpi.train("valves:Leaky", **sac, env_kwargs={"faults": ["die"]}, workers=2, max_env_restarts=1, out="leaky")
+"""
+RECOVERING = """
+import gala_mpi
+class Lose(gala_mpi.Callback):
+    def on_checkpoint(self, state, path):
+        for one in path.parent.iterdir() if state.update else ():
+            if one == path or one.name.startswith("best"):
+                one.unlink()
+class Stop(gala_mpi.Callback):
+    def on_update(self, state):
+        state.stop()
+for env, out in ("untidy:Follow", "Follow"), ("valves:Crew", "Crew"):
+    given = dict(algorithm="sac", total_steps=800, simulators=1, replay_ratio=1, exchange="allreduce")
+    gala_mpi.train(env, **given, learning_starts=999, out=out, callbacks=[Lose()])
+    gala_mpi.train(env, resume=out, learning_starts=0, callbacks=[Stop()])
+    gala_mpi.train(env, resume=out)
 """
 
 
@@ -52,6 +70,8 @@ def test_the_defaults_swing_up_within_the_first_episodes(one_mpi, tmp_path):
         "per-rank",
         "--max-staleness",
         "8",
+        "--record-every",
+        "1",
         "--progress-every-s",
         "0.2",
         "--out",
@@ -75,6 +95,16 @@ def test_earlier_data_and_other_kinds_of_environment(one_mpi, tmp_path):
     assert greedy > -0.05
     policy = gala_mpi.load_policy(tmp_path / "own", network="valves:network")
     assert policy.predict(policy.observation_space.sample())[0] in policy.action_space
+
+
+def test_what_was_paid_since_a_checkpoint_is_learned_whatever_interrupts_it(one_mpi, tmp_path):
+    done = one_mpi.run(2, "-m", "mpi4py", "-c", RECOVERING, cwd=tmp_path, env=PATH)
+    assert done.returncode == 0, done.stderr
+    for run, transitions in ((tmp_path / "Follow", 800), (tmp_path / "Crew", 400)):
+        last, *_, stopped = (read(path, 2**30) for path in CheckpointFolder(run, 0).newest_first())
+        assert 0 < stopped.tensors["critics.steps"] < last.tensors["critics.steps"] == 800
+        assert stored(run) == transitions and last.facts.agent_steps == 400 and page([find(read_run(run), "run")])
+    assert gala_mpi.evaluate(tmp_path / "Follow", "untidy:Follow", greedy=True).mean_return > -0.05
 
 
 def test_a_signal_loses_no_step_and_a_kill_no_stored_one(mpich, once, tmp_path):

@@ -250,6 +250,8 @@ class Observer:
         for place, key in enumerate(info_keys(self._config.environment.log_info), 1):
             if (mean := pooled(known.means[place] for known in heard)).episodes:
                 yield key, mean.value, coverage(mean.episodes, episodes)
+        if rewards := [value for found in all_found for value in found.rewards if math.isfinite(value)]:
+            yield "reward per step", sum(rewards) / len(rewards), ""
         if returns := [float(value) for found in all_found for value in found.evaluations["mean_return"]]:
             yield "evaluation return", sum(returns) / len(returns), ""
 

@@ -49,6 +49,8 @@ class Found:
     """For each of `episodes`."""
     all_episodes: bool
     evaluations: Rows
+    rewards: list[float]
+    """The last reward per step, if the algorithm records it."""
 
 
 def look(path: Path, games: int, info_keys: int) -> Found:
@@ -62,6 +64,7 @@ def look(path: Path, games: int, info_keys: int) -> Found:
         named = _tail(file, "episode_info", ("episode", "name", "value"), games * info_keys)
         for *_, number, name, value in named.tolist():
             info.get(number, {})[name.decode(errors="replace")] = value
+        scalars = _tail(file, "scalars", ("name", "value"), TAIL)
         return Found(
             size=head["size"],
             node=head["node"],
@@ -77,6 +80,7 @@ def look(path: Path, games: int, info_keys: int) -> Found:
             info=list(info.values()),
             all_episodes=count <= games,
             evaluations=last_rows(file, "evaluations", ("mean_return",), 1)[0],
+            rewards=scalars["value"][scalars["name"] == b"reward_per_step"][-1:].tolist(),
         )
 
 

@@ -104,12 +104,12 @@ class Saved:
 class Earlier(NamedTuple):
     """Transitions from disk: those of each source of --replay-from, and this rank's part of the run's `own`.
 
-    The job has a `total`, of which no checkpoint has seen the `unlearned`. Ranks in step get the same numbers.
+    The job has paid for so many `steps`, and for the `unlearned` ones since its checkpoints. All ranks get the same.
     """
 
     prior: list[Array]
     own: Array
-    total: int
+    steps: int
     unlearned: int
 
 
@@ -130,7 +130,12 @@ class Algorithm(ABC):
         """Make one update, at this share of the budget. Costly metrics are needed only with `measure`."""
 
     def refill(self, earlier: Earlier) -> None:  # noqa: B027
-        """Fill the replay before the first update, if `Spec.replays`."""
+        """Fill the replay before `start`, if `Spec.replays`."""
+
+    @property
+    def behind(self) -> bool:
+        """Whether its next update only learns from transitions on disk. It gets that even if the budget is spent."""
+        return False
 
     def finish(self) -> Update | None:
         """After the last update: wait for the simulators' steps that are under way, if any. It does not learn."""

@@ -69,6 +69,10 @@ class Spec(ABC):
     def check_spaces(self, config: TrainConfig, observations: Observations, actions: Actions) -> None:  # noqa: B027
         """Raise ConfigError for spaces that it cannot serve."""
 
+    def budget_fault(self, config: TrainConfig) -> str | None:
+        """A warning, with its remedy, if a setting of its own wastes the budget."""
+        return None
+
     def fewest_simulators(self, config: TrainConfig) -> float:
         """The least that a rank gets of --total-simulators."""
         return 1

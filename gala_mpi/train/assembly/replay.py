@@ -39,10 +39,14 @@ def load_replay(
     Collective. Raises UsageError on all ranks.
     """
     comm, room = setup.comm, capacity(spaces.row, min(config.learner.replay_mb, MOST_LOADED_MB))
-    prior, lines = comm.bcast(on_all_ranks(comm, lambda: _prior(config, spaces, room // 2) if comm.rank == 0 else None))
+    prior, lines = comm.bcast(
+        on_all_ranks(comm, lambda: load_prior(config, spaces, room // 2) if comm.rank == 0 else None)
+    )
     pinned = sum(map(len, prior))
-    own, stored = _own(config, setup, spaces, room - pinned) if setup.info.segment else (joined([], spaces), 0)
-    paid = max(stored - (sum(resumption.agent_steps) if resumption else 0), 0)
+    own, stored, all_paid = (
+        _own(config, setup, spaces, room - pinned) if setup.info.segment else (joined([], spaces), 0, 0)
+    )
+    paid = max(all_paid - (sum(resumption.agent_steps) if resumption else 0), 0)
     if resumption:
         each, rest = divmod(paid, comm.size)
         # Ranks in step must have the same count.
@@ -51,14 +55,14 @@ def load_replay(
         resumption = replace(resumption, agent_steps=steps)
         lines.append(
             f"replay: refilled from {stored:,} stored transitions"
-            + f", {paid:,} of them newer than the checkpoints" * bool(paid)
+            + f"; {paid:,} steps are newer than the checkpoints" * bool(paid)
         )
     jobs = comm.size if config.exchange.exchange == "none" else 1
-    unlearned = paid // jobs + (0 if resumption and resumption.learner.facts.update else pinned)
-    return Earlier(prior, own, pinned + stored // jobs, unlearned), resumption, lines
+    return Earlier(prior, own, all_paid // jobs, paid // jobs), resumption, lines
 
 
-def _prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Array], list[str]]:
+def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Array], list[str]]:
+    """Up to `room` transitions of --replay-from, by source, and a line on each. Local. Raises UsageError."""
     found, lines, sources = [], [], config.run.replay_from
     if len(sources) > room:
         raise ConfigError.because("replay_mb", "it has no room for --replay-from; raise it")
@@ -72,21 +76,28 @@ def _prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Array],
     return found, lines
 
 
-def _own(config: TrainConfig, setup: Setup, spaces: Spaces, room: int) -> tuple[Array, int]:
-    """This rank's rows, from the oldest on, and the number in all files. Collective."""
+def _own(config: TrainConfig, setup: Setup, spaces: Spaces, room: int) -> tuple[Array, int, int]:
+    """This rank's rows, from the oldest on; the number in all files; and the steps that they cost. Collective."""
     comm, exchange, folder = setup.comm, config.exchange.exchange, setup.info.folder
     paths = comm.bcast(on_all_ranks(comm, lambda: transition_files(folder) if comm.rank == 0 else None))
-    mine = [path for (_, rank), path in paths.items() if rank % comm.size == comm.rank]
-    files = on_all_ranks(comm, lambda: list(filter(None, map(examine, mine))))
-    stored = comm.allreduce(count := sum(file.count for file in files))
-    if comm.rank == 0 and any(file.about.get("environment") != environment_of(config.as_dict()) for file in files):
+    mine = [(segment, path) for (segment, rank), path in paths.items() if rank % comm.size == comm.rank]
+    files = on_all_ranks(comm, lambda: [(segment, file) for segment, path in mine if (file := examine(path))])
+    counts = np.zeros(setup.info.segment, np.int64)
+    for segment, file in files:
+        counts[segment] += file.count
+    of_job, skipped = comm.allreduce(counts), comm.allreduce(sum(file.skipped for _, file in files))
+    counts, stored = counts if exchange == "none" else of_job, int(of_job.sum())
+    # Of each segment, what the later ones leave room for.
+    shares = np.clip((room - (counts.sum() - counts.cumsum())) / np.maximum(counts, 1), 0, 1)
+    if comm.rank == 0 and any(file.about.get("environment") != environment_of(config.as_dict()) for _, file in files):
         remedy = "if its dynamics or rewards have changed, start a new run with --init-from instead"
         log.warning("the replay keeps transitions from other settings of the environment; %s", remedy)
 
     def read() -> Array:
         try:
             return joined(
-                newest(files, room / max(count if exchange == "none" else stored, room), spaces, bounds=False), spaces
+                (rows for segment, file in files for rows in newest([file], shares[segment], spaces, bounds=False)),
+                spaces,
             )
         except ValueError as error:
             raise ConfigError.because("resume", f"the transitions of {folder} do not fit: {error}") from error
@@ -96,7 +107,7 @@ def _own(config: TrainConfig, setup: Setup, spaces: Spaces, room: int) -> tuple[
         rows = joined(comm.allgather(rows), spaces)
     if exchange == "allreduce":
         rows = rows[(rows["trajectory"] + rows["step"] // STRETCH) % comm.size == comm.rank]
-    return rows[np.lexsort((rows["step"], rows["trajectory"] >> AGENT_BITS))], stored
+    return rows[np.lexsort((rows["step"], rows["trajectory"] >> AGENT_BITS))], stored, stored + skipped
 
 
 def disk_lines(config: TrainConfig, spaces: Spaces, folder: Path, done: int) -> list[str]:

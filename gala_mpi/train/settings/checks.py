@@ -87,6 +87,10 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
     if config.run.init_from is not None:
         config = replace(config, run=replace(config.run, init_from=config.run.init_from.absolute()))
     sources = dict.fromkeys(os.path.abspath(at_home("replay_from", Path(one))) for one in config.run.replay_from)  # noqa: PTH100
+    for source in sources if config.run.resume is None else ():
+        with reaching("replay_from", source):
+            if not Path(source).is_dir():
+                raise ConfigError("replay_from", source, "the folder of a run or a dataset; there is none here")
     config = replace(config, run=replace(config.run, replay_from=tuple(sources)))
     if config.run.eval_every and config.environment.env == "solver" and not config.environment.env_command:
         raise ConfigError.because("eval_every", "all ranks of an MPI solver serve training; use gala-mpi eval instead")

@@ -28,6 +28,8 @@ log = logging.getLogger(__name__)
 def unused(given: Mapping[str, Any], config: TrainConfig, ranks: int) -> Iterator[str]:
     """Warnings on the `given` settings that change nothing on so many learning ranks."""
     left = dict(given)
+    if given.get("record_transitions") is False and spec_for(config.learner.algorithm).replays:
+        yield "--no-record-transitions: ignored because a resume refills the replay from them"
     for names, why in _idle(config, ranks):
         if flags := [f"--{name.replace('_', '-')}" for name in names if left.pop(name, False) is not False]:
             yield f"{', '.join(flags)}: ignored because {why}"

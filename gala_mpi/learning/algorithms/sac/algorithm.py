@@ -6,6 +6,7 @@ gets its next action as soon as it is done. With a fixed replay ratio they step 
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from functools import partial
@@ -25,9 +26,10 @@ from gala_mpi.learning.algorithms.sac.scales import Scales
 from gala_mpi.learning.algorithms.sac.schedule import Quota, sharing
 from gala_mpi.learning.policies.normalisation import NormalisedSimulators
 
-TARGETS = "targets"
+# In checkpoints. The backlog is the steps that are yet to be learned from, less the pinned transitions.
+TARGETS, BACKLOG = "targets", "backlog"
 # In gradient steps.
-MIX_EVERY, TRADE_EVERY = 4, 16
+MIX_EVERY, TRADE_EVERY, CATCH_UP = 4, 16, 128
 # Beyond the floor, a rank that steps its simulators itself learns for at most this share of their time.
 SPARE_SHARE = 0.25
 IDLE_S = 0.05
@@ -53,7 +55,8 @@ class SoftActorCritic(Algorithm):
         floor, self._in_step = config.learner.replay_ratio, config.exchange.exchange == "allreduce"
         self._quota = Quota(floor, floor if self._in_step else config.learner.replay_ratio_max or floor)
         self._ranks, self._mixes = sharing(config, context.ranks), config.interleaves(context.ranks)
-        self._uncredited, self._ends = 0, False
+        self._earlier = self._unlearned = self._uncredited = self._caught_up_at = 0
+        self._ends = False
         self._steps, self._episodes = 0, list[Episode]()
 
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
@@ -69,19 +72,36 @@ class SoftActorCritic(Algorithm):
         if not self._context.statistics[0].any():
             for rows in filter(len, (*earlier.prior, earlier.own)):
                 self._scales.count(rows)
-        self._quota.estimated = self._quota.received = credited = min(earlier.unlearned, MOST_CREDITED)
-        self._uncredited = earlier.total - credited
+        self._earlier, self._unlearned = earlier.steps + self._replay.pinned, earlier.unlearned + self._replay.pinned
+        self._credit(self._unlearned)
+
+    def _credit(self, steps: int) -> None:
+        """Owe gradient steps for so many of the steps on disk."""
+        self._quota.estimated = self._quota.received = credited = max(min(steps, self._earlier, MOST_CREDITED), 0)
+        self._uncredited = self._earlier - credited
+        self._caught_up_at = self._quota.must if self._earlier >= self._config.learning_starts else 0
+
+    @property
+    def behind(self) -> bool:
+        return self._learner.steps < self._caught_up_at
+
+    @property
+    def _backlog(self) -> float:
+        return max(self._quota.must - self._learner.steps, 0) / self._quota.floor
 
     def advance(self, progress: float, *, measure: bool) -> Update:
-        self._learner.follow(progress, self._transitions)
         before, background = self._learner.steps, self._simulators.background
         with self._controls.collecting():
-            # Transitions from disk are learned from before any step is paid for.
-            if not before:
-                self._learn(lambda: False)
-            for _ in range(self._config.rollout_steps):
-                self._overlap(background) if background else self._take_turns()
-                self._controls.poll()
+            if self.behind:
+                # At the learning rate that these steps would have had, and before any other is paid for.
+                late = self._backlog * self._context.ranks / self._ranks / self._context.config.run.total_steps
+                self._learner.follow(max(progress - late, 0), self._transitions)
+                self._learn(lambda: False, until=before + CATCH_UP)
+            else:
+                self._learner.follow(progress, self._transitions)
+                for _ in range(self._config.rollout_steps):
+                    self._overlap(background) if background else self._take_turns()
+                    self._controls.poll()
         if self._in_step and self._learner.steps == before:
             # Statistics and requests to stop travel with the gradient.
             self._context.model.flat.grad.zero_()
@@ -99,7 +119,7 @@ class SoftActorCritic(Algorithm):
 
     @property
     def _transitions(self) -> float:
-        return self._uncredited + self._quota.estimated
+        return self._uncredited + max(self._quota.estimated, self._quota.received)
 
     def _update(self) -> Update:
         metrics = self._learner.metrics | {
@@ -171,12 +191,12 @@ class SoftActorCritic(Algorithm):
             self._quota.received += len(rows)
         self._context.stopwatch.lap("exchange")
 
-    def _learn(self, has_time: Callable[[], bool]) -> None:
+    def _learn(self, has_time: Callable[[], bool], until: float = math.inf) -> None:
         """Take the gradient steps of the floor, and more while there is time, up to the cap."""
         learner, quota, controls = self._learner, self._quota, self._controls
         if self._transitions < self._config.learning_starts:
             return
-        while not self._ends and (learner.steps < quota.must or (learner.steps < quota.may and has_time())):
+        while not self._ends and (learner.steps < min(quota.must, until) or (learner.steps < quota.may and has_time())):
             if self._mixes and learner.steps % MIX_EVERY == 0 and controls.mix():
                 self.forget()
             self._ends = learner.step()
@@ -185,13 +205,15 @@ class SoftActorCritic(Algorithm):
                 self._ends = controls.should_stop()
 
     def state(self) -> dict[str, Array]:
-        return {TARGETS: self._learner.targets.numpy()}
+        return {TARGETS: self._learner.targets.numpy(), BACKLOG: np.array([int(self._backlog) - self._replay.pinned])}
 
     def restore(self, saved: Saved) -> bool:
         own, stored = self._learner.targets.numpy(), saved.of_parameters.get(TARGETS)
         self._learner.reset_targets()
         if stored is not None and stored.shape == own.shape and np.isfinite(stored).all():
             own[:] = stored
+        if (backlog := saved.of_parameters.get(BACKLOG)) is not None and backlog.dtype == np.int64:
+            self._credit(self._unlearned + int(backlog.sum()))
         return False
 
     def forget(self) -> None:

@@ -41,7 +41,7 @@ class SAC(Spec):
         ),
         *("learning_rate_warmup", "initial_value_gain", "initial_value_bias", "probability_floor"),
     )
-    fewest_updates = usual_updates = 50
+    fewest_updates = usual_updates = 100
 
     def build(self, context: Context) -> Algorithm:
         from gala_mpi.learning.algorithms.sac.algorithm import SoftActorCritic
@@ -66,6 +66,11 @@ class SAC(Spec):
         ):
             if wrong:
                 raise ConfigError.because(name, f"SAC {why}, {INSTEAD}")
+
+    def budget_fault(self, config: TrainConfig) -> str | None:
+        if 2 * (starts := config.learner.learning_starts) > config.run.total_steps and not config.run.replay_from:
+            return f"nothing is learned in the first {starts:,} steps: lower --learning-starts, or raise --total-steps"
+        return None
 
     def check_spaces(self, config: TrainConfig, observations: Observations, actions: Actions) -> None:
         from gymnasium.spaces import Box
