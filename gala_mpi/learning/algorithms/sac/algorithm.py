@@ -56,7 +56,7 @@ class SoftActorCritic(Algorithm):
         self._quota = Quota(floor, floor if self._in_step else config.learner.replay_ratio_max or floor)
         self._ranks, self._mixes = sharing(config, context.ranks), config.interleaves(context.ranks)
         self._earlier = self._unlearned = self._uncredited = self._caught_up_at = 0
-        self._ends = False
+        self._uncounted, self._ends = list[Array](), False
         self._steps, self._episodes = 0, list[Episode]()
 
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
@@ -68,10 +68,7 @@ class SoftActorCritic(Algorithm):
         for rows in earlier.prior:
             self._replay.pin(rows)
         self._replay.add(earlier.own)
-        # A checkpoint brings the statistics of what it has learned from.
-        if not self._context.statistics[0].any():
-            for rows in filter(len, (*earlier.prior, earlier.own)):
-                self._scales.count(rows)
+        self._uncounted = [rows for rows in (*earlier.prior, earlier.own) if len(rows)]
         self._earlier, self._unlearned = earlier.steps + self._replay.pinned, earlier.unlearned + self._replay.pinned
         self._credit(self._unlearned)
 
@@ -90,6 +87,9 @@ class SoftActorCritic(Algorithm):
         return max(self._quota.must - self._learner.steps, 0) / self._quota.floor
 
     def advance(self, progress: float, *, measure: bool) -> Update:
+        # Only now, as a checkpoint replaces the statistics. Rows that it has counted already merely weigh more.
+        while self._uncounted:
+            self._scales.count(self._uncounted.pop())
         before, background = self._learner.steps, self._simulators.background
         with self._controls.collecting():
             if self.behind:
