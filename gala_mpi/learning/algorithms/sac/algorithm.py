@@ -29,7 +29,7 @@ from gala_mpi.learning.policies.normalisation import NormalisedSimulators
 # In checkpoints. The backlog is the steps that are yet to be learned from, less the pinned transitions.
 TARGETS, BACKLOG = "targets", "backlog"
 # In gradient steps.
-MIX_EVERY, TRADE_EVERY, CATCH_UP = 4, 16, 128
+MIX_EVERY, TRADE_EVERY, CATCH_UP = 8, 16, 128
 # Beyond the floor, a rank that steps its simulators itself learns for at most this share of their time.
 SPARE_SHARE = 0.25
 IDLE_S = 0.05

@@ -20,7 +20,7 @@ from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.user_module import is_user_module, make_user_module
 
 # Without a bias, a layer norm would hide the size of the inputs.
-FIRST_BIAS = 1.0
+FIRST_BIAS = 1.5
 OUTPUT_GAIN = 0.01
 INITIAL_TEMPERATURE = 0.05
 

@@ -10,6 +10,8 @@ from gala_mpi.envs.spaces import Array
 
 LINK_BYTES = 8
 FEWEST_ROWS = 64
+# Of the draws. It keeps the critics from forgetting early failures.
+UNIFORM_SHARE = 0.2
 
 
 class Batch(NamedTuple):
@@ -67,12 +69,13 @@ class Replay:
         return float(self._rows["reward"][places].mean()) if len(places) else np.nan
 
     def draw(self, generator: np.random.Generator, shape: tuple[int, ...], few: int) -> Array:
-        """Places at random. In the ring the chance grows in a straight line from the oldest row to the newest.
+        """Places at random. In the ring, the newest fifth of the rows gets half of the draws.
 
         Pinned rows get their share, but at most half once the ring has more than a `few`.
         """
         held = len(self) - self.pinned
-        ages = (held * (1 - np.sqrt(1 - generator.random(shape)))).astype(np.int64)
+        drawn = generator.random(shape)
+        ages = (held * np.where(generator.random(shape) < UNIFORM_SHARE, drawn, 1 - (1 - drawn) ** 0.25)).astype(int)
         places: Array = self.pinned + (self.added - 1 - ages) % self._ring
         if not self.pinned:
             return places
