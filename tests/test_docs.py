@@ -186,7 +186,7 @@ def test_a_name_that_is_only_mentioned_is_not_defined(name: str, source: str, tm
 def test_every_variable_is_read() -> None:
     found = [(page, name) for page in PAGES for name in re.findall(r"\bGALA_MPI_\w+", page.read_text("utf-8"))]
     assert len(found) > 10
-    product = defined_under("gala_mpi/**/*.py", "gala_mpi/solver/*.h", "jobs/*", "containers/bin/*")
+    product = defined_under("gala_mpi/**/*.py", "gala_mpi/**/*.in", "gala_mpi/solver/*.h", "jobs/*", "containers/bin/*")
     for page, name in found:
         known = (
             defined_under("tests/**/*.py", "benchmarks/harness/*.py", ".ci/run")

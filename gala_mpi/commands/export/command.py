@@ -1,11 +1,13 @@
 """gala-mpi export runs/pong --out policy.onnx: a run's policy as a file that other programs can use.
 
 The file is made in memory, run again, and compared with the policy on random observations. Only then is it written.
+C source makes that comparison in its self-test, so that the export needs no compiler.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import re
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,7 +24,9 @@ if TYPE_CHECKING:
     from gala_mpi.envs.spaces import Actions, Observations
 
 HELP = "Write a run's policy for programs without this package: gala-mpi export runs/pong --out policy.onnx"
-SUFFIXES = (".onnx", ".pt2")
+SUFFIXES = (".onnx", ".pt2", ".c")
+# Fortran allows 63 characters, with the longest suffix.
+PREFIX = re.compile("[A-Za-z][A-Za-z0-9_]{0,39}")
 
 
 @dataclass(frozen=True)
@@ -33,13 +37,17 @@ class ExportOptions(RunOptions):
     """mean: the mean of all ranks' newest policies; best: the best by mean return in training; or the number of a rank.
     auto: mean, or best under --exchange none."""
     out: Path = Path("policy.onnx")
-    """The file: .onnx for ONNX, .pt2 for torch.export."""
+    """The file: .onnx for ONNX, .pt2 for torch.export, .c for C source with a header and a Fortran module."""
+    prefix: str = "policy"
+    """C and Fortran: what all names begin with, so that a program can have several policies."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         object.__setattr__(self, "out", at_home("out", self.out))
         if self.out.suffix.lower() not in SUFFIXES:
             raise ConfigError("out", str(self.out), f"a file whose name ends with {' or '.join(SUFFIXES)}")
+        if not PREFIX.fullmatch(self.prefix):
+            raise ConfigError("prefix", self.prefix, "a letter, then up to 39 letters, digits or underscores")
         if self.policy == MEMBERS:
             raise ConfigError("policy", self.policy, "one policy: mean, best, or the number of a rank")
 
@@ -59,13 +67,20 @@ def report(args: list[str]) -> str:
     config = configuration(options, environment=not stored)
     (learned,) = find(options.run, (options.policy,), config)
     # Only now: torch takes seconds to import, and a bad option should be told at once.
+    from gala_mpi.commands.export.c_source import write_sources
     from gala_mpi.commands.export.formats import FORMATS
     from gala_mpi.commands.export.program import MASKS, Program, differences, example_masks, examples
     from gala_mpi.inference.policy import make_again
 
-    form = FORMATS[options.out.suffix.lower()]()
+    form = FORMATS[suffix]() if (suffix := out.suffix.lower()) in FORMATS else None
     observations, actions, notes = (_stored if stored else _environment)(config, options)
     policy = make_again(config, observations, actions, learned)
+    if form is None:
+        # The stored spaces do without the wrappers, but a solver that is to run alone cannot.
+        trained = replace(config, environment=trained_config(options.run, RUN).environment) if stored else config
+        files = write_sources(out, options.prefix, trained, policy, observations, actions)
+        names = ", ".join(str(options.out.with_name(path.name)) for path in files)
+        return "\n  ".join([f"{names}: {learned.name}, update {learned.update:,}", *notes])
     program = Program(policy, actions, masked=config.environment.action_masks)
     inputs = examples(observations, policy.state_size)
     if config.environment.action_masks:

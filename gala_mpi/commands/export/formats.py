@@ -89,7 +89,11 @@ class Onnx(Format):
         with _silence():
             made = torch.onnx.export(_traced(program, inputs), input_names=names[0], output_names=names[1], dynamo=True)
         assert made is not None
-        data: bytes = made.model_proto.SerializeToString()
+        model = made.model_proto
+        for node in model.graph.node:
+            # Stack traces, with the paths of this installation.
+            del node.metadata_props[:]
+        data: bytes = model.SerializeToString()
         return data
 
     def run(self, data: bytes, program: Program, inputs: Arrays) -> dict[str, npt.NDArray[Any]]:

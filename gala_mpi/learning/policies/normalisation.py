@@ -290,6 +290,8 @@ class NormalisedInputs(Inputs):
         seen = RunningStatistics(moments[:, : len(columns)], floor)
         mean, factor, farthest = np.zeros(size), np.ones(size, np.float32), np.full(size, np.inf, np.float32)
         mean[columns], factor[columns], farthest[columns] = seen.mean, ~seen.constant / seen.deviation, FARTHEST
+        self.scaling = np.array([mean, factor, farthest])
+        """Of each value, (3, n): what is subtracted, the factor, and the bound on the result."""
         self._mean, self._factor, self._farthest = map(torch.from_numpy, (mean, factor, farthest))
 
     def of(self, observations: torch.Tensor) -> torch.Tensor:

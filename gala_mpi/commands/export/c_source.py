@@ -1,0 +1,136 @@
+"""A policy as C source, with a header and a Fortran module. No text of the user's enters them but the prefix. Local."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from importlib import resources
+from pathlib import Path
+from string import Template
+
+import numpy as np
+import torch
+from gymnasium.spaces import Box
+
+from gala_mpi.commands.export.c_layers import ONLY_DENSE, Layers
+from gala_mpi.commands.export.program import EXAMPLES, OBSERVATIONS, examples
+from gala_mpi.config import TrainConfig
+from gala_mpi.envs.spaces import Actions, Array, Observations
+from gala_mpi.errors import ConfigError, reaching
+from gala_mpi.files import write_file
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.policies.normalisation import NormalisedInputs
+from gala_mpi.learning.policies.player import Player
+from gala_mpi.learning.policies.user_module import is_user_module
+
+MARK = "Written by gala-mpi export."
+# Of the self-test, in units of the network's outputs.
+TOLERANCE = 1e-3
+# In C and in Fortran.
+PARAMETERS = {
+    "observation": ("const double", "real(c_double), intent(in)"),
+    "action": ("double", "real(c_double), intent(inout)"),
+    "state": ("float", "real(c_float), intent(inout)"),
+    "mask": ("const int", "integer(c_int), intent(in)"),
+}
+
+
+def write_sources(
+    out: Path, prefix: str, config: TrainConfig, policy: Policy, seen: Observations, actions: Actions
+) -> list[Path]:
+    """Write `out`, and the other two files beside it. Raises ConfigError, rather than replace the user's code."""
+    if is_user_module(config.policy.network):
+        raise ConfigError.because("out", ONLY_DENSE)
+    fields, folder = _fields(prefix, config, policy, seen, actions), resources.files(__package__) / "templates"
+    header, source, alone, module = (
+        Template((folder / f"{name}.in").read_text("utf-8")).substitute(fields)
+        for name in ("policy.h", "policy.c", "alone.c", "policy.f90")
+    )
+    files = {
+        out: header + source + alone,
+        out.with_suffix(".h"): header,
+        out.with_name(f"{out.stem}_module.f90"): module,
+    }
+    with reaching("out", str(out)):
+        for path in filter(Path.exists, files):
+            if not (path.is_file() and MARK.encode() in path.read_bytes()[:80]):
+                raise ConfigError.because(
+                    "out", f"{path} is not from an earlier export; move it, or choose another name"
+                )
+        for path, text in files.items():
+            write_file(path, text.encode())
+    return list(files)
+
+
+def _fields(
+    prefix: str, config: TrainConfig, policy: Policy, seen: Observations, actions: Actions
+) -> dict[str, object]:
+    layers, environment = Layers(policy, seen), config.environment
+    counts = math.prod(seen.shape), actions.count, policy.state_size, sum(actions.choices) * environment.action_masks
+    sizes = {name: count for name, count in zip(PARAMETERS, counts, strict=True) if count}
+    defines = {
+        "LAYER_NORM": any(isinstance(layer, torch.nn.LayerNorm) for layer in policy.modules()),
+        "CORE": policy.core.size if policy.core else 0,
+        "LSTM": config.policy.core == "lstm",
+        "CHOICES": sum(actions.choices),
+        "MASKED": environment.action_masks,
+        "OF_SOLVER": environment.env == "solver" and not environment.wrapper,
+        "MAX_EPISODE_STEPS": environment.max_episode_steps or 0,
+    }
+    arrays = _of_observations(policy, seen)
+    arrays |= _of_actions(policy, actions, arrays["examples"].reshape(EXAMPLES, *seen.shape)) | layers.arrays
+    return dict(
+        zip(("observations", "actions", "state", "mask"), counts, strict=True),
+        mark=MARK,
+        prefix=prefix,
+        PREFIX=prefix.upper(),
+        parameters=", ".join(f"{PARAMETERS[name][0]} *{name}" for name in sizes),
+        declarations="\n      ".join(f"{PARAMETERS[name][1]} :: {name}({size})" for name, size in sizes.items()),
+        arguments=", ".join(sizes),
+        seen="float" if seen.dtype == np.float32 else "double",
+        examples=EXAMPLES,
+        defines="\n".join(f"#define {name} {int(value)}" for name, value in defines.items()),
+        arrays="\n".join(_array(*item) for item in arrays.items()),
+        layers="\n    ".join(layers.statements),
+        outputs=layers.outputs,
+    )
+
+
+def _of_observations(policy: Policy, seen: Observations) -> dict[str, Array]:
+    rows = examples(seen, 0)[OBSERVATIONS].reshape(EXAMPLES, -1).astype(float)
+    mean, factor, farthest = np.outer([0, 1, np.inf], np.ones(rows.shape[1]))
+    if isinstance(policy.inputs, NormalisedInputs):
+        mean, factor, farthest = policy.inputs.scaling
+        # Samples of the space may all lie beyond the clip.
+        usual = mean + np.random.default_rng(0).standard_normal(rows.shape) / np.where(factor > 0, factor, 1)
+        rows = np.where(np.isfinite(farthest), usual, rows)
+    return {"mean": mean, "factor": factor, "farthest": farthest, "examples": rows.astype(np.float32).astype(float)}
+
+
+def _of_actions(policy: Policy, actions: Actions, observations: Array) -> dict[str, Array]:
+    """With the actions that the policy takes in an episode of these observations."""
+    player, space, ones = Player(policy, 1, 0, greedy=True), actions.space, np.ones(actions.count)
+    rows = np.concatenate([player.act(one[None]) for one in observations]).astype(float)
+    if not isinstance(space, Box):
+        start = np.ravel(getattr(space, "start", 0)) * ones
+        return {
+            "edges": np.cumsum([0, *actions.choices]),
+            "start": start,
+            "expected": rows + start,
+            "tolerance": 0 * ones,
+        }
+    centre, half_range, low, high = (
+        np.ravel(one) * ones for one in (*(actions.scaling or (0, 1)), space.low, space.high)
+    )
+    return {
+        **{"centre": centre, "half_range": half_range, "low": low, "high": high},
+        "expected": (centre + half_range * rows).clip(low, high),
+        "tolerance": TOLERANCE * half_range * np.abs(rows).max(0, initial=1),
+    }
+
+
+def _array(name: str, values: Array) -> str:
+    """With all digits. Infinity becomes the largest number."""
+    kind, form = {"f": ("float", "{:.8e}f"), "d": ("double", "{!r}")}.get(values.dtype.char, ("int", "{}"))
+    numbers = ", ".join(map(form.format, np.nan_to_num(values).ravel().tolist()))
+    return "\n    ".join(textwrap.wrap(f"static const {kind} {name}[] = {{{numbers}}};", 116, break_on_hyphens=False))
