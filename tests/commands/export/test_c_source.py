@@ -153,11 +153,15 @@ def test_a_solver_runs_alone(mpich, once, tmp_path):
     for name in ("p.c", "p.onnx"):
         command.report([str(tmp_path), "--out", str(tmp_path / name)])
     assert bytes(ROOT) not in (tmp_path / "p.onnx").read_bytes()
-    sources, episodes = (*STRICT, f"-I{LIBRARY}", HERE / "probe.c", "p.c", "-lm"), {"GALA_MPI_EPISODES": "2"}
+    sources, episodes = (
+        (*STRICT, f"-I{LIBRARY}", HERE / "probe.c", "p.c", "-lm"),
+        {"GALA_MPI_EPISODES": "2", "GALA_MPI_FOLDER": "."},
+    )
     run(tmp_path, "cc", "-DGALA_ALONE", *sources)
     alone = run(tmp_path, "./a.out", env=episodes)
+    assert "GALA_MPI_FOLDER" in run(tmp_path, "./a.out", code=2).stderr
     for fault in ("bounds", "discrete", "size", "nan", "twice"):
-        assert len(run(tmp_path, "./a.out", fault, code=2).stderr.splitlines()) == 1
+        assert len(run(tmp_path, "./a.out", fault, code=2, env=episodes).stderr.splitlines()) == 1
     run(tmp_path, mpicc(mpich), "-DGALA_ALONE_MPI", "-DWITH_MPI", *sources)
     together = finish(mpich.spawn([mpich.mpirun, "-n", "2", "./a.out"], episodes, tmp_path), 60)
     policy = gala_mpi.load_policy(tmp_path)

@@ -15,7 +15,7 @@ from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.base import Controls
+from gala_mpi.learning.algorithms.base import Controls, Earlier, Saved
 from gala_mpi.learning.algorithms.sac.gradients import Autograd, Fused, Weights
 from gala_mpi.learning.algorithms.sac.replay import Batch, Replay
 from gala_mpi.learning.policies.distributions import SquashedGaussian
@@ -91,6 +91,22 @@ def test_earlier_data_takes_at_most_half_of_a_batch():
     assert replay.draw(rng, (1000,), 8).max() < 1000
     replay.add(np.zeros(10, ROW))
     assert (replay.draw(rng, (10_000,), 8) < 1000).mean() == pytest.approx(0.5, abs=0.02)
+
+
+@pytest.mark.parametrize(("rewards", "new"), [([], 0), ([1], 0), ([2], 30)])
+def test_a_resume_learns_and_counts_only_what_is_new(rewards, new):
+    def rows(count, reward):
+        found = np.zeros(count, transition_type(simulators.observations, simulators.actions))
+        found["reward"] = reward
+        return found
+
+    (first, _, simulators), (second, *_) = started(), started()
+    first.refill(Earlier([rows(30, 1)], rows(0, 0), 0, 0))
+    assert first.advance(0.0, measure=False).steps == 0 and not first.behind
+    second.refill(Earlier([rows(30, one) for one in rewards], rows(20, 0), 20, 5))
+    second.restore(Saved(1, first.state(), {}, True, True))
+    second.advance(0.0, measure=False)
+    assert second.optimisers["critics"].steps / 2 == second._context.statistics[0, 0] == 5 + new
 
 
 def in_other_units(env):

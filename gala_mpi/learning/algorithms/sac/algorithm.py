@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import time
+import zlib
 from collections.abc import Callable
 from functools import partial
 from typing import cast
@@ -26,8 +27,8 @@ from gala_mpi.learning.algorithms.sac.scales import Scales
 from gala_mpi.learning.algorithms.sac.schedule import Quota, sharing
 from gala_mpi.learning.policies.normalisation import NormalisedSimulators
 
-# In checkpoints. The backlog is the steps that are yet to be learned from, less the pinned transitions.
-TARGETS, BACKLOG = "targets", "backlog"
+# In checkpoints: the target networks, the steps that are yet to be learned from, and a checksum of each prior source.
+TARGETS, BACKLOG, SOURCES = "targets", "backlog", "sources"
 # In gradient steps.
 MIX_EVERY, TRADE_EVERY, CATCH_UP = 8, 16, 128
 # Beyond the floor, a rank that steps its simulators itself learns for at most this share of their time.
@@ -55,8 +56,8 @@ class SoftActorCritic(Algorithm):
         floor, self._in_step = config.learner.replay_ratio, config.exchange.exchange == "allreduce"
         self._quota = Quota(floor, floor if self._in_step else config.learner.replay_ratio_max or floor)
         self._ranks, self._mixes = sharing(config, context.ranks), config.interleaves(context.ranks)
-        self._earlier = self._unlearned = self._uncredited = self._caught_up_at = 0
-        self._uncounted, self._ends = list[Array](), False
+        self._earlier = self._uncredited = self._caught_up_at = 0
+        self._uncounted, self._sources, self._ends = Earlier([], self._nothing, 0, 0), list[int](), False
         self._steps, self._episodes = 0, list[Episode]()
 
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
@@ -68,12 +69,15 @@ class SoftActorCritic(Algorithm):
         for rows in earlier.prior:
             self._replay.pin(rows)
         self._replay.add(earlier.own)
-        self._uncounted = [rows for rows in (*earlier.prior, earlier.own) if len(rows)]
-        self._earlier, self._unlearned = earlier.steps + self._replay.pinned, earlier.unlearned + self._replay.pinned
-        self._credit(self._unlearned)
+        self._earlier, self._sources = (
+            earlier.steps + self._replay.pinned,
+            [zlib.crc32(rows.data) for rows in earlier.prior],
+        )
+        self._credit(earlier)
 
-    def _credit(self, steps: int) -> None:
-        """Owe gradient steps for so many of the steps on disk."""
+    def _credit(self, new: Earlier) -> None:
+        """Owe gradient steps for the transitions on disk that no checkpoint has learned from."""
+        self._uncounted, steps = new, new.unlearned + sum(map(len, new.prior))
         self._quota.estimated = self._quota.received = credited = max(min(steps, self._earlier, MOST_CREDITED), 0)
         self._uncredited = self._earlier - credited
         self._caught_up_at = self._quota.must if self._earlier >= self._config.learning_starts else 0
@@ -87,9 +91,11 @@ class SoftActorCritic(Algorithm):
         return max(self._quota.must - self._learner.steps, 0) / self._quota.floor
 
     def advance(self, progress: float, *, measure: bool) -> Update:
-        # Only now, as a checkpoint replaces the statistics. Rows that it has counted already merely weigh more.
-        while self._uncounted:
-            self._scales.count(self._uncounted.pop())
+        if (new := self._uncounted).steps or new.prior:
+            # Only now, as a checkpoint replaces the statistics.
+            for rows in filter(len, (*new.prior, new.own[::-1][: new.unlearned])):
+                self._scales.count(rows)
+            self._uncounted = Earlier([], self._nothing, 0, 0)
         before, background = self._learner.steps, self._simulators.background
         with self._controls.collecting():
             if self.behind:
@@ -205,7 +211,15 @@ class SoftActorCritic(Algorithm):
                 self._ends = controls.should_stop()
 
     def state(self) -> dict[str, Array]:
-        return {TARGETS: self._learner.targets.numpy(), BACKLOG: np.array([int(self._backlog) - self._replay.pinned])}
+        # Before the first update the statistics lack the new sources, so those stay new.
+        waiting = self._uncounted.prior
+        sources = set(self._sources) - {zlib.crc32(rows.data) for rows in waiting}
+        backlog = self._uncounted.unlearned if waiting else int(self._backlog)
+        return {
+            TARGETS: self._learner.targets.numpy(),
+            BACKLOG: np.array([backlog]),
+            SOURCES: np.array(sorted(sources), np.int64),
+        }
 
     def restore(self, saved: Saved) -> bool:
         own, stored = self._learner.targets.numpy(), saved.of_parameters.get(TARGETS)
@@ -213,7 +227,9 @@ class SoftActorCritic(Algorithm):
         if stored is not None and stored.shape == own.shape and np.isfinite(stored).all():
             own[:] = stored
         if (backlog := saved.of_parameters.get(BACKLOG)) is not None and backlog.dtype == np.int64:
-            self._credit(self._unlearned + int(backlog.sum()))
+            earlier, known = self._uncounted, saved.of_parameters.get(SOURCES, ())
+            prior = [rows for rows, source in zip(earlier.prior, self._sources, strict=True) if source not in known]
+            self._credit(earlier._replace(prior=prior, unlearned=earlier.unlearned + int(backlog.sum())))
         return False
 
     def forget(self) -> None:
