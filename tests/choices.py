@@ -46,7 +46,7 @@ def with_another(section: Section, name: str) -> Any:
         other = value[:1]
     elif value is None:
         # A number that need not be there.
-        other = 64 if int in get_args(kind) else 0.5
+        other = 64 if int in get_args(kind) else 1.5
     else:
         other = NAMES[name]
     return dataclasses.replace(section, **{name: other})

@@ -149,7 +149,7 @@ def strings_of_the_package() -> Iterator[str]:
 def defined_in(path: Path) -> set[str]:
     """What a source file defines or uses as a key; words of comments, docstrings and messages do not count."""
     text = path.read_text("utf-8")
-    if path.suffix == ".h":
+    if path.name.endswith((".h", ".c.in")):
         return set(re.findall(r"\w+", re.sub(r"(?s)/\*.*?\*/", "", text)))
     if path.suffix != ".py":
         code = re.sub(r"(?m)(^|\s)#.*", "", text)
@@ -186,7 +186,9 @@ def test_a_name_that_is_only_mentioned_is_not_defined(name: str, source: str, tm
 def test_every_variable_is_read() -> None:
     found = [(page, name) for page in PAGES for name in re.findall(r"\bGALA_MPI_\w+", page.read_text("utf-8"))]
     assert len(found) > 10
-    product = defined_under("gala_mpi/**/*.py", "gala_mpi/**/*.in", "gala_mpi/solver/*.h", "jobs/*", "containers/bin/*")
+    product = defined_under(
+        "gala_mpi/**/*.py", "gala_mpi/**/*.c.in", "gala_mpi/solver/*.h", "jobs/*", "containers/bin/*"
+    )
     for page, name in found:
         known = (
             defined_under("tests/**/*.py", "benchmarks/harness/*.py", ".ci/run")

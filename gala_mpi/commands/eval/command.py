@@ -56,7 +56,7 @@ def run(args: list[str], comm: Intracomm) -> int:
     contest = on_all_ranks(comm, start)
     with contextlib.closing(contest):
         played = contest.play()
-    games, unstored = comm.gather(played), comm.reduce(not contest.all_stored)
+    games, stored = comm.gather(played), comm.allgather(contest.all_stored)
     if games is None:
         return EXIT_OK
     results = [
@@ -68,7 +68,7 @@ def run(args: list[str], comm: Intracomm) -> int:
         log.warning("%s", warning)
     job = replace(job, options=replace(options, max_episode_steps=contest.rules.max_steps))
     output.say(report.as_json(job, results) if options.json else report.as_text(job, results, shown, options.video))
-    written = not unstored and (shown is not None or options.video is None)
+    written = all(stored) and (shown is not None or options.video is None)
     if options.csv is not None:
         try:
             write_file(options.csv, report.as_csv(results).encode())
