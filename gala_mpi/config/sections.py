@@ -49,6 +49,10 @@ class TrainConfig:
         network = self.policy.network
         return [*self.environment.code, *([("--network", network)] if ":" in network else [])]
 
+    def sharing(self, ranks: int) -> int:
+        """How many of so many learning ranks share one batch, and learn one policy."""
+        return 1 if self.exchange.exchange == "none" else ranks
+
     def interleaves(self, ranks: int) -> bool:
         """Whether so many learning ranks take their optimiser steps, and mix, within the rollout."""
         gossips = self.exchange.exchange == "gossip" and ranks > 1

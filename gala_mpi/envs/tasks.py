@@ -211,7 +211,7 @@ def make_simulators(
     makers = [partial(_vectorised, config, numbers, make, stream, rendered, site) for numbers in config.groups]
     with refused(config.env):
         try:
-            _make_groups(groups, makers, None if _is_mpi_solver(config) else background)
+            _make_groups(groups, makers, None if is_mpi_solver(config) else background)
             simulators = Simulators(
                 *groups,
                 scale_actions=config.scale_actions,
@@ -252,7 +252,8 @@ def _make_groups(
         one.result()
 
 
-def _is_mpi_solver(config: EnvironmentConfig) -> bool:
+def is_mpi_solver(config: EnvironmentConfig) -> bool:
+    """Whether the environment is a solver that was launched beside gala-mpi."""
     return config.env == SOLVER and config.env_command is None
 
 
@@ -260,7 +261,7 @@ def _advice(config: EnvironmentConfig, site: Site) -> str:
     """What the error of a step says about restarts."""
     if config.ranks_per_simulator > 1:
         return "with --ranks-per-simulator, --max-env-restarts covers only values that are not finite"
-    if _is_mpi_solver(config):
+    if is_mpi_solver(config):
         return "MPI cannot restart a solver's ranks, so --max-env-restarts covers only values that are not finite"
     return "" if config.max_env_restarts or site.evaluation else ADVICE
 
@@ -311,7 +312,7 @@ def _one_after_the_other(
     makers = [partial(make_one, config)] * len(numbers)
     if rendered and numbers.start == 0:
         makers[0] = partial(make_one, config, render_mode="rgb_array")
-    tolerant = config.max_env_restarts > 0 and not _is_mpi_solver(config)
+    tolerant = config.max_env_restarts > 0 and not is_mpi_solver(config)
     kind = SolverVectorEnv if config.env == SOLVER else SerialVectorEnv
     return kind(makers, numbers.start, site=site, keys=config.log_info, tolerant=tolerant, restarts=restarts)
 

@@ -16,8 +16,7 @@ from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.seeding import seeds_of
-from gala_mpi.envs.solvers.solver_protocol import SOLVER
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.tasks import is_mpi_solver, make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.learning.algorithms.base import Context, Controls
@@ -116,8 +115,7 @@ def _simulators(config: TrainConfig, setup: Setup, threads: int, undo: ExitStack
     # By the rank's number in the whole job, as the launch has seeded it.
     stream = config.run.seed, rank * environment.ranks_per_simulator
     # Only for an MPI solver would those threads call MPI.
-    by_mpi = environment.env == SOLVER and environment.env_command is None
-    apart = spec_for(config.learner.algorithm).replays and (may_call_from_threads() or not by_mpi)
+    apart = spec_for(config.learner.algorithm).replays and (may_call_from_threads() or not is_mpi_solver(environment))
     simulators = make_simulators(environment, threads, setup.make, stream=stream, site=site, apart=apart)
     undo.callback(simulators.close)
     return simulators

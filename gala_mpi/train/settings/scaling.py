@@ -13,11 +13,6 @@ from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.learning.algorithms.schedule import MOST_RANKS, learning_rate
 
 
-def _sharing(config: TrainConfig, ranks: int) -> int:
-    """The ranks that share one batch."""
-    return 1 if config.exchange.exchange == "none" else ranks
-
-
 def _simulators(config: TrainConfig, wanted: float) -> int:
     """The `wanted` simulators of a rank, rounded up to fill its groups, workers and minibatches."""
     groups, workers = config.environment.simulator_groups, config.environment.workers
@@ -31,7 +26,7 @@ def for_ranks(config: TrainConfig, ranks: int, agents: int = 1) -> TrainConfig:
 
     Raises ConfigError if a derived value is out of range.
     """
-    environment, learner, sharing = config.environment, config.learner, _sharing(config, ranks)
+    environment, learner, sharing = config.environment, config.learner, config.sharing(ranks)
     if environment.total_simulators is not None:
         environment = replace(environment, simulators=_simulators(config, environment.total_simulators / sharing))
     if learner.batch_steps is not None:
@@ -57,7 +52,7 @@ def _job_steps(config: TrainConfig, ranks: int, agents: int) -> int:
 
 def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, team: int = 1) -> list[str]:
     """Lines on what each rank does. `counted` is the number of ranks that the learning rate goes by."""
-    learner, sharing = config.learner, _sharing(config, ranks)
+    learner, sharing = config.learner, config.sharing(ranks)
     sizes = f"{sharing} x {config.environment.simulators} x {learner.rollout_steps}" + f", {agents} agents each" * (
         agents > 1
     )
@@ -83,7 +78,7 @@ def _smaller_batch(config: TrainConfig, ranks: int, agents: int) -> str | None:
     if learner.rollout_steps > spec_for(learner.algorithm).shortest_rollout:
         return "lower --rollout-steps" if learner.batch_steps is None else "lower --batch-steps"
     # The job's own settings would fill up a batch that is halved otherwise.
-    sharing = _sharing(config, ranks)
+    sharing = config.sharing(ranks)
     batch = ["--batch-steps"] * (2 * (learner.batch_steps or 0) > _job_steps(config, sharing, agents))
     if environment.simulators > _simulators(config, 1):
         flag = "--simulators" if environment.total_simulators is None else "--total-simulators"
@@ -98,7 +93,7 @@ def _has_outgrown_its_settings(config: TrainConfig, ranks: int, agents: int) -> 
     """Whether the minimum of each rank makes the batch at least twice what the job's settings ask for."""
     learner = config.learner
     asked = learner.batch_steps or (config.environment.total_simulators or math.inf) * agents * learner.rollout_steps
-    return _job_steps(config, _sharing(config, ranks), agents) >= 2 * asked
+    return _job_steps(config, config.sharing(ranks), agents) >= 2 * asked
 
 
 def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | None:

@@ -24,7 +24,7 @@ from gala_mpi.learning.algorithms.base import Algorithm, Context, Earlier, Saved
 from gala_mpi.learning.algorithms.sac.learner import Learner
 from gala_mpi.learning.algorithms.sac.replay import Replay, capacity
 from gala_mpi.learning.algorithms.sac.scales import Scales
-from gala_mpi.learning.algorithms.sac.schedule import Quota, sharing
+from gala_mpi.learning.algorithms.sac.schedule import Quota
 from gala_mpi.learning.policies.normalisation import NormalisedSimulators
 
 # In checkpoints: the target networks, the steps that are yet to be learned from, and a checksum of each prior source.
@@ -55,7 +55,7 @@ class SoftActorCritic(Algorithm):
         self.optimisers, self.engine = self._learner.optimisers, self._learner.gradients.name
         floor, self._in_step = config.learner.replay_ratio, config.exchange.exchange == "allreduce"
         self._quota = Quota(floor, floor if self._in_step else config.learner.replay_ratio_max or floor)
-        self._ranks, self._mixes = sharing(config, context.ranks), config.interleaves(context.ranks)
+        self._ranks, self._mixes = config.sharing(context.ranks), config.interleaves(context.ranks)
         self._earlier = self._uncredited = self._caught_up_at = 0
         self._uncounted, self._sources, self._ends = Earlier([], self._nothing, 0, 0), list[int](), False
         self._steps, self._episodes = 0, list[Episode]()

@@ -16,15 +16,10 @@ FIRST_ENTROPY, FIRST_PENALTY = 0.0, 10.0
 PENALISED_SHARE = 0.8
 
 
-def sharing(config: TrainConfig, ranks: int) -> int:
-    """The ranks that learn one policy."""
-    return 1 if config.exchange.exchange == "none" else ranks
-
-
 def batch_rows(config: TrainConfig, ranks: int) -> int:
     """Of one rank's gradient step."""
     batch = config.learner.replay_batch
-    return min(batch, FEWEST_ROWS * math.ceil(batch / sharing(config, ranks) / FEWEST_ROWS))
+    return min(batch, FEWEST_ROWS * math.ceil(batch / config.sharing(ranks) / FEWEST_ROWS))
 
 
 class Scheduled(NamedTuple):
