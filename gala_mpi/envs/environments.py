@@ -79,6 +79,8 @@ class Step:
     present: Bools | None = None
     transitions: npt.NDArray[np.void] | None = None
     """The valid rows as raw transitions, if the simulators have a `transcriber`."""
+    taken: npt.NDArray[Any] | None = None
+    """In an evaluation: the actions as the environment got them."""
 
 
 class Simulators:
@@ -115,6 +117,8 @@ class Simulators:
         self.after_close: Callable[[], object] = lambda: None
         self.transcriber: Transcriber | None = None
         """Set it before the first reset."""
+        self.resting: Bools | None = None
+        """In an evaluation: the rows (N,) that have no episode to play. What they show means nothing."""
         self.background: Background[Step] | None = None
         """Where the groups may step side by side."""
         self.observations = Observations.of(one.single_observation_space)
@@ -215,13 +219,17 @@ class Simulators:
 
     def step(self, actions: npt.NDArray[Any], group: int = 0) -> Step:
         """Take the rows `actions` (n, k) of a policy in the simulators of a group, of which alone the Step tells."""
+        return self.take(self.actions.decode(actions), group)
+
+    def take(self, taken: npt.NDArray[Any], group: int = 0) -> Step:
+        """As `step`, with actions (n, ...) in the environment's own units, which reach it unchanged."""
         note_progress()
-        env, taken = self.groups[group], self.actions.decode(actions)
+        env, resting = self.groups[group], self.resting
         if self._fire_after_life and np.count_nonzero(fire_next := self._fire_next[self.rows(group)]):
             taken = np.where(fire_next, FIRE, taken)
         try:
             # An environment may change its action in place.
-            stepped, broken = env.step(taken.copy() if self.transcriber else taken), []
+            stepped, broken = env.step(taken.copy() if self.transcriber or resting is not None else taken), []
             if self.restarts.limit and isinstance(env, RowVectorEnv):
                 broken = self.restarts.after_step(env, self._first(group), stepped)
             step = (
@@ -231,9 +239,13 @@ class Simulators:
             if self._advice:
                 advised(error, self._advice)
             raise
+        if resting is not None:
+            step.valid, step.taken = step.valid & ~resting[self.rows(group)], taken
         if self.transcriber:
             finals = None if self._resets_next_step else stepped[4].get("final_obs")
             step.transitions = self.transcriber.note(self.rows(group), taken, stepped[1], step, finals)
+            if resting is not None:
+                self.transcriber.skipped[self.rows(group)] -= resting[self.rows(group)]
         if self.looks > 0:
             self._compare(step.observations, self._views[group][0])
         return step

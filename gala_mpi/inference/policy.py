@@ -37,12 +37,12 @@ SPAWN_KEY = (0xE7A1,)
 log = logging.getLogger(__name__)
 
 
-def site_of(run: Path, config: TrainConfig, seed: int, before: int = 0) -> Site:
+def site_of(run: Path | None, config: TrainConfig, seed: int, before: int = 0) -> Site:
     """The identity of simulators that play a run's policy, after `before` others. Their folders are temporary.
 
     The run may still be training and evaluating, so their indices follow all of its own.
     """
-    taken = (max(ranks_with_checkpoints(run), default=0) + 1) * (config.environment.simulators + GAMES)
+    taken = (max(ranks_with_checkpoints(run), default=0) + 1) * (config.environment.simulators + GAMES) if run else 0
     first_seed = int(np.random.SeedSequence(seed, spawn_key=SPAWN_KEY).generate_state(1)[0]) >> 2
     return Site(first=taken + before, seed=first_seed + before, evaluation=True)
 
