@@ -48,7 +48,7 @@ SOURCES := pyproject.toml constraints.txt CMakeLists.txt $(wildcard src/*)
 demo: $(VENV)/.demo
 	@run=runs/demo-$$(date +%Y%m%d-%H%M%S) && export PATH="$(CURDIR)/$(BIN):$$PATH" CUDA_VISIBLE_DEVICES= && \
 	echo "== Solving CartPole on $(RANKS) ranks" && \
-	mpirun -n $(RANKS) gala-mpi train --preset cartpole --device cpu --out $$run/cartpole --progress-every-s 2 && \
+	mpirun -n $(RANKS) gala-mpi train --env CartPole-v1 --total-steps 200k --device cpu --out $$run/cartpole --progress-every-s 2 && \
 	gala-mpi-analysis report $$run/cartpole && \
 	echo "== Training Pong for $(DEMO_SECONDS) s with the default settings; learning it takes millions of steps" && \
 	mpirun -n $(RANKS) gala-mpi train --device cpu --out $$run/pong --time-limit-s $(DEMO_SECONDS) --progress-every-s 5 && \
