@@ -21,6 +21,7 @@ nav:
   - Start:
       - Getting started: getting-started.md
       - Your own environment: own-task.md
+      - Choosing algorithm, ranks and budget: choosing.md
       - From stable-baselines3 or CleanRL: from-sb3.md
   - Guides:
       - Settings and presets: settings.md
@@ -29,7 +30,7 @@ nav:
       - Real simulators: simulators.md
       - Solvers in C and Fortran: solvers.md
       - Networks: networks.md
-      - Algorithms and scaling: algorithms.md
+      - PPO and A2C: algorithms.md
       - SAC for slow simulators: sac.md
       - Evaluation and export: using-a-policy.md
       - Clusters: clusters.md
@@ -39,9 +40,10 @@ nav:
       - Troubleshooting: troubleshooting.md
   - Results:
       - Summary: results/index.md
-      - Learning: results/learning.md
       - Task suite: results/suite.md
+      - Time to a policy: results/time-to-policy.md
       - SAC: results/sac.md
+      - Atari and tuned presets: results/learning.md
       - Gossip vs. all-reduce: results/gossip-vs-allreduce.md
       - Scaling: results/scaling.md
       - Speed: results/speed.md
@@ -50,7 +52,7 @@ nav:
       - Configuration: reference/configuration.md
       - Metrics: reference/metrics.md
       - Exit codes: reference/exit-codes.md
-      - Library API: reference/library.md
+      - Public names: reference/library.md
       - Compatibility and limits: compatibility.md
       - Glossary: glossary.md
   - Project:
@@ -76,7 +78,7 @@ plugins:
             separate_signature: true
             show_bases: false
             show_source: false
-            docstring_style: null
+            docstring_style: google
             members_order: source
 validation:
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}

@@ -8,6 +8,7 @@ import functools
 import importlib
 import io
 import re
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +18,8 @@ from conftest import ROOT
 from learners import make_learner
 from torch import nn
 
+import gala_mpi
+from gala_mpi.commands import dry_run
 from gala_mpi.commands.bench.command import BenchOptions
 from gala_mpi.commands.doctor import DoctorOptions
 from gala_mpi.commands.eval.options import EvalOptions
@@ -51,7 +54,8 @@ OTHERS = {
         "no-cache-dir",
     ),
     *("no-deps", "no-requeue", "ntasks-per-node", "nv", "output", "oversubscribe", "sdist", "sh", "shm-size", "signal"),
-    *("system-site-packages", "time", "version", "batch", "build", "multi-prog", "solver-dir", "help-all"),
+    *("nodes", "system-site-packages", "time", "version", "batch", "build", "multi-prog"),
+    *("solver-dir", "help-all"),
 }
 COMMANDS = {
     "train": TrainOptions,
@@ -323,3 +327,26 @@ def test_every_counter_that_the_library_page_names_exists() -> None:
     assert named, "docs/library.md no longer lists counters after `gossip.counters`"
     unknown = named - names
     assert not unknown, f"docs/library.md names counters that ExchangeCounters lacks: {unknown}"
+
+
+def test_the_reference_has_every_public_name_and_no_other() -> None:
+    # By their text: to import them would start MPI. The site's build finds a path that does not exist.
+    paths = re.findall(r"(?m)^::: (\S+)", (ROOT / "docs" / "reference" / "library.md").read_text("utf-8"))
+    assert sorted(path.rpartition(".")[2] for path in paths) == sorted({*gala_mpi.__all__} - {"__version__"})
+
+
+def test_the_job_of_the_guide_is_checked_as_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    text = (ROOT / "docs" / "choosing.md").read_text("utf-8")
+    (checked,) = re.findall(r"(?m)^    gala-mpi train (.*)", text)
+    (submitted,) = re.findall(r"jobs/train.sbatch (.*)", text)
+    assert checked == f"{submitted} --dry-run --ranks 32"
+    # A dry run takes its process for its own.
+    monkeypatch.setattr("sys.dont_write_bytecode", sys.dont_write_bytecode)
+    monkeypatch.setattr("mpi4py.rc.initialize", False)
+    monkeypatch.setattr("gala_mpi.output.log_as", lambda *_: None)
+    monkeypatch.chdir(tmp_path)
+    Path("solver").touch(0o755)
+    (batch,) = re.findall(r"(?m)^batch: .*", text)
+    printed = dry_run.report(checked.split())
+    assert batch in printed and "warning:" not in printed
+    assert "warning:" in dry_run.report(checked.replace("10k", "2k").split())

@@ -1,6 +1,6 @@
 """What experiments say: a table and a figure from a CSV that benchmarks/learning/evidence/gather.py has written.
 
-    gala-mpi-analysis evidence benchmarks/results/evidence/why-networks-died.csv --x learning_rate --where ranks=1
+    gala-mpi-analysis evidence benchmarks/results/evidence/epsilon-ball.csv --x ranks --where topology=ring
     gala-mpi-analysis evidence benchmarks/results/evidence/epsilon-ball.csv --numbers radius --slopes learning_rate gap
 
 Runs that differ in nothing but their seed are one line of the table: the median of each number, with the least and the

@@ -1,28 +1,21 @@
-"""Refresh the tables and the figure of docs/results/scaling.md from the runs of time_to_threshold.py.
+"""Refresh the tables of docs/results/learning.md from the runs of time_to_threshold.py.
 
 python benchmarks/learning/threshold_report.py
 """
 
 from __future__ import annotations
 
-import statistics
+from time_to_threshold import HERE, RESULTS, TASKS, Row, read_rows
 
-from time_to_threshold import HERE, PEER, RESULTS, TASKS, Row, read_rows
-
-PAGE = HERE.parent.parent / "docs" / "results" / "scaling.md"
+PAGE = HERE.parent.parent / "docs" / "results" / "learning.md"
 Cell = tuple[str, int]
-PRESETS = ("pendulum", "lunarlander", "halfcheetah", "minatar")
-OF_PRESETS = [("0.1.0", 2), ("gossip", 2), ("gossip", 8), ("gossip", 32), ("allreduce", 8), ("allreduce", 32)]
-OF_SLOW = [("gossip", 2), ("gossip", 8), ("gossip", 32), ("allreduce", 32), (PEER, 32)]
-UNTUNED, OF_UNTUNED = ("acrobot", "invertedpendulum", "reacher"), [("gossip", 1), ("gossip", 4), ("gossip", 32)]
-GAMES, OF_GAMES = ("pong", "breakout"), [("gossip", 2), ("gossip", 32)]
+GOSSIP = [("gossip", 2), ("gossip", 32)]
+BOTH = [*GOSSIP, ("allreduce", 32)]
 # By title: the key that is shown, its unit, the tasks and the methods.
 TABLES = {
-    "seconds to the threshold": ("seconds", 1, ("slow", "straggler"), OF_SLOW),
-    "thousand steps": ("steps", 1000, PRESETS, OF_PRESETS),
-    "processor seconds of a rank": ("rank_cpu_s", 1, PRESETS, OF_PRESETS),
-    "thousand steps, untuned": ("steps", 1000, UNTUNED, OF_UNTUNED),
-    "thousand steps, Atari": ("steps", 1000, GAMES, OF_GAMES),
+    "thousand steps, Atari": ("steps", 1000, ("pong", "breakout"), GOSSIP),
+    "thousand steps": ("steps", 1000, ("lunarlander", "halfcheetah", "minatar"), BOTH),
+    "seconds": ("seconds", 1, ("slow", "straggler"), BOTH),
 }
 
 
@@ -37,12 +30,13 @@ def table(rows: list[Row], title: str) -> str:
     key, unit, tasks, cells = TABLES[title]
 
     def shown(run: Row) -> str:
-        return f"{run[key] / unit:.0f}" if run["reached"] else f"missed ({run['mean_return']:g})"
+        return f"{run[key] / unit:,.0f}" if run["reached"] else f"missed ({run['mean_return']:g})"
 
-    lines = [[title, *(f"{task} ({TASKS[task].threshold:g})" for task in tasks)], ["---"] * (len(tasks) + 1)]
+    lines = [[title, *(f"{task}, to a return of {TASKS[task].threshold:,g}" for task in tasks)]]
+    lines.append(["---"] * (len(tasks) + 1))
     for cell in cells:
-        entries = [", ".join(map(shown, runs_of(rows, task, cell))) or "not run" for task in tasks]
-        lines.append([f"{cell[0]} on {cell[1]}", *entries])
+        entries = ["; ".join(map(shown, runs_of(rows, task, cell))) or "not run" for task in tasks]
+        lines.append([f"{cell[0]}, {cell[1]} ranks", *entries])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
@@ -54,30 +48,5 @@ def refreshed(page: str, rows: list[Row]) -> str:
     return page
 
 
-def draw(rows: list[Row]) -> None:
-    """Time to the threshold against ranks: a dot for each seed, and a line through the medians."""
-    from matplotlib.figure import Figure
-
-    figure = Figure((7, 3.6), layout="constrained")
-    axes = figure.add_subplot(xscale="log", yscale="log", xlabel="ranks (subprocesses)", ylabel="minutes")
-    for number, method in enumerate(("gossip", PEER)):
-        minutes = {
-            cell[1]: [run["seconds"] / 60 for run in runs_of(rows, "slow", cell) if run["reached"]]
-            for cell in OF_SLOW
-            if cell[0] == method
-        }
-        dots = [(ranks, value) for ranks, values in minutes.items() for value in values]
-        axes.plot(*zip(*dots, strict=True), "os"[number], color=f"C{number}", label=method, alpha=0.7)
-        axes.plot(list(minutes), [statistics.median(values) for values in minutes.values()], color=f"C{number}")
-    for axis, ticks in ((axes.xaxis, [2, 4, 8, 16, 32]), (axes.yaxis, [2, 5, 10, 20, 40])):
-        axis.set_ticks(ticks, list(map(str, ticks)))
-    axes.minorticks_off()
-    axes.grid(alpha=0.3)
-    axes.legend(loc="lower left")
-    axes.set_title("Time to a return of -250 on Pendulum, at a simulated 100 ms per step")
-    figure.savefig(PAGE.with_name("time-to-threshold.png"), dpi=120)
-
-
 if __name__ == "__main__":
     PAGE.write_text(refreshed(PAGE.read_text(), read_rows(RESULTS)))
-    draw(read_rows(RESULTS))

@@ -1,11 +1,10 @@
 """Steps and seconds until the mean return of the last episodes reaches a threshold, under mpirun.
 
-    python benchmarks/learning/time_to_threshold.py --ranks 32 --tasks pendulum lunarlander
+    python benchmarks/learning/time_to_threshold.py --ranks 32 --tasks lunarlander minatar --out again.jsonl
     python benchmarks/learning/time_to_threshold.py --ranks 32 --tasks slow straggler --method allreduce
-    python benchmarks/learning/time_to_threshold.py --ranks 2 --tasks pendulum --method 0.1.0 --python OLD/bin/python
 
 Each run appends a row to `--out`; rows that are there are not run again. A run ends at the threshold or with its
-budget. Seconds leave out the start-up. threshold_report.py makes the tables and the figure.
+budget. Seconds leave out the start-up. threshold_report.py makes the tables.
 """
 
 from __future__ import annotations
@@ -25,11 +24,9 @@ from typing import Any, NamedTuple
 
 import h5py
 import numpy as np
-from slow_pendulum import train_peer
 
 HERE = Path(__file__).resolve().parent
 RESULTS = HERE.parent / "results" / "time-to-threshold.jsonl"
-PEER = "stable-baselines3"
 LONGEST_RUN_S = 6 * 3600
 # MPICH's ranks sleep while they wait: there may be more of them than cores.
 SLEEPING = {"MPIR_CVAR_CH4_PROGRESS_THROTTLE": "1", "MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT": "64"}
@@ -51,13 +48,9 @@ class Task(NamedTuple):
 
 
 TASKS = {
-    "pendulum": Task("--preset pendulum", -250),
     "lunarlander": Task("--preset lunarlander", 200),
     "halfcheetah": Task("--preset halfcheetah", 1500, 32),
     "minatar": Task("--preset minatar", 8),
-    "acrobot": Task("--env Acrobot-v1 --total-steps 300000", -100),
-    "invertedpendulum": Task("--env InvertedPendulum-v5 --total-steps 300000", 950, 32),
-    "reacher": Task("--env Reacher-v5 --total-steps 300000", -7),
     "slow": Task("--preset pendulum --wrapper slow_pendulum:Slow", -250),
     "straggler": Task("--preset pendulum --wrapper slow_pendulum:with_straggler", -250),
     "pong": Task("--env ALE/Pong-v5 --total-steps 4000000", 18),
@@ -136,23 +129,15 @@ def main() -> None:
     parser.add_argument("--tasks", nargs="+", choices=TASKS, required=True)
     parser.add_argument("--ranks", type=int, required=True)
     parser.add_argument("--seeds", nargs="+", type=int, default=[11, 12, 13])
-    parser.add_argument("--method", choices=("gossip", "allreduce", "0.1.0", PEER), default="gossip")
+    parser.add_argument("--method", choices=("gossip", "allreduce"), default="gossip")
     parser.add_argument("--python", type=lambda text: Path(text).absolute(), default=sys.executable)
     parser.add_argument("--out", type=Path, default=RESULTS)
     parser.add_argument("--keep", type=Path, help="a new folder in which the runs are kept")
     args = parser.parse_args()
-    if args.method == PEER and set(args.tasks) - {"slow", "straggler"}:
-        parser.error(f"{PEER} runs only the tasks slow and straggler")
-    if args.method == "0.1.0" and args.python == Path(sys.executable):
-        parser.error("--method 0.1.0 needs the --python of an environment that has that version")
     shared, done = {"method": args.method, "ranks": args.ranks}, read_rows(args.out)
     runs = [{"task": task, **shared, "seed": seed} for seed in args.seeds for task in args.tasks]
     runs = [run for run in runs if not any(run.items() <= row.items() for row in done)]
-    peers = (
-        train_peer(args.ranks, run["seed"], TASKS[run["task"]].threshold, 150_000, straggler=run["task"] == "straggler")
-        for run in runs
-    )
-    for run, found in zip(runs, peers if args.method == PEER else train(args, runs), strict=True):
+    for run, found in zip(runs, train(args, runs), strict=True):
         print(line := json.dumps(run | found), flush=True)
         with args.out.open("a") as file:
             file.write(f"{line}\n")

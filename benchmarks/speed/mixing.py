@@ -15,8 +15,8 @@ times. Where every rank takes noise of the same size at each update:
 `hierarchical` runs on nodes of 16 ranks, as which MPICH takes this machine, so it needs MPICH and whole nodes; all
 others run on one node.
 
-The same figures, in step computed and out of step simulated, are those of topologies.py. There are more ranks than
-cores, so that ranks come and go as the system lets them: out of step, but sleeping for most of an update.
+There are more ranks than cores, so that ranks come and go as the system lets them: out of step, but sleeping for most
+of an update. `in_step` is what `gala-mpi topology` computes for ranks in lockstep.
 """
 
 from __future__ import annotations
@@ -32,11 +32,19 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from harness.host import machine
 from thin import Seen, Setting, running
-from topologies import MESSAGE_BYTES, placed
 
 from gala_mpi.errors import ConfigError
-from gala_mpi.gossip.topology import HIERARCHICAL, TOPOLOGIES
+from gala_mpi.gossip.topology import HIERARCHICAL, TOPOLOGIES, Topology, make_topology
 from gala_mpi.gossip.topology.mixing import GAMMA, effective_neighbours
+
+RANKS_PER_NODE = 16
+MESSAGE_BYTES = 4 * 866_439
+
+
+def placed(name: str, size: int) -> tuple[Topology, list[str]]:
+    """The topology over nodes of RANKS_PER_NODE ranks in order, and the nodes."""
+    nodes = [f"n{rank // RANKS_PER_NODE}" for rank in range(size)]
+    return make_topology(name, size, nodes), nodes
 
 
 def measure(args: argparse.Namespace) -> dict[str, Any]:

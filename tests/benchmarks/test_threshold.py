@@ -1,4 +1,4 @@
-"""The page on scaling shows the runs of its raw file."""
+"""The page on the presets shows the runs of its raw file."""
 
 from conftest import ROOT
 

@@ -1,6 +1,6 @@
 """Learning results by experiment: runs the grid of a question, and writes one row a run into its table.
 
-    python benchmarks/learning/evidence/gather.py why-networks-died
+    python benchmarks/learning/evidence/gather.py robustness
     python benchmarks/learning/evidence/gather.py --quick
     python benchmarks/learning/evidence/gather.py epsilon-ball --where seed=1 ranks=8 --again
 

@@ -18,7 +18,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from zoo import a2c_settings, make_model
+from zoo import make_a2c
 
 from gala_mpi.files import write_file
 
@@ -37,7 +37,7 @@ def train(folder: Path, env: str, seed: int, total_steps: int, until_level: floa
     # The file is this script's own.
     saved: dict[str, Any] = torch.load(folder / SAVED, weights_only=False) if (folder / SAVED).exists() else {}
     steps, games = saved.get("steps", 0), saved.get("games", [])
-    model = make_model(env, "a2c", a2c_settings(env), seed + steps)
+    model = make_a2c(env, seed + steps)
     normalised = model.get_vec_normalize_env()
     if saved:
         model.set_parameters(saved["parameters"])
