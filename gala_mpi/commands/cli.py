@@ -31,8 +31,8 @@ commands, each with a --help that lists its settings:
              gala-mpi watch runs/pong
   report     write an HTML report; gala-mpi-analysis has further commands
              gala-mpi report runs/pong
-  eval       measure the return of a run's policy, or record a video
-             gala-mpi eval runs/pong --video pong.mp4
+  eval       measure a policy against baselines, plot an episode or record a video
+             gala-mpi eval runs/pong --baseline random --video pong.mp4
   export     write a run's policy for programs without this package
              gala-mpi export runs/pong --out policy.onnx
   jobs       write job templates for Slurm, PBS and LSF: gala-mpi jobs init .

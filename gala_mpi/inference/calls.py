@@ -6,6 +6,7 @@ import contextlib
 import os
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from numbers import Real
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ import torch
 from gala_mpi.config.keywords import as_keyword
 from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.errors import ConfigError, at_home
+from gala_mpi.inference.baseline_names import ALLOWED, SETTING
 from gala_mpi.inference.options import RUN
 from gala_mpi.inference.parameters import MEMBERS
 from gala_mpi.user_code import PROVIDED, provide, withdraw
@@ -54,20 +56,22 @@ def one_policy(policy: str | int) -> tuple[str]:
 
 @contextlib.contextmanager
 def call_from_python(
-    run: str | os.PathLike[str],
+    run: str | os.PathLike[str] | None,
     env: Code | gymnasium.Env[Any, Any] | None,
     env_kwargs: Mapping[str, Any] | None,
     wrapper: Codes,
     import_: str | Sequence[str],
     network: Code | None,
+    *,
+    needs_run: bool = True,
 ) -> Iterator[dict[str, Any]]:
     """The fields of `RunOptions`. Callables have names until the block ends. Raises ConfigError."""
-    if not isinstance(run, str | os.PathLike):
+    if not isinstance(run, str | os.PathLike) and (needs_run or run is not None):
         raise ConfigError(RUN, run, "the folder of a run")
     factory = _lending(env) if isinstance(env, gymnasium.Env) else env
     with _process_kept():
         yield {
-            "run": at_home(RUN, Path(run)).absolute(),
+            "run": None if run is None else at_home(RUN, Path(run)).absolute(),
             "env": None if factory is None else _name("env", factory),
             "env_kwargs": tuple(_keyword(*item) for item in (env_kwargs or {}).items()),
             "wrapper": tuple(_name("wrapper", one) for one in several(wrapper)),
@@ -82,6 +86,18 @@ def _name(setting: str, code: object) -> str:
     if not callable(code) or isinstance(code, torch.nn.Module):
         raise ConfigError(setting, type(code), "a function or class that makes one, or its name as module:name")
     return provide(code)
+
+
+def baseline_name(baseline: object) -> str:
+    """What --baseline would be given, within `call_from_python`. Raises ConfigError."""
+    if isinstance(baseline, str):
+        return baseline
+    if callable(baseline):
+        return provide(baseline)
+    numbers = np.array(baseline, object).ravel().tolist()
+    if not numbers or not all(isinstance(number, Real) for number in numbers):
+        raise ConfigError(SETTING, baseline, f"{ALLOWED}, or a callable")
+    return ",".join(map(str, numbers))
 
 
 def _keyword(name: str, value: object) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -29,7 +30,7 @@ ESTIMATES: dict[str, Callable[[Returns], float]] = {
 
 @dataclass(frozen=True)
 class Estimate:
-    """A value, and its bootstrap interval; that of a single game is not known."""
+    """A value, and its confidence interval; that of a single game is not known."""
 
     value: float
     low: float | None
@@ -49,3 +50,24 @@ def estimate(returns: Sequence[float], seed: int) -> dict[str, Estimate]:
         low, high = np.percentile([measure(again) for again in drawn], PERCENTILES)
         found[name] = Estimate(points[name], float(low), float(high))
     return found
+
+
+def difference(returns: Sequence[float], others: Sequence[float]) -> Estimate:
+    """The mean of `returns` minus `others`, which are of the same seeds, with the paired t interval.
+
+    It decides which of two is better, often from a few costly episodes. A bootstrap's would be too narrow then.
+    """
+    gains = np.asarray(returns, np.float64) - np.asarray(others, np.float64)
+    mean, count = float(gains.mean()), len(gains)
+    if count < 2:
+        return Estimate(mean, None, None)
+    half = student_quantile(count - 1) * float(gains.std(ddof=1)) / math.sqrt(count)
+    return Estimate(mean, mean - half, mean + half)
+
+
+def student_quantile(freedom: int) -> float:
+    """The 97.5 % quantile of Student's t with so many degrees of `freedom`."""
+    # The angle atan(t / sqrt(freedom)) has the density cos^(freedom - 1), which vanishes beyond this range.
+    angles = np.linspace(0, min(math.pi / 2, 12 / math.sqrt(freedom)), 10_001)
+    mass = np.cumsum(np.cos((angles[:-1] + angles[1:]) / 2) ** (freedom - 1))
+    return math.sqrt(freedom) * math.tan(np.interp(0.95 * mass[-1], mass, angles[1:]))

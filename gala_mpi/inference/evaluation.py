@@ -1,4 +1,4 @@
-"""`evaluate`: the returns of a run's policy over whole episodes. Local, no MPI."""
+"""`evaluate`: the returns of a run's policy, and of baselines, over whole episodes. Local, no MPI."""
 
 from __future__ import annotations
 
@@ -7,29 +7,28 @@ import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from numbers import Real
 from pathlib import Path
 from typing import Any
 
 import gymnasium
-import torch
 
 from gala_mpi.datasets.recording import check_unused, record_evaluation
-from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.tasks import make_simulators, refused
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.inference.calls import Code, Codes, call_from_python, one_policy, several
-from gala_mpi.inference.games import LONGEST_EPISODE, Rules, blocks, laid_out, longest_episode, play
+from gala_mpi.inference.calls import Code, Codes, baseline_name, call_from_python, one_policy, several
+from gala_mpi.inference.comparison import store_comparison
+from gala_mpi.inference.games import LONGEST_EPISODE, Game, Rules, blocks, laid_out, longest_episode, play
 from gala_mpi.inference.options import RUN
 from gala_mpi.inference.parameters import AUTO
-from gala_mpi.inference.policy import as_trained, make_again, site_of
+from gala_mpi.inference.players import make_players, refusing_first_reset
+from gala_mpi.inference.policy import site_of
 from gala_mpi.inference.protocol import Job, PlayOptions, prepare
 from gala_mpi.inference.results import Evaluation, caveats, summarise
 from gala_mpi.inference.trained import TrainedPolicy
-from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.storage.run_folder import trained_config
-from gala_mpi.user_code import kind_and_text
 
-__all__ = ["Evaluation", "evaluate", "make_policies"]
+__all__ = ["Evaluation", "evaluate"]
 log = logging.getLogger(__name__)
 
 
@@ -41,10 +40,11 @@ DEFAULT_LIMIT = _DefaultLimit(LONGEST_EPISODE)
 
 
 def evaluate(
-    run: str | os.PathLike[str] | TrainedPolicy,
+    run: str | os.PathLike[str] | TrainedPolicy | Callable[..., Any] | None = None,
     env: Code | gymnasium.Env[Any, Any] | None = None,
     *,
     policy: str | int = AUTO,
+    baseline: Any = (),
     episodes: int = PlayOptions.episodes,
     greedy: bool = False,
     seed: int = PlayOptions.seed,
@@ -53,6 +53,7 @@ def evaluate(
     wrapper: Codes = (),
     import_: str | Sequence[str] = (),
     env_command: str | None = None,
+    action_masks: bool = False,
     log_info: str | Sequence[str] = (),
     max_episode_steps: int | None = DEFAULT_LIMIT,
     simulators: int | None = None,
@@ -63,10 +64,13 @@ def evaluate(
     """Play the episodes that `gala-mpi eval` plays. Local; needs no MPI, and runs no code but what is passed here.
 
     Args:
-        run: The run's folder, or a policy from `load_policy`.
+        run: The run's folder, a policy from `load_policy`, or a controller: a function from an observation to an
+            action, or a class or callable object with state. Without any, the first baseline takes its place.
         env: A Gymnasium id, "module:name", a factory, or a Gymnasium environment, which is played as it is and
             stays open. By default the run's id.
         policy: As for `load_policy`.
+        baseline: One, or a list of them, to compare with on the same episodes: "random", "zero", a constant action as
+            a number or an array, a controller, or its name as "module:name". A run keeps the result for its report.
         episodes: The number of episodes.
         greedy: Take the most likely actions instead of sampling.
         seed: The same seed gives the same episodes.
@@ -75,6 +79,7 @@ def evaluate(
         wrapper: The run's wrappers in their order, as callables or "module:callable". More may be added.
         import_: Modules to import first.
         env_command: The command that starts an external solver.
+        action_masks: Without a run: have the random baseline choose only allowed actions.
         log_info: Info keys to report, beside the run's and `is_success`.
         max_episode_steps: Steps after which an episode is truncated, and counts with its return so far. The
             default gives way to a longer limit of the run or of its environment.
@@ -84,14 +89,22 @@ def evaluate(
         record_transitions: A new folder that gets every transition.
 
     Raises:
-        UsageError: As for `load_policy`, or the environment cannot be made. What it raises in a step is passed on.
+        UsageError: As for `load_policy`, the environment cannot be made, or a controller fails. What the
+            environment raises in a step is passed on.
     """
     loaded, max_episode_steps = None, None if max_episode_steps is DEFAULT_LIMIT else max_episode_steps
     if isinstance(run, TrainedPolicy):
         if policy != AUTO or network is not None:
             raise ConfigError.because("policy", "a loaded policy takes no policy= or network=; pass the run's folder")
         run, loaded, network = run._source
-    with call_from_python(run, env, env_kwargs, wrapper, import_, network) as given:
+    baselines = several(baseline)
+    if len(baselines) > 1 and all(isinstance(one, Real) for one in baselines):
+        remedy = "give one action as a NumPy array, or several constants as strings"
+        raise ConfigError.because("baseline", f"a list of numbers is ambiguous; {remedy}")
+    if callable(run):
+        run, baselines = None, (run, *baselines)
+    with call_from_python(run, env, env_kwargs, wrapper, import_, network, needs_run=False) as given:
+        given |= {"baseline": tuple(map(baseline_name, baselines)), "action_masks": action_masks}
         given |= {"episodes": episodes, "greedy": greedy, "seed": seed, "max_episode_steps": max_episode_steps}
         given |= {"simulators": simulators, "noop_max": noop_max, "sticky_actions": sticky_actions}
         given |= {"record_transitions": None if record_transitions is None else Path(record_transitions)}
@@ -99,14 +112,16 @@ def evaluate(
         check_unused(options.record_transitions)
         borrowed = isinstance(env, gymnasium.Env)
         job = prepare(options, keywords=True, environment=not borrowed, loaded=loaded)
-        if borrowed and not wrapper and (trained := trained_config(options.run, RUN).environment.wrapper):
+        bare = options.run if borrowed and not wrapper else None
+        if bare and (trained := trained_config(bare, RUN).environment.wrapper):
             log.warning("env is played as it is; make sure that it has the run's wrappers: %s", ", ".join(trained))
         return _play(job, borrowed=borrowed)
 
 
 def _play(job: Job, *, borrowed: bool) -> Evaluation:
-    """All episodes of the job's one policy. A `borrowed` environment is a single one, in this process."""
-    options, config, games = job.options, job.config, []
+    """All episodes of the job's players. A `borrowed` environment is a single one, in this process."""
+    options, config = job.options, job.config
+    games: list[list[Game]] = [[] for _ in job.players]
     played = laid_out(config.environment, options.episodes, options.simulators)
     if borrowed:
         played = replace(played, simulators=1, workers=0, max_env_restarts=0)
@@ -116,32 +131,17 @@ def _play(job: Job, *, borrowed: bool) -> Evaluation:
     )
     with contextlib.closing(simulators), contextlib.ExitStack() as files:
         rules = Rules(options.seed, options.greedy, options.max_episode_steps or longest_episode(played, simulators))
-        (policy,) = make_policies(job, simulators, log.warning)
+        players, around_step = make_players(job, simulators, log.warning), refusing_first_reset(played.env)
         if options.record_transitions:
             file = record_evaluation(config, simulators, options.record_transitions, 0)
             files.callback(file.close)
-        for block, count in enumerate(blocks(options.episodes)):
-            games += play(policy, simulators, rules, block, count)
+        for player, own in zip(players, games, strict=True):
+            for block, count in enumerate(blocks(options.episodes)):
+                own.extend(play(player, simulators, rules, block, count, around_step))
     if options.record_transitions and not file.close():
         raise ConfigError.because("record_transitions", "some could not be written; free disk space")
-    found = summarise(job.policies[0], games, options.seed)
-    for warning in caveats(job, found):
+    found = summarise(job, games)
+    for warning in (text for one in found for text in caveats(job, one)):
         log.warning("%s", warning)
-    return found
-
-
-def make_policies(job: Job, simulators: Simulators, warn: Callable[[str], None]) -> list[Policy]:
-    """The job's policies for new simulators, which get the run's layout and are reset. Raises UsageError."""
-    # Sums in a fixed order: with more threads an episode could go another way.
-    torch.set_num_threads(1)
-    for warning in as_trained(simulators, job.config, job.layout):
-        warn(warning)
-    with refused(job.config.environment.env):
-        first = simulators.reset(0)
-    policies = [make_again(job.config, simulators.observations, simulators.actions, one) for one in job.policies]
-    try:
-        policies[0](torch.from_numpy(first))
-    except (ValueError, RuntimeError, IndexError) as error:
-        reason = f"it fails on a batch of {len(first)} ({kind_and_text(error)}); change --episodes or --simulators"
-        raise ConfigError.because("network", reason) from error
-    return policies
+    store_comparison(job, found[0], borrowed=borrowed)
+    return found[0]

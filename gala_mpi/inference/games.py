@@ -16,14 +16,19 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.environments import Episode, Simulators
+from gala_mpi.envs.environments import Episode, Simulators, Step
+from gala_mpi.envs.resting import rest
+from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.tasks import rules_of
 from gala_mpi.episode_means import SUCCESS, info_means
+from gala_mpi.inference.baselines import Baseline
+from gala_mpi.inference.trajectory import Trajectory
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.player import GAMES, Player
 
 # Agent steps of an episode without a known limit: half an hour of an Atari game.
 LONGEST_EPISODE = 27_000
+AroundStep = Callable[[int], AbstractContextManager[object]]
 
 
 @dataclass(frozen=True)
@@ -32,7 +37,7 @@ class Game:
 
     `cut`: it was ended after the most steps that were allowed, and counts as it stood. `trace` is a digest of
     its actions and rewards under --greedy: games that repeat each other have the same. `values` are those of the
-    logged info keys.
+    logged info keys. Only the first game has a `trajectory`, and only if the rules ask for it.
     """
 
     number: int
@@ -41,6 +46,7 @@ class Game:
     cut: bool
     trace: bytes = field(default=b"", compare=False, repr=False)
     values: Mapping[str, float] = field(default_factory=dict, hash=False)
+    trajectory: Trajectory | None = field(default=None, compare=False, repr=False)
 
 
 @dataclass(frozen=True)
@@ -50,6 +56,8 @@ class Rules:
     seed: int
     greedy: bool
     max_steps: int
+    records: bool = False
+    """Whether the first game keeps its trajectory."""
 
 
 def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None = None) -> EnvironmentConfig:
@@ -90,67 +98,101 @@ def seeds(seed: int, block: int) -> tuple[int, int]:
 
 
 def play(
-    policy: Policy,
+    policy: Policy | Baseline,
     simulators: Simulators,
     rules: Rules,
     block: int,
     games: int,
-    around_step: Callable[[int], AbstractContextManager[object]] = nullcontext,
+    around_step: AroundStep = nullcontext,
     show: Callable[[], None] | None = None,
 ) -> list[Game]:
     """The first `games` games of a block.
 
-    Each step is taken within `around_step(steps until then)`. `show` is called before each step of the first game.
+    Each reset and step is taken within `around_step(steps until then)`. `show` is called before each step of the first
+    game. Raises ConfigError if a baseline's controller fails.
     """
     found: list[Game] = []
     count = simulators.count // simulators.agents
     for first in range(0, games, count):
         places = range(first, min(first + count, games))
-        found += _round(policy, simulators, rules, block, places, around_step, None if first else show)
+        found += _Round(policy, simulators, rules, block, places).play(around_step, None if first else show)
     return found
 
 
-def _round(
-    policy: Policy,
-    simulators: Simulators,
-    rules: Rules,
-    block: int,
-    places: range,
-    around_step: Callable[[int], AbstractContextManager[object]],
-    show: Callable[[], None] | None,
-) -> list[Game]:
-    """The games at these places of a block, side by side."""
-    simulator_seed, noise_seed = seeds(rules.seed, block)
-    agents = simulators.agents
-    player = Player(
-        policy, simulators.count // agents, noise_seed, greedy=rules.greedy, first=places.start, agents=agents
-    )
-    with around_step(0):
-        observations, steps = simulators.reset(simulator_seed + places.start), 0
-    traces = [hashlib.blake2b(digest_size=8) for _ in places]
-    found: dict[int, Game] = {}
+class _Round:
+    """The games at some places of a block, side by side. A simulator rests unless it is playing one of them."""
 
-    def note(episode: Episode, *, cut: bool) -> None:
-        # Simulators whose game is over play on, and nobody looks.
-        if (index := episode.env_index) < len(places) and index not in found:
-            number, trace = block * GAMES + places[index], traces[index].digest()
-            found[index] = Game(number, episode.episode_return, episode.length, cut, trace, dict(episode.values))
+    def __init__(
+        self, policy: Policy | Baseline, simulators: Simulators, rules: Rules, block: int, places: range
+    ) -> None:
+        self._simulators, self._rules, self._agents = simulators, rules, simulators.agents
+        self._numbers = [block * GAMES + place for place in places]
+        simulator_seed, noise_seed = seeds(rules.seed, block)
+        self._seed, count = simulator_seed + places.start, simulators.count // self._agents
+        self._player: Player | Baseline
+        if isinstance(policy, Baseline):
+            self._player, first = policy, places.start * self._agents
+            policy.begin(noise_seed, range(first, first + simulators.count))
+        else:
+            self._player = Player(
+                policy, count, noise_seed, greedy=rules.greedy, first=places.start, agents=self._agents
+            )
+        self._traces = [hashlib.blake2b(digest_size=8) for _ in places]
+        self._trajectory = Trajectory.of(simulators) if rules.records and self._numbers[0] == 0 else None
+        self._found: dict[int, Game] = {}
+        self._resting = np.arange(count) >= len(places)
 
-    while len(found) < len(places):
-        if show is not None and 0 not in found:
-            show()
-        with around_step(steps):
+    def play(self, around_step: AroundStep, show: Callable[[], None] | None) -> list[Game]:
+        simulators, longest = self._simulators, self._rules.max_steps
+        self._rest()
+        with around_step(0):
+            observations, steps = simulators.reset(self._seed), 0
+        while not self._resting.all():
+            if show is not None and not self._resting[0]:
+                show()
+            with around_step(steps):
+                step = self._step(observations)
+            observations, steps = step.observations, steps + 1
+            # An episode that a failure broke off has no return: the rebuilt simulator plays another in its place.
+            for episode in step.episodes:
+                if not episode.broken:
+                    self._note(episode, cut=False)
+            for episode in simulators.under_way if steps >= longest else ():
+                if episode.length >= longest:
+                    self._note(episode, cut=True)
+            if step.episodes or steps >= longest:
+                self._rest()
+        return [self._found[index] for index in range(len(self._numbers))]
+
+    def _rest(self) -> None:
+        (vector,) = self._simulators.groups
+        rest(vector, np.flatnonzero(self._resting).tolist())
+        self._simulators.resting = self._resting.repeat(self._agents)
+
+    def _step(self, observations: Array) -> Step:
+        simulators, player = self._simulators, self._player
+        acting = ~self._resting.repeat(self._agents)
+        if (present := simulators.present) is not None:
+            acting &= present
+        if isinstance(player, Baseline):
+            step = simulators.take(player.act(observations, acting))
+        else:
             step = simulators.step(actions := player.act(observations))
-        for index, trace in enumerate(traces if rules.greedy else ()):
-            rows = slice(index * agents, (index + 1) * agents)
-            trace.update(actions[rows].tobytes() + step.rewards[rows].tobytes())
-        observations, steps = step.observations, steps + 1
+            for index, trace in enumerate(self._traces if self._rules.greedy else ()):
+                rows = slice(index * self._agents, (index + 1) * self._agents)
+                trace.update(actions[rows].tobytes() + step.rewards[rows].tobytes())
         player.forget(step.over)
-        # An episode that a failure broke off has no return: the rebuilt simulator plays another in its place.
-        for episode in step.episodes:
-            if not episode.broken:
-                note(episode, cut=False)
-        for episode in simulators.under_way if steps >= rules.max_steps else ():
-            if episode.length >= rules.max_steps:
-                note(episode, cut=True)
-    return [found[index] for index in range(len(places))]
+        if self._trajectory and not self._resting[0]:
+            self._trajectory.note(observations, acting, step)
+        return step
+
+    def _note(self, episode: Episode, *, cut: bool) -> None:
+        # A vector that cannot rest plays on, and nobody looks.
+        if not self._resting[index := episode.env_index]:
+            self._resting[index], trajectory = True, None if index else self._trajectory
+            if trajectory:
+                # Earlier steps are those of episodes that a failure broke off.
+                del trajectory.steps[: -episode.length]
+            totals = episode.episode_return, episode.length, cut
+            trace = self._traces[index].digest()
+            self._found[index] = Game(self._numbers[index], *totals, trace, dict(episode.values), trajectory)

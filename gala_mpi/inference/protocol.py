@@ -5,21 +5,31 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from numbers import Integral
 from pathlib import Path
+from typing import Any
 
 from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
+from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, at_home
-from gala_mpi.inference.options import RunOptions, configuration, stored_layout
-from gala_mpi.inference.parameters import Learned, find
+from gala_mpi.inference.baseline_names import constant_of, label
+from gala_mpi.inference.options import RUN, RunOptions, configuration, stored_layout
+from gala_mpi.inference.parameters import AUTO, Learned, find
+from gala_mpi.storage.comparisons import checkpoints_mark
 
 
 @dataclass(frozen=True)
 class PlayOptions(RunOptions):
     """The policies to evaluate, and the protocol."""
 
+    run: Positional[Path | None] = None  # type: ignore[assignment]
+    """Folder of the run. It may still be training. Without one, the baselines play on --env or --env-command."""
     policy: tuple[str, ...] = ("auto",)
     """mean: the mean of all ranks' newest policies; best: the best by mean return in training; members: each rank's; or
     ranks by their numbers. Several are compared, on the same episodes. auto: mean, or best under --exchange
     none."""
+    baseline: Repeated = ()
+    """What to compare the policy with, on the same episodes: random, zero, a constant action in the environment's units
+    such as 50 or 0.5,-1, or a controller as module:function. Repeat the option for each. The run's report shows the
+    result."""
     episodes: int = 30
     """Episodes for each policy."""
     greedy: bool = False
@@ -36,6 +46,8 @@ class PlayOptions(RunOptions):
     simulators: int | None = None
     """Environment instances of each rank, of which at most 8 are used. By default as many as in training, in worker
     processes if the run had them."""
+    action_masks: bool = False
+    """Without a run: have the random baseline choose only actions that the environment allows."""
     log_info: Repeated = ()
     """A key of the environment's info to report, beside the run's and is_success. Repeat the option for each."""
     record_transitions: Path | None = None
@@ -58,6 +70,22 @@ class PlayOptions(RunOptions):
             raise ConfigError("policy", "", "mean, best, members, or the number of a rank")
         if not 0 <= self.seed < 2**63:
             raise ConfigError("seed", self.seed, "an integer from 0 to 2**63 - 1")
+        object.__setattr__(self, "baseline", tuple(dict.fromkeys(self.baseline)))
+        for name in self.baseline:
+            constant_of(name)
+        if self.run is None:
+            self._check_without_run()
+
+    def _check_without_run(self) -> None:
+        if not self.baseline:
+            raise ConfigError.because(RUN, "not given; name the folder of a run, or give --baseline and --env")
+        if not (self.env or self.env_command):
+            raise ConfigError.because("baseline", "it needs an environment; name a run, or give --env or --env-command")
+        if self.env_command and self.env not in (None, "solver"):
+            raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
+        for name, given in (("policy", self.policy != (AUTO,)), ("network", self.network)):
+            if given:
+                raise ConfigError.because(name, "applies only to a run; name its folder, or leave this out")
 
 
 @dataclass(frozen=True)
@@ -68,16 +96,58 @@ class Job:
     config: TrainConfig
     policies: list[Learned]
     layout: dict[str, list[str]] | None = None
+    checkpoints: str = ""
+    """The run's `checkpoints_mark` from before its policies were read."""
+
+    @property
+    def players(self) -> list[str]:
+        """The names of the policies, and then of the baselines."""
+        return [*(one.name for one in self.policies), *map(label, self.options.baseline)]
 
 
 def prepare(
     options: PlayOptions, *, keywords: bool = False, environment: bool = True, loaded: Learned | None = None
 ) -> Job:
     """Read the run, and its policies unless one is `loaded`. The flags are those of `configuration`."""
+    if options.run is None:
+        return Job(options, TrainConfig(environment=_environment(options, _named_environment(options))), [])
     config = configuration(options, keywords=keywords, environment=environment)
+    if options.action_masks and not config.environment.action_masks:
+        raise ConfigError.because("action_masks", "the run was trained without masks; leave it out")
     config = replace(config, environment=_environment(options, config.environment))
+    mark = checkpoints_mark(options.run)
     policies = [loaded] if loaded else find(options.run, options.policy, config)
-    return Job(options, config, policies, stored_layout(options))
+    if loaded and options.baseline and not _is_current(loaded, options.run, config):
+        mark = ""
+    return Job(options, config, policies, stored_layout(options), mark)
+
+
+def _is_current(loaded: Learned, run: Path, config: TrainConfig) -> bool:
+    """Whether the run has not trained on since the policy was loaded."""
+    try:
+        return loaded.update >= find(run, ("best" if loaded.name.startswith("best") else "mean",), config)[0].update
+    except ConfigError:
+        return False
+
+
+def _named_environment(options: PlayOptions) -> EnvironmentConfig:
+    """That of an evaluation without a run."""
+    # It imports Gymnasium, which takes a while.
+    from gala_mpi.envs.atari.ids import preprocessing_settings
+
+    env = options.env or "solver"
+    named = EnvironmentConfig(
+        env=env,
+        env_kwargs=options.env_kwargs,
+        import_=options.import_,
+        wrapper=options.wrapper,
+        env_command=options.env_command,
+        action_masks=options.action_masks,
+        # As in training, an MPI solver is one instance on each rank.
+        simulators=1 if env == "solver" and not options.env_command else EnvironmentConfig.simulators,
+    )
+    older_atari: dict[str, Any] = preprocessing_settings(named, None)
+    return replace(named, **older_atari)
 
 
 def _environment(options: PlayOptions, before: EnvironmentConfig) -> EnvironmentConfig:

@@ -2,34 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 
 from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.episode_means import info_means
-from gala_mpi.inference.estimates import Estimate, estimate
+from gala_mpi.inference.estimates import Estimate, difference, estimate
 from gala_mpi.inference.games import Game, shortfalls
-from gala_mpi.inference.parameters import Learned
 from gala_mpi.inference.protocol import Job
 
 
 @dataclass(frozen=True)
 class Evaluation:
-    """The episodes of one policy.
+    """The episodes of one policy or baseline.
 
     Attributes:
-        policy: Which of the run's policies played, such as "mean of 4 ranks".
-        update: The latest update in it.
+        policy: Which of the run's policies played, such as "mean of 4 ranks"; or "baseline zero".
+        update: The latest update in it; None for a baseline.
         episodes: In the order of their seeds, each with `episode_return`, `length`, `values` (of the logged info
             keys) and `cut` (whether `max_episode_steps` ended it).
         estimates: The "mean", "median" and "interquartile_mean" of the returns, each with `value` and the 95 %
             confidence interval from `low` to `high` (None for one episode).
+        baselines: The evaluation of each baseline that it is compared with, by name. They played the same seeds.
+        differences: By the same names, this mean return minus the baseline's, with its 95 % confidence interval.
     """
 
     policy: str
-    update: int
+    update: int | None
     episodes: list[Game] = field(repr=False)
     estimates: dict[str, Estimate]
+    baselines: dict[str, Evaluation] = field(default_factory=dict, repr=False)
+    differences: dict[str, Estimate] = field(default_factory=dict)
 
     @property
     def returns(self) -> list[float]:
@@ -52,11 +55,23 @@ class Evaluation:
         return {key: mean.episodes for key, mean in info_means([game.values for game in self.episodes]).items()}
 
 
-def summarise(learned: Learned, games: Iterable[Game], seed: int) -> Evaluation:
-    """The evaluation of a policy, from its episodes in any order."""
-    episodes = sorted(games, key=lambda game: game.number)
-    estimates = estimate([game.episode_return for game in episodes], seed)
-    return Evaluation(learned.name, learned.update, episodes, estimates)
+def summarise(job: Job, games: Sequence[Iterable[Game]]) -> list[Evaluation]:
+    """The evaluations of the job's `players`, from the episodes of each in any order.
+
+    Each policy is compared with all baselines. Without a policy, the first baseline is compared with the others.
+    """
+    found, names = [], job.options.baseline
+    updates = [*(one.update for one in job.policies), *(None for _ in names)]
+    for name, update, own in zip(job.players, updates, games, strict=True):
+        episodes = sorted(own, key=lambda game: game.number)
+        estimates = estimate([game.episode_return for game in episodes], job.options.seed)
+        found.append(Evaluation(name, update, episodes, estimates))
+    compared = len(job.policies) or 1
+    baselines = dict(zip(names if job.policies else names[1:], found[compared:], strict=True))
+    for number, one in enumerate(found[:compared]):
+        differences = {name: difference(one.returns, other.returns) for name, other in baselines.items()}
+        found[number] = replace(one, baselines=baselines, differences=differences)
+    return found
 
 
 def caveats(job: Job, one: Evaluation) -> Iterator[str]:
@@ -69,7 +84,8 @@ def caveats(job: Job, one: Evaluation) -> Iterator[str]:
     for subject, text in shortfalls(one.episodes):
         if subject != "--max-episode-steps" or job.options.max_episode_steps is None:
             yield f"{one.policy}: {text}"
-    if job.options.greedy and (distinct := len({game.trace for game in one.episodes})) < len(one.episodes):
+    distinct = len({game.trace for game in one.episodes})
+    if job.options.greedy and one.update is not None and distinct < len(one.episodes):
         sticky = ", or add --sticky-actions 0.25" if is_atari(job.config.environment.env) else ""
         yield (
             f"{one.policy}: episodes repeat: only {distinct:,} of {len(one.episodes):,} differ in actions or rewards, "

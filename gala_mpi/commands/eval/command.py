@@ -1,22 +1,24 @@
-"""gala-mpi eval runs/pong: how well the policies of a run play whole games, and what that looks like.
+"""gala-mpi eval runs/pong: how well a run's policies and baselines play whole games, and what that looks like.
 
 options, configuration, parameters    read by rank 0, for all
 film, window                          rank 0: the first game of the first policy
 games                                 in blocks, dealt out over the ranks (see `games`)
-estimates, CSV, JSON                  rank 0
+estimates, CSV, JSON, plot            rank 0
 """
 
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import logging
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from gala_mpi import output
-from gala_mpi.commands.eval.options import EvalOptions
+from gala_mpi.commands.eval.options import FILES, EvalOptions
 from gala_mpi.config import arguments
-from gala_mpi.errors import check_writable
+from gala_mpi.errors import ConfigError, UsageError, check_writable
 from gala_mpi.exit_codes import EXIT_OK, EXIT_UNWRITTEN
 from gala_mpi.files import first_line, write_file
 from gala_mpi.inference.protocol import Job, prepare
@@ -26,7 +28,11 @@ from gala_mpi.mpi.waiting import Watchdog
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-HELP = "Measure the return of a run's policy over whole episodes: gala-mpi eval runs/pong"
+    from gala_mpi.commands.eval.contest import Contest
+    from gala_mpi.inference.games import Game
+    from gala_mpi.inference.results import Evaluation
+
+HELP = "Measure the return of a run's policy, or of baselines, over whole episodes: gala-mpi eval runs/pong"
 # The environment's modules may come from a busy network file system.
 IMPORTS_WITHIN_S = 600.0
 log = logging.getLogger(__name__)
@@ -43,6 +49,7 @@ def run(args: list[str], comm: Intracomm) -> int:
     # Only now: torch takes seconds to import, and a bad option should be told at once.
     from gala_mpi.commands.eval import report
     from gala_mpi.commands.eval.contest import Contest
+    from gala_mpi.inference.comparison import store_comparison
     from gala_mpi.inference.results import caveats, summarise
 
     watchdog = Watchdog(f"[{comm.rank}/{comm.size}]")
@@ -54,38 +61,72 @@ def run(args: list[str], comm: Intracomm) -> int:
             return Contest(options, job, comm.rank, comm.size, watchdog)
 
     contest = on_all_ranks(comm, start)
-    with contextlib.closing(contest):
-        played = contest.play()
-    games, stored = comm.gather(played), comm.allgather(contest.all_stored)
+    games, stored = comm.gather(_play(contest, comm)), comm.allgather(contest.all_stored)
     if games is None:
         return EXIT_OK
-    results = [
-        summarise(learned, (game for part in games for policy, game in part if policy == number), options.seed)
-        for number, learned in enumerate(job.policies)
-    ]
-    shown = contest.shown
+    played = [one for part in games for one in part]
+    results = summarise(job, [[game for own, game in played if own == number] for number in range(len(job.players))])
     for warning in (text for one in results for text in caveats(job, one)):
         log.warning("%s", warning)
-    job = replace(job, options=replace(options, max_episode_steps=contest.rules.max_steps))
-    output.say(report.as_json(job, results) if options.json else report.as_text(job, results, shown, options.video))
-    written = all(stored) and (shown is not None or options.video is None)
-    if options.csv is not None:
-        try:
-            write_file(options.csv, report.as_csv(results).encode())
-        except OSError as error:
-            log.warning("%s cannot be written (%s)", options.csv, first_line(error))
-            written = False
+    told = replace(job, options=replace(options, max_episode_steps=contest.rules.max_steps))
+    if options.json:
+        output.say(report.as_json(told, results))
+    else:
+        output.say(report.as_text(told, results, contest.shown, options.video, continuous=contest.continuous))
+    store_comparison(job, results[0])
+    written = _write(options, results) and all(stored) and (contest.shown is not None or options.video is None)
     return EXIT_OK if written else EXIT_UNWRITTEN
+
+
+def _play(contest: Contest, comm: Intracomm) -> list[tuple[int, Game]]:
+    """This rank's games. Collective: a refusal is raised on all ranks, while any other error ends the job at once."""
+    played, refusal = [], None
+    with contextlib.closing(contest):
+        try:
+            played = contest.play()
+        except UsageError as error:
+            refusal = error
+
+    def agree() -> None:
+        if refusal is not None:
+            raise refusal
+
+    on_all_ranks(comm, agree)
+    return played
+
+
+def _write(options: EvalOptions, results: Sequence[Evaluation]) -> bool:
+    """Write the files that were asked for; returns whether all could be."""
+    from gala_mpi.commands.eval import report, time_series
+
+    contents, written = {}, True
+    if options.csv:
+        contents[options.csv] = report.as_csv(results).encode()
+    if options.trace:
+        contents[options.trace] = time_series.as_csv(results)
+    if options.plot:
+        contents[options.plot] = time_series.as_plot(results, options.plot.suffix)
+    if (first := results[0].episodes[0].trajectory) and first.left_out:
+        log.warning("--plot and --trace show only the first %d numbers of an observation", len(first.observations))
+    for path, content in contents.items():
+        try:
+            write_file(path, content)
+        except OSError as error:
+            log.warning("%s cannot be written (%s)", path, first_line(error))
+            written = False
+    return written
 
 
 def _prepare(args: list[str]) -> tuple[EvalOptions, Job]:
     """Read what there is to read. Raises UsageError."""
     options = arguments.parse(EvalOptions, "eval", args)
-    for name in ("csv", "video"):
+    for name in FILES:
         if (path := getattr(options, name)) is not None:
             check_writable(name, path)
             # An environment may change the working folder.
             options = replace(options, **{name: path.absolute()})
+    if options.plot and importlib.util.find_spec("matplotlib") is None:
+        raise ConfigError.because("plot", "it requires matplotlib: pip install 'gala-mpi[analysis]', or use --trace")
     if options.record_transitions:
         from gala_mpi.datasets.recording import check_unused
 

@@ -1,4 +1,4 @@
-"""The games of all policies: this rank's share of them, and the one that is shown. Local."""
+"""The games of all policies and baselines: this rank's share of them, and the one that is shown. Local."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from gala_mpi.commands.eval.screens import find_display
 from gala_mpi.commands.eval.showing import Showing
 from gala_mpi.datasets.recording import record_evaluation
 from gala_mpi.envs.tasks import make_simulators
-from gala_mpi.inference.evaluation import make_policies
+from gala_mpi.inference.baselines import Baseline
 from gala_mpi.inference.games import Game, Rules, blocks, laid_out, longest_episode, play
+from gala_mpi.inference.players import make_players, refusing_first_reset
 from gala_mpi.inference.policy import site_of
 from gala_mpi.inference.protocol import Job
 from gala_mpi.learning.policies.networks import Policy
@@ -33,7 +34,7 @@ class Contest:
         environment = job.config.environment
         self._watchdog, self._timeout_s = watchdog, environment.simulator_timeout_s
         sizes = blocks(options.episodes)
-        work = [(number, block, games) for number in range(len(job.policies)) for block, games in enumerate(sizes)]
+        work = [(number, block, games) for number in range(len(job.players)) for block, games in enumerate(sizes)]
         self._work = work[rank::size]
         self._speaks, self._next_s = rank == 0, time.monotonic() + PROGRESS_EVERY_S
         self._played = 0
@@ -46,12 +47,14 @@ class Contest:
             seen = shown(played, threads, stream, site)
         self._simulators = seen.simulators if seen else make_simulators(played, threads, stream=stream, site=site)
         longest = options.max_episode_steps or longest_episode(played, self._simulators)
-        self.rules = Rules(options.seed, options.greedy, longest)
+        self.rules = Rules(options.seed, options.greedy, longest, records=bool(options.plot or options.trace))
+        self.continuous = not self._simulators.actions.choices
+        self._around_step = refusing_first_reset(environment.env, self._step)
         self.shown: Game | None = None
         """The first game of the first policy, once it has been shown whole."""
         self.all_stored = True
         try:
-            self._policies = make_policies(job, self._simulators, log.warning if self._speaks else log.debug)
+            self._players = make_players(job, self._simulators, log.warning if self._speaks else log.debug)
             self._showing = Showing(options, environment.env, seen) if seen else None
             folder = options.record_transitions
             self._file = record_evaluation(job.config, self._simulators, folder, rank) if folder else None
@@ -60,20 +63,20 @@ class Contest:
             raise
 
     def play(self) -> list[tuple[int, Game]]:
-        """This rank's games, each with the number of its policy."""
+        """This rank's games, each with the number of its player. Raises UsageError if one cannot play."""
         found = []
         for number, block, games in self._work:
-            found += [(number, game) for game in self._block(self._policies[number], block, games)]
+            found += [(number, game) for game in self._block(self._players[number], block, games)]
             self._played = len(found)
         return found
 
-    def _block(self, policy: Policy, block: int, games: int) -> list[Game]:
+    def _block(self, policy: Policy | Baseline, block: int, games: int) -> list[Game]:
         showing, self._showing = self._showing, None
         if showing is None:
-            return play(policy, self._simulators, self.rules, block, games, self._step)
+            return play(policy, self._simulators, self.rules, block, games, self._around_step)
         played: list[Game] = []
         try:
-            played = play(policy, self._simulators, self.rules, block, games, self._step, showing.show)
+            played = play(policy, self._simulators, self.rules, block, games, self._around_step, showing.show)
         finally:
             showing.close(whole=bool(played))
         self.shown = None if showing.broken else played[0]

@@ -8,7 +8,8 @@ from pathlib import Path
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.inference.protocol import PlayOptions
 
-FILMS = (".mp4", ".gif")
+SUFFIXES = {"video": (".mp4", ".gif"), "plot": (".png", ".svg", ".pdf")}
+FILES = ("csv", "video", "plot", "trace")
 
 
 @dataclass(frozen=True)
@@ -19,6 +20,11 @@ class EvalOptions(PlayOptions):
     """Write a row for each episode to this file."""
     json: bool = False
     """Print JSON instead of the table."""
+    plot: Path | None = None
+    """Plot the observations, actions and rewards of the first episode against time, beside those of each baseline:
+    .png, .svg or .pdf."""
+    trace: Path | None = None
+    """Write the same as CSV, with a row for each step."""
     video: Path | None = None
     """Record a video of the first episode: .mp4 or .gif."""
     watch: bool = False
@@ -26,8 +32,11 @@ class EvalOptions(PlayOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name in ("csv", "video"):
+        for name in FILES:
             if (path := getattr(self, name)) is not None:
                 object.__setattr__(self, name, at_home(name, path))
-        if self.video is not None and self.video.suffix.lower() not in FILMS:
-            raise ConfigError("video", str(self.video), f"a file whose name ends with {' or '.join(FILMS)}")
+        for name, suffixes in SUFFIXES.items():
+            if (path := getattr(self, name)) is not None and path.suffix.lower() not in suffixes:
+                raise ConfigError(name, str(path), f"a file whose name ends with {' or '.join(suffixes)}")
+        if self.csv and self.trace and self.csv.absolute() == self.trace.absolute():
+            raise ConfigError("trace", str(self.trace), "another file than that of --csv")

@@ -5,19 +5,23 @@ from __future__ import annotations
 import csv
 import io
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from gala_mpi.envs.tasks import rules_of
 from gala_mpi.episode_means import coverage
+from gala_mpi.inference.baseline_names import label
 from gala_mpi.inference.estimates import Estimate
 from gala_mpi.inference.games import Game
 from gala_mpi.inference.protocol import Job
 from gala_mpi.inference.results import Evaluation
+from gala_mpi.storage.comparisons import outcome
+from gala_mpi.storage.spreadsheets import as_cell
 
 COLUMNS = ("policy", "game", "return", "length", "cut")
+GREEDY_HINT = "These actions are sampled, noise included. Add --greedy for the score of the policy that export writes."
 
 
 def protocol(job: Job) -> dict[str, Any]:
@@ -28,10 +32,14 @@ def protocol(job: Job) -> dict[str, Any]:
         "seed": options.seed,
         "max_episode_steps": options.max_episode_steps,
     }
+    if not job.policies:
+        del found["actions"]
     # What makes another game of it.
     for name in ("env_kwargs", "wrapper"):
         if given := getattr(environment, name):
             found[name] = list(given)
+    if environment.env_command:
+        found["env_command"] = environment.env_command
     if environment.action_masks:
         found["action_masks"] = True
     return found | rules_of(environment)
@@ -43,17 +51,17 @@ def as_csv(found: Sequence[Evaluation]) -> str:
     rows = csv.writer(text, lineterminator="\n")
     keys = _info_keys(found)
     # The prefix keeps a key apart from the other columns, and from a spreadsheet's formulas.
-    rows.writerow([*COLUMNS, *(f"info/{key}" for key in keys)])
+    rows.writerow([*COLUMNS, *(as_cell(f"info/{key}") for key in keys)])
     for one in found:
         for game in one.episodes:
             values = map(game.values.get, keys)
-            rows.writerow([one.policy, game.number, game.episode_return, game.length, int(game.cut), *values])
+            rows.writerow([as_cell(one.policy), game.number, game.episode_return, game.length, int(game.cut), *values])
     return text.getvalue()
 
 
 def as_json(job: Job, found: Sequence[Evaluation]) -> str:
     """The summary, without the single games."""
-    policies = [
+    players = [
         {
             "policy": one.policy,
             "update": one.update,
@@ -64,12 +72,25 @@ def as_json(job: Job, found: Sequence[Evaluation]) -> str:
         }
         for one in found
     ]
-    about = {"run": str(job.options.run), "env": job.config.environment.env, "protocol": protocol(job)}
-    return json.dumps({**about, "policies": policies}, indent=1)
+    run, count = job.options.run and str(job.options.run), len(job.policies)
+    about = {"run": run, "env": job.config.environment.env, "protocol": protocol(job), "policies": players[:count]}
+    if job.options.baseline:
+        about["baselines"] = players[count:]
+        about["differences"] = [
+            {"policy": policy, "baseline": baseline, **asdict(gain), "outcome": outcome(gain.low, gain.high)}
+            for policy, baseline, gain in _differences(found)
+        ]
+    return json.dumps(about, indent=1)
 
 
-def as_text(job: Job, found: Sequence[Evaluation], shown: Game | None, video: Path | None) -> str:
-    """The table, with the protocol above it."""
+def _differences(found: Sequence[Evaluation]) -> Iterator[tuple[str, str, Estimate]]:
+    return ((one.policy, label(name), gain) for one in found for name, gain in one.differences.items())
+
+
+def as_text(
+    job: Job, found: Sequence[Evaluation], shown: Game | None, video: Path | None, *, continuous: bool = False
+) -> str:
+    """The table, with the protocol above it and the comparison with baselines below. `continuous` is of the actions."""
     # A limit that has ended no game is told with none; below, with those that it has.
     told = {name: value for name, value in protocol(job).items() if name != "max_episode_steps"}
     rules = ", ".join(f"{name.replace('_', ' ')} {_words(value)}" for name, value in told.items())
@@ -81,18 +102,21 @@ def as_text(job: Job, found: Sequence[Evaluation], shown: Game | None, video: Pa
     rows[0] += [f"mean {key}" for key in keys]
     for one in found:
         longest = max(game.length for game in one.episodes)
-        rows.append([one.policy, *map(_with_interval, one.estimates.values()), f"{longest:,}", f"{one.update:,}"])
+        update = "-" if one.update is None else f"{one.update:,}"
+        rows.append([one.policy, *map(_with_interval, one.estimates.values()), f"{longest:,}", update])
         info, given = one.info, one.info_episodes
         rows[-1] += [
             _number(info[key]) + coverage(given[key], len(one.episodes)) if key in info else "-" for key in keys
         ]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines += ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
-    lines += (
-        ["", "In brackets: 95 % confidence interval, by bootstrap over episodes."]
-        if len(found[0].episodes) > 1
-        else [""]
-    )
+    lines += _table(rows)
+    gains = [[*names, _with_interval(gain), outcome(gain.low, gain.high)] for *names, gain in _differences(found)]
+    if gains:
+        lines += _table([["policy", "compared with", "difference of means", "outcome"], *gains])
+    if len(found[0].episodes) > 1:
+        paired = "; of a difference, Student's t over pairs with the same seed" if gains else ""
+        lines.append(f"In brackets: 95 % confidence interval, by bootstrap over episodes{paired}.")
+    if continuous and job.policies and not job.options.greedy:
+        lines.append(GREEDY_HINT)
     if cut:
         lines.append(
             f"The limit of {job.options.max_episode_steps:,} steps truncated {_games(cut)}; the return so far counts."
@@ -101,6 +125,12 @@ def as_text(job: Job, found: Sequence[Evaluation], shown: Game | None, video: Pa
         where = f" in {video}" if video is not None else ""
         lines.append(f"Shown{where}: an episode of {shown.length:,} steps with a return of {shown.episode_return:,g}.")
     return "\n".join(lines)
+
+
+def _table(rows: list[list[str]]) -> list[str]:
+    """Its lines, and an empty one."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return [*("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows), ""]
 
 
 def _info_keys(found: Sequence[Evaluation]) -> list[str]:

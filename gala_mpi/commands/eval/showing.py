@@ -14,14 +14,14 @@ log = logging.getLogger(__name__)
 
 
 class Showing:
-    """The screens for the first of the simulators, which have been reset.
-
-    Raises ConfigError if it has no picture, or a screen cannot be opened.
-    """
+    """The screens for the first of the simulators. They open with its first picture, which needs a reset."""
 
     def __init__(self, options: EvalOptions, env: str, shown: Shown) -> None:
-        self._shown, self._black = shown, True
+        self._options, self._env, self._shown, self._black = options, env, shown, True
         self._screens: list[Screen] = []
+
+    def _open(self) -> None:
+        options, env, shown = self._options, self._env, self._shown
         try:
             shown.look()
             per_second = shown.per_second
@@ -41,7 +41,9 @@ class Showing:
         return any(screen.broken for screen in self._screens)
 
     def show(self) -> None:
-        """Put the simulator's picture on all screens."""
+        """Put the simulator's picture on all screens. Raises ConfigError if there is none, or no screen opens."""
+        if not self._screens:
+            self._open()
         picture = self._shown.look()
         self._black = self._black and not picture.any()
         for screen in self._screens:

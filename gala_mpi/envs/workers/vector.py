@@ -20,7 +20,7 @@ import pickle
 import signal
 import subprocess
 import weakref
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from multiprocessing.connection import Pipe
 from typing import Any
 
@@ -205,6 +205,11 @@ class WorkerVectorEnv(RowVectorEnv):
         for worker in self._workers:
             worker.ask("arrange", space)
         self._answers()
+
+    def rest(self, indices: Collection[int]) -> None:
+        """As `resting.rest`, in each worker."""
+        for worker in self._workers:
+            worker.ask("rest", [place for place, index in enumerate(self._indices(worker)) if index in indices])
 
     def picture(self) -> tuple[Array, float | None]:
         """What the first simulator renders, and its frames per second. Raises SimulatorError."""

@@ -22,6 +22,7 @@ from typing import Any
 import numpy as np
 
 from gala_mpi import user_code
+from gala_mpi.envs.resting import rest
 from gala_mpi.envs.rows import Info
 from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.envs.spaces import Array, Observations, Space
@@ -65,6 +66,9 @@ def serve() -> None:
     with contextlib.suppress(EOFError, BrokenPipeError, ConnectionResetError):
         while True:
             method, *arguments = pickle.loads(pipe.recv_bytes())
+            if method == "rest":
+                requests.rest(*arguments)
+                continue
             pipe.send_bytes(pickle.dumps(_answer(getattr(requests, method), arguments)))
     requests.close()
 
@@ -99,6 +103,10 @@ class Requests:
         """Make rows in the key order of `space`."""
         assert self._env is not None
         self._env.arrange(space)
+
+    def rest(self, indices: Sequence[int]) -> None:
+        """Let these simulators rest. It is not answered: it cannot fail, and the next request finds a lost worker."""
+        rest(self._env, indices)
 
     def picture(self) -> tuple[Array, float | None]:
         """What the first simulator renders, and its frames per second."""

@@ -1,0 +1,104 @@
+"""The first episode of each policy and baseline against time: as CSV, and as a plot. Local."""
+
+from __future__ import annotations
+
+import csv
+import io
+import os
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from gala_mpi.envs.spaces import Array
+from gala_mpi.inference.results import Evaluation
+from gala_mpi.inference.trajectory import Trajectory
+from gala_mpi.storage.spreadsheets import as_cell
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+# With more observations, or more actions, each player gets a map of them instead of a line in a panel for each.
+MOST_PANELS = 6
+# Of a plot. The CSV has all.
+MOST_PLAYERS = 6
+COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#555555")
+DASHES = ("-", "--", "-.", ":")
+
+
+def _trajectory(one: Evaluation) -> Trajectory:
+    found = one.episodes[0].trajectory
+    assert found is not None
+    return found
+
+
+def as_csv(found: Sequence[Evaluation]) -> bytes:
+    """A row for each player, step and agent that acted."""
+    text, first = io.StringIO(), _trajectory(found[0])
+    rows = csv.writer(text, lineterminator="\n")
+    rows.writerow(map(as_cell, ["policy", "step", "agent", *first.observations, *first.actions, "reward"]))
+    for one in found:
+        for step, agents in enumerate(_trajectory(one).steps):
+            for agent in np.flatnonzero(~np.isnan(agents[:, -1])):
+                # Nine digits restore any float32.
+                rows.writerow([as_cell(one.policy), step, agent, *(f"{value:.9g}" for value in agents[agent])])
+    return text.getvalue().encode()
+
+
+def as_plot(found: Sequence[Evaluation], suffix: str) -> bytes:
+    """An image in the format of a file's `suffix`. With too many players, the last policies are left out."""
+    # A notebook's session leaves one in the environment on which the import fails.
+    os.environ["MPLBACKEND"] = "Agg"
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
+
+    players = sorted(found, key=lambda one: one is not found[0] and one.update is not None)[:MOST_PLAYERS]
+    quantities, image = list(_quantities([_trajectory(one) for one in players])), io.BytesIO()
+    rows = sum(len(players) if values[0].ndim > 1 else 1 for _, values in quantities)
+    # A user's names may hold dollar signs.
+    with rc_context({"text.parse_math": False, "axes.formatter.useoffset": False, "font.size": 9}):
+        figure = Figure(figsize=(9, 1 + 1.5 * rows), layout="constrained")
+        axes = list(figure.subplots(rows, sharex=True, squeeze=False)[:, 0])
+        free = iter(axes)
+        for name, values in quantities:
+            if values[0].ndim > 1:
+                _draw_maps([next(free) for _ in players], name, values, players)
+            else:
+                _draw_lines(next(free), name, values)
+        longest = max(len(values) for values in quantities[-1][1])
+        axes[-1].set(xlabel="step of the first episode", xlim=(-0.5, longest - 0.5))
+        labels = [f"{one.policy}: return {one.episodes[0].episode_return:.4g}" for one in players]
+        figure.legend(axes[-1].lines, labels, loc="outside upper center", ncols=min(len(players), 3), frameon=False)
+        figure.savefig(image, format=suffix.lower().removeprefix("."), dpi=120)
+    return image.getvalue()
+
+
+def _quantities(trajectories: Sequence[Trajectory]) -> Iterator[tuple[str, list[Array]]]:
+    """The name of each, and for each player its values: (T,) for a line, or (T, n) for a map."""
+    first, tables = trajectories[0], [np.array(one.steps) for one in trajectories]
+    seen = len(first.observations)
+    for kind, names, start in (("observation", first.observations, 0), ("action", first.actions, seen)):
+        parts = [table[:, :, start : start + len(names)].reshape(len(table), -1) for table in tables]
+        each = [f"agent {agent}\n" * (first.agents > 1) + name for agent in range(first.agents) for name in names]
+        if len(each) > MOST_PANELS:
+            yield kind, parts
+        else:
+            yield from ((name, [part[:, column] for part in parts]) for column, name in enumerate(each))
+    yield "reward" + ", sum of agents" * (first.agents > 1), [np.nansum(table[:, :, -1], 1) for table in tables]
+
+
+def _draw_lines(panel: Axes, name: str, values: Sequence[Array]) -> None:
+    for number, line in enumerate(values):
+        style, marker = DASHES[number % len(DASHES)], "o" if len(line) == 1 else ""
+        panel.plot(line, color=COLOURS[number], linestyle=style, linewidth=1.3, marker=marker)
+    panel.set_ylabel(name)
+    panel.grid(alpha=0.25)
+
+
+def _draw_maps(panels: list[Axes], name: str, values: Sequence[Array], players: Sequence[Evaluation]) -> None:
+    low, high = min(map(np.nanmin, values)), max(map(np.nanmax, values))
+    for panel, table, one in zip(panels, values, players, strict=True):
+        drawn = panel.imshow(table.T, aspect="auto", origin="lower", interpolation="nearest", vmin=low, vmax=high)
+        panel.set_ylabel(f"{name} index")
+        panel.set_title(one.policy, loc="left", fontsize="medium")
+    panels[0].figure.colorbar(drawn, ax=panels, label=name, pad=0.01)

@@ -1,0 +1,75 @@
+"""Keeps an evaluation's comparison with baselines in the run's folder, for the report. Local."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.errors import UsageError
+from gala_mpi.files import first_line
+from gala_mpi.inference.options import RUN
+from gala_mpi.inference.protocol import Job
+from gala_mpi.inference.results import Evaluation
+from gala_mpi.storage.comparable import ATARI_TASK
+from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, add_comparisons
+from gala_mpi.storage.run_folder import run_id_of, trained_config
+
+log = logging.getLogger(__name__)
+
+
+def store_comparison(job: Job, found: Evaluation, *, borrowed: bool = False) -> None:
+    """Store how the run's policy did against its baselines, if there are both. A failure is only a warning.
+
+    `borrowed`: the caller made the environment, so nothing is known of its settings.
+    """
+    options = job.options
+    if options.run is None or found.update is None or not found.baselines:
+        return
+    try:
+        trained = trained_config(options.run, RUN).environment
+        changes = "an environment object from Python" if borrowed else " ".join(_changes(job, trained, found))
+        comparisons = [
+            Comparison(
+                baseline=name,
+                policy=found.policy,
+                update=int(found.update),
+                greedy=bool(options.greedy),
+                episodes=len(found.episodes),
+                seed=int(options.seed),
+                policy_return=found.mean_return,
+                baseline_return=baseline.mean_return,
+                low=found.differences[name].low,
+                high=found.differences[name].high,
+                checkpoints=job.checkpoints,
+                changes=changes,
+            )
+            for name, baseline in found.baselines.items()
+        ]
+        add_comparisons(options.run, run_id_of(options.run, RUN), comparisons)
+    except (OSError, ValueError, UsageError) as error:
+        path = options.run / COMPARISONS_FILE
+        log.warning("%s cannot be written (%s), so the report will lack this comparison", path, first_line(error))
+
+
+def _changes(job: Job, trained: EnvironmentConfig, found: Evaluation) -> Iterator[str]:
+    """The options by which the episodes were played otherwise than in training."""
+    played = job.config.environment
+    for name in ATARI_TASK:
+        if _meaning(played, name) != _meaning(trained, name) and (value := getattr(played, name)) is not None:
+            for one in value if isinstance(value, tuple) else [value]:
+                yield f"--{name.replace('_', '-')} {shlex.quote(str(one))}"
+    everyone: Sequence[Evaluation] = [found, *found.baselines.values()]
+    if job.options.max_episode_steps and any(game.cut for one in everyone for game in one.episodes):
+        yield f"--max-episode-steps {job.options.max_episode_steps}"
+
+
+def _meaning(config: EnvironmentConfig, name: str) -> Any:
+    """A setting's value, however it is spelled."""
+    if name == "env_command" and config.env_command:
+        program, *words = shlex.split(config.env_command)
+        return os.path.realpath(program), words
+    return config.keywords if name == "env_kwargs" else getattr(config, name)

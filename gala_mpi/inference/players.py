@@ -1,0 +1,49 @@
+"""The policies and baselines of an evaluation, made for its simulators. Local."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+
+import numpy as np
+import torch
+
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.tasks import refused
+from gala_mpi.errors import ConfigError
+from gala_mpi.inference.baselines import Baseline, make_baseline
+from gala_mpi.inference.games import AroundStep
+from gala_mpi.inference.policy import as_trained, make_again
+from gala_mpi.inference.protocol import Job
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.user_code import kind_and_text
+
+
+def make_players(job: Job, simulators: Simulators, warn: Callable[[str], None]) -> list[Policy | Baseline]:
+    """The job's `players` for new simulators, which get the run's layout but no reset. Raises UsageError."""
+    # Sums in a fixed order: with more threads an episode could go another way.
+    torch.set_num_threads(1)
+    for warning in as_trained(simulators, job.config, job.layout):
+        warn(warning)
+    seen, actions, count = simulators.observations, simulators.actions, simulators.count
+    policies = [make_again(job.config, seen, actions, one) for one in job.policies]
+    try:
+        for policy in policies[:1]:
+            row = np.clip(1, *seen.bounds).astype(seen.dtype).reshape(seen.shape)
+            policy(torch.from_numpy(np.repeat(row[None], count, 0)))
+    except (ValueError, RuntimeError, IndexError) as error:
+        reason = f"it fails on a batch of {count} ({kind_and_text(error)}); change --episodes or --simulators"
+        raise ConfigError.because("network", reason) from error
+    return [*policies, *(make_baseline(name, seen, actions, count) for name in job.options.baseline)]
+
+
+def refusing_first_reset(env: str, around_step: AroundStep = contextlib.nullcontext) -> AroundStep:
+    """`around_step`, under which an environment that cannot even begin raises ConfigError."""
+    first = [refused(env)]
+
+    @contextlib.contextmanager
+    def around(steps: int) -> Iterator[None]:
+        with first.pop() if first else contextlib.nullcontext(), around_step(steps):
+            yield
+
+    return around

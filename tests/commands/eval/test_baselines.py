@@ -1,0 +1,241 @@
+"""Baselines play the policy's seeds in the environment's units, and no simulator computes what is not used."""
+
+import csv
+import json
+import shutil
+import subprocess
+from collections import Counter
+from pathlib import Path
+
+import gymnasium
+import ledgers
+import numpy as np
+import pytest
+from conftest import ROOT
+from learned import Alone, Patient, learned_run
+from scipy import stats
+
+import gala_mpi
+from gala_mpi.commands.eval import command
+from gala_mpi.errors import UsageError
+from gala_mpi.inference.estimates import difference
+from gala_mpi.inference.games import seeds
+from gala_mpi.storage import comparisons
+from gala_mpi.storage.run_folder import run_id_of
+
+HERE = Path(__file__).parent
+TANK = ("--env", "ledgers:Tank")
+
+
+def rows_of(name):
+    return list(csv.DictReader(Path(name).read_text().splitlines()))
+
+
+def stored(run):
+    return comparisons.read_comparisons(run, run_id_of(run))
+
+
+def tanks(episodes, seed=1):
+    """The lengths and prices of the first episodes."""
+    own = np.array([seeds(seed, number // 8)[0] + number % 8 for number in range(episodes)])
+    return 3 + own % 7, 1 + own % 5
+
+
+@pytest.fixture
+def evaluate(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(command, "Watchdog", lambda name: Patient())
+    monkeypatch.chdir(tmp_path)
+
+    def evaluated(*args):
+        assert command.run(list(map(str, args)), Alone()) == 0
+        return capsys.readouterr().out
+
+    return evaluated
+
+
+@pytest.fixture
+def run(once, tmp_path):
+    return shutil.copytree(learned_run(once), tmp_path / "run")
+
+
+@pytest.fixture(scope="module")
+def solver(once):
+    library = ROOT / "gala_mpi" / "solver"
+
+    def build(folder):
+        sources = HERE / "tank.c", library / "gala_solver.c"
+        subprocess.run(["cc", f"-I{library}", *sources, "-o", folder / "tank"], check=True, timeout=300)
+
+    return once("tank", build) / "tank"
+
+
+def test_each_kind_plays_the_same_seeds_without_a_run(evaluate):
+    names = ("ledgers:Counter", "zero", "40", "random")
+    given = [*TANK, "--episodes", 11, "--csv", "all.csv", *(f"--baseline={name}" for name in names)]
+    found = json.loads(evaluate(*given, "--simulators", 3, "--json"))
+    rows, (lengths, prices) = rows_of("all.csv"), tanks(11)
+    assert list(rows[0]) == ["policy", "game", "return", "length", "cut"]
+    counted, zero, constant, random = np.reshape([float(row["return"]) for row in rows], (4, 11))
+    assert (counted == prices * lengths * (lengths + 1) / 2).all() and not zero.any()
+    assert (constant == 40 * prices * lengths).all()
+    assert 40 < (random / prices).sum() / lengths.sum() < 60 and len(set(random)) == 11
+    assert found["run"] is None and found["policies"] == []
+    assert [one["policy"] for one in found["baselines"]] == [f"baseline {name}" for name in names]
+    assert [one["outcome"] for one in found["differences"]] == ["better", "worse", "worse"]
+    interval = stats.ttest_rel(counted, constant).confidence_interval()
+    assert [found["differences"][1][end] for end in ("low", "high")] == pytest.approx(interval, rel=1e-5)
+    text = evaluate(*given)
+    assert rows_of("all.csv") == rows and "worse" in text and "--greedy" not in text
+
+
+@pytest.mark.parametrize("count", [2, 3, 30, 100_000])
+def test_the_interval_of_a_difference_is_students(count):
+    first, second = np.random.default_rng(count).normal(size=(2, count))
+    found = difference(first, second)
+    assert (found.low, found.high) == pytest.approx(stats.ttest_rel(first, second).confidence_interval(), rel=1e-4)
+    assert difference([3], [1]).value == 2 and difference([3], [1]).low is None
+
+
+@pytest.mark.parametrize("kind", ["Tank", "Pair", "solver"])
+def test_no_step_and_no_reset_is_computed_in_vain(evaluate, solver, kind):
+    python = "--env", f"ledgers:{kind}", "--env-kwargs", "ledger=paid"
+    env = ("--env-command", f"{solver} paid") if kind == "solver" else python
+    evaluate(*env, "--baseline", 50, "--episodes", 10, "--max-episode-steps", 8, "--csv", "all.csv")
+    lengths = [int(row["length"]) for row in rows_of("all.csv")]
+    assert len(set(lengths)) > 2
+    assert Counter(Path("paid").read_text().split()) == {"reset": 10, "step": sum(lengths)}
+
+
+def test_simulators_in_workers_rest_too_and_record_only_their_episodes(tmp_path):
+    from gala_mpi.config import EnvironmentConfig
+    from gala_mpi.envs.tasks import make_simulators
+    from gala_mpi.envs.transitions import Transcriber, transition_type
+    from gala_mpi.inference.baselines import make_baseline
+    from gala_mpi.inference.games import Rules, play
+
+    config = EnvironmentConfig("ledgers:Tank", (f"ledger={tmp_path / 'paid'}",), simulators=4, workers=2)
+    simulators, kept = make_simulators(config, 2), []
+    spaces = simulators.observations, simulators.actions
+    simulators.transcriber = Transcriber(transition_type(*spaces), 4)
+    simulators.transcriber.keep = kept.extend
+    try:
+        games = play(make_baseline("1", *spaces, 4), simulators, Rules(1, False, 99), 0, 5)
+    finally:
+        simulators.close()
+    lengths, prices = tanks(5)
+    assert [game.episode_return for game in games] == list(lengths * prices)
+    assert Counter((tmp_path / "paid").read_text().split()) == {"reset": 5, "step": lengths.sum()}
+    assert len(kept) == lengths.sum() and not simulators.transcriber.skipped.any()
+
+
+def test_a_run_keeps_its_comparison_and_its_own_episodes(evaluate, run):
+    few = "--episodes", 4, "--greedy", "--csv", "all.csv"
+    evaluate(run, *few)
+    alone = rows_of("all.csv")
+    assert not (run / comparisons.COMPARISONS_FILE).exists()
+    found = json.loads(evaluate(run, *few, "--baseline", "zero", "--json"))
+    assert rows_of("all.csv")[:4] == alone and [one["policy"] for one in found["policies"]] == ["mean of 2 ranks"]
+    (one,), (gain,) = stored(run), found["differences"]
+    assert (one.baseline, one.greedy, one.changes, one.low) == ("zero", True, "", gain["low"])
+    assert one.checkpoints == comparisons.checkpoints_mark(run)
+    evaluate(run, *few, "--baseline", "zero", "--max-episode-steps", 5)
+    evaluate(run, *few, "--baseline", "zero", "--env-kwargs", "sutton_barto_reward=true")
+    assert [one.changes.partition(" ")[0] for one in stored(run)] == ["", "--max-episode-steps", "--env-kwargs"]
+    max((run / "checkpoints" / "rank-00001").glob("segment-*")).unlink()
+    assert one.checkpoints != comparisons.checkpoints_mark(run)
+
+
+def test_a_comparison_that_cannot_be_stored_is_a_warning(evaluate, run, caplog):
+    path = run / comparisons.COMPARISONS_FILE
+    path.write_text(newer := json.dumps({"format": comparisons.FORMAT + 1}))
+    assert "baseline zero" in evaluate(run, "--episodes", 1, "--baseline", "zero") and path.read_text() == newer
+    path.unlink()
+    path.mkdir()
+    assert "baseline zero" in evaluate(run, "--episodes", 1, "--baseline", "zero")
+    assert caplog.text.count(comparisons.COMPARISONS_FILE + " cannot be written") == 2
+
+
+def test_python_takes_controllers_and_constants(run):
+    lengths, prices = tanks(3)
+    found = gala_mpi.evaluate(ledgers.Counter(), ledgers.Tank, baseline=[2, lambda seen: seen["price"]], episodes=3)
+    assert found.update is None and found.returns == list(prices * lengths * (lengths + 1) / 2)
+    constant, priced = found.baselines.values()
+    assert constant.returns == list(2 * prices * lengths) and priced.returns == list(prices**2 * lengths)
+    assert found.differences["2"].value == pytest.approx(found.mean_return - constant.mean_return)
+    both = gala_mpi.evaluate(env=ledgers.Tank(valves=2), baseline=np.array([1, 2.5]), episodes=3)
+    assert both.returns == list(3.5 * prices * lengths)
+    with pytest.raises(UsageError, match=r"^--baseline"):
+        gala_mpi.evaluate(env=ledgers.Tank, baseline=[1, 2])
+    found = gala_mpi.evaluate(gala_mpi.load_policy(run), baseline=ledgers.balance, episodes=2)
+    assert found.baselines["ledgers:balance"].returns == [500, 500]
+    (one,) = stored(run)
+    assert (one.baseline_return, one.checkpoints) == (500, comparisons.checkpoints_mark(run))
+
+
+def test_random_keeps_to_the_mask():
+    class Strict(gymnasium.Env):
+        observation_space, action_space = gymnasium.spaces.Discrete(1), gymnasium.spaces.Discrete(4, start=10)
+
+        def reset(self, *, seed=None, options=None):
+            return 0, {"action_mask": [0, 1, 0, 1]}
+
+        def step(self, action):
+            return 0, float(action), True, False, {}
+
+    assert set(gala_mpi.evaluate(env=Strict, baseline="random", action_masks=True).returns) == {11, 13}
+
+
+def test_an_episode_is_written_and_plotted_beside_a_baselines(evaluate):
+    both = "--baseline", "ledgers:Counter", "--baseline", 7, "--episodes", 2
+    evaluate("--env", "ledgers:Pair", *both, "--trace", "steps.csv", "--plot", "steps.svg")
+    (length, _), (price, _) = tanks(2)
+    names, *rows = csv.reader(Path("steps.csv").read_text().splitlines())
+    odd = "observation['a;'=1+1 $x^$'][0]"
+    assert names == ["policy", "step", "agent", odd, "observation['price'][0]", "action[0]", "reward"]
+    turns = [(step, agent) for step in range(length) for agent in range(2 if step < 2 else 1)]
+    expected = [
+        [*turn, turn[0], price, valve or turn[0] + 1, valve or turn[0] + 1] for valve in (0, 7) for turn in turns
+    ]
+    assert [list(map(float, row[1:])) for row in rows] == expected
+    picture = Path("steps.svg").read_text()
+    assert all(word in picture for word in (ledgers.ODD_KEY, "action[0]", "baseline 7", "baseline ledgers:Counter"))
+    evaluate(*TANK, "--env-kwargs", "valves=9", "--baseline", "random", "--episodes", 1, "--plot", "map.svg")
+    assert "<image" in Path("map.svg").read_text()
+
+
+@pytest.mark.parametrize(
+    ("args", "setting"),
+    [
+        ((), "RUN"),
+        (("--baseline", "zero"), "--baseline"),
+        ((*TANK, "--baseline", "pid"), "--baseline"),
+        ((*TANK, "--baseline", "nan"), "--baseline"),
+        ((*TANK, "--baseline", "1,2"), "--baseline"),
+        ((*TANK, "--baseline", "101"), "--baseline"),
+        ((*TANK, "--env-kwargs", "low=5", "--baseline", "zero"), "--baseline"),
+        (("--env", "CartPole-v1", "--baseline", "0.5"), "--baseline"),
+        ((*TANK, "--baseline", "ledgers:missing"), "--baseline"),
+        ((*TANK, "--baseline", "ledgers:fails_at_price_one"), "--baseline"),
+        ((*TANK, "--baseline", "zero", "--policy", "best"), "--policy"),
+        ((*TANK, "--baseline", "zero", "--plot", "steps.txt"), "--plot"),
+        ((*TANK, "--baseline", "zero", "--trace", "no/steps.csv"), "--trace"),
+        ((*TANK, "--baseline", "zero", "--env-kwargs", "ledger=no/paid"), "--env"),
+    ],
+)
+def test_what_cannot_be_played_is_one_line(evaluate, args, setting):
+    with pytest.raises(UsageError, match=rf"^{setting}: [^\n]+\Z"):
+        evaluate(*args)
+
+
+def test_ranks_share_the_baselines_and_the_failure_of_one(one_mpi, evaluate, tmp_path):
+    given = [*TANK, "--baseline", "random", "--baseline", "ledgers:Counter", "--episodes", "3"]
+    evaluate(*given, "--csv", "alone.csv", "--trace", "alone-steps.csv")
+    shutil.copy(HERE / "ledgers.py", tmp_path)
+    start = 2, "-m", "gala_mpi", "eval"
+    done = one_mpi.run(*start, *given, "--csv", "all.csv", "--trace", "steps.csv", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert rows_of("all.csv") == rows_of("alone.csv") and rows_of("steps.csv") == rows_of("alone-steps.csv")
+    # Only rank 1 plays the second.
+    failing = "--baseline", "zero", "--baseline", "ledgers:fails_at_price_one", "--episodes", "8"
+    done = one_mpi.run(*start, *TANK, *failing, cwd=tmp_path)
+    assert done.returncode == 2 and done.stderr.count("ZeroDivisionError") == 1 and "Traceback" not in done.stderr
