@@ -345,7 +345,9 @@ class Simulators:
     def _check(self, name: str, values: npt.NDArray[Any], numbers: Integers) -> None:
         """Raise SimulatorError if a value is not finite, or too large. Row i is of simulator `numbers[i]`."""
         for row, text in flaws(name, values, self.observations):
-            raise SimulatorError(f"simulator {numbers[row]} of this rank {text}")
+            group, index = divmod(int(numbers[row]), self.groups[0].num_envs // self.agents)
+            quoted = env.last_words(index) if isinstance(env := self.groups[group], RowVectorEnv) else ""
+            raise SimulatorError(f"simulator {numbers[row]} of this rank {text}{quoted}")
 
     def state(self) -> dict[str, npt.NDArray[Any]] | None:
         """All that the next step depends on, by names, or None if the simulators cannot be saved."""

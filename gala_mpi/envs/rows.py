@@ -88,6 +88,10 @@ class RowVectorEnv(VectorEnv[Any, Any, Any], ABC):
         """Reset some simulators. Seeds and results are as long as the vector; only theirs count."""
         raise SimulatorError("its simulators cannot be reset one by one")
 
+    def last_words(self, index: int) -> str:
+        """What a simulator has printed last, as a clause to append to an error about it; empty if that is not known."""
+        return ""
+
     def rows_of(self, indices: range) -> slice:
         """The rows of these simulators."""
         return slice(indices.start * self.agents, indices.stop * self.agents)
