@@ -11,6 +11,15 @@ import numpy.typing as npt
 
 from gala_mpi.config.environment import info_keys
 
+# In an environment's metadata: keys of its info that are recorded without --log-info.
+DECLARED = "gala_mpi.metrics"
+
+
+def declared_keys(env: object) -> tuple[str, ...]:
+    """The metrics that an environment, such as a solver, declares."""
+    metadata = getattr(env, "metadata", None)
+    return tuple(metadata.get(DECLARED, ())) if isinstance(metadata, Mapping) else ()
+
 
 class InfoValues:
     """The values of `is_success` and of `keys` in the current episode of each row. A dot in a key enters a dict."""

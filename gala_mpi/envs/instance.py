@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import re
+import tempfile
+import uuid
 from collections.abc import Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -13,6 +16,17 @@ from gala_mpi.config.keywords import filled
 from gala_mpi.user_code import within_user_code
 
 FOLDER = "simulators"
+TEMPORARY = re.compile("gala-mpi-[0-9a-f]{32}")
+
+
+def temporary_root() -> Path:
+    """A new root for folders that end with their simulators. It is not made."""
+    return Path(tempfile.gettempdir(), f"gala-mpi-{uuid.uuid4().hex}")
+
+
+def is_temporary(folder: Path) -> bool:
+    """Whether an instance's folder lies in such a root."""
+    return bool(TEMPORARY.fullmatch(folder.parent.parent.name))
 
 
 @dataclass(frozen=True)

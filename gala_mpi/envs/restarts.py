@@ -125,7 +125,7 @@ def _with_flaws(
     for row, text in (*(of_step or ()), *flaws("observations", observations, env.observations)):
         index = row // env.agents
         if not any(index in failure.indices for failure in failures):
-            error = SimulatorError(f"simulator {first + index} of this rank {text}")
+            error = SimulatorError(f"simulator {first + index} of this rank {text}{env.last_words(index)}")
             in_step = of_step is not None and index not in info.get("ended", ())
             failures.append(Failure(range(index, index + 1), error, in_step))
     return failures

@@ -11,13 +11,10 @@ import contextlib
 import logging
 import math
 import shutil
-import tempfile
-import uuid
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import gymnasium
@@ -29,7 +26,7 @@ from gala_mpi.envs.atari.emulators import check_atari, is_atari, make_atari
 from gala_mpi.envs.atari.ids import current_id
 from gala_mpi.envs.background import Background
 from gala_mpi.envs.environments import Simulators, Step
-from gala_mpi.envs.instance import Site, current_instance, making
+from gala_mpi.envs.instance import Site, current_instance, making, temporary_root
 from gala_mpi.envs.masks import WithMasks
 from gala_mpi.envs.own_vector import OwnVectorEnv
 from gala_mpi.envs.registry import check_name, make_named, spec_of
@@ -37,7 +34,10 @@ from gala_mpi.envs.restarts import Restarts
 from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.envs.signatures import adapt_resets
 from gala_mpi.envs.simulator_state import SAVABLE
-from gala_mpi.envs.solvers.solver_env import SOLVER, SolverVectorEnv, check_solver, make_solver
+from gala_mpi.envs.solvers.solver_env import SolverEnv, check_solver, make_solver, side_by_side
+from gala_mpi.envs.solvers.solver_protocol import SOLVER
+from gala_mpi.envs.solvers.solver_team import SolverTeam
+from gala_mpi.envs.solvers.solver_vector import SolverVectorEnv
 from gala_mpi.envs.spaces import SpaceError, masked_space
 from gala_mpi.envs.teams import Team, is_parallel
 from gala_mpi.envs.vector_env import SerialVectorEnv
@@ -163,6 +163,8 @@ def make_one(config: EnvironmentConfig, **given: Any) -> Env:
 
 
 def _wrapped(env: Env, config: EnvironmentConfig, limit: int | None) -> Env:
+    if isinstance(env, SolverEnv) and env.declared.agents > 1:
+        return SolverTeam(env, config)
     adapt_resets(env)
     if config.env.startswith(MINATAR):
         env = _ForgetsTheLastGame(env)
@@ -200,7 +202,7 @@ def make_simulators(
         log.warning(
             "--workers %d, but this rank has %d of its node's cores: give each rank more", config.workers, threads
         )
-    site, temporary = site or Site(), Path(tempfile.gettempdir(), f"gala-mpi-{uuid.uuid4().hex}")
+    site, temporary = site or Site(), temporary_root()
     site = replace(site, root=(site.root or temporary).absolute())
     remove = partial(shutil.rmtree, temporary, ignore_errors=True)
     groups: list[VectorEnv[Any, Any, Any]] = []
@@ -211,7 +213,8 @@ def make_simulators(
     makers = [partial(_vectorised, config, numbers, make, stream, rendered, site) for numbers in config.groups]
     with refused(config.env):
         try:
-            _make_groups(groups, makers, None if is_mpi_solver(config) else background)
+            with side_by_side(config, map(site.instance, range(0 if config.workers else config.simulators))):
+                _make_groups(groups, makers, None if is_mpi_solver(config) else background)
             simulators = Simulators(
                 *groups,
                 scale_actions=config.scale_actions,
@@ -333,4 +336,5 @@ def _in_worker(
     check_environment(config)
     # The user's modules may have loaded torch.
     seed_at_start(*own)
-    return _one_after_the_other(config, numbers, rendered, site, restarts=restarts)
+    with side_by_side(config, map(site.instance, numbers, restarts or [0] * len(numbers))):
+        return _one_after_the_other(config, numbers, rendered, site, restarts=restarts)

@@ -66,7 +66,6 @@ class SerialVectorEnv(RowVectorEnv):
     ) -> None:
         self.envs = [CLOSED] * len(makers)
         self._makers, self._first, self._site, self._tolerant = makers, first, site or Site(), tolerant
-        self._values = InfoValues(keys)
         self._spaces: Sequence[Any] = []
         # The simulator whose code runs.
         self._index = 0
@@ -87,6 +86,7 @@ class SerialVectorEnv(RowVectorEnv):
         self._dtype: np.dtype[Any] = self.observations.dtype
         self._teams = isinstance(self.envs[0], Team)
         self.spec, self.chain = self.envs[0].spec, Chain.of(self.envs[0])
+        self._values = InfoValues((*keys, *self.chain.metrics))
         self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
 
     def _make(self, index: int, restarts: int) -> None:

@@ -11,6 +11,7 @@ import gymnasium
 from gymnasium import spaces, wrappers
 from gymnasium.vector import VectorWrapper
 
+from gala_mpi.envs.info_values import declared_keys
 from gala_mpi.envs.signatures import UNSEEDED, is_unseeded
 from gala_mpi.envs.spaces import Space, part_names
 
@@ -27,7 +28,8 @@ class Chain:
 
     `wrappers` may change observations or actions. `normalising` keep running statistics, and `suspected` look as if
     they did. `flattened` names the parts of Dict spaces that a wrapper joins into one array, in their order.
-    `step_limit` is that of a TimeLimit, else 0. `unseeded`: a `reset` takes no seed.
+    `step_limit` is that of a TimeLimit, else 0. `unseeded`: a `reset` takes no seed. `metrics` are the info keys that
+    the environment declares.
     """
 
     wrappers: tuple[str, ...] = ()
@@ -36,6 +38,7 @@ class Chain:
     flattened: tuple[str, ...] = ()
     step_limit: int = 0
     unseeded: bool = False
+    metrics: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, env: Any) -> Chain:
@@ -50,6 +53,7 @@ class Chain:
             tuple(name for layer in layers if isinstance(layer, gymnasium.Wrapper) for name in _flattened(layer)),
             min((layer._max_episode_steps for layer in layers if isinstance(layer, wrappers.TimeLimit)), default=0),
             is_unseeded(env),
+            declared_keys(layers[0]),
         )
 
     @property

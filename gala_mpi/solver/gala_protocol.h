@@ -5,13 +5,22 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#ifdef __cplusplus
+#define GALA_NORETURN [[noreturn]]
+extern "C" {
+#else
+#define GALA_NORETURN _Noreturn
+#endif
+
 #define GALA_MAGIC {'G', 'A', 'L', 'A'}
-#define GALA_PROTOCOL_VERSION 1
+#define GALA_PROTOCOL_VERSION 2
+/* What gala-mpi sends has not changed since this version, and carries its number. */
+#define GALA_REQUEST_VERSION 1
 #define GALA_SOCKET_VARIABLE "GALA_MPI_SOLVER_FD"
 #define GALA_IDLE_VARIABLE "GALA_MPI_SOLVER_IDLE_S"
 
 enum { WELCOME = 1, SPACES, RESET, STEP, RESULT, FAILURE, CLOSE, CLOSED, RELEASE };
-enum { MOST_OBSERVATIONS = 1 << 24, MOST_ACTIONS = 1 << 20 };
+enum { MOST_OBSERVATIONS = 1 << 24, MOST_ACTIONS = 1 << 20, MOST_AGENTS = 4096, MOST_METRICS = 32, LONGEST_NAME = 48 };
 
 typedef struct {
     char magic[4];
@@ -46,11 +55,16 @@ const gala_header *gala_next(void);
 /* Reports a failure, unless one has been reported or CLOSE has come. */
 void gala_report(const char *format, ...);
 /* Prints a line and ends the program. */
-_Noreturn void gala_die(const char *format, ...);
+GALA_NORETURN void gala_die(const char *format, ...);
 /* The one message buffer, grown to at least so many bytes. It keeps its contents, and may move. */
 void *gala_buffer(size_t bytes);
+/* For the Fortran module: reports an array of rank 2 that does not have a column for each agent. */
+void gala_require_columns_fortran(int columns);
 double gala_now_s(void);
 /* The positive number in an environment variable, or else the default. */
 double gala_seconds(const char *variable, double default_s);
 
+#ifdef __cplusplus
+}
+#endif
 #endif

@@ -6,6 +6,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <math.h>
 #include <poll.h>
 #include <signal.h>
 #include <stdarg.h>
@@ -26,7 +27,10 @@ static enum { UNCONNECTED, UNDECLARED, IDLE, RESETTING, STEPPING, ENDING, DISCON
 static const gala_transport *transport;
 static gala_welcome welcome;
 static char folder[LONGEST_PATH];
-static int follows, declared_observations, declared_actions;
+/* Observations and actions are counted over all agents. */
+static int follows, declared_observations, declared_actions, declared_agents = 1, metrics;
+static char metric_names[MOST_METRICS][LONGEST_NAME + 1];
+static double metric_values[MOST_METRICS], own_rewards[MOST_AGENTS];
 static double idle_s;
 static void *buffer;
 static size_t capacity;
@@ -78,10 +82,10 @@ void gala_post(int kind, size_t bytes) {
 const gala_header *gala_next(void) {
     const size_t bytes = transport->receive(gala_now_s() + idle_s);
     if (!bytes) gala_die("no request from gala-mpi within %g s (" GALA_IDLE_VARIABLE ")", idle_s);
-    const gala_header *header = buffer;
+    const gala_header *header = (const gala_header *)buffer;
     if (bytes < sizeof *header || memcmp(header->magic, "GALA", 4) || header->bytes != bytes - sizeof *header)
         gala_die("received a malformed message");
-    if (header->version != GALA_PROTOCOL_VERSION) {
+    if (header->version != GALA_REQUEST_VERSION) {
         /* The header of any answer tells gala-mpi our version, and it prints the remedy. */
         gala_post(FAILURE, 0);
         exit(1);
@@ -92,6 +96,9 @@ const gala_header *gala_next(void) {
 void gala_report(const char *format, ...) {
     if (phase >= ENDING) return;
     phase = ENDING;
+    /* gala-mpi quotes the log, perhaps from another node. */
+    fflush(stdout);
+    fsync(STDOUT_FILENO);
     char *text = body(LONGEST_TEXT);
     va_list arguments;
     va_start(arguments, format);
@@ -111,6 +118,9 @@ void gala_open(const gala_transport *chosen) {
     transport = chosen;
     phase = UNDECLARED;
     idle_s = gala_seconds(GALA_IDLE_VARIABLE, IDLE_S);
+    /* Output goes to a file, and a crash would lose the last lines in the buffer. */
+    setvbuf(stdout, NULL, _IOLBF, 0);
+    fflush(stdout);
     /* Launchers send these to every process. A handler, as SIG_IGN would pass to the programs that a solver starts. */
     const int numbers[] = {SIGINT, SIGTERM, SIGHUP, SIGUSR1};
     for (size_t i = 0; i < sizeof numbers / sizeof *numbers; i++) {
@@ -154,31 +164,97 @@ const char *gala_folder(void) {
     return folder;
 }
 
+/* Whether a call that adds to the declaration counts. */
+static int may_prepare(const char *call) {
+    require_connection(call);
+    if (!follows && phase != UNDECLARED) gala_report("%s was called too late; call it before gala_declare", call);
+    return !follows && phase == UNDECLARED;
+}
+
+/* Whether a call that adds to an answer counts. */
+static int may_add(const char *call) {
+    require_connection(call);
+    if (!follows && phase < RESETTING) gala_report("%s was called without a request; call it before gala_send", call);
+    return !follows && phase < ENDING;
+}
+
+void gala_declare_agents(int agents) {
+    if (!may_prepare("gala_declare_agents")) return;
+    if (agents < 1 || agents > MOST_AGENTS)
+        gala_report("gala_declare_agents was given %d agents; expected 1 to %d", agents, MOST_AGENTS);
+    else
+        declared_agents = agents;
+}
+
+/* The number of the metric, or else `metrics`. */
+static int find_metric(const char *name) {
+    int found = 0;
+    while (found < metrics && (!name || strcmp(metric_names[found], name))) found++;
+    return found;
+}
+
+void gala_declare_metric(const char *name) {
+    if (!may_prepare("gala_declare_metric") || find_metric(name) < metrics) return;
+    if (!name || !*name || strlen(name) > LONGEST_NAME)
+        gala_report("gala_declare_metric was given '%.60s'; expected 1 to %d bytes", name ? name : "", LONGEST_NAME);
+    else if (metrics == MOST_METRICS)
+        gala_report("gala_declare_metric was given too many names; expected at most %d", MOST_METRICS);
+    else
+        strcpy(metric_names[metrics++], name);
+}
+
+void gala_metric(const char *name, double value) {
+    if (!may_add("gala_metric")) return;
+    const int found = find_metric(name);
+    if (found < metrics)
+        metric_values[found] = value;
+    else
+        gala_report("gala_metric was given '%.60s'; declare that name with gala_declare_metric", name ? name : "");
+}
+
+void gala_rewards(const double *rewards, int agents) {
+    if (!may_add("gala_rewards")) return;
+    if (rewards && agents == declared_agents)
+        memcpy(own_rewards, rewards, (size_t)agents * sizeof *rewards);
+    else
+        gala_report("gala_rewards was given %d rewards; expected %d, one for each agent", rewards ? agents : 0,
+                    declared_agents);
+}
+
+void gala_require_columns_fortran(int columns) {
+    if (!follows && phase != UNCONNECTED && columns != declared_agents)
+        gala_report("an array has %d columns; expected %d, one for each agent", columns, declared_agents);
+}
+
 /* Whether the spaces are to be sent; `count` is the number of actions or of choices. */
 static int may_declare(int observations, int count, const char *counted) {
     require_connection("gala_declare");
     if (follows) return 0;
+    const int most_observations = MOST_OBSERVATIONS / declared_agents, most = MOST_ACTIONS / declared_agents;
     if (phase != UNDECLARED) gala_report("gala_declare was called twice");
-    if (observations < 1 || observations > MOST_OBSERVATIONS)
-        gala_report("gala_declare was given %d observations; expected 1 to %d", observations, MOST_OBSERVATIONS);
-    if (count < 1 || count > MOST_ACTIONS)
-        gala_report("gala_declare was given %d %s; expected 1 to %d", count, counted, MOST_ACTIONS);
+    if (observations < 1 || observations > most_observations)
+        gala_report("gala_declare was given %d observations; expected 1 to %d", observations, most_observations);
+    if (count < 1 || count > most) gala_report("gala_declare was given %d %s; expected 1 to %d", count, counted, most);
     return phase == UNDECLARED;
 }
 
+/* Adds to a body of `length` bytes; returns its new length. */
+static size_t append(size_t length, const void *values, size_t bytes) {
+    if (bytes) memcpy(body(length + bytes) + length, values, bytes);
+    return length + bytes;
+}
+
 static void declare(int observations, int actions, int choices, const double *low, const double *high) {
-    const int32_t counts[4] = {observations, actions, choices, 0};
+    const int32_t counts[4] = {observations, actions, choices, declared_agents};
     const size_t bounds = low ? (size_t)actions * sizeof *low : 0;
-    char *to = body(sizeof counts + 2 * bounds);
-    memcpy(to, counts, sizeof counts);
-    if (bounds) {
-        memcpy(to + sizeof counts, low, bounds);
-        memcpy(to + sizeof counts + bounds, high, bounds);
-    }
-    declared_observations = observations;
-    declared_actions = actions;
+    size_t length = append(0, counts, sizeof counts);
+    length = append(length, low, bounds);
+    length = append(length, high, bounds);
+    for (int i = 0; i < metrics; i++) length = append(length, metric_names[i], strlen(metric_names[i]) + 1);
+    declared_observations = declared_agents * observations;
+    declared_actions = declared_agents * actions;
     phase = IDLE;
-    gala_post(SPACES, sizeof counts + 2 * bounds);
+    gala_post(SPACES, length);
 }
 
 void gala_declare(int observations, int actions, const double *low, const double *high) {
@@ -205,6 +281,7 @@ int gala_wait(double *action, int actions, int *seed) {
     const gala_header *header = gala_next();
     if (header->kind == RESET && header->bytes == sizeof *seed) {
         if (seed) memcpy(seed, header + 1, sizeof *seed);
+        for (int i = 0; i < metrics; i++) metric_values[i] = NAN;
         phase = RESETTING;
         return GALA_RESET;
     }
@@ -228,17 +305,17 @@ void gala_send(const double *observation, int observations, double reward, int s
     if (observations != declared_observations)
         gala_report("gala_send was given %d observations, but %d were declared", observations, declared_observations);
     if (phase >= ENDING) return;
-    const struct {
-        double reward;
-        int64_t state;
-    } result = {phase == STEPPING ? reward : 0, phase == STEPPING ? state : GALA_RUNNING};
-    const size_t bytes = sizeof result + (size_t)observations * sizeof(float);
-    char *to = body(bytes);
-    memcpy(to, &result, sizeof result);
-    float *values = (float *)(to + sizeof result);
-    for (int i = 0; i < observations; i++) values[i] = (float)observation[i];
+    const int64_t ending = phase == STEPPING ? state : (int)GALA_RUNNING;
+    size_t length = append(0, &ending, sizeof ending);
+    for (int i = 0; i < declared_agents; i++) {
+        const double earned = phase == STEPPING ? reward + own_rewards[i] : 0;
+        length = append(length, &earned, sizeof earned);
+        own_rewards[i] = 0;
+    }
+    length = append(length, metric_values, (size_t)metrics * sizeof *metric_values);
+    length = append(length, observation, (size_t)observations * sizeof *observation);
     phase = IDLE;
-    gala_post(RESULT, bytes);
+    gala_post(RESULT, length);
 }
 
 void gala_close(void) {
@@ -277,7 +354,7 @@ static int socket_send(const void *message, size_t bytes, double deadline_s) {
 }
 
 static size_t socket_receive(double deadline_s) {
-    gala_header *header = gala_buffer(sizeof *header);
+    gala_header *header = (gala_header *)gala_buffer(sizeof *header);
     if (!transfer(POLLIN, (char *)header, sizeof *header, deadline_s)) return 0;
     if (header->bytes > MOST_ACTIONS * sizeof(double)) gala_die("received a malformed message");
     const size_t bytes = header->bytes;

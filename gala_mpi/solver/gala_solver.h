@@ -40,6 +40,19 @@ int gala_wait(double *action, int actions, int *seed);
 /* Answers a request with observation[observations]. After GALA_RESET, reward and state are ignored. */
 void gala_send(const double *observation, int observations, double reward, int state);
 
+/* Optional, before gala_declare: up to 4096 agents share one policy, such as one for each jet. gala_declare then gives
+ * the sizes and bounds of one agent, and the arrays of gala_wait and gala_send hold all agents, one after the other. */
+void gala_declare_agents(int agents);
+
+/* Optional, between gala_wait and gala_send: for this step, agent i gets rewards[i] on top of gala_send's reward. */
+void gala_rewards(const double *rewards, int agents);
+
+/* Optional, before gala_declare: names one of up to 32 metrics, in 1 to 48 printable bytes. */
+void gala_declare_metric(const char *name);
+
+/* Between gala_wait and gala_send: sets a declared metric. Its last value in each episode is recorded, if finite. */
+void gala_metric(const char *name, double value);
+
 /* Disconnects. Before GALA_STOP this is a failure of the simulator. */
 void gala_close(void);
 

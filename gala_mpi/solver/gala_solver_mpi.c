@@ -4,6 +4,7 @@
 #endif
 #include "gala_solver_mpi.h"
 
+#include <fcntl.h>
 #include <sched.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -18,6 +19,8 @@
 /* What both programs notice, gala-mpi reports: the solver leaves it this long. */
 #define GRACE_S 30.0
 #define YIELD_FOR_S 0.002
+/* As in gala_mpi/envs/solvers/solver_log.py, which quotes what follows it. */
+#define LOG_MARK "--- gala-mpi: the solver starts ---"
 
 enum { LEARNER = 1, SOLVER_RANK };
 typedef struct {
@@ -26,7 +29,8 @@ typedef struct {
 } roll_call;
 
 static MPI_Comm both;
-static int world_rank, learner, tag;
+/* The learner is whoever sends the first message. */
+static int world_rank, learner = MPI_ANY_SOURCE, tag;
 /* The connected process, or 0. Children of fork inherit our exit handler. */
 static pid_t connected;
 
@@ -64,6 +68,7 @@ static size_t ranks_receive(double deadline_s) {
     do MPI_Iprobe(learner, 0, both, &found, &status);
     while (!found && back_off(since_s, deadline_s));
     if (!found) return 0;
+    learner = status.MPI_SOURCE;
     MPI_Get_count(&status, MPI_BYTE, &bytes);
     MPI_Irecv(gala_buffer((size_t)bytes), bytes, MPI_BYTE, learner, 0, both, &request);
     return complete(&request, deadline_s) ? (size_t)bytes : 0;
@@ -98,36 +103,46 @@ static int at_finalize(MPI_Comm comm, int key, void *value, void *state) {
 /* The launcher kills the job as soon as a rank is gone. So exit() and STOP wait here for the learners' checkpoints. */
 static void at_exit(void) {
     if (connected != getpid()) return;
-    gala_report("world rank %d exited before it got GALA_STOP; see its own output", world_rank);
+    gala_report("world rank %d exited before it got GALA_STOP", world_rank);
     gala_close();
     MPI_Finalize();
 }
 
-/* Sets `learner` by the roll call; returns the number of solver ranks that each learner has. */
-static int find_learner(int size) {
+/* Returns only if the job consists of gala-mpi and this solver. */
+static void call_the_roll(int size) {
     const roll_call own = {GALA_MAGIC, GALA_PROTOCOL_VERSION, SOLVER_RANK};
-    const roll_call of_learner = {GALA_MAGIC, GALA_PROTOCOL_VERSION, LEARNER};
+    const roll_call of_learner = {GALA_MAGIC, GALA_REQUEST_VERSION, LEARNER};
     const double within_s = gala_seconds(START_VARIABLE, START_WITHIN_S) + GRACE_S;
-    roll_call *all = gala_buffer((size_t)size * sizeof own);
+    roll_call *all = (roll_call *)gala_buffer((size_t)size * sizeof own);
     MPI_Request request;
     MPI_Iallgather(&own, sizeof own, MPI_BYTE, all, sizeof own, MPI_BYTE, MPI_COMM_WORLD, &request);
     if (!complete(&request, gala_now_s() + within_s))
         gala_die("gala-mpi train or eval has not joined within %g s (" START_VARIABLE ")", within_s);
-    int learners = 0, solvers = 0, place = 0;
+    int learners = 0, solvers = 0;
     for (int rank = 0; rank < size; rank++) {
-        if (rank == world_rank) place = solvers;
         learners += !memcmp(&all[rank], &of_learner, sizeof own);
         solvers += !memcmp(&all[rank], &own, sizeof own);
     }
-    if (!learners || learners + solvers != size || solvers % learners) {
+    if (!learners || learners + solvers != size) {
         if (solvers != size || world_rank) sleep((unsigned)GRACE_S);
         gala_die("no matching gala-mpi in this job; build both for the same MPI, and launch them together: "
                  "mpirun -n 4 gala-mpi train ... : -n 16 ./solver");
     }
-    const int each = solvers / learners;
-    int before = place / each;
-    for (learner = 0; all[learner].role != LEARNER || before--; learner++) continue;
-    return each;
+}
+
+/* Sends stdout to a log in the instance's folder, if this node sees that. Each rank has its own file, as appends from
+ * several nodes are not atomic on NFS. stderr stays: a crash ends the job before anybody could quote a log. */
+static void open_log(int rank) {
+    char name[32] = "solver.log";
+    if (rank) snprintf(name, sizeof name, "solver-%d.log", rank);
+    const int folder = open(gala_folder(), O_RDONLY | O_DIRECTORY);
+    if (folder < 0) return;
+    const int file = openat(folder, name, O_WRONLY | O_CREAT | O_APPEND, 0666);
+    close(folder);
+    if (file < 0) return;
+    fflush(stdout);
+    if (dup2(file, STDOUT_FILENO) >= 0) puts(LOG_MARK);
+    close(file);
 }
 
 /* Collective over the ranks of the instance alone: each learner forms its instances when it needs them. */
@@ -141,6 +156,7 @@ static void form_instance(MPI_Comm solvers, const gala_welcome *welcome, MPI_Com
     MPI_Group_free(&all);
     MPI_Comm_rank(*comm, &rank);
     if (rank) gala_follow();
+    open_log(rank);
 }
 
 void gala_connect_mpi(MPI_Comm *comm) {
@@ -157,7 +173,7 @@ void gala_connect_mpi(MPI_Comm *comm) {
         return;
     }
     gala_open(&by_mpi);
-    const int each = find_learner(size);
+    call_the_roll(size);
     MPI_Comm solvers;
     MPI_Comm_dup(MPI_COMM_WORLD, &both);
     MPI_Comm_set_errhandler(both, MPI_ERRORS_ARE_FATAL);
@@ -172,11 +188,14 @@ void gala_connect_mpi(MPI_Comm *comm) {
         MPI_Finalize();
         exit(0);
     }
-    tag = 1 + welcome->first_rank % each / welcome->ranks;
+    tag = 1 + welcome->first_rank / welcome->ranks;
     form_instance(solvers, welcome, comm);
 }
 
 /* For the Fortran module, which so needs no Fortran bindings of MPI. */
+#ifdef __cplusplus
+extern "C"
+#endif
 void gala_connect_mpi_fortran(int *handle) {
     MPI_Comm comm;
     gala_connect_mpi(&comm);

@@ -35,3 +35,14 @@ def test_a_serial_solver(one_mpi, tmp_path):
 def test_an_mpi_solver(mpi, tmp_path):
     probe = build(tmp_path, mpicc(mpi), "-DWITH_MPI", "gala_solver_mpi.c")
     check(mpi.run(1, *TRAIN, *beside(2, probe, "discrete"), cwd=tmp_path), tmp_path)
+
+
+def test_the_instances_of_two_learners_and_one_for_evaluation(one_mpi, tmp_path):
+    solver = build(tmp_path, mpicc(one_mpi), "-DWITH_MPI", "gala_solver_mpi.c"), "discrete"
+    evaluated = "--eval-every=10", "--eval-episodes=1"
+    done = one_mpi.run(2, *TRAIN, *evaluated, *beside(6, *solver), cwd=tmp_path)
+    assert done.returncode == 2 and "--eval-every" in done.stderr and "rebuild" in done.stderr, done.stderr
+    check(one_mpi.run(1, *TRAIN, *evaluated, *beside(2, *solver), cwd=tmp_path), tmp_path)
+    assert len(read_run(tmp_path / "run").table("evaluations")["mean_return"]) == 2
+    done = one_mpi.run(2, "-m", "gala_mpi", "eval", "run", "--episodes=9", *beside(2, *solver), cwd=tmp_path)
+    assert done.returncode == 0, done.stderr

@@ -19,9 +19,9 @@ def mpicc(mpi):
     return str(beside) if beside.exists() else pytest.skip(f"{mpi.name} has no mpicc here")
 
 
-def compile_probe(folder, mpi=None, library=LIBRARY):
+def compile_probe(folder, mpi=None, library=LIBRARY, source="probe.c"):
     compiler = [mpicc(mpi), "-DWITH_MPI", library / "gala_solver_mpi.c"] if mpi else ["cc"]
-    sources = [HERE / "probe.c", library / "gala_solver.c"]
+    sources = [HERE / source, library / "gala_solver.c"]
     subprocess.run([*compiler, *STRICT, f"-I{library}", *sources, "-o", folder / "probe"], check=True, timeout=300)
     return str(folder / "probe")
 
@@ -30,9 +30,14 @@ def built_probe(once, mpi=None):
     return str(once(f"probe-{mpi.name if mpi else 'serial'}", lambda folder: compile_probe(folder, mpi)) / "probe")
 
 
+def built_jets(once, mpi=None):
+    name = f"jets-{mpi.name if mpi else 'serial'}"
+    return str(once(name, lambda folder: compile_probe(folder, mpi, source="jets.c")) / "probe")
+
+
 def probe_of_the_next_version(folder, mpi=None):
     header = shutil.copytree(LIBRARY, folder / "library") / "gala_protocol.h"
-    header.write_text(header.read_text().replace("PROTOCOL_VERSION 1", "PROTOCOL_VERSION 2"))
+    header.write_text(header.read_text().replace("PROTOCOL_VERSION 2", "PROTOCOL_VERSION 3"))
     return compile_probe(folder, mpi, header.parent)
 
 

@@ -62,6 +62,29 @@ def test_instances_compute_at_the_same_time(probe, tmp_path):
 
 
 @pytest.mark.parametrize(
+    "settings",
+    [{}, {"simulator_groups": 2}, {"workers": 1}, {"wrapper": ("gymnasium.wrappers:RecordEpisodeStatistics",)}],
+)
+def test_instances_start_at_the_same_time(probe, tmp_path, settings):
+    """Neither connects before the other runs."""
+    wait = "until [ -e {folder}/../00000/up -a -e {folder}/../00001/up ]; do sleep 0.01; done"
+    with started(f"sh -c 'touch {{folder}}/up; {wait}; exec {probe}'", tmp_path, **settings):
+        assert len(noted(tmp_path, "pids")) == 2
+
+
+def test_a_failed_start_ends_those_that_still_start(tmp_path):
+    wait = "until [ -s {folder}/../00001/pids ]; do sleep 0.01; done"
+    with pytest.raises(ConfigError, match=r"instance 0 .* exited with code 5"):
+        started(f"sh -c 'echo $$ > {{folder}}/pids; {wait}; [ {{index}} = 1 ] || exit 5; exec sleep 1000'", tmp_path)
+    assert_all_ended(tmp_path)
+
+
+def test_first_resets_overlap_behind_a_wrapper_without_a_reset_of_its_own(probe, tmp_path):
+    with started(f"{probe} meet", tmp_path, wrapper=("gymnasium.wrappers:ClipAction",)) as simulators:
+        assert simulators.reset(0)[:, 0].tolist() == [0, 1]
+
+
+@pytest.mark.parametrize(
     ("command", "said"),
     [
         ("{} size", "gala_send was given 7 observations, but 6 were declared"),
@@ -81,6 +104,10 @@ def test_instances_compute_at_the_same_time(probe, tmp_path):
         ("bash -c 'printf GALA >&$GALA_MPI_SOLVER_FD'", "short message of 4 bytes, and then exited"),
         ("./no-such-solver", "not an executable file"),
         ("'{}", "No closing quotation"),
+        ("{} > log", "without a shell, so > would"),
+        ("{} 'a' 2>&1", "without a shell, so 2> would"),
+        ("{} | tee log", "without a shell"),
+        ("{} exit 1 '>' a\\ \\>b \"| c\" x>3", "exited with code 3"),
     ],
 )
 def test_a_fault_gives_one_line(probe, tmp_path, command, said):
@@ -100,7 +127,7 @@ def test_a_program_that_never_connects_is_refused_at_the_deadline(tmp_path):
 
 
 def test_another_protocol_version_is_refused(tmp_path):
-    with pytest.raises(ConfigError, match=r"protocol version 2, .* rebuild"):
+    with pytest.raises(ConfigError, match=r"protocol version 3, .* rebuild"):
         started(probe_of_the_next_version(tmp_path), tmp_path)
 
 
@@ -109,11 +136,11 @@ def test_a_solver_that_is_run_by_hand_says_how_to_start_it(probe):
     assert done.returncode == 1 and "--env-command" in done.stderr and done.stderr.count("\n") == 1
 
 
-def test_the_wait_of_the_solver_has_a_deadline(probe, tmp_path, monkeypatch, capfd):
+def test_the_wait_of_the_solver_has_a_deadline(probe, tmp_path, monkeypatch):
     monkeypatch.setenv("GALA_MPI_SOLVER_IDLE_S", "2")
     with started(probe, tmp_path):
         assert_all_ended(tmp_path)
-    assert "no request from gala-mpi within 2 s" in capfd.readouterr().err
+    assert "no request from gala-mpi within 2 s" in (tmp_path / "simulators" / "00000" / "solver.log").read_text()
 
 
 @pytest.mark.parametrize("fault", ["kill", "nan", "hang"])

@@ -7,13 +7,24 @@ from collections import Counter
 import numpy as np
 import pytest
 
+from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.solvers.solver_env import SolverEnv
+from gala_mpi.envs.solvers.solver_log import log_of, open_log, quoted
 from gala_mpi.envs.solvers.solver_process import SolverProcess
-from gala_mpi.envs.solvers.solver_protocol import HEADER, Kind, body_of, message
+from gala_mpi.envs.solvers.solver_protocol import HEADER, Kind, answer_in, message
 from gala_mpi.user_code import SimulatorError
 
-SPACES = message(Kind.SPACES, struct.pack("=4i4d", 3, 2, 0, 0, -1, -1, 1, 1))
-RESULT = message(Kind.RESULT, struct.pack("=dq3f", 0.5, 0, 1, 2, 3))
+# By protocol version: a declaration and a result. The second has two agents and two metrics.
+SOUND = {
+    1: (
+        message(Kind.SPACES, struct.pack("=4i4d", 3, 2, 0, 0, -1, -1, 1, 1)),
+        message(Kind.RESULT, struct.pack("=dq3f", 0.5, 0, 1, 2, 3)),
+    ),
+    2: (
+        message(Kind.SPACES, struct.pack("=4i2d", 3, 1, 0, 2, -1, 1) + b"drag\0lift\0", 2),
+        message(Kind.RESULT, struct.pack("=q10d", 0, *range(10)), 2),
+    ),
+}
 EDGES = [struct.pack("=i", value) for value in (0, 1, -1, 2**24 + 1, 2**31 - 1, -(2**31))]
 EDGES += [struct.pack("=d", value) for value in (np.nan, np.inf, -np.inf, 1e308, -1e308)]
 
@@ -22,7 +33,7 @@ def damaged(whole, rng):
     data = bytearray(whole)
     for _ in range(rng.randint(1, 2)):
         at = rng.randrange(len(data) + 1)
-        match rng.randrange(5):
+        match rng.randrange(6):
             case 0:
                 del data[at:]
             case 1:
@@ -35,6 +46,8 @@ def damaged(whole, rng):
                 data[at : at + len(edge)] = edge
             case 4:
                 data[6:8] = struct.pack("=H", rng.randrange(11))
+            case 5:
+                data[4:6] = struct.pack("=H", rng.randrange(4))
     if len(data) >= HEADER.size and rng.random() < 0.5:
         data[8:16] = struct.pack("=Q", len(data) - HEADER.size)
     return bytes(data)
@@ -49,10 +62,16 @@ class Replay:
         self.answers = iter(answers)
 
     def greet(self, *_):
+        pass
+
+    def declaration(self):
         return self.receive(Kind.SPACES)
 
+    def last_words(self):
+        return ""
+
     def receive(self, kind):
-        return body_of(next(self.answers), kind)
+        return answer_in(next(self.answers), kind)
 
     def send(self, _message):
         pass
@@ -67,30 +86,44 @@ def over_a_socket(answers, folder):
     for number, (answer, request_bytes) in enumerate(zip(answers, (32, 20, 32), strict=True)):
         (folder / str(number)).write_bytes(answer)
         script.append(f'head -c {request_bytes} > /dev/null; cat "$0/{number}"')
-        if answer not in (SPACES, RESULT):
+        if answer not in (*SOUND[1], *SOUND[2]):
             break
-    return SolverProcess(["bash", "-c", "\n".join(script), str(folder)], 60)
+    return SolverProcess(["bash", "-c", "\n".join(script), str(folder)], 60, folder)
 
 
+@pytest.mark.parametrize("version", SOUND)
 @pytest.mark.parametrize(("connect", "cases"), [(Replay, 5000), (over_a_socket, 120)])
-def test_damaged_messages(connect, cases, tmp_path):
-    rng, outcomes = random.Random(0), Counter()
+def test_damaged_messages(connect, cases, version, tmp_path):
+    rng, outcomes, (spaces, result) = random.Random(0), Counter(), SOUND[version]
     for _ in range(cases):
-        answers = [SPACES, RESULT, RESULT]
+        answers = [spaces, result, result]
         which = rng.randrange(3)
         answers[which] = damaged(answers[which], rng)
         try:
             with SolverEnv(connect(answers, tmp_path), 0, 0, b"") as env:
-                first, _ = env.reset(seed=0)
-                seen, *_ = env.step(np.zeros(2))
+                results = env.reset_all(0), env.step_all(np.zeros(2))
         except SimulatorError as error:
             assert str(error).startswith("solver instance 0 ") and str(error).isprintable(), answers
             outcomes["refused"] += 1
-        else:
-            assert [(len(one), one[:16]) for one in answers] == [
-                (len(one), one[:16]) for one in (SPACES, RESULT, RESULT)
-            ]
-            assert (first.tobytes(), seen.tobytes()) == (answers[1][32:], answers[2][32:])
-            assert env.observation_space.shape == (3,) and (env.action_space.low < env.action_space.high).all()
-            outcomes["accepted"] += 1
+            continue
+        # Only a metric's name may have another length.
+        assert answers[0][:8] == spaces[:8] and (version == 2 or len(answers[0]) == len(spaces))
+        assert env.observation_space.shape == (3,) and (env.action_space.low < env.action_space.high).all()
+        assert len(EnvironmentConfig(log_info=env.declared.metrics).log_info) == 2 * (version - 1)
+        for found, answer in zip(results, answers[1:], strict=True):
+            assert (len(answer), answer[:16]) == (len(result), result[:16])
+            assert found.observations.shape == (version, 3) and answer.endswith(found.observations.tobytes())
+            numbers = np.frombuffer(answer, np.float64, 3 * version - 2, 8 + 8 * version)
+            assert np.array_equal([*found.rewards, *found.metrics.values()], numbers, equal_nan=True)
+        outcomes["accepted"] += 1
     assert outcomes["refused"] > cases / 2 and outcomes["accepted"] > 0
+
+
+def test_any_log_is_quoted_in_one_short_line(tmp_path):
+    rng, path = random.Random(0), log_of(tmp_path)
+    for _ in range(200):
+        with open_log(path) as log:
+            log.write(rng.randbytes(rng.choice([0, 1, 50, 3000])) + rng.choice([b"", b"\x1b[2J", b"x" * 70_000]))
+            clause = quoted(path, log)
+        assert clause == quoted(path) and clause.isprintable() and len(clause) < len(str(path)) + 700
+        path.unlink()

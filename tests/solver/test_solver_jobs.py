@@ -88,7 +88,7 @@ def test_a_failing_mpi_solver_ends_the_job_with_checkpoints(mpi, once, tmp_path,
         (1, ("--simulators", "2"), "give --simulators a divisor of 1"),
         (2, (), "launch the solver on a multiple of 2 ranks"),
         (1, ("--env", "CartPole-v1"), "the MPI solver in this job is the environment"),
-        (1, ("--eval-every", "8"), "all ranks of an MPI solver serve training"),
+        (1, ("--eval-every", "8"), "launch it on a multiple of 2 ranks"),
     ],
 )
 def test_a_launch_that_does_not_fit_is_refused(one_mpi, once, tmp_path, learners, options, said):
@@ -98,7 +98,7 @@ def test_a_launch_that_does_not_fit_is_refused(one_mpi, once, tmp_path, learners
 
 def test_an_mpi_solver_of_another_version_is_refused(one_mpi, tmp_path):
     done = one_mpi.run(1, *TRAIN, *beside(1, probe_of_the_next_version(tmp_path, one_mpi)), cwd=tmp_path)
-    assert done.returncode == 2 and "uses protocol version 2" in done.stderr, done.stderr
+    assert done.returncode == 2 and "uses protocol version 3" in done.stderr, done.stderr
 
 
 def test_an_mpi_program_that_never_connects_is_refused_at_the_deadline(mpi, once, tmp_path):

@@ -104,7 +104,8 @@ def _of_observations(policy: Policy, seen: Observations) -> dict[str, Array]:
         # Samples of the space may all lie beyond the clip.
         usual = mean + np.random.default_rng(0).standard_normal(rows.shape) / np.where(factor > 0, factor, 1)
         rows = np.where(np.isfinite(farthest), usual, rows)
-    return {"mean": mean, "factor": factor, "farthest": farthest, "examples": rows.astype(np.float32).astype(float)}
+    kind = np.float64 if seen.dtype == np.float64 else np.float32
+    return {"mean": mean, "factor": factor, "farthest": farthest, "examples": rows.astype(kind).astype(float)}
 
 
 def _of_actions(policy: Policy, actions: Actions, observations: Array) -> dict[str, Array]:

@@ -17,8 +17,8 @@ from typing import NoReturn, cast
 from mpi4py import MPI
 
 from gala_mpi import output
-from gala_mpi.envs.solvers.solver_pool import RankPool
-from gala_mpi.envs.solvers.solver_protocol import MAGIC, VERSION, other_version
+from gala_mpi.envs.solvers.solver_pool import RankPool, uneven
+from gala_mpi.envs.solvers.solver_protocol import MAGIC, REQUEST_VERSION, VERSIONS, other_version
 from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_ERROR, EXIT_OK
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.waiting import wait_until
@@ -46,7 +46,7 @@ class Launch:
     def __init__(self, world: MPI.Intracomm) -> None:
         self.comm = world
         self.pool: RankPool | None = None
-        solvers = _solver_ranks(world, float(os.environ.get(START_VARIABLE) or START_WITHIN_S))
+        solvers, version = _solver_ranks(world, float(os.environ.get(START_VARIABLE) or START_WITHIN_S))
         if not solvers:
             return
         # Not at the top: it imports Gymnasium.
@@ -54,9 +54,7 @@ class Launch:
 
         both = world.Dup()
         self.comm = cast("MPI.Intracomm", both.Split(LEARNER, world.rank))
-        each = len(solvers) // self.comm.size
-        first = self.comm.rank * each
-        self.pool = solver_env.launched = RankPool(both, solvers[first : first + each], first)
+        self.pool = solver_env.launched = RankPool(both, solvers, self.comm.rank, self.comm.size, version)
 
     def end(self, code: int) -> None:
         """Close the solver. If a rank of it does not close, abort the job with `code`. Collective over `comm`."""
@@ -75,10 +73,10 @@ class Launch:
         self.pool.release()
 
 
-def _solver_ranks(world: MPI.Intracomm, timeout_s: float) -> list[int]:
-    """The ranks of `world` that belong to a solver, by the roll call. Collective."""
+def _solver_ranks(world: MPI.Intracomm, timeout_s: float) -> tuple[list[int], int]:
+    """The ranks of `world` that belong to a solver, and their protocol version, by the roll call. Collective."""
     answers = bytearray(ROLL_CALL.size * world.size)
-    own = ROLL_CALL.pack(MAGIC, VERSION, LEARNER)
+    own = ROLL_CALL.pack(MAGIC, REQUEST_VERSION, LEARNER)
     call = world.Iallgather([own, MPI.BYTE], [answers, MPI.BYTE])
     if timeout_s > WARN_AFTER_S and not wait_until(call.Test, WARN_AFTER_S) and world.rank == 0:
         log.warning("some ranks have not joined after %g s; %s", WARN_AFTER_S, MISSING)
@@ -92,12 +90,16 @@ def _solver_ranks(world: MPI.Intracomm, timeout_s: float) -> list[int]:
         magic, version, role = roles[rank]
         if (magic, role) != (MAGIC, SOLVER_RANK):
             _refuse(f"world rank {rank} is neither this gala-mpi nor a solver; {MISSING}", speaks=speaks)
-        if version != VERSION:
+        if version not in VERSIONS:
             _refuse(f"the solver on world rank {rank} {other_version(version)}", speaks=speaks)
-    if len(solvers) % learners:
-        what = f"{learners} ranks of gala-mpi cannot share {len(solvers)} of the solver evenly"
-        _refuse(f"{what}; launch the solver on a multiple of {learners} ranks", speaks=speaks)
-    return solvers
+    version, *others = sorted({roles[rank][1] for rank in solvers}) or [REQUEST_VERSION]
+    if others:
+        _refuse("the solver's ranks use different protocol versions; build all with one library", speaks=speaks)
+    # With --eval-every there is one instance more, which only the settings tell.
+    with_one_more = any(len(solvers) % count == 0 for count in range(learners + 1, len(solvers) + 1, learners))
+    if len(solvers) % learners and not (version > 1 and with_one_more):
+        _refuse(uneven(learners, len(solvers)), speaks=speaks)
+    return solvers, version
 
 
 def _refuse(reason: str, *, speaks: bool) -> NoReturn:

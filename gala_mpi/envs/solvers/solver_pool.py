@@ -2,27 +2,46 @@
 
 Every request goes to each rank of an instance, so that CLOSE reaches a rank whatever the others do. The first rank
 answers, and any rank may report a failure. Answers carry the instance's number + 1 as their tag; all else has tag 0.
+
+The learners share the solver's ranks in order, and instances for evaluation come last. A rank serves whoever writes to
+it first. Under protocol 1 it works out its learner by itself, from equal shares, and instances count within a share.
 """
 
 from __future__ import annotations
 
+import os
 import threading
+from pathlib import Path
 
 from mpi4py import MPI
 
-from gala_mpi.envs.solvers.solver_protocol import WELCOME, Kind, SolverError, body_of, message, silence
+from gala_mpi.envs.solvers.solver_log import log_of, quoted
+from gala_mpi.envs.solvers.solver_protocol import WELCOME, Answer, Kind, SolverError, answer_in, message, silence
+from gala_mpi.errors import ConfigError
 from gala_mpi.mpi.waiting import wait_until
 
 # After a failure, some ranks of the instance may wait for the others for ever.
 CLOSE_AFTER_FAILURE_S = 5.0
 CLOSE_UNUSED_WITHIN_S = 60.0
+# The number of the instance for evaluation.
+RESERVED = -1
+IN_USE = "all ranks of the solver are in use; close its other simulators first"
+
+
+def uneven(learners: int, ranks: int) -> str:
+    """What to say of a solver whose ranks cannot be shared."""
+    what = f"{learners} ranks of gala-mpi cannot share {ranks} of the solver evenly"
+    return f"{what}; launch the solver on a multiple of {learners} ranks"
 
 
 class RankPool:
-    """The solver's `ranks` in `comm`. The first of them is number `first` among all ranks of the solver."""
+    """The share of one `learner` of so many in the solver's `ranks` in `comm`, which use this protocol `version`."""
 
-    def __init__(self, comm: MPI.Intracomm, ranks: list[int], first: int) -> None:
-        self._comm, self._ranks, self._first = comm, ranks, first
+    def __init__(self, comm: MPI.Intracomm, ranks: list[int], learner: int, learners: int, version: int) -> None:
+        self._comm, self._all, self._learner, self._learners, self._version = comm, ranks, learner, learners, version
+        # Places in `ranks`. Each has one learner even if the shares are uneven: somebody must close it.
+        self._share = range(learner * len(ranks) // learners, (learner + 1) * len(ranks) // learners)
+        self._reserved, self._evaluators = range(0), 0
         self._instances: dict[int, SolverRanks] = {}
         self._sending: list[MPI.Request] = []
         self._receiving: dict[int, tuple[MPI.Request, int, bytearray]] = {}
@@ -30,26 +49,67 @@ class RankPool:
         # Groups of simulators may step in threads of their own.
         self._lock = threading.Lock()
 
-    def take(self, number: int, instances: int, timeout_s: float) -> SolverRanks:
+    @property
+    def _ranks(self) -> list[int]:
+        return [self._all[place] for place in (*self._share, *self._reserved)]
+
+    def reserve(self, simulators: int, evaluators: int) -> None:
+        """Set an instance aside for each of the first `evaluators` learners, who all have so many `simulators`.
+
+        Local, but all learners must do it alike. Raises ConfigError.
+        """
+        training, total = self._learners * simulators, len(self._all)
+        size, rest = divmod(total, instances := training + evaluators)
+        if self._version == 1 and self._learners > 1:
+            remedy = "rebuild it with the library in `gala-mpi --solver-dir`"
+            raise ConfigError.because("eval_every", f"the MPI solver uses protocol version 1; {remedy}")
+        if rest:
+            raise ConfigError.because(
+                "eval_every",
+                f"the solver's {total} ranks cannot form {training} + {evaluators} equal instances, for training and "
+                f"for evaluation; launch it on a multiple of {instances} ranks, such as {(size + 1) * instances}",
+            )
+        share = range(self._learner * simulators * size, (self._learner + 1) * simulators * size)
+        if self._instances and (share, evaluators) != (self._share, self._evaluators):
+            raise ConfigError.because("eval_every", "the solver's ranks cannot be divided anew; start another job")
+        first = (training + self._learner) * size
+        self._share, self._evaluators = share, evaluators
+        self._reserved = range(first, first + size * (self._learner < evaluators))
+
+    def take(self, number: int, instances: int, timeout_s: float, *, evaluation: bool = False) -> SolverRanks:
         """One of so many instances of equal size, until it is closed. Raises SolverError."""
-        size, rest = divmod(len(self._ranks), instances)
-        if any(
-            one.taken and (place == number or rest or len(one.ranks) != size) for place, one in self._instances.items()
-        ):
-            raise SolverError("all ranks of the solver are in use; close its other simulators first")
+        if evaluation and self._reserved and instances == 1:
+            number, places = RESERVED, self._reserved
+        else:
+            places = self._places(number, instances)
+        if number not in self._instances:
+            counted_from = self._share.start if self._version == 1 else 0
+            tag = 1 + (places.start - counted_from) // len(places)
+            self._instances[number] = SolverRanks(self, self._all[places.start : places.stop], places.start, tag)
+        instance = self._instances[number]
+        if instance.taken:
+            raise SolverError(IN_USE)
+        instance.taken, instance.timeout_s = True, timeout_s
+        return instance
+
+    def _places(self, number: int, instances: int) -> range:
+        if len(self._all) % self._learners and not self._evaluators:
+            raise SolverError(uneven(self._learners, len(self._all)))
+        size, rest = divmod(len(self._share), instances)
+        if any(one.taken and (rest or len(one.ranks) != size) for one in self._instances.values()):
+            raise SolverError(IN_USE)
         if rest:
             raise SolverError(
-                f"each rank of gala-mpi has {len(self._ranks)} of the solver's ranks, which cannot form {instances} "
-                f"equal instances; give --simulators a divisor of {len(self._ranks)}"
+                f"each rank of gala-mpi has {len(self._share)} of the solver's ranks, which cannot form {instances} "
+                f"equal instances; give --simulators a divisor of {len(self._share)}"
             )
         if any(len(one.ranks) != size for one in self._instances.values()):
             raise SolverError("the solver's ranks cannot be divided anew within a job; keep the number of simulators")
-        if number not in self._instances:
-            ranks = self._ranks[number * size : (number + 1) * size]
-            self._instances[number] = SolverRanks(self, ranks, self._first + number * size, number + 1)
-        instance = self._instances[number]
-        instance.taken, instance.timeout_s = True, timeout_s
-        return instance
+        return self._share[number * size : (number + 1) * size]
+
+    def ranks_of_each(self) -> int:
+        """The size of the instances that have been taken."""
+        return max((len(one.ranks) for one in self._instances.values()), default=0)
 
     def post(self, ranks: list[int], sent: bytes) -> None:
         """Begin to send a message to each of these ranks."""
@@ -98,25 +158,38 @@ class SolverRanks:
         self._pool, self.ranks, self._first, self.tag = pool, ranks, first, tag
         self.name = f"world rank {ranks[0]}" if len(ranks) == 1 else f"world ranks {ranks[0]} to {ranks[-1]}"
         self.taken, self.idle, self.timeout_s = False, True, 0.0
-        self._spaces: bytes | None = None
+        self._spaces: Answer | None = None
+        self._folder: Path | None = None
+        self._greeting, self._speaker = False, 0
         self._failure = "has not answered"
 
-    def greet(self, index: int, seed: int, folder: bytes) -> bytes:
-        """Tell the instance which it is, the first time; returns the body of its SPACES. Raises SolverError."""
-        if not self.idle:
-            raise SolverError(f"{self._failure} (MPI cannot restart its ranks)")
-        if self._spaces is None:
-            self.send(message(Kind.WELCOME, WELCOME.pack(index, seed, self._first, len(self.ranks)) + folder))
+    def greet(self, index: int, seed: int, folder: bytes) -> None:
+        """Tell the instance which it is, the first time."""
+        if self._folder is None:
+            self._folder, self._greeting = Path(os.fsdecode(folder)), True
+            identity = WELCOME.pack(index, seed, self._first, len(self.ranks))
+            self.send(message(Kind.WELCOME, identity + folder))
+
+    def declaration(self) -> Answer:
+        """Its SPACES. Raises SolverError."""
+        if self._greeting:
+            self._greeting = False
             self._spaces = self.receive(Kind.SPACES)
+        if not self.idle or self._spaces is None:
+            raise SolverError(f"{self._failure} (MPI cannot restart its ranks)")
         return self._spaces
+
+    def last_words(self) -> str:
+        """The end of the log of the rank that has sent the last message, as a clause to append to an error."""
+        return quoted(log_of(self._folder, self._speaker)) if self._folder else ""
 
     def send(self, message: bytes) -> None:
         """Begin to send a request to all ranks."""
         self.idle = False
         self._pool.post(self.ranks, message)
 
-    def receive(self, kind: Kind) -> bytes:
-        """The body of the answer. Raises SolverError."""
+    def receive(self, kind: Kind) -> Answer:
+        """The answer. Raises SolverError."""
         found: tuple[int, bytearray] | None = None
 
         def arrived() -> bool:
@@ -128,12 +201,13 @@ class SolverRanks:
         try:
             if found is None:
                 raise SolverError(silence(kind, self.timeout_s))
-            body = body_of(found[1], kind)
+            self._speaker = self.ranks.index(found[0])
+            answer = answer_in(found[1], kind)
         except SolverError as error:
             self._failure = str(error)
             raise
         self.idle = True
-        return body
+        return answer
 
     def close(self) -> None:
         """Return the instance to the pool."""

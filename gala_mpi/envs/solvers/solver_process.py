@@ -11,14 +11,17 @@ import select
 import signal
 import socket
 import subprocess
+from pathlib import Path
 
 from gala_mpi import _native
+from gala_mpi.envs.solvers.solver_log import log_of, open_log, quoted
 from gala_mpi.envs.solvers.solver_protocol import (
     HEADER,
     WELCOME,
+    Answer,
     Kind,
     SolverError,
-    body_of,
+    answer_in,
     length_of,
     message,
     silence,
@@ -31,16 +34,23 @@ SOCKET_VARIABLE = "GALA_MPI_SOLVER_FD"
 POLL_EVERY_S = 0.2
 CHUNK_BYTES = 2**16
 STDERR = 2
+# With output in a file, a crash would lose the last lines in the buffer.
+UNBUFFERED = {"GFORTRAN_UNBUFFERED_PRECONNECTED": "y"}
 
 
 class SolverProcess:
-    """A `Channel` to the program that `words` start. Raises SolverError if it cannot start."""
+    """A `Channel` to the program that `words` start. Raises SolverError if it cannot start.
 
-    def __init__(self, words: list[str], timeout_s: float) -> None:
-        self.name, self._timeout_s = words[0], timeout_s
+    Its output goes to a log in `folder`. Without one it goes to stderr, as our own output may be JSON.
+    """
+
+    def __init__(self, words: list[str], timeout_s: float, folder: Path | None = None) -> None:
+        self.name, self._timeout_s, self._folder, self._greeted = words[0], timeout_s, folder, False
         self._unsent, self._deadline_s, self._idle = memoryview(b""), 0.0, False
         try:
             with contextlib.ExitStack() as ours, contextlib.ExitStack() as theirs:
+                # Held open, as a solver may clear its folder.
+                self._log = ours.enter_context(open_log(log_of(folder))) if folder else None
                 self._socket, other = socket.socketpair()
                 ours.enter_context(self._socket)
                 theirs.enter_context(other)
@@ -49,9 +59,9 @@ class SolverProcess:
                     words,
                     pass_fds=(other.fileno(), killer.fd),
                     stdin=subprocess.DEVNULL,
-                    # Our own output may be JSON.
-                    stdout=STDERR,
-                    env=child_environment() | {SOCKET_VARIABLE: str(other.fileno())},
+                    stdout=self._log or STDERR,
+                    stderr=self._log,
+                    env=UNBUFFERED | child_environment() | {SOCKET_VARIABLE: str(other.fileno())},
                     start_new_session=True,
                 )
                 killer.arm(self._process.pid)
@@ -61,10 +71,20 @@ class SolverProcess:
         self._socket.setblocking(False)
         self._poller = select.poll()
 
-    def greet(self, index: int, seed: int, folder: bytes) -> bytes:
-        """Tell the instance which it is; returns the body of its SPACES. Raises SolverError."""
-        self.send(message(Kind.WELCOME, WELCOME.pack(index, seed, 0, 1) + folder))
+    def greet(self, index: int, seed: int, folder: bytes) -> None:
+        """Tell the instance which it is, the first time."""
+        if not self._greeted:
+            self._greeted = True
+            self.send(message(Kind.WELCOME, WELCOME.pack(index, seed, 0, 1) + folder))
+
+    def declaration(self) -> Answer:
+        """Its SPACES. Raises SolverError. The deadline begins now: until here it has shared the cores with others."""
+        self._deadline_s = _native.running_s() + self._timeout_s
         return self.receive(Kind.SPACES)
+
+    def last_words(self) -> str:
+        """The end of its log, as a clause to append to an error."""
+        return quoted(log_of(self._folder), self._log) if self._folder and self._log and not self._log.closed else ""
 
     def send(self, message: bytes) -> None:
         """Send what the socket takes at once; `receive` sends the rest."""
@@ -80,8 +100,8 @@ class SolverProcess:
             # It may have sent the reason before it ended.
             self._unsent = memoryview(b"")
 
-    def receive(self, kind: Kind) -> bytes:
-        """The body of the answer. Raises SolverError."""
+    def receive(self, kind: Kind) -> Answer:
+        """The answer. Raises SolverError."""
         # A healthy instance may have been held up by its full socket, while we waited for another.
         self._deadline_s = max(self._deadline_s, _native.running_s() + self._timeout_s / 10)
         received = bytearray()
@@ -96,15 +116,15 @@ class SolverProcess:
                 raise SolverError(silence(kind, self._timeout_s))
             else:
                 when = "it called gala_connect and gala_declare" if kind == Kind.SPACES else "it got GALA_STOP"
-                raise SolverError(f"{self._ending()} before {when}; see its own output")
+                raise SolverError(f"{self._ending()} before {when}")
         # A failure may follow a result at once: it is the answer that matters.
         first = length_of(received)
-        body = body_of(received[:first], kind)
+        answer = answer_in(received[:first], kind)
         if len(received) > first:
-            body_of(received[first:], kind)
+            answer_in(received[first:], kind)
             raise SolverError("sent two answers to one request")
         self._idle = True
-        return body
+        return answer
 
     def _read(self) -> bytes | None:
         """The next bytes; empty if the solver has ended, None at the deadline."""

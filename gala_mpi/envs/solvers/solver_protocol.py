@@ -5,34 +5,39 @@ A message is a header (`GALA`, version u16, kind u16, bytes of the body u64) and
 | kind | from | body |
 | --- | --- | --- |
 | WELCOME | learner | i32 each: index, seed, the instance's first solver rank, its ranks; the folder's path |
-| SPACES | solver | i32 each: observations, actions, choices (0: continuous), 0; f64: lower bounds, upper bounds |
+| SPACES | solver | i32 each: observations, actions, choices (0: continuous), agents; f64: lower bounds, upper bounds; |
+| | | the names of the metrics, each ended by a zero byte. Sizes and bounds are those of one agent |
 | RESET | learner | i32 seed |
-| STEP | learner | f64 actions |
-| RESULT | solver | f64 reward, i64 state of the episode; f32 observations |
+| STEP | learner | f64 actions of all agents |
+| RESULT | solver | i64 state of the episode; f64: each agent's reward, the metrics, each agent's observations |
 | FAILURE | solver | text |
 | CLOSE | learner | none: leave the main loop |
 | CLOSED | solver | none; MPI only |
 | RELEASE | learner | none; MPI only: all ranks have closed, and may finalize |
+
+That is version 2. In version 1, SPACES has 0 for the agents and no names, and RESULT is f64 reward, i64 state, f32
+observations. The learner's messages are the same in both, and carry version 1, so that either library accepts them.
 """
 
 from __future__ import annotations
 
 import struct
 from enum import IntEnum
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from gala_mpi.user_code import SimulatorError
 
 SOLVER = "solver"
 """The value of `--env` for both forms of launch."""
-MAGIC, VERSION = b"GALA", 1
+MAGIC, REQUEST_VERSION, VERSION = b"GALA", 1, 2
+VERSIONS = range(1, VERSION + 1)
 HEADER = struct.Struct("=4sHHQ")
 WELCOME = SPACES = struct.Struct("=4i")
 RESET = struct.Struct("=i")
-RESULT = struct.Struct("=dq")
 RUNNING, TERMINATED, TRUNCATED = range(3)
 MOST_OBSERVATIONS, MOST_ACTIONS = 2**24, 2**20
-LONGEST_BODY = RESULT.size + 4 * MOST_OBSERVATIONS
+MOST_AGENTS, MOST_METRICS, LONGEST_NAME = 4096, 32, 48
+LONGEST_BODY = 8 * (1 + MOST_AGENTS + MOST_METRICS + MOST_OBSERVATIONS)
 LONGEST_TEXT = 300
 
 
@@ -54,19 +59,32 @@ class SolverError(SimulatorError):
     """A solver has failed. The text begins with the verb: the environment adds which solver it is."""
 
 
+class Answer(NamedTuple):
+    """A message of a solver."""
+
+    version: int
+    body: bytes
+
+
 class Channel(Protocol):
     """The learner's connection to one instance of a solver. Its methods are local."""
 
     name: str
 
-    def greet(self, index: int, seed: int, folder: bytes) -> bytes:
-        """Tell the instance which it is; returns the body of its SPACES. Raises SolverError."""
+    def greet(self, index: int, seed: int, folder: bytes) -> None:
+        """Tell the instance which it is, unless that has been done. It does not wait."""
+
+    def declaration(self) -> Answer:
+        """Its SPACES, after `greet`. Raises SolverError, at the latest at the deadline."""
+
+    def last_words(self) -> str:
+        """The end of its log, as a clause to append to an error; empty if it has printed nothing."""
 
     def send(self, message: bytes) -> None:
         """Send a request. If that fails, `receive` raises."""
 
-    def receive(self, kind: Kind) -> bytes:
-        """The body of the answer, which must be of this kind. Raises SolverError, at the latest at the deadline."""
+    def receive(self, kind: Kind) -> Answer:
+        """The answer, which must be of this kind. Raises SolverError, at the latest at the deadline."""
 
     def close(self) -> None:
         """Give the instance up."""
@@ -75,19 +93,25 @@ class Channel(Protocol):
 class Pool(Protocol):
     """The MPI ranks of a solver that serve one learner."""
 
-    def take(self, number: int, instances: int, timeout_s: float) -> Channel:
+    def reserve(self, simulators: int, evaluators: int) -> None:
+        """Set an instance aside for each of the first learners, who all have so many others. Raises ConfigError."""
+
+    def take(self, number: int, instances: int, timeout_s: float, *, evaluation: bool = False) -> Channel:
         """One of so many instances of equal size, until it is closed. Local. Raises SolverError."""
 
+    def ranks_of_each(self) -> int:
+        """The size of the instances that have been taken."""
 
-def message(kind: Kind, body: bytes = b"") -> bytes:
+
+def message(kind: Kind, body: bytes = b"", version: int = REQUEST_VERSION) -> bytes:
     """A message with its header."""
-    return HEADER.pack(MAGIC, VERSION, kind, len(body)) + body
+    return HEADER.pack(MAGIC, version, kind, len(body)) + body
 
 
 def other_version(version: int) -> str:
     """What to say of a solver that was built for another protocol."""
     return (
-        f"uses protocol version {version}, and this gala-mpi version {VERSION}; rebuild it with the library in "
+        f"uses protocol version {version}, and this gala-mpi 1 to {VERSION}; rebuild it with the library in "
         "`gala-mpi --solver-dir`"
     )
 
@@ -99,25 +123,29 @@ def length_of(received: bytes | bytearray) -> int:
     magic, version, _, length = HEADER.unpack_from(received)
     if magic != MAGIC:
         raise SolverError(f"sent {bytes(received[:8])!r}, which begins no message; use only the calls of gala_solver.h")
-    if version != VERSION:
+    if version not in VERSIONS:
         raise SolverError(other_version(version))
     if length > LONGEST_BODY:
         raise SolverError(f"announced a message of {length:,} bytes; the limit is {LONGEST_BODY:,}")
     return int(HEADER.size + length)
 
 
-def body_of(received: bytes | bytearray, expected: Kind) -> bytes:
-    """The body of one whole message. Raises SolverError if it is malformed, of another kind, or reports a failure."""
+def answer_in(received: bytes | bytearray, expected: Kind) -> Answer:
+    """One whole message. Raises SolverError if it is malformed, of another kind, or reports a failure."""
     if len(received) != (length := length_of(received)):
         what = "a short message" if len(received) < length else "more than one message"
         raise SolverError(f"sent {what}: {len(received):,} bytes instead of {length:,}")
-    kind, body = HEADER.unpack_from(received)[2], bytes(received[HEADER.size :])
+    (_, version, kind, _), body = HEADER.unpack_from(received), bytes(received[HEADER.size :])
     if kind == expected:
-        return body
+        return Answer(version, body)
     if kind == Kind.FAILURE:
-        text = body[:LONGEST_TEXT].decode(errors="replace")
-        raise SolverError("failed: " + "".join(letter if letter.isprintable() else " " for letter in text))
+        raise SolverError(f"failed: {printable(body[:LONGEST_TEXT])}")
     raise SolverError(f"sent a message of kind {kind} instead of {expected.name}")
+
+
+def printable(text: bytes) -> str:
+    """Any bytes of a solver, as text that cannot break a line or control a terminal."""
+    return "".join(letter if letter.isprintable() else " " for letter in text.decode(errors="replace"))
 
 
 def silence(expected: Kind, timeout_s: float) -> str:

@@ -40,6 +40,7 @@ from gala_mpi.train.assembly.model import (
     within_memory,
 )
 from gala_mpi.train.assembly.replay import disk_lines, load_replay
+from gala_mpi.train.assembly.solvers import reserve_for_evaluation, solver_lines, with_metrics
 from gala_mpi.train.assembly.suitability import action_warnings, keep_layout, match_simulators, scale_warnings
 from gala_mpi.train.assembly.trial import update_fault
 from gala_mpi.train.assembly.warm_start import adopt_layout, warm_start
@@ -82,6 +83,7 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
         simulators = on_all_ranks(comm, lambda: _simulators(config, setup, threads, undo))
         adopt_layout(config, setup, simulators)
         match_simulators(config, comm, setup.info, simulators)
+        config = with_metrics(config, comm, setup.info, simulators)
         if config.learner.from_spaces:
             config = for_spaces(config, simulators.observations, simulators.actions)
             on_all_ranks(comm, lambda: complete_config(config, setup.info) if comm.rank == 0 else None)
@@ -116,6 +118,7 @@ def _simulators(config: TrainConfig, setup: Setup, threads: int, undo: ExitStack
     stream = config.run.seed, rank * environment.ranks_per_simulator
     # Only for an MPI solver would those threads call MPI.
     apart = spec_for(config.learner.algorithm).replays and (may_call_from_threads() or not is_mpi_solver(environment))
+    reserve_for_evaluation(config, setup.comm.size)
     simulators = make_simulators(environment, threads, setup.make, stream=stream, site=site, apart=apart)
     undo.callback(simulators.close)
     return simulators
@@ -216,6 +219,7 @@ def _around(
     chosen = [
         *setting_lines(config, comm, device),
         *describe(config, comm.size, counted, simulators.agents, team),
+        *solver_lines(config, comm.size, info.folder),
         *precision,
         *stored,
     ]

@@ -16,6 +16,7 @@ from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import Layout, layout_of
 from gala_mpi.envs.seeding import seeds_of
+from gala_mpi.envs.tasks import is_mpi_solver
 from gala_mpi.inference.games import Game
 from gala_mpi.learning.policies.player import GAMES
 from gala_mpi.storage.checkpoint import Tensors
@@ -49,7 +50,7 @@ def make_evaluator(config: TrainConfig, setup: Setup, simulators: Simulators, un
     site = Site(first, seeds_of([config.run.seed, comm.size + comm.rank])[0], setup.info.folder, evaluation=True)
     layout = layout_of(simulators, environment)
     made: Evaluator | None = None
-    if comm.size > 1 and environment.ranks_per_simulator == 1:
+    if comm.size > 1 and environment.ranks_per_simulator == 1 and not is_mpi_solver(environment):
         try:
             made = ChildEvaluator(config, site, layout)
         except Exception as error:

@@ -27,7 +27,7 @@ from gala_mpi import _native
 from gala_mpi.config import TrainConfig
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import Layout, adopt
-from gala_mpi.envs.tasks import MakeEnv, make_one, make_simulators
+from gala_mpi.envs.tasks import MakeEnv, is_mpi_solver, make_one, make_simulators
 from gala_mpi.envs.workers.child_process import follow_parent, start_python
 from gala_mpi.envs.workers.descendants import descendants, kill
 from gala_mpi.envs.workers.vector import CLOSE_WITHIN_S, WorkerError
@@ -53,7 +53,9 @@ class Arena:
 
     def __init__(self, config: TrainConfig, site: Site, layout: Layout, make: MakeEnv = make_one) -> None:
         self._config = config
-        played = laid_out(config.environment, config.run.eval_episodes)
+        played = laid_out(
+            config.environment, config.run.eval_episodes, 1 if is_mpi_solver(config.environment) else None
+        )
         try:
             threads = max(played.workers, 1)
             self._simulators = make_simulators(played, threads, make, stream=(config.run.seed, 0), site=site)

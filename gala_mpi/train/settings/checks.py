@@ -92,8 +92,6 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
             if not Path(source).is_dir():
                 raise ConfigError("replay_from", source, "the folder of a run or a dataset; there is none here")
     config = replace(config, run=replace(config.run, replay_from=tuple(sources)))
-    if config.run.eval_every and config.environment.env == "solver" and not config.environment.env_command:
-        raise ConfigError.because("eval_every", "all ranks of an MPI solver serve training; use gala-mpi eval instead")
     _check_kept(config)
     _refuse_lost_statistics(config)
     check_environment(config.environment, dry=dry)

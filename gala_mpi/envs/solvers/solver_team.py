@@ -1,0 +1,44 @@
+"""A solver with several agents that share a policy. All act in every step, and their episodes end together. Local."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.solvers.solver_env import SolverEnv
+from gala_mpi.envs.spaces import Array, SpaceError
+from gala_mpi.envs.teams import Team
+
+
+class SolverTeam(Team):
+    """The agents of `solver`. Raises SpaceError if the settings ask for what only a single agent can have."""
+
+    def __init__(self, solver: SolverEnv, config: EnvironmentConfig) -> None:
+        agents = solver.declared.agents
+        if config.wrapper:
+            raise SpaceError(
+                f"a --wrapper serves one agent, but the solver has {agents}; move its work into the solver"
+            )
+        if config.action_masks:
+            raise SpaceError("a solver gives no action masks; leave out --action-masks")
+        self.env, self.names, self.metadata, self.present = solver, list(range(agents)), solver.metadata, []
+        self.observation_space, self.action_space = solver.observation_space, solver.action_space
+
+    def begin(self, seed: int | None) -> dict[int, tuple[Any, Any]]:
+        """Begin an episode: observation and info of each agent."""
+        result, self.present = self.env.reset_all(seed), self.names
+        return {place: (result.observations[place], _info(place, result.metrics)) for place in self.names}
+
+    def play(self, actions: Array) -> dict[int, tuple[Any, float, bool, bool, Any]]:
+        """Take the `actions` (agents, ...): a step of each agent."""
+        observations, rewards, terminated, truncated, metrics = self.env.step_all(actions)
+        self.present = [] if terminated or truncated else self.names
+        cut = truncated and not terminated
+        return {
+            place: (observations[place], rewards[place], terminated, cut, _info(place, metrics)) for place in self.names
+        }
+
+
+def _info(place: int, metrics: dict[str, float]) -> dict[str, float]:
+    """The metrics are those of the whole solver, so one agent carries them."""
+    return {} if place else metrics
