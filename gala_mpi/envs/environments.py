@@ -17,6 +17,7 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 
 from gala_mpi.envs import simulator_state
 from gala_mpi.envs.background import Background
+from gala_mpi.envs.faint_signals import ShownSignals
 from gala_mpi.envs.finite import LARGEST_REWARD, flaws, surely_fit
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.masks import HINT
@@ -119,6 +120,8 @@ class Simulators:
         """Set it before the first reset."""
         self.resting: Bools | None = None
         """In an evaluation: the rows (N,) that have no episode to play. What they show means nothing."""
+        self.signals: ShownSignals | None = None
+        """Gets the first observations of group 0, to warn of a signal that rounding hides."""
         self.background: Background[Step] | None = None
         """Where the groups may step side by side."""
         self.observations = Observations.of(one.single_observation_space)
@@ -246,6 +249,8 @@ class Simulators:
             step.transitions = self.transcriber.note(self.rows(group), taken, stepped[1], step, finals)
             if resting is not None:
                 self.transcriber.skipped[self.rows(group)] -= resting[self.rows(group)]
+        if self.signals and not group and not self.signals.note(step.observations):
+            self.signals = None
         if self.looks > 0:
             self._compare(step.observations, self._views[group][0])
         return step

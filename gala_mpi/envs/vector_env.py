@@ -15,6 +15,7 @@ import gymnasium
 import numpy as np
 from gymnasium.vector import AutoresetMode
 
+from gala_mpi.envs.faint_signals import GivenSignals, has_numbers
 from gala_mpi.envs.info_values import InfoValues
 from gala_mpi.envs.instance import Site, making
 from gala_mpi.envs.masks import offers_mask
@@ -84,6 +85,9 @@ class SerialVectorEnv(RowVectorEnv):
         # Arrays of this shape and type are rows as they are.
         self._shape: tuple[int, ...] | None = self.observations.shape if self.observations.plain else None
         self._dtype: np.dtype[Any] = self.observations.dtype
+        # The job's first simulator stands for all.
+        watched = not (first or self._site.first or self._site.evaluation) and self._dtype != np.float64
+        self._given = GivenSignals(self.observations) if watched and has_numbers(self.observations) else None
         self._teams = isinstance(self.envs[0], Team)
         self.spec, self.chain = self.envs[0].spec, Chain.of(self.envs[0])
         self._values = InfoValues((*keys, *self.chain.metrics))
@@ -286,3 +290,5 @@ class SerialVectorEnv(RowVectorEnv):
             observations[row] = self.observations.encode(seen)
         except ValueError as error:
             raise MisfitError(f"gave an observation {error} ({method})") from error
+        if self._given and not row and not self._given.note(seen):
+            self._given = None

@@ -41,7 +41,13 @@ from gala_mpi.train.assembly.model import (
 )
 from gala_mpi.train.assembly.replay import disk_lines, load_replay
 from gala_mpi.train.assembly.solvers import reserve_for_evaluation, solver_lines, with_metrics
-from gala_mpi.train.assembly.suitability import action_warnings, keep_layout, match_simulators, scale_warnings
+from gala_mpi.train.assembly.suitability import (
+    action_warnings,
+    keep_layout,
+    match_simulators,
+    scale_warnings,
+    watch_signals,
+)
 from gala_mpi.train.assembly.trial import update_fault
 from gala_mpi.train.assembly.warm_start import adopt_layout, warm_start
 from gala_mpi.train.assembly.windows import open_stream, open_windows
@@ -129,6 +135,7 @@ def _warn_of_spaces(config: TrainConfig, comm: Intracomm, simulators: Simulators
     if any(comm.allgather(simulators.outside is not None)[: comm.rank]):
         simulators.looks = 0
     if comm.rank == 0 and simulators.first is not None:
+        watch_signals(config, simulators)
         inputs = scale_warnings(config, simulators.observations, simulators.first)
         for warning in (*inputs, *action_warnings(config, simulators.actions)):
             log.warning("%s", warning)

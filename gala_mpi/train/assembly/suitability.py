@@ -15,7 +15,9 @@ from gymnasium.spaces import Box
 from gala_mpi.config import TrainConfig
 from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.faint_signals import ShownSignals, has_numbers
 from gala_mpi.envs.layout import adopt, layout_of
+from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.envs.space_json import describe_spaces
 from gala_mpi.envs.spaces import PLACEHOLDER, UNBOUNDED, Actions, Array, Observations
 from gala_mpi.errors import ConfigError, UsageError
@@ -76,6 +78,15 @@ def checked_network(config: TrainConfig, policy: Policy, rank: int) -> Policy:
         if rank == 0:
             log.warning("--network: %s: %s", name, flaw)
     return policy
+
+
+def watch_signals(config: TrainConfig, simulators: Simulators) -> None:
+    """Have the first steps warn of a small signal on a large offset that the policy cannot see. Local."""
+    environment, observations = config.environment, simulators.observations
+    if has_numbers(observations):
+        of_solver = environment.env == SOLVER and not environment.wrapper
+        normalised = config.learner.normalise_observations
+        simulators.signals = ShownSignals(observations, normalised=normalised, of_solver=of_solver)
 
 
 def action_warnings(config: TrainConfig, actions: Actions) -> Iterator[str]:

@@ -1,0 +1,66 @@
+"""A small signal on a large offset reaches the policy, or gets a warning with the remedy."""
+
+import contextlib
+
+import gymnasium
+import numpy as np
+import pytest
+from gymnasium import spaces
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.faint_signals import STEPS, ShownSignals
+from gala_mpi.envs.spaces import Observations
+from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.user_code import provide, withdraw
+
+SINGLE, DOUBLE = (spaces.Box(-np.inf, np.inf, (2,), kind) for kind in (np.float32, np.float64))
+PARTS = spaces.Dict(mode=spaces.Discrete(3), probes=spaces.Tuple([DOUBLE]))
+
+
+class Gauge(gymnasium.Env):
+    action_space = spaces.Discrete(2)
+
+    def __init__(self, space, scale, given):
+        self.observation_space, self.scale, self.given = space, scale, given
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        return self.step(0)[0], {"action_mask": [1, 1]}
+
+    def step(self, action):
+        seen = np.array([5e4, 101325 + self.scale * self.np_random.uniform(-1, 1)], self.given)
+        shown = {"mode": 1, "probes": (seen,)} if self.observation_space is PARTS else seen
+        return shown, 0.0, False, False, {"action_mask": [1, 1]}
+
+
+@pytest.mark.parametrize("masks", [False, True])
+@pytest.mark.parametrize(
+    ("space", "scale", "given", "normalised", "said"),
+    [
+        (DOUBLE, 1e-3, np.float64, True, ()),
+        (DOUBLE, 0, np.float64, False, ()),
+        (DOUBLE, 1e-10, np.float64, False, ()),
+        (SINGLE, 1, np.float64, True, ()),
+        (DOUBLE, 1e-3, np.float64, False, ("observation[1]", "pass --normalise-observations")),
+        (DOUBLE, 1e-6, np.float64, True, ("observation[1]", "scale it up")),
+        (SINGLE, 1e-3, np.float64, True, ("observation[1]", "float64")),
+        (SINGLE, 2e-2, np.float32, True, ("observation[1]", "float64")),
+        (PARTS, 1e-3, np.float64, True, ("observation['probes'][0][1]", "float64")),
+    ],
+)
+def test_only_a_signal_that_is_lost_gets_a_warning(caplog, space, scale, given, normalised, said, masks):
+    name = provide(lambda: Gauge(space, scale, given))
+    with contextlib.closing(make_simulators(EnvironmentConfig(name, simulators=2, action_masks=masks), 1)) as made:
+        made.signals = ShownSignals(made.observations, normalised=normalised)
+        made.reset(0)
+        for _ in range(2 * STEPS):
+            made.step(np.zeros((2, 1), np.int64))
+    withdraw(name)
+    assert len(caplog.messages) == bool(said) and all(words in caplog.text for words in said)
+
+
+def test_a_large_constant_of_a_solver_that_rounds_by_itself_is_suspect(caplog):
+    signals = ShownSignals(Observations.of(SINGLE), normalised=True, of_solver=True)
+    while signals.note(np.float32([[300, 101325]])):
+        assert not caplog.messages
+    assert "observation[1]" in caplog.text and "--solver-dir" in caplog.text
