@@ -5,7 +5,7 @@ import subprocess
 
 import numpy as np
 import pytest
-from solver_programs import HERE, LIBRARY, STRICT, built_jets, require_fortran
+from solver_programs import HERE, LIBRARY, STRICT, built_jets, mpicc, require_fortran
 from test_solver_command import started
 
 from gala_mpi.errors import ConfigError
@@ -127,3 +127,9 @@ def test_the_library_compiles_as_cxx(tmp_path, compiler):
     subprocess.run([compiler, *STRICT, f"-I{LIBRARY}", *sources], cwd=tmp_path, check=True, timeout=300)
     with started(f"{tmp_path}/a.out 2", tmp_path) as simulators:
         assert simulators.reset(0)[:, 1].tolist() == [0, 1, 0, 1]
+
+
+def test_its_mpi_part_does_too(mpich, tmp_path):
+    command = mpicc(mpich), "-x", "c++", *STRICT, "-c", LIBRARY / "gala_solver_mpi.c"
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=300)
+    assert b"\0gala_connect_mpi_fortran\0" in (tmp_path / "gala_solver_mpi.o").read_bytes()

@@ -41,6 +41,8 @@ def test_a_stored_command_runs_only_if_it_is_named_again(one_mpi, once, tmp_path
     assert list(map(len, noted(run, "pids"))) == [2]
     done = one_mpi.run(1, *EVAL, str(run), *command)
     assert done.returncode == 0 and json.loads(done.stdout), done.stderr
+    done = one_mpi.run(1, *TRAIN, "--resume", str(run), "--total-steps", "24", "--env-command", built_probe(once))
+    assert done.returncode == 0 and "changed: --env-command" in done.stdout, done
     assert_all_ended(run)
 
 

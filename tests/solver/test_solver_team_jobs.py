@@ -31,7 +31,7 @@ def test_agents_learn_from_a_small_signal_on_a_large_offset(one_mpi, once, tmp_p
     info = run.table("episode_info")
     assert len(info["value"]) == 2 * len(run.table("episodes")["length"]) and info["value"][0] == 4
     found = gala_mpi.evaluate(tmp_path / "run", env_command=solver, episodes=8, greedy=True)
-    assert found.mean.value > LEARNED and found.values["steps"] == 4
+    assert found.mean_return > LEARNED and found.info["steps"] == 4
 
 
 @pytest.mark.parametrize(
@@ -53,8 +53,8 @@ def test_an_mpi_solver_is_evaluated_on_an_instance_of_its_own(mpi, once, tmp_pat
         assert re.fullmatch("(0+1234)+0*1?2?3?", "".join(step for *_, step in lines)), "no episode is broken off"
     if evaluators == learners == 1:
         serial = gala_mpi.evaluate(tmp_path / "run", env_command=f"{built_jets(once)} 2", episodes=3, greedy=True)
-        assert read_run(tmp_path / "run").table("evaluations")["mean_return"][-1] == pytest.approx(serial.mean.value)
-    assert 4 in read_run(tmp_path / "run").table("evaluation_info")["value"]
+        assert read_run(tmp_path / "run").table("evaluations")["mean_return"].iloc[-1] == pytest.approx(serial.mean_return)
+    assert 4 in list(read_run(tmp_path / "run").table("evaluation_info")["value"])
 
 
 def test_an_error_quotes_the_log_of_an_mpi_solver(one_mpi, once, tmp_path):
