@@ -49,7 +49,7 @@ class _Ranges:
         low, high = (np.where(np.abs(ends) < 1e300, ends, 0) for ends in (self._low, self._high))
         return np.abs(high), high - low
 
-    def _warn(self, consequence: str, widest: float = np.inf) -> bool:
+    def _warn(self, consequence: str, widest: float | Array = np.inf) -> bool:
         """Of the first faint signal, if there is one with a range below `widest`."""
         offset, span = self._sizes()
         faint = (offset >= LEAST_OFFSET) & (span > NOISE * offset) & (span < np.minimum(COARSE * offset, widest))
@@ -69,7 +69,10 @@ class GivenSignals(_Ranges):
     def note(self, observation: Any) -> bool:
         """Take in an observation that fits the space; whether more are wanted."""
         if last := self._add(_precise(self._observations.space, observation[0] if self._masked else observation)[None]):
-            self._warn(f"which is lost in float32; if it matters, {AS_FLOAT64}")
+            # What still varies after rounding is left to ShownSignals.
+            with np.errstate(over="ignore"):
+                lost = self._low.astype(np.float32) == self._high.astype(np.float32)
+            self._warn(f"which is lost in float32; if it matters, {AS_FLOAT64}", np.where(lost, np.inf, 0))
         return not last
 
 
