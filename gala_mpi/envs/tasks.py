@@ -15,6 +15,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import gymnasium
@@ -34,6 +35,7 @@ from gala_mpi.envs.restarts import Restarts
 from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.envs.signatures import adapt_resets
 from gala_mpi.envs.simulator_state import SAVABLE
+from gala_mpi.envs.solvers import solver_env
 from gala_mpi.envs.solvers.solver_env import SolverEnv, check_solver, make_solver, side_by_side
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.envs.solvers.solver_team import SolverTeam
@@ -204,7 +206,7 @@ def make_simulators(
         )
     site, temporary = site or Site(), temporary_root()
     site = replace(site, root=(site.root or temporary).absolute())
-    remove = partial(shutil.rmtree, temporary, ignore_errors=True)
+    remove = _remover(config, temporary)
     groups: list[VectorEnv[Any, Any, Any]] = []
     background: Background[Step] | None = None
     if apart and (config.workers or (config.env == SOLVER and not config.wrapper)):
@@ -232,6 +234,15 @@ def make_simulators(
     simulators.checks_flags = not (site.first or site.evaluation)
     simulators.after_close = weakref.finalize(simulators, remove)
     return simulators
+
+
+def _remover(config: EnvironmentConfig, folder: Path) -> Callable[[], object]:
+    """What removes a temporary folder with the simulators. That of an MPI solver stays until it has closed."""
+    remove = partial(shutil.rmtree, folder, ignore_errors=True)
+    if is_mpi_solver(config) and solver_env.launched:
+        solver_env.launched.after_close.append(remove)
+        return lambda: None
+    return remove
 
 
 def _split(config: EnvironmentConfig) -> EnvironmentConfig:

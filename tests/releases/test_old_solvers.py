@@ -44,5 +44,7 @@ def test_the_instances_of_two_learners_and_one_for_evaluation(one_mpi, tmp_path)
     assert done.returncode == 2 and "--eval-every" in done.stderr and "rebuild" in done.stderr, done.stderr
     check(one_mpi.run(1, *TRAIN, *evaluated, *beside(2, *solver), cwd=tmp_path), tmp_path)
     assert len(read_run(tmp_path / "run").table("evaluations")["mean_return"]) == 2
-    done = one_mpi.run(2, "-m", "gala_mpi", "eval", "run", "--episodes=9", *beside(2, *solver), cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
+    # The probe writes to its temporary folder after GALA_STOP.
+    command = "-m", "gala_mpi", "eval", "run", "--episodes=9"
+    done = one_mpi.run(2, *command, *beside(2, *solver), cwd=tmp_path, env={"TMPDIR": str(tmp_path)})
+    assert done.returncode == 0 and not list(tmp_path.glob("gala-mpi-*/simulators")), done

@@ -53,7 +53,9 @@ def test_an_mpi_solver_is_evaluated_on_an_instance_of_its_own(mpi, once, tmp_pat
         assert re.fullmatch("(0+1234)+0*1?2?3?", "".join(step for *_, step in lines)), "no episode is broken off"
     if evaluators == learners == 1:
         serial = gala_mpi.evaluate(tmp_path / "run", env_command=f"{built_jets(once)} 2", episodes=3, greedy=True)
-        assert read_run(tmp_path / "run").table("evaluations")["mean_return"].iloc[-1] == pytest.approx(serial.mean_return)
+        assert read_run(tmp_path / "run").table("evaluations")["mean_return"].iloc[-1] == pytest.approx(
+            serial.mean_return
+        )
     assert 4 in list(read_run(tmp_path / "run").table("evaluation_info")["value"])
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Callable
 from pathlib import Path
 
 from mpi4py import MPI
@@ -42,6 +43,7 @@ class RankPool:
         # Places in `ranks`. Each has one learner even if the shares are uneven: somebody must close it.
         self._share = range(learner * len(ranks) // learners, (learner + 1) * len(ranks) // learners)
         self._reserved, self._evaluators = range(0), 0
+        self.after_close: list[Callable[[], object]] = []
         self._instances: dict[int, SolverRanks] = {}
         self._sending: list[MPI.Request] = []
         self._receiving: dict[int, tuple[MPI.Request, int, bytearray]] = {}
@@ -143,6 +145,8 @@ class RankPool:
 
         timeout_s = max((one.timeout_s for one in instances), default=CLOSE_UNUSED_WITHIN_S)
         wait_until(closed, timeout_s if all(one.idle for one in instances) else CLOSE_AFTER_FAILURE_S)
+        for act in self.after_close:
+            act()
         return sorted(waiting)
 
     def release(self) -> None:

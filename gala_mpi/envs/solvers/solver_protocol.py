@@ -22,6 +22,7 @@ observations. The learner's messages are the same in both, and carry version 1, 
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from enum import IntEnum
 from typing import NamedTuple, Protocol
 
@@ -92,6 +93,9 @@ class Channel(Protocol):
 
 class Pool(Protocol):
     """The MPI ranks of a solver that serve one learner."""
+
+    after_close: list[Callable[[], object]]
+    """What is to be done once they have closed."""
 
     def reserve(self, simulators: int, evaluators: int) -> None:
         """Set an instance aside for each of the first learners, who all have so many others. Raises ConfigError."""
