@@ -29,7 +29,7 @@ from gala_analysis.report.findings import WINDOW, Findings, find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
 from gala_analysis.throughput import PARTS
-from gala_mpi.config import TrainConfig
+from gala_mpi.config import EnvironmentConfig, TrainConfig
 from gala_mpi.storage.run_folder import rank_file
 
 STORIES = {
@@ -132,6 +132,26 @@ def test_who_waits_for_others_has_not_slowed_down(
 )
 def test_learning_is_told_by_returns(found: Callable[[str], Findings], returns: np.ndarray, head: str) -> None:
     assert verdicts.learned(replace(found("well"), curve=curve_of(returns))).head == head
+
+
+@pytest.mark.parametrize(("updates", "head"), [(1, verdicts.TOO_EARLY), (400, verdicts.NOT_LEARNED)])
+def test_many_episodes_before_the_first_updates_are_no_failure(
+    found: Callable[[str], Findings], updates: int, head: str
+) -> None:
+    curve = curve_of(np.full(1000, -21.0)).assign(agent_steps=2048 * updates, updates=updates)
+    assert verdicts.learned(replace(found("well"), curve=curve)).head == head
+
+
+def test_a_drop_in_a_run_of_seconds_is_not_judged(tmp_path: Path) -> None:
+    story = Story(ranks=2, minutes=0.1, episodes=40, drops_at_min={0: 0.04, 1: 0.04})
+    assert verdicts.dropped(find(read_run(make(tmp_path, story)), "short")).tone == "unknown"
+
+
+def test_a_solver_is_named_by_its_command(tmp_path: Path) -> None:
+    config = TrainConfig(environment=EnvironmentConfig(env_command="./vessel n=2"))
+    story = Story(ranks=1, rows=24, episodes=40, about={"config": config.as_dict(), "env_id": "solver"})
+    shown = page([find(read_run(make(tmp_path, story)), "run")])
+    assert '"facts">solver ./vessel n=2' in shown and "<h2>Consensus</h2>" in shown
 
 
 def curve_of(returns: np.ndarray) -> pd.DataFrame:

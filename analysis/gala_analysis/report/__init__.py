@@ -4,9 +4,10 @@
     gala-mpi-analysis report runs/gossip runs/allreduce --out comparison.html
     gala-mpi-analysis report runs/* --by exchange
 
-It says whether a run learned and reached the reward threshold, whether throughput dropped and why, whether there are
-stragglers, whether the ranks are in consensus, what went wrong, and how the run ended. Zoomable figures, the settings
-that differ between runs, and the hardware follow. With --by, each group has one colour and one learning curve.
+It says whether a run learned and reached the reward threshold, whether it beats the baselines of `gala-mpi eval`,
+whether throughput dropped and why, whether there are stragglers, whether the ranks are in consensus, what went wrong,
+and how the run ended. Zoomable figures, the settings that differ between runs, and the hardware follow. With --by, each
+group has one colour and one learning curve.
 
 The report is a single file that works offline.
 """
@@ -16,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gala_analysis.command_line import options, output, read_runs, say
+from gala_analysis.report.baselines import questions
 from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
-from gala_analysis.report.verdicts import QUESTIONS
 
 OUT = "folder for report.html, or the page's own name, which ends in .html; by default the folder of the first run"
 
@@ -35,7 +36,7 @@ def main(arguments: Sequence[str]) -> None:
     path.write_text(page(found), "utf-8")
     for one in found:
         say(f"{one.name}:")
-        for _, _, answer in QUESTIONS:
+        for _, _, answer in questions([one]):
             verdict = answer(one)
             say(f"  {verdict.head}. {verdict.more}".rstrip())
     say(path)

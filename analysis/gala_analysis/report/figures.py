@@ -14,6 +14,7 @@ import pandas as pd
 
 from gala_analysis.gradients import smooth
 from gala_analysis.learning_curves import band, unbiased
+from gala_analysis.report.baselines import levels
 from gala_analysis.report.findings import SIGNALS, Findings
 from gala_analysis.report.series import Figure, lines, numbers, places, thinned
 from gala_analysis.report.single import of_run
@@ -79,8 +80,15 @@ def learning(all_found: Sequence[Findings], along: str, unit: float, axis: Figur
                 "seams": places(found.seams[along] / unit),
             }
         )
+    if along == "agent_steps":
+        series = _with_baselines(all_found, series)
     unit_of = all_found[0].run.attributes("episodes")["units"].get("episode_return", "")
     return lines(series, axis, f"episode return ({unit_of})", height=axis.get("height", 320))
+
+
+def _with_baselines(all_found: Sequence[Findings], series: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    ends = [one["x"][-1] for one in series if one["x"]]
+    return [*series, *levels(all_found, max(ends))] if ends else series
 
 
 def metric_keys(all_found: Sequence[Findings]) -> list[tuple[str, str]]:
@@ -96,6 +104,8 @@ def metric(all_found: Sequence[Findings], key: tuple[str, str], unit: float, axi
             data = thinned(found.metrics[key].sort_values("agent_steps", kind="stable"))
             x, y = places(data["agent_steps"] / unit), numbers(data["value"])
             series.append({**_of_run(all_found, number, "mean"), "x": x, "y": y})
+    if key == ("evaluations", "mean_return"):
+        series = _with_baselines(all_found, series)
     return lines(series, axis, key[1], height=SMALL)
 
 

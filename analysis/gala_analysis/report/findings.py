@@ -5,6 +5,7 @@ Tables of rows become some hundred intervals of time, whatever the run's length.
 
 from __future__ import annotations
 
+import itertools
 import json
 import numbers
 import os
@@ -22,6 +23,8 @@ from gala_analysis import consensus, efficiency, gradients, health, learning_cur
 from gala_analysis.runs import Run
 from gala_analysis.user_metrics import by_metric
 from gala_mpi.episode_means import WINDOW
+from gala_mpi.files import first_line
+from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, checkpoints_mark, read_comparisons
 from gala_mpi.storage.growing_file import left_open
 from gala_mpi.storage.reader import read_file
 
@@ -80,6 +83,25 @@ class Findings:
     """When a rank wrote its first and its last row of a segment: rank, segment, from, to."""
     metrics: dict[tuple[str, str], pd.DataFrame]
     """`learning_curves.metric_curves`, by table and name."""
+    comparisons: Sequence[Comparison] = ()
+    """With baselines, as `gala-mpi eval` has stored them."""
+    comparisons_fault: str = ""
+    """Why they cannot be read, if so."""
+    checkpoints: str = ""
+    """The run's `checkpoints_mark` now."""
+
+    @property
+    def environment(self) -> str:
+        """Its id, or the command of a solver."""
+        command = self.settings.get("environment", {}).get("env_command")
+        return f"solver {command}" if command else self.run.env_id
+
+    @property
+    def evaluated_actions(self) -> str:
+        """The kind of actions in evaluations during training: greedy, sampled, or their order over several starts."""
+        runs = [one.config.get("run") for one in self.run.segments]
+        greedy = [one.get("eval_greedy") is True for one in runs if isinstance(one, dict) and one.get("eval_every")]
+        return ", then ".join("greedy" if kind else "sampled" for kind, _ in itertools.groupby(greedy)) or "sampled"
 
     @property
     def settings(self) -> dict[str, dict[str, Any]]:
@@ -126,6 +148,10 @@ def find(run: Run, name: str, group: str = "") -> Findings:
     curve, learned = learning_curves.curve(run, WINDOW), signals(run)
     speed = throughput.intervals(run, INTERVALS, name)
     distances = consensus.distances(run)
+    try:
+        comparisons, fault = read_comparisons(run.folder, run.run_id), ""
+    except (OSError, ValueError) as error:
+        comparisons, fault = [], f"{COMPARISONS_FILE}: {first_line(error)}."
     return Findings(
         name=name,
         group=group,
@@ -145,6 +171,9 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         events=events,
         alive=alive,
         metrics=by_metric(learning_curves.metric_curves(run, WINDOW)),
+        comparisons=comparisons,
+        comparisons_fault=fault,
+        checkpoints=checkpoints_mark(run.folder) if comparisons else "",
     )
 
 

@@ -18,7 +18,7 @@ from gala_analysis.efficiency import frames_per_step
 from gala_analysis.events import RESTART
 from gala_analysis.health import foremost, told
 from gala_analysis.learning_curves import trusted, unseen
-from gala_analysis.report import verdicts
+from gala_analysis.report import baselines, verdicts
 from gala_analysis.report.figures import figures, label, looks, metric_keys
 from gala_analysis.report.findings import INTERVALS, SIGNALS, WINDOW, Findings
 from gala_analysis.report.machines import machines
@@ -52,13 +52,14 @@ def page(all_found: Sequence[Findings]) -> str:
         looks=looks(all_found),
         summary=[
             (section, question, [(number, answer(found)) for number, found in enumerate(all_found)])
-            for section, question, answer in verdicts.QUESTIONS
+            for section, question, answer in baselines.questions(all_found)
         ],
         facts=[dict(_measures(all_found[0]))[name] for name in ("environment", "ranks", "exchange", "time")],
+        baselines=[list(baselines.table(found)) for found in all_found],
         glance=list(glance(all_found)),
         differing=differing(all_found),
         signals=signals(all_found),
-        metrics=[(name, MEANINGS[table].format(window=WINDOW)) for table, name in metric_keys(all_found)],
+        metrics=[(name, meaning(all_found, table)) for table, name in metric_keys(all_found)],
         panels=PANELS,
         label=label,
         machines=[machines(found.run) for found in all_found],
@@ -72,6 +73,15 @@ def page(all_found: Sequence[Findings]) -> str:
         # Within a script only "<" could end it.
         numbers=Markup(numbers.replace("<", "\\u003c")),
     )
+
+
+def meaning(all_found: Sequence[Findings], table: str) -> str:
+    """What the metrics of a table are."""
+    text = MEANINGS[table].format(window=WINDOW)
+    if table != "evaluations":
+        return text
+    kinds = dict.fromkeys(found.evaluated_actions for found in all_found if (table, "mean_return") in found.metrics)
+    return f"{text}, with {' or '.join(kinds)} actions"
 
 
 def typeset(text: object) -> str:
@@ -93,7 +103,7 @@ def glance(all_found: Sequence[Findings]) -> Iterator[tuple[str, list[str]]]:
 def _measures(found: Findings) -> Iterator[tuple[str, str]]:
     run = found.run
     topology = attribute(found, "topology")
-    yield "environment", run.env_id
+    yield "environment", found.environment
     yield "ranks", run.sizes
     yield "exchange", " over ".join(filter(None, (verdicts.exchange(found), topology))) or UNKNOWN
     yield "started", begun(attribute(found, "started"))
@@ -125,6 +135,7 @@ def _user_measures(found: Findings) -> Iterator[tuple[str, str]]:
     for (table, name), data in found.metrics.items():
         last = rounded(data["value"].iat[-1])
         if table == "evaluations":
+            yield "actions in evaluations", found.evaluated_actions
             yield "evaluation return, last", last
             yield "evaluation return, best", rounded(data["value"].max())
         elif table == "episode_info":

@@ -59,7 +59,8 @@ def learned(found: Findings) -> Verdict:
         verdict = _by_rewards(found, verdict)
     if (scores := found.metrics.get(("evaluations", "mean_return"))) is not None:
         # The mean of training lags behind the policy.
-        verdict = replace(verdict, more=f"{verdict.more} The last evaluation gave {rounded(scores['value'].iat[-1])}.")
+        last, kind = rounded(scores["value"].iat[-1]), found.evaluated_actions.split()[-1]
+        verdict = replace(verdict, more=f"{verdict.more} The last evaluation gave {last}, with {kind} actions.")
     if threshold is None or (full := curve[curve["decisive"]]).empty:
         return verdict
     end, above = full["mean_return"].iloc[-1], full[full["mean_return"] >= threshold]

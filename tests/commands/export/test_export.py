@@ -34,6 +34,7 @@ def test_the_program_of_the_page_plays_what_was_exported(run: Path, tmp_path: Pa
     """As it stands there, where this package cannot be imported."""
     said = command.report([str(run), "--out", str(tmp_path / "policy.onnx")])
     assert "mean of 2 ranks" in said and "takes observations: float32 (N, 4)" in said
+    assert not re.search(rb"/(gala_mpi|site-packages)/", (tmp_path / "policy.onnx").read_bytes())
     _, text = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text("utf-8"), flags=re.M | re.S)
     assert len(text.splitlines()) <= 20
     without = "import sys; sys.modules['gala_mpi'] = None; sys.modules['torch'] = None\n"

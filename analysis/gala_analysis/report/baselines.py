@@ -1,0 +1,103 @@
+"""What the report says and draws of the baselines that `gala-mpi eval --baseline` has compared a run with.
+
+A comparison counts only if it was played on the run's own environment, and the run has not trained since. The others
+are listed with the reason, but are neither judged nor drawn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from gala_analysis.command_line import rounded
+from gala_analysis.report.findings import Findings
+from gala_analysis.report.series import numbers
+from gala_analysis.report.verdicts import QUESTIONS, Verdict
+from gala_mpi.storage.comparisons import BETTER, UNDECIDED, WORSE, Comparison, outcome
+
+AGAIN = "Run gala-mpi eval with --baseline"
+
+
+def flaw(found: Findings, one: Comparison) -> str:
+    """Why a comparison does not describe the run as it is now; empty if it does."""
+    if one.changes:
+        return f"played on another environment ({one.changes})"
+    if found.end["goes_on"] or one.checkpoints != found.checkpoints:
+        return "the run has trained on, or its checkpoints have changed"
+    return ""
+
+
+def current(found: Findings) -> list[Comparison]:
+    """One comparison for each baseline. That of greedy actions is preferred, since export writes those."""
+    valid = sorted((one for one in found.comparisons if not flaw(found, one)), key=lambda one: one.greedy)
+    return list({one.baseline: one for one in valid}.values())
+
+
+def beats(found: Findings) -> Verdict:
+    """Whether the policy's mean return is above that of each baseline, with 95 % confidence."""
+    if found.comparisons_fault:
+        return Verdict("unknown", "The comparison cannot be read", found.comparisons_fault)
+    if not (valid := current(found)):
+        why = f"The last one does not count: {flaw(found, found.comparisons[-1])}. " if found.comparisons else ""
+        return Verdict("unknown", "There is no current comparison", f"{why}{AGAIN}.")
+    more = " ".join(
+        f"With {_kind(one)} actions it gets {rounded(one.policy_return)} against {rounded(one.baseline_return)} for "
+        f"{one.baseline}, a difference of {_difference(one)}."
+        for one in valid
+    )
+    named = {kind: [one.baseline for one in valid if outcome(one.low, one.high) == kind] for kind in (WORSE, UNDECIDED)}
+    if named[WORSE]:
+        return Verdict("bad", f"It is worse than {_listed(named[WORSE])}", more)
+    if named[UNDECIDED]:
+        head = f"It cannot be told apart from {_listed(named[UNDECIDED])}"
+        return Verdict("look", head, f"{more} More --episodes narrow the interval.")
+    return Verdict("good", f"It beats {_listed([one.baseline for one in valid])}", more)
+
+
+def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
+    """`verdicts.QUESTIONS`, with that on baselines if some run was compared with any."""
+    first, *others = QUESTIONS
+    compared = any(found.comparisons or found.comparisons_fault for found in all_found)
+    return [first, *([("learning", "Does it beat the baselines?", beats)] if compared else []), *others]
+
+
+def table(found: Findings) -> Iterator[tuple[str, ...]]:
+    """A row for each stored comparison: baseline, its return, policy, its return, episodes, difference and outcome."""
+    words = {BETTER: "the policy is better", WORSE: "the policy is worse", UNDECIDED: "undecided"}
+    for one in sorted(found.comparisons, key=lambda one: bool(flaw(found, one))):
+        why = flaw(found, one)
+        yield (
+            *(one.baseline, rounded(one.baseline_return)),
+            *(f"{one.policy}, update {one.update:,}, {_kind(one)}", rounded(one.policy_return)),
+            *(f"{one.episodes:,}", _difference(one)),
+            f"does not count: {why}" if why else words[outcome(one.low, one.high)],
+        )
+
+
+def levels(all_found: Sequence[Findings], end: float) -> list[dict[str, Any]]:
+    """Series for a figure of returns whose axis goes to `end`: a level for each baseline, and a dot for the policy."""
+    series: dict[tuple[str, float], dict[str, Any]] = {}
+    for found in all_found:
+        whose = f" ({found.name})" if len(all_found) > 1 else ""
+        for one in current(found):
+            level = {"name": f"baseline {one.baseline}{whose}", "x": [0, end], "dash": "5 4", "thin": True}
+            # Runs that share an environment and seeds share their baselines.
+            series.setdefault((one.baseline, one.baseline_return), level | {"y": numbers([one.baseline_return] * 2)})
+        for one in current(found) if len(all_found) == 1 else ():
+            dot = {"name": f"evaluated policy, {_kind(one)}", "x": [end], "y": numbers([one.policy_return])}
+            series[f" {_kind(one)}", 0] = dot
+    first = min(len(all_found), 6)
+    return [one | {"colour": f"c{first + number % (7 - first)}"} for number, one in enumerate(series.values())]
+
+
+def _kind(one: Comparison) -> str:
+    return "greedy" if one.greedy else "sampled"
+
+
+def _difference(one: Comparison) -> str:
+    interval = "one episode" if one.low is None or one.high is None else f"{rounded(one.low)} to {rounded(one.high)}"
+    return f"{rounded(one.policy_return - one.baseline_return)} ({interval})"
+
+
+def _listed(names: Sequence[str]) -> str:
+    return f"baseline {names[0]}" if len(names) == 1 else f"baselines {', '.join(names[:-1])} and {names[-1]}"
