@@ -1,16 +1,18 @@
 # shellcheck shell=bash disable=SC2034,SC2154  # variables are shared with job.sh
 # Train beside an MPI solver. Read it after `begin`.
 #
-#   train_with_solver OUT LEARNERS [ARGUMENT] : SOLVER [ARGUMENT]
+#   train_with_solver OUT LEARNERS [ARGUMENT] -- SOLVER [ARGUMENT]
+#
+# Not a colon, as for mpirun: sbatch would take that for a heterogeneous job, even behind the script's name.
 
 train_with_solver() {
     local run=$1 learners=$2 options=()
     shift 2
-    while (($#)) && [[ "$1" != : ]]; do
+    while (($#)) && [[ "$1" != -- ]]; do
         options+=("$1")
         shift
     done
-    (($# > 1)) || refuse "the solver's command is missing; end the arguments with a colon and that: ... : ./solver"
+    (($# > 1)) || refuse "the solver's command is missing; end the arguments with -- ./solver (sbatch keeps a colon for itself)"
     shift
     [[ -x "$(type -P -- "$1")" ]] || refuse "$1: the solver is not an executable file; give its path, such as ./solver"
     if [[ ! "$learners" =~ ^[1-9][0-9]{0,6}$ ]] || ((2 * learners > ranks)); then

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Train with an MPI solver on a Slurm cluster: some tasks run gala-mpi, and all others the solver.
 #
-#   GALA_MPI_LEARNERS=4 sbatch jobs/train-solver.sbatch --total-steps 1M : ./solver case.nml
+#   GALA_MPI_LEARNERS=4 sbatch jobs/train-solver.sbatch --total-steps 1M -- ./solver case.nml
 #
-# What stands before the colon goes to `gala-mpi train`, and the solver's command follows it. Of these 20 tasks 4 learn, each
+# What stands before -- goes to `gala-mpi train`, and the solver's command follows it. Of these 20 tasks 4 learn, each
 # with an instance of 4 ranks. --eval-every needs the ranks of one instance more: 24 tasks. All else is as in
 # jobs/train.sbatch: the job checkpoints before its time limit, and goes on later.
 # Change what is marked <...>. To use a line that begins with ##, remove one #:

@@ -499,12 +499,12 @@ def test_a_solver_built_from_the_installed_library_trains_by_multi_prog(site: Si
 
 
 def with_solver(site: Site, mpi: Mpi, *options: str, **env: str) -> int:
-    """Two learners and three instances of the probe, whose path has a space, on two nodes."""
+    """Two learners and three instances of two ranks of the probe, whose path has a space, on two nodes."""
     (folder := site.folder / "my solver").mkdir(exist_ok=True)
-    sizes = ("--nodes=2", "--ntasks=5", "--overcommit", "--mem-per-cpu=1G", "--time=20", "--job-name=gala-mpi")
+    sizes = ("--nodes=2", "--ntasks-per-node=4", "--mem-per-cpu=500M", "--time=20", "--job-name=gala-mpi")
     arguments = ("--rollout-steps=8", "--eval-every=1000", "--eval-episodes=2", "--progress-every-s=1", *options)
     env = {**dict(mpi.environment), "GALA_MPI_ENV": str(Path(mpi.python).parents[1]), "GALA_MPI_LEARNERS": "2", **env}
-    return site.submit(*sizes, "jobs/train-solver.sbatch", *arguments, ":", compile_probe(folder, mpi), **env)
+    return site.submit(*sizes, "jobs/train-solver.sbatch", *arguments, "--", compile_probe(folder, mpi), **env)
 
 
 @pytest.mark.parametrize(("library", "launcher"), [("mpich", "srun"), ("mpich", "mpirun"), ("openmpi", "mpirun")])
@@ -512,6 +512,7 @@ def test_a_job_with_an_mpi_solver_evaluates_and_goes_on_after_its_limit(
     site: Site, mpis: dict[str, Mpi], library: str, launcher: str
 ) -> None:
     job = with_solver(site, mpis[library], GALA_MPI_LAUNCHER=launcher)
+    site.says(job, "steps/s")
     wait_for(lambda: len(noted(site.run(job), "stepping")) == 3, "steps of training and of an evaluation")
     site.slurm.warn(job)
     site.says(job, "resumes later: requeued")
@@ -522,6 +523,7 @@ def test_a_job_with_an_mpi_solver_evaluates_and_goes_on_after_its_limit(
 
 def test_a_job_whose_mpi_solver_is_killed_starts_all_ranks_again(site: Site, mpich: Mpi) -> None:
     job = with_solver(site, mpich, "--checkpoint-every-s=1")
+    site.says(job, "steps/s")
     wait_for(lambda: len({path.parent for path in site.run(job).rglob("*.safetensors")}) >= 2, "checkpoints")
     os.kill(noted(site.run(job), "pids")[1][0], signal.SIGKILL)
     site.says(job, "resumes from")
@@ -530,8 +532,8 @@ def test_a_job_whose_mpi_solver_is_killed_starts_all_ranks_again(site: Site, mpi
 
 def test_a_job_with_an_mpi_solver_ends_with_the_code_of_its_run(site: Site, mpich: Mpi) -> None:
     assert site.ends(job := with_solver(site, mpich, "--total-steps=64")) == 0, site.log(job)
-    assert site.ends(job := with_solver(site, mpich, GALA_MPI_LEARNERS="3")) == 2
+    assert site.ends(job := with_solver(site, mpich, GALA_MPI_LEARNERS="5")) == 2
     assert "GALA_MPI_LEARNERS" in site.log(job)
-    for arguments in ((), (":",), (":", "./missing")):
+    for arguments in ((), ("--",), ("--", "./missing")):
         assert site.ends(job := site.submit(*ONE_NODE, "jobs/train-solver.sbatch", *arguments)) == 2
         assert "solver" in site.log(job).splitlines()[-1]
