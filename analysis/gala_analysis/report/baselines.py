@@ -16,6 +16,12 @@ from gala_analysis.report.verdicts import QUESTIONS, Verdict
 from gala_mpi.storage.comparisons import BETTER, UNDECIDED, WORSE, Comparison, outcome
 
 AGAIN = "Run gala-mpi eval with --baseline"
+# The gravest outcome gives the verdict.
+HEADS = {
+    WORSE: ("bad", "It is worse than"),
+    UNDECIDED: ("look", "It cannot be told apart from"),
+    BETTER: ("good", "It beats"),
+}
 
 
 def flaw(found: Findings, one: Comparison) -> str:
@@ -40,18 +46,18 @@ def beats(found: Findings) -> Verdict:
     if not (valid := current(found)):
         why = f"The last one does not count: {flaw(found, found.comparisons[-1])}. " if found.comparisons else ""
         return Verdict("unknown", "There is no current comparison", f"{why}{AGAIN}.")
-    more = " ".join(
-        f"With {_kind(one)} actions it gets {rounded(one.policy_return)} against {rounded(one.baseline_return)} for "
-        f"{one.baseline}, a difference of {_difference(one)}."
-        for one in valid
+    judged = {kind: [one for one in valid if outcome(one.low, one.high) == kind] for kind in HEADS}
+    kind = next(kind for kind in HEADS if judged[kind])
+    (tone, head), hardest = HEADS[kind], max(judged[kind], key=lambda one: one.baseline_return)
+    more = (
+        f"With {_kind(hardest)} actions it gets {rounded(hardest.policy_return)} against "
+        f"{rounded(hardest.baseline_return)} for {hardest.baseline}, a difference of {_difference(hardest)}."
     )
-    named = {kind: [one.baseline for one in valid if outcome(one.low, one.high) == kind] for kind in (WORSE, UNDECIDED)}
-    if named[WORSE]:
-        return Verdict("bad", f"It is worse than {_listed(named[WORSE])}", more)
-    if named[UNDECIDED]:
-        head = f"It cannot be told apart from {_listed(named[UNDECIDED])}"
-        return Verdict("look", head, f"{more} More --episodes narrow the interval.")
-    return Verdict("good", f"It beats {_listed([one.baseline for one in valid])}", more)
+    if kind != BETTER and judged[BETTER]:
+        more += f" It beats {_listed(judged[BETTER])}."
+    return Verdict(
+        tone, f"{head} {_listed(judged[kind])}", more + " More episodes may decide it." * (kind == UNDECIDED)
+    )
 
 
 def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
@@ -99,5 +105,6 @@ def _difference(one: Comparison) -> str:
     return f"{rounded(one.policy_return - one.baseline_return)} ({interval})"
 
 
-def _listed(names: Sequence[str]) -> str:
+def _listed(comparisons: Sequence[Comparison]) -> str:
+    names = [one.baseline for one in comparisons]
     return f"baseline {names[0]}" if len(names) == 1 else f"baselines {', '.join(names[:-1])} and {names[-1]}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import logging
 import os
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
@@ -20,10 +21,10 @@ if TYPE_CHECKING:
 
 # With more observations, or more actions, each player gets a map of them instead of a line in a panel for each.
 MOST_PANELS = 6
-# Of a plot. The CSV has all.
 MOST_PLAYERS = 6
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#555555")
 DASHES = ("-", "--", "-.", ":")
+log = logging.getLogger(__name__)
 
 
 def _trajectory(one: Evaluation) -> Trajectory:
@@ -40,9 +41,15 @@ def as_csv(found: Sequence[Evaluation]) -> bytes:
     for one in found:
         for step, agents in enumerate(_trajectory(one).steps):
             for agent in np.flatnonzero(~np.isnan(agents[:, -1])):
-                # Nine digits restore any float32.
-                rows.writerow([as_cell(one.policy), step, agent, *(f"{value:.9g}" for value in agents[agent])])
+                rows.writerow([as_cell(one.policy), step, agent, *_shortest(agents[agent])])
     return text.getvalue().encode()
+
+
+def _shortest(values: Array) -> list[str]:
+    """With the digits of float32 where that holds a value exactly, and else with all."""
+    with np.errstate(over="ignore"):
+        narrow = values.astype(np.float32)
+    return [str(short if short == value else value) for short, value in zip(narrow, values, strict=True)]
 
 
 def as_plot(found: Sequence[Evaluation], suffix: str) -> bytes:
@@ -53,6 +60,8 @@ def as_plot(found: Sequence[Evaluation], suffix: str) -> bytes:
     from matplotlib.figure import Figure
 
     players = sorted(found, key=lambda one: one is not found[0] and one.update is not None)[:MOST_PLAYERS]
+    if len(players) < len(found):
+        log.warning("--plot shows %d of %d policies and baselines; --trace has all", len(players), len(found))
     quantities, image = list(_quantities([_trajectory(one) for one in players])), io.BytesIO()
     rows = sum(len(players) if values[0].ndim > 1 else 1 for _, values in quantities)
     # A user's names may hold dollar signs.
@@ -90,7 +99,7 @@ def _quantities(trajectories: Sequence[Trajectory]) -> Iterator[tuple[str, list[
 def _draw_lines(panel: Axes, name: str, values: Sequence[Array]) -> None:
     for number, line in enumerate(values):
         style, marker = DASHES[number % len(DASHES)], "o" if len(line) == 1 else ""
-        panel.plot(line, color=COLOURS[number], linestyle=style, linewidth=1.3, marker=marker)
+        panel.plot(line, color=COLOURS[number], linestyle=style, linewidth=1.3, marker=marker, zorder=9 - number)
     panel.set_ylabel(name)
     panel.grid(alpha=0.25)
 

@@ -17,9 +17,13 @@ from scipy import stats
 
 import gala_mpi
 from gala_mpi.commands.eval import command
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.transitions import Transcriber, transition_type
 from gala_mpi.errors import UsageError
+from gala_mpi.inference.baselines import make_baseline
 from gala_mpi.inference.estimates import difference
-from gala_mpi.inference.games import seeds
+from gala_mpi.inference.games import Rules, play, seeds
 from gala_mpi.storage import comparisons
 from gala_mpi.storage.run_folder import run_id_of
 
@@ -96,23 +100,24 @@ def test_the_interval_of_a_difference_is_students(count):
     assert difference([3], [1]).value == 2 and difference([3], [1]).low is None
 
 
-@pytest.mark.parametrize("kind", ["Tank", "Pair", "solver"])
+@pytest.mark.parametrize("kind", ["Tank", "Pair", "paid", "paid agents"])
 def test_no_step_and_no_reset_is_computed_in_vain(evaluate, solver, kind):
     python = "--env", f"ledgers:{kind}", "--env-kwargs", "ledger=paid"
-    env = ("--env-command", f"{solver} paid") if kind == "solver" else python
+    env = ("--env-command", f"{solver} {kind}") if "paid" in kind else python
     evaluate(*env, "--baseline", 50, "--episodes", 10, "--max-episode-steps", 8, "--csv", "all.csv")
     lengths = [int(row["length"]) for row in rows_of("all.csv")]
     assert len(set(lengths)) > 2
     assert Counter(Path("paid").read_text().split()) == {"reset": 10, "step": sum(lengths)}
 
 
-def test_simulators_in_workers_rest_too_and_record_only_their_episodes(tmp_path):
-    from gala_mpi.config import EnvironmentConfig
-    from gala_mpi.envs.tasks import make_simulators
-    from gala_mpi.envs.transitions import Transcriber, transition_type
-    from gala_mpi.inference.baselines import make_baseline
-    from gala_mpi.inference.games import Rules, play
+def test_a_trace_keeps_a_small_signal_on_a_large_offset(evaluate, solver):
+    evaluate("--env-command", solver, "--baseline", 50, "--episodes", 1, "--trace", "steps.csv")
+    rows = rows_of("steps.csv")
+    levels = [1e5 * (float(row["observation[0]"]) - 101325) for row in rows[1:]]
+    assert levels == pytest.approx([-float(row["reward"]) for row in rows[:-1]], abs=1e-4) and levels
 
+
+def test_simulators_in_workers_rest_too_and_record_only_their_episodes(tmp_path):
     config = EnvironmentConfig("ledgers:Tank", (f"ledger={tmp_path / 'paid'}",), simulators=4, workers=2)
     simulators, kept = make_simulators(config, 2), []
     spaces = simulators.observations, simulators.actions
