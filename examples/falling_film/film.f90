@@ -8,7 +8,7 @@
 ! downstream of it. The parameters are those of the case `shkadov` in the beacon benchmark (github.com/jviquerat/beacon).
 !
 ! Arguments: the strength of the jets (`film 0` is the uncontrolled film), and the seed of the developed flow that all
-! episodes start from. Both are 1 by default.
+! episodes start from. Both are 1 by default. A third names a file, which gets a line of heights after each step.
 program falling_film
   use, intrinsic :: iso_c_binding, only: dp => c_double, int64 => c_int64_t
   use gala_solver
@@ -22,11 +22,14 @@ program falling_film
   real(dp), dimension(0:n) :: h, q, developed_h, developed_q
   real(dp) :: h_rate(n - 1), q_rate(n - 1), action(jets), amplitudes(jets), strength
   integer(int64) :: random_state
-  integer :: seed, steps, flow
+  integer :: seed, steps, flow, profiles
+  character(4096) :: profiles_file
   logical :: developed = .false., has_rates
 
   strength = argument(1)
   flow = nint(argument(2))
+  call get_command_argument(3, profiles_file)
+  if (profiles_file /= "") open (newunit=profiles, file=profiles_file, status="replace", action="write")
   call gala_connect()
   call gala_declare(jets*pitch/sensor_gap, low=off - 1, high=off + 1)
   do
@@ -35,6 +38,7 @@ program falling_film
       call begin_episode()
     case (GALA_STEP)
       call take_step(strength*peak*action)
+      if (profiles_file /= "") write (profiles, "(*(es12.4))") h
     case default
       exit
     end select
@@ -53,7 +57,7 @@ contains
     if (command_argument_count() < place) return
     call get_command_argument(place, text)
     read (text, *, iostat=status) argument
-    if (status /= 0) error stop "usage: film [strength of the jets] [seed of the developed flow]"
+    if (status /= 0) error stop "usage: film [strength of the jets] [seed of the developed flow] [file]"
   end function
 
   subroutine answer()

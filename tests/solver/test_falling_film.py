@@ -1,8 +1,15 @@
-"""The falling film has the published uncontrolled cost, and its jets act where they should."""
+"""The falling film has the published uncontrolled cost, its jets act where they should, and its tutorial runs."""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import ROOT
+from conftest import PATIENCE, ROOT
 from solver_programs import require_fortran
 from test_solver_example import build
 
@@ -10,6 +17,8 @@ from gala_mpi.envs.solvers.solver_env import SolverEnv
 from gala_mpi.envs.solvers.solver_process import SolverProcess
 
 pytestmark = pytest.mark.extended
+# In place of the page's budget. Each simulator costs as much as ten episodes before its first.
+SMALL = {"train": "--total-steps 1024 --simulators 2", "eval": "--episodes 2 --simulators 1"}
 
 
 @pytest.fixture
@@ -48,3 +57,37 @@ def test_a_jet_slows_the_flow_beneath_it_and_a_blow_up_ends_only_the_episode(fil
         change = env.step([0, 0, 0.001, 0, 0])[0] - idle
     # A force of 5 for 0.05, less half of the ramp.
     assert change.argmin() == 30 and change[30] == pytest.approx(-0.2, rel=0.2) and np.abs(change[:20]).max() < 1e-6
+
+
+def test_the_page_leads_from_the_source_to_a_solver_that_runs_alone(one_mpi, tmp_path):
+    require_fortran()
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    lines = re.findall(r"^    (\S.*)$", (ROOT / "docs" / "film.md").read_text("utf-8").replace("\\\n", ""), flags=re.M)
+    path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    folder, said = tmp_path, {}
+    for line in lines:
+        program, *words = shlex.split(line)
+        if program == "cd":
+            folder /= words[0]
+            continue
+        if program == "gala-mpi" and words[0] in SMALL:
+            done = one_mpi.run(1, "-m", "gala_mpi", *words, *SMALL[words[0]].split(), cwd=folder, timeout_s=300)
+        else:
+            given = {"cwd": folder, "env": os.environ | path, "timeout": 300 * PATIENCE}
+            done = subprocess.run(["sh", "-c", line], **given, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, (line, done.stderr)
+        said.setdefault(words[0] if program == "gala-mpi" else program, []).append(done.stdout + done.stderr)
+
+    alone, compared = (dict(re.findall(r"^(\w+ \S+) +(-[\d.]+) \(", text, flags=re.M)) for text in said["eval"])
+    assert alone.items() < compared.items()
+    assert (
+        float(alone["baseline zero"]) == pytest.approx(-1.9, abs=0.2) and float(alone["baseline slope:control"]) > -0.6
+    )
+    assert "It is worse than baseline" in said["report"][0] and "slope:control" in said["report"][0]
+    # Each return follows from the heights that were written, and the policy makes a difference.
+    returns = [float(re.search(r"return (\S+)", text)[1]) for text in said["./controlled"]]
+    for name, found in zip(("controlled.txt", "free.txt"), returns, strict=True):
+        heights = np.loadtxt(folder / name)
+        assert found == pytest.approx(-0.2 * ((heights[:, 750:1000] - 1) ** 2).mean(1).sum(), rel=1e-3)
+    assert returns[1] == pytest.approx(-1.93, abs=0.02) and returns[0] != pytest.approx(returns[1], rel=1e-3)
+    assert all((folder / name).read_bytes().startswith(b"\x89PNG") for name in ("film.png", "episode.png"))
