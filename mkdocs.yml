@@ -21,6 +21,7 @@ nav:
   - Start:
       - Getting started: getting-started.md
       - Your own environment: own-task.md
+      - A Fortran solver, from source to control: film.md
       - Choosing algorithm, ranks and budget: choosing.md
       - From stable-baselines3 or CleanRL: from-sb3.md
   - Guides:
