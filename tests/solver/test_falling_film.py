@@ -62,7 +62,8 @@ def test_a_jet_slows_the_flow_beneath_it_and_a_blow_up_ends_only_the_episode(fil
 def test_the_page_leads_from_the_source_to_a_solver_that_runs_alone(one_mpi, tmp_path):
     require_fortran()
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    lines = re.findall(r"^    (\S.*)$", (ROOT / "docs" / "film.md").read_text("utf-8").replace("\\\n", ""), flags=re.M)
+    blocks = re.findall(r"^```sh\n(.*?)^```$", (ROOT / "docs" / "film.md").read_text("utf-8"), flags=re.M | re.S)
+    lines = "".join(blocks).replace("\\\n", "").splitlines()
     path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     folder, said = tmp_path, {}
     for line in lines:
