@@ -38,6 +38,16 @@ class Tank(gymnasium.Env):
         return self.seen(), self.price * float(action.sum()), self.steps == self.length, False, {}
 
 
+class Leaky(Tank):
+    """The first one that is made fails in its third step."""
+
+    def step(self, action):
+        if self.steps == 2 and not Path("leaked").exists():
+            Path("leaked").touch()
+            raise RuntimeError("a leak")
+        return super().step(action)
+
+
 class Pair(ParallelEnv):
     """Two tanks, of which the second leaves after two steps."""
 

@@ -16,6 +16,7 @@ from learned import Alone, Patient, learned_run
 from scipy import stats
 
 import gala_mpi
+from gala_mpi.commands import cli
 from gala_mpi.commands.eval import command
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.tasks import make_simulators
@@ -131,6 +132,24 @@ def test_simulators_in_workers_rest_too_and_record_only_their_episodes(tmp_path)
     assert [game.episode_return for game in games] == list(lengths * prices)
     assert Counter((tmp_path / "paid").read_text().split()) == {"reset": 5, "step": lengths.sum()}
     assert len(kept) == lengths.sum() and not simulators.transcriber.skipped.any()
+
+
+def test_a_restart_begins_the_controller_and_the_trajectory_anew(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    simulators = make_simulators(EnvironmentConfig("ledgers:Leaky", simulators=3, max_env_restarts=1), 1)
+    counter = make_baseline("ledgers:Counter", simulators.observations, simulators.actions, 3)
+    try:
+        first, second = play(counter, simulators, Rules(1, False, 99, records=True), 0, 2)
+    finally:
+        simulators.close()
+    assert [restart.env_index for restart in simulators.take_restarts()] == [0]
+    *_, valves, rewards = np.array(first.trajectory.steps)[:, 0].T
+    assert list(valves) == list(range(1, first.length + 1)) and rewards.sum() == first.episode_return
+    assert second.length == tanks(2)[0][1]
+
+
+def test_the_list_of_commands_leads_to_baselines_and_the_analysis():
+    assert all(word in cli.HELP_OF_ALL for word in ("--baseline", "gala-mpi report", "gala-mpi-analysis"))
 
 
 def test_a_run_keeps_its_comparison_and_its_own_episodes(evaluate, run):
