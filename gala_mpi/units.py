@@ -14,6 +14,14 @@ def in_units(nbytes: float) -> str:
     return f"{size:.2g} {units[0]}" if size < 99.5 else f"{size:,.0f} {units[0]}"
 
 
+def duration(seconds: float) -> str:
+    """A span of time for people: "40 s", "4.3 minutes", "35 hours"."""
+    for unit, length_s in (("hours", 3600), ("minutes", 60)):
+        if seconds >= 1.5 * length_s:
+            return f"{seconds / length_s:,.{1 if seconds < 9.95 * length_s else 0}f} {unit}"
+    return f"{seconds:.0f} s"
+
+
 def spans(ranks: Sequence[int]) -> str:
     """Ranks as a reader takes them in: "rank 3", "ranks 0-31", "ranks 0-2,7"."""
     runs: list[list[int]] = []

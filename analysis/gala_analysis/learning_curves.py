@@ -34,6 +34,7 @@ from gala_analysis import user_metrics
 from gala_analysis.command_line import Given, count, options, output, outputs, read_runs, say, write
 from gala_analysis.running_means import RunningMeans
 from gala_analysis.runs import Run
+from gala_analysis.step_counts import within_updates
 from gala_analysis.style import clock, drawing, look, plain, scale
 
 # Of a long run: the rows of its table, and those of each rank from which steps are interpolated.
@@ -54,7 +55,7 @@ def total(
     if not len(time_s):
         return np.zeros(0)
     tables = [run.table(name, ["time_s", "update", "agent_steps"], most=POINTS) for name in ("updates", "episodes")]
-    known, summed = pd.concat([*tables, *more]), np.zeros(len(time_s))
+    known, summed = pd.concat([*tables, *filter(len, [within_updates(run, POINTS)]), *more]), np.zeros(len(time_s))
     # A segment that went on from others has its own ranks, which count from what those had.
     firsts = [run.segments[0], *(segment for segment in run.segments[1:] if segment.resumed is not None)]
     for first, following in itertools.zip_longest(firsts, firsts[1:]):

@@ -98,9 +98,9 @@ class Run:
         rank that an event is about, `writer`. Rows of training that was lost, since a later segment went on from before
         it, are left out, unless `void` is true.
 
-        `only` names the columns that are read, `update` among them. With `most`, no more than so many rows of each file
-        are read, at even distances: enough for running sums. All rows of a long run may be more than memory holds: for
-        them there are `pieces` and `by_time`.
+        `only` names the columns that are read, `time_s` and `update` among them. With `most`, no more than so many rows
+        of each file are read, at even distances: enough for running sums. All rows of a long run may be more than
+        memory holds: for them there are `pieces` and `by_time`.
         """
         frames = list(itertools.chain.from_iterable(self._streams(name, only, void, most)))
         # An empty one may not know its types.
@@ -157,7 +157,6 @@ class Run:
 
         def stream(rank: int, index: int) -> Iterator[pd.DataFrame]:
             path, begin = self.segments[index].files[rank], 0
-            last_update = math.inf if void else self.last_update(rank, index)
             while begin is not None:
                 try:
                     # Opened anew for each piece: none is held open, however many ranks there are.
@@ -170,8 +169,8 @@ class Run:
                     warn(str(error))
                     return
                 progress.read(len(frame))
-                if last_update < math.inf:
-                    frame = frame[frame["update"] <= last_update]
+                if not void and index < len(self.segments) - 1:
+                    frame = frame[self.stays(rank, index, frame)]
                 frame.insert(0, WRITERS.get(name, "rank"), rank)
                 frame.insert(1, "segment", self.segments[index].number)
                 yield frame
@@ -185,6 +184,14 @@ class Run:
         """
         later = (segment.went_on(rank) for segment in self.segments[index + 1 :])
         return min(itertools.takewhile(lambda update: update is not None, later), default=math.inf)
+
+    def stays(self, rank: int, index: int, rows: Any) -> Any:
+        """Which rows (n,) of a rank in a segment are not void. A checkpoint may hold a part of the next update."""
+        last = self.last_update(rank, index)
+        later = itertools.takewhile(lambda one: one.went_on(rank) is not None, self.segments[index + 1 :])
+        saved_s = min((one.saved_s(rank) for one in later if one.went_on(rank) == last), default=0.0)
+        kept = rows["update"] <= last
+        return kept | ((rows["update"] == last + 1) & (rows["time_s"] <= saved_s)) if saved_s else kept
 
     def setting(self, name: str, segment: int | None = None) -> str:
         """The value of a setting, by its name in the configuration or on the command line. Raises RunError.

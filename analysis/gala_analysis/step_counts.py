@@ -1,7 +1,8 @@
 """How many updates and steps each rank had done at which time, from the start of each segment to its end.
 
 Rows of `updates` are unevenly spaced, and a rank may have one or none. So the segment's start is added before them.
-After them comes the rank's last episode or its exit, if that is of a later update.
+After them comes the rank's last episode or its exit, if that is of a later update. Within long updates the rows of
+`progress` count too, with a fraction of the update.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ def step_counts(run: Run, most: int) -> pd.DataFrame:
 
     Work that a resume discarded is included. A rank of which no progress is known has no rows.
     """
-    updates, episodes = _by_file(run, "updates", most), _by_file(run, "episodes", 1)
+    whole, newest = (
+        run.table(name, Count._fields, void=True, most=n) for name, n in (("updates", most), ("episodes", 1))
+    )
+    updates, episodes = _by_file(whole, within_updates(run, most, void=True)), _by_file(newest)
     notes = run.table("events", ["time_s", "update", "kind"], void=True)
     exits = {(row.writer, row.segment): row for row in notes[notes["kind"] == "ended"].itertuples()}
     frames = []
@@ -54,8 +58,15 @@ def step_counts(run: Run, most: int) -> pd.DataFrame:
     return pd.concat(frames or [empty], ignore_index=True)
 
 
-def _by_file(run: Run, table: str, most: int) -> dict[tuple[int, int], pd.DataFrame]:
-    rows = run.table(table, Count._fields, void=True, most=most)
+def within_updates(run: Run, most: int, void: bool = False) -> pd.DataFrame:
+    """The rows of `progress` that found new steps of an update under way; their `update` has the fraction."""
+    rows = run.table("progress", [*Count._fields, "share"], void=void, most=most)
+    rows = rows[(rows["share"] > 0) & (rows["share"] < 1)].drop_duplicates(["rank", "segment", "agent_steps"])
+    return rows.assign(update=rows["update"] - 1 + rows["share"]).drop(columns="share")
+
+
+def _by_file(first: pd.DataFrame, *more: pd.DataFrame) -> dict[tuple[int, int], pd.DataFrame]:
+    rows = pd.concat([first, *more]).sort_values("time_s", kind="stable") if any(map(len, more)) else first
     return {key: own[list(Count._fields)] for key, own in rows.groupby(["rank", "segment"])}
 
 

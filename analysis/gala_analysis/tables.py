@@ -90,11 +90,13 @@ def _part(run: Run, name: str, rank: int, index: int, file: h5py.File) -> list[P
     """The part of a table that is in a file; none of one that came after it was written."""
     if predates(file, name):
         return []
-    rows, last = StoredTable(file, name), run.last_update(rank, index)
+    rows = StoredTable(file, name)
+
+    def is_void(row: int) -> bool:
+        return not run.stays(rank, index, rows.read(["time_s", "update"], slice(row, row + 1)))[0]
+
     valid = rows.length
-    if last < math.inf:
-        valid = bisect.bisect_right(
-            range(rows.length), last, key=lambda row: rows.read(["update"], slice(row, row + 1))[0][0]
-        )
+    if run.last_update(rank, index) < math.inf:
+        valid = bisect.bisect_left(range(rows.length), True, key=is_void)
     segment = run.segments[index]
     return [Part(rank, segment.number, segment.files[rank], rows.dtype, rows.length, valid)]

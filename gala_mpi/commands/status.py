@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import shlex
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,7 +18,7 @@ from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
 from gala_mpi.exit_codes import EXIT_HELD, EXIT_STOPPED, MEANING
 from gala_mpi.storage.lease import End, HeldError, LeaseError, how_it_ended
-from gala_mpi.storage.outcome import ENDED, checkpointed_steps, completed
+from gala_mpi.storage.outcome import ENDED, checkpointed_steps, completed, recorded_steps
 from gala_mpi.storage.run_folder import run_id_of, saved_config, segments
 
 DESCRIPTION = """Show whether runs are running, or how they ended: gala-mpi status runs/pong
@@ -48,7 +49,7 @@ class StatusOptions:
 
 @dataclass(frozen=True)
 class Status:
-    """How a run stands. `steps` are agent steps of all ranks: at its end, or else at the last checkpoint."""
+    """How a run stands. `steps` are agent steps of all ranks so far; of a killed run, at its last checkpoint."""
 
     run: str
     state: str
@@ -94,6 +95,8 @@ def status_of(folder: Path) -> Status:
     else:
         state = MEANING.get(code, f"ended with exit code {code}")
     steps = checkpointed_steps(folder) if end.steps is None else end.steps
+    if code == EXIT_HELD:
+        steps = recorded_steps(folder, last) or steps
     return Status(str(folder), state, code, last, steps, total_steps)
 
 
@@ -113,12 +116,12 @@ def _line(one: Status | UsageError, options: StatusOptions) -> str:
     if options.json:
         return json.dumps(dataclasses.asdict(one))
     starts = "1 start" if one.segment == 0 else f"{one.segment + 1:,} starts"
-    onward = "; running, with the steps of its last checkpoint: see gala-mpi watch" if one.code == EXIT_HELD else ""
+    onward = "; running: see gala-mpi watch" if one.code == EXIT_HELD else ""
     if one.code == EXIT_STOPPED:
         # A module is imported only if the command line names it.
         config = saved_config(Path(one.run), RUN)
-        named = "" if config is None else "".join(f" {option} {value}" for option, value in config.code)
-        onward = f"; continue with --resume {one.run}{named}"
+        named = "" if config is None else "".join(f" {option} {shlex.quote(value)}" for option, value in config.code)
+        onward = f"; continue with --resume {shlex.quote(one.run)}{named}"
     return (
         f"{one.run}: {one.state}, {one.steps:,} of {one.total_steps:,} steps, {starts} (exit code {one.code}){onward}"
     )

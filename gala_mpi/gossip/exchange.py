@@ -162,6 +162,9 @@ class AllReduce(NoExchange):
         # 1 for a rank that wants to stop. For one that gives up, more than all that want to stop come to.
         self._stop = 0
         self._all_stop = self._merged = False
+        self.abandoned = False
+        """Whether a rank has given up before the first gradient of this update."""
+        self._gradients = 0
 
     def average_gradient(self, grad: torch.Tensor, enough: bool = False) -> bool:
         """Replace the flat gradient by its mean over all ranks. Collective.
@@ -180,6 +183,8 @@ class AllReduce(NoExchange):
                     self._moments[:] = merge(self._moments[None], np.ones(1), self._total)
                     self._merged = True
             self._all_stop, all_enough = bool(self._host[-2] > 0), bool(self._host[-1] > 0)
+            self.abandoned = not self._gradients and bool(self._host[-2] > self._comm.size)
+            self._gradients += 1
             shared.copy_(self._host.div_(self._comm.size))
             self.counters.wait_s += time.perf_counter() - begin
         return self._all_stop or all_enough
@@ -190,7 +195,7 @@ class AllReduce(NoExchange):
 
     def step(self, agent_steps: int) -> bool:
         """As without an exchange: all ranks have taken the same step."""
-        self._merged = False
+        self._merged, self._gradients = False, 0
         return super().step(agent_steps)
 
     def agree(self, stop: bool) -> bool:

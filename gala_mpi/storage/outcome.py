@@ -1,4 +1,4 @@
-"""What checkpoints say about a run whose lease has no exit code: it was killed, or its version stored none. Local."""
+"""What files say of a run whose lease has no exit code: it runs, was killed, or its version stored none. Local."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ from gala_mpi.storage.checkpoint import (
     read_facts,
 )
 from gala_mpi.storage.lease import End
-from gala_mpi.storage.run_folder import stored_rank_file
+from gala_mpi.storage.run_folder import ranks_with_metrics, stored_rank_file
 
 ENDED = "ended, by a version that did not note how"
+# Each rank records the steps of all. So many are asked, as some may be lost.
+ASKED = 4
 
 
 def checkpointed_steps(folder: Path) -> int:
@@ -27,6 +29,21 @@ def checkpointed_steps(folder: Path) -> int:
         with contextlib.suppress(CheckpointError):
             return read_facts(path).total_steps
     return 0
+
+
+def recorded_steps(folder: Path, segment: int) -> int:
+    """Steps of all ranks by the newest metrics of a segment; 0 if it has none, or its version recorded none."""
+    # h5py is slow to import.
+    from gala_mpi.storage.reader import RunError, last_rows, read_file
+
+    found = [0]
+    with contextlib.suppress(OSError):
+        for rank in ranks_with_metrics(folder, segment)[:ASKED]:
+            with contextlib.suppress(RunError):
+                path = stored_rank_file(folder, rank, segment)
+                rows, _ = read_file(path, lambda file: last_rows(file, "progress", ("total_steps",), 2))
+                found += rows["total_steps"].tolist()
+    return int(max(found))
 
 
 def completed(end: End, folder: Path, total_steps: int) -> End:

@@ -69,6 +69,7 @@ def head_of(path: Path, file: h5py.File) -> dict[str, Any]:
     resumed = json.loads(attributes["resumed"]) if "resumed" in attributes else None
     if resumed is not None:
         numbers = [resumed["time_s"], resumed["agent_steps"], resumed.get("update", 0), *resumed["updates"]]
+        numbers += resumed.get("times_s", [])
         if not all(type(number) in (int, float) and 0 <= number < LARGEST_NUMBER for number in numbers):
             raise ValueError("its attribute resumed is not what a run writes")
     size, config = int(attributes["size"]), json.loads(attributes["config"])

@@ -75,7 +75,8 @@ class Resumption:
 
     `checkpoint` is the one whose streams and counters it takes, `learner` the one of its parameters and optimiser (the
     same but under all-reduce). `own` says that the checkpoint was this rank's: another's streams must not be drawn
-    twice. `agent_steps` has where each rank's count begins, `updates` the update that each rank of before counts to.
+    twice. `agent_steps` has where each rank's count begins, `updates` the update that each rank of before counts to,
+    and `times_s` when it wrote that checkpoint.
     """
 
     checkpoint: Checkpoint
@@ -85,6 +86,7 @@ class Resumption:
     agent_steps: list[int]
     updates: list[int]
     time_s: float
+    times_s: list[float]
 
 
 @dataclass(frozen=True)
@@ -172,6 +174,7 @@ def find_checkpoints(
         # Of a rank that left none all rows stay: its steps are counted.
         updates=[current[rank].update if rank in current else LARGEST_COUNT for rank in range(last.size)],
         time_s=max(one.time_s for one in current.values()),
+        times_s=[found[rank].time_s if rank in found else 0.0 for rank in range(last.size)],
     )
 
 

@@ -16,8 +16,9 @@ import numpy as np
 
 from gala_mpi.stopwatch import LEARN, PARTS, ROLLOUT
 
-# Readers refuse a newer one. 2 adds the tables episode_info, scalars, evaluations and evaluation_info.
-SCHEMA_VERSION = 2
+# Readers refuse a newer one. 2 adds the tables episode_info, scalars, evaluations and evaluation_info. 3 adds progress,
+# and dates an episode by its last step: its `update` is the one under way then.
+SCHEMA_VERSION = 3
 # A file takes room by chunks, and each table that has a row has one.
 CHUNK_BYTES, SMALL_CHUNK_BYTES = 64 * 1024, 16 * 1024
 TEXT_BYTES, NAME_BYTES = 512, 64
@@ -135,8 +136,14 @@ TABLES = (
         (*_WHEN, *(Column(f"{part}_s", "<f8", "s", f"sum: {meaning}") for part, meaning in PARTS.items())),
     ),
     Table(
+        "progress",
+        "one count of the steps, at each flush and checkpoint; within an update, `update` includes it",
+        (*_WHEN, _STEPS, _TOTAL_STEPS, Column("share", "<f4", "1", "of the update under way; 0 between two")),
+        SMALL_CHUNK_BYTES,
+    ),
+    Table(
         "episodes",
-        "one finished episode",
+        "one finished episode; `update` includes the one in which it ended",
         (
             *_WHEN,
             _STEPS,
@@ -300,7 +307,8 @@ READING = {
     "neighbour_distance": "levels off, far below the parameters' norm. Bad: it grows: the ranks drift apart",
     "episode_return": "rises, with noise. Bad: it stays at the level of random play, or falls for good",
     "value": "as your environment or callback defines it. Bad: not finite: means and curves leave it out",
-    "total_steps": "about `--eval-every` apart. Bad: much further: evaluations take longer than that interval",
+    "total_steps": "rises; of evaluations about `--eval-every` apart. Bad: much further: they take longer than that",
+    "share": "rises to 1 within each update. Bad: it stands still for longer than a step takes",
     "episodes": "`--eval-episodes`. Bad: so few that `mean_return` is mostly noise",
     "mean_return": "as `episode_return` of the table `episodes`",
     "std_return": "small beside the gain in `mean_return`. Bad: larger: evaluate on more episodes",

@@ -56,6 +56,11 @@ class Segment:
         updates = self.resumed["updates"]
         return updates[rank] if rank < len(updates) and updates[rank] < NOT_ITS_OWN else None
 
+    def saved_s(self, rank: int) -> float:
+        """When `rank` wrote the checkpoint that it `went_on` from; 0 if that is not known."""
+        times_s = (self.resumed or {}).get("times_s", [])
+        return float(times_s[rank]) if rank < len(times_s) else 0.0
+
 
 def segments_of(folder: Path, warn: Callable[[str], None]) -> list[Segment]:
     """The starts of the run in `folder`, in order, at least one. Raises RunError if there is none that can be read.

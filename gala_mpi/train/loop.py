@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from gala_mpi.learning.algorithms.noise import perturbed
@@ -18,11 +17,16 @@ def run_loop(trainer: Trainer) -> None:
     stopping, exchange, algorithm = trainer.stopping, trainer.rank.parts.exchange, trainer.rank.parts.algorithm
     trainer.events.emit("on_start")
     trainer.saver.save_in_turn()
-    with suppress(RolloutAbandonedError):
+    try:
         while ((progress := stopping.progress()) < 1 or algorithm.behind) and not exchange.agree(stopping.wanted()):
             for episode in _update(trainer, progress).episodes:
                 trainer.events.emit("on_episode", episode)
             trainer.events.emit("on_update")
+    except RolloutAbandonedError:
+        trainer.rank.position.learning = False
+        trainer.rank.parts.board.note_interruption()
+        for episode in trainer.tally.episodes:
+            trainer.events.emit("on_episode", episode)
     if last := algorithm.finish():
         _count(trainer, last)
         trainer.saver.note_update(last.metrics)
@@ -32,11 +36,8 @@ def run_loop(trainer: Trainer) -> None:
 
 
 def _count(trainer: Trainer, update: Update) -> None:
-    position = trainer.rank.position
-    position.update += 1
-    position.agent_steps += update.steps
-    position.metrics = update.metrics
-    trainer.saver.note_episodes([episode for episode in update.episodes if not episode.broken])
+    trainer.tally.finish_update(update.steps, update.episodes)
+    trainer.rank.position.metrics = update.metrics
 
 
 def _update(trainer: Trainer, progress: float) -> Update:

@@ -57,6 +57,8 @@ class Position:
     zero_s: float
     """The instant of the monotonic clock at which training time is zero."""
     update_began_s: float
+    under_way: int = 0
+    """Agent steps of the update under way, which `agent_steps` does not count yet."""
     learning: bool = False
     """From the end of a rollout to that of its exchange: an error leaves parameters that may be half updated."""
     broken: bool = False
@@ -69,6 +71,11 @@ class Position:
     def now_s(self) -> float:
         """Seconds of training since the run's beginning, those of earlier segments included."""
         return time.monotonic() - self.zero_s
+
+    @property
+    def paid_steps(self) -> int:
+        """Agent steps that the simulators have taken."""
+        return self.agent_steps + self.under_way
 
 
 @dataclass(frozen=True)

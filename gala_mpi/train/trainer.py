@@ -5,15 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+from gala_mpi.envs.environments import Episode
 from gala_mpi.envs.spaces import Array
+from gala_mpi.gossip.exchange import AllReduce
 from gala_mpi.learning.algorithms.base import Controls
 from gala_mpi.train.callbacks.base import Callback, Dispatcher
 from gala_mpi.train.callbacks.builtin import builtin_callbacks
 from gala_mpi.train.callbacks.state import TrainingState
-from gala_mpi.train.control.heartbeat import Heartbeat
+from gala_mpi.train.control.heartbeat import LONG_UPDATE_S, Heartbeat
 from gala_mpi.train.control.mixing import Mixer
 from gala_mpi.train.control.saving import Saver
 from gala_mpi.train.control.stopping import Stopping
+from gala_mpi.train.control.tally import Tally
+from gala_mpi.train.coordination.handover import RolloutAbandonedError
 from gala_mpi.train.evaluation.periodic import PeriodicEvaluation
 from gala_mpi.train.process_state import take_process_back
 from gala_mpi.train.rank import Rank
@@ -38,8 +42,9 @@ class Trainer(Controls):
         self.rank, self.stopping, self.mixer = rank, Stopping(rank, stop), Mixer(rank)
         self.state = TrainingState(rank, self.stopping)
         self.events = Dispatcher(self.state, rank.handover)
-        self.saver = Saver(rank, self.events)
-        self.heartbeat = Heartbeat(rank, self.stopping, self.saver, self.events)
+        self.tally = Tally(rank)
+        self.saver = Saver(rank, self.events, self.tally)
+        self.heartbeat = Heartbeat(rank, self.stopping, self.saver, self.events, self.tally)
         self.scores: list[Score] = []
         if rank.evaluator is not None:
             self.events.add([PeriodicEvaluation(rank, rank.evaluator, self.stopping, self.events, self.scores)])
@@ -58,6 +63,9 @@ class Trainer(Controls):
             parts.relay.step()
         ends = parts.exchange.average_gradient(parts.flat.grad, enough)
         parts.stopwatch.lap("exchange")
+        if isinstance(parts.exchange, AllReduce) and parts.exchange.abandoned and parts.algorithm.keeps:
+            # Another rank has not finished its rollout. This one keeps its own, and they learn together after a resume.
+            raise RolloutAbandonedError
         return ends
 
     def mix(self) -> bool:
@@ -85,6 +93,14 @@ class Trainer(Controls):
 
     def poll(self) -> None:
         self._parts.poller.poll()
+
+    def count(self, steps: int, episodes: list[Episode]) -> None:
+        self.tally.count(steps, episodes)
+
+    def may_interrupt(self) -> None:
+        position = self.rank.position
+        if position.now_s() - position.update_began_s >= LONG_UPDATE_S and self.stopping.wanted():
+            raise RolloutAbandonedError
 
     def should_stop(self) -> bool:
         return self.stopping.wanted()

@@ -39,20 +39,21 @@ class KnownRank:
             recent.add(simulator, value, info)
         self.means, self.provisional = recent.means(), recent.provisional and found.all_episodes
         self.found, self.touched, self.failures = found, touched, 0
-        for row in found.updates[-1:] if self._marks else found.updates:
-            self._marks.append((float(row["time_s"]), int(row["agent_steps"])))
+        for time_s, _, steps in found.counts.tolist():
+            if not self._marks or steps > self._marks[-1][1]:
+                self._marks.append((time_s, steps))
         while len(self._marks) > 2 and self._marks[-1][0] - self._marks[1][0] >= SPEED_OVER_S:
             self._marks.popleft()
 
     @property
     def time_s(self) -> float:
         """Training time of its last row."""
-        return 0.0 if self.found is None else float(self.found.updates["time_s"].max(initial=self.found.begin_s))
+        return 0.0 if self.found is None else float(self.found.counts["time_s"].max(initial=self.found.begin_s))
 
     @property
     def steps(self) -> int:
         """Its agent steps, those before this start included."""
-        return 0 if self.found is None else int(self.found.updates["agent_steps"].max(initial=self.found.begin_steps))
+        return 0 if self.found is None else int(self.found.counts["agent_steps"].max(initial=self.found.begin_steps))
 
     @property
     def steps_per_s(self) -> float:
@@ -76,7 +77,7 @@ class KnownRank:
             return ENDED
         if lost_at_s > self.time_s + flush_s or (over and not killed):
             return LOST
-        between_rows_s = float(np.ptp(self.found.updates["time_s"][-2:])) if len(self.found.updates) else 0.0
+        between_rows_s = float(np.ptp(self.found.counts["time_s"][-2:])) if len(self.found.counts) else 0.0
         return SILENT if killed or silent_s > max(LATE_S, LATE * flush_s, LATE * between_rows_s) else RUNNING
 
     def shown(self, rank: int, distance: float) -> Rank:

@@ -14,7 +14,7 @@ import numpy as np
 from gala_mpi.errors import ConfigError
 from gala_mpi.storage import reader
 from gala_mpi.storage.growing_file import growing_file
-from gala_mpi.storage.reader import NewerRunError, Rows, StoredTable, head_of, last_rows
+from gala_mpi.storage.reader import NewerRunError, Rows, StoredTable, head_of, last_rows, predates
 from gala_mpi.storage.run_folder import stored_rank_file
 
 UNREADABLE = (*reader.UNREADABLE, reader.RunError)
@@ -25,6 +25,7 @@ SKETCHES = 4
 # Places in a long table from which the past is read, and games at each.
 PLACES, AT_EACH = 64, 8
 WHEN = ("time_s", "update")
+COUNTING = ("updates", "progress")
 
 
 @dataclass(frozen=True)
@@ -40,6 +41,8 @@ class Found:
     begin_steps: int
     closed: bool
     updates: Rows
+    counts: Rows
+    """Those of `updates` and of `progress`, with the steps."""
     episodes: Rows
     neighbours: Rows
     sketches: Rows
@@ -71,7 +74,8 @@ def look(path: Path, games: int, info_keys: int) -> Found:
             begin_s=_before(head, "time_s"),
             begin_steps=int(_before(head, "agent_steps")),
             closed=closed,
-            updates=_tail(file, "updates", ("agent_steps", "staleness"), TAIL),
+            updates=_tail(file, "updates", ("staleness",), 1),
+            counts=_in_order([_tail(file, name, ("agent_steps",), TAIL) for name in COUNTING]),
             episodes=_written(episodes),
             neighbours=neighbours[neighbours["update"] == neighbours["update"].max(initial=0)],
             sketches=_tail(file, "sketches", ("sketch",), SKETCHES),
@@ -106,7 +110,7 @@ def past(folder: Path, rank: int, segment: int) -> Iterator[tuple[Rows, Rows, in
         try:
             with growing_file(path := stored_rank_file(folder, rank, number)) as (file, _):
                 found = [
-                    _spread(file, "updates", "agent_steps", 1),
+                    _in_order([_spread(file, name, "agent_steps", 1) for name in COUNTING if not predates(file, name)]),
                     _spread(file, "episodes", "episode_return", AT_EACH),
                 ]
                 head = head_of(path, file)
@@ -132,6 +136,13 @@ def _spread(file: h5py.File, name: str, column: str, at_each: int) -> Rows:
     length = table.length
     begins = sorted({*range(0, length, max(length // PLACES, at_each)), max(length - at_each, 0)})
     return _written(np.concatenate([table.read((*WHEN, column), slice(at, at + at_each)) for at in begins]))
+
+
+def _in_order(tables: Sequence[Rows]) -> Rows:
+    """The first row of each count of steps: ranks flush whether a step has ended since or not."""
+    rows = np.sort(np.concatenate([table for table in tables if len(table)] or tables[:1]), order="time_s")
+    found: Rows = rows[np.unique(rows["agent_steps"], return_index=True)[1]]
+    return found
 
 
 def _written(rows: Rows) -> Rows:

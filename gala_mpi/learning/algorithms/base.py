@@ -14,11 +14,12 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.envs.environments import Episode, Simulators
 from gala_mpi.learning.algorithms.optimisers import Optimiser
 from gala_mpi.learning.policies.model import Model
+from gala_mpi.learning.rollout.collector import Onlooker
 from gala_mpi.learning.rollout.engine import Array, Scalar
 from gala_mpi.stopwatch import Stopwatch
 
 
-class Controls:
+class Controls(Onlooker):
     """What an algorithm may ask of its run within `advance`. These are the answers outside any run."""
 
     def average_gradient(self, enough: bool = False) -> bool:
@@ -44,9 +45,6 @@ class Controls:
     def collecting(self) -> AbstractContextManager[None]:
         """Step the simulators within this. It bounds their time, and after their errors a checkpoint is written."""
         return nullcontext()
-
-    def poll(self) -> None:
-        """Call between the steps of long work. It sends heartbeats, and while `collecting` may write a checkpoint."""
 
     def should_stop(self) -> bool:
         """Whether this rank is to end, so that optional work is left out."""
@@ -120,6 +118,8 @@ class Algorithm(ABC):
     """Made by the constructor. Checkpoints hold their state under these names."""
     engine = "autograd"
     """What computes the gradients, for --profile."""
+    keeps = False
+    """After `start`: whether `state` holds the steps of an update under way, which a resume then finishes."""
 
     @abstractmethod
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
@@ -148,6 +148,11 @@ class Algorithm(ABC):
     def restore(self, saved: Saved) -> bool:
         """Take that over; returns whether the simulators continue their episodes."""
         return False
+
+    @property
+    def resumed_steps(self) -> int:
+        """After `restore`: the agent steps that the next update has taken already."""
+        return 0
 
     def forget(self) -> None:
         """Drop all that came from the parameters so far: they were not finite, and a neighbour's have replaced them."""

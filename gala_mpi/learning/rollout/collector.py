@@ -14,6 +14,7 @@ import torch
 
 from gala_mpi.envs.environments import Episode, Simulators
 from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.rollout import unfinished
 from gala_mpi.learning.rollout.engine import Array, Choices, Engine
 from gala_mpi.learning.rollout.fused import Fused, Kernels
 from gala_mpi.learning.rollout.recomputation import Recomputation
@@ -23,6 +24,21 @@ from gala_mpi.learning.rollout.transitions import Transitions
 from gala_mpi.stopwatch import Stopwatch
 
 COLUMNS = {"rewards": torch.float32, "terminated": torch.bool, "truncated": torch.bool, "valid": torch.bool}
+# In checkpoints: the buffers of a rollout under way, and its steps so far followed by its `Collector.kind`.
+ROLLOUT, STEPS = "rollout", "rollout.steps"
+
+
+class Onlooker:
+    """What a collector tells its run. These are the answers outside any run."""
+
+    def poll(self) -> None:
+        """Call between the steps of long work. It sends heartbeats, and while `collecting` may write a checkpoint."""
+
+    def count(self, steps: int, episodes: list[Episode]) -> None:
+        """So many more agent steps of this update are done, and these episodes. Its `Update` has them too."""
+
+    def may_interrupt(self) -> None:
+        """Call where `Algorithm.state` would keep the update so far. It raises if the run is to end here."""
 
 
 @dataclass
@@ -117,7 +133,7 @@ class Collector:
     the turns of a step lie side by side, as if all simulators had stepped at once.
 
     several: whether a learner evaluates a rollout several times, or parts of it: a tape serves one whole pass alone.
-    kernels: those of the fused path, if it is to be taken. poll: called after each step of the simulators.
+    kernels: those of the fused path, if it is to be taken. run: what is told of each step of the simulators.
     A `generator` of the CPU gives the same draws on any device.
     """
 
@@ -133,17 +149,17 @@ class Collector:
         *,
         several: bool = False,
         kernels: Kernels | None = None,
-        poll: Callable[[], None] = lambda: None,
+        run: Onlooker | None = None,
     ) -> None:
         self._simulators, self._policy, self._steps = simulators, policy, steps
         self._stopwatch = stopwatch or Stopwatch()
-        self._generator, self._poll = generator, poll
+        self._generator, self._run = generator, run or Onlooker()
         self._device = next(policy.parameters()).device
         self._groups = len(simulators.groups)
         observations = simulators.reset(seed)
         # An environment may have changed it, and all buffers below are float32.
         torch.set_default_dtype(torch.float32)
-        self.distribution = policy.distribution
+        self.distribution, self.choices = policy.distribution, simulators.actions.choices
         distribution, width = policy.distribution, simulators.actions.count
         turns = steps * self._groups, simulators.count // self._groups
         self._actions = torch.zeros(steps, simulators.count, width, dtype=distribution.dtype, device=self._device)
@@ -163,6 +179,12 @@ class Collector:
             self._staging = OnGpu(self._chosen, graphs=self.passes.graphs)
         self._rollouts, self._within_rollout = 0, False
         self._observations = self._show_all(observations)
+        self.steps = 0
+        """Whole steps of the latest rollout."""
+        self._resumes = False
+        rereads = isinstance(self.passes, Recomputation)
+        self.keeps = rereads and sum(one.nbytes for one in self._buffers.values()) <= unfinished.LARGEST_BYTES
+        """Whether `under_way` keeps a rollout."""
 
     def forget(self) -> None:
         """Forget what a policy remembers of its games, as after parameters that were not finite."""
@@ -211,6 +233,44 @@ class Collector:
         remembered.copy_(memory)
         return True
 
+    @property
+    def _buffers(self) -> dict[str, torch.Tensor]:
+        choices, columns = self._choices, {name: torch.from_numpy(one) for name, one in self._on_host.items()}
+        own = {"noise": choices.noise, "actions": choices.actions, "log_probs": choices.log_probs}
+        return self.rereading.buffers | own | columns | {"truncated_values": self._truncated_values}
+
+    def kind(self, drifting: bool) -> list[int]:
+        """What decides the meaning of the buffers, beside their shapes."""
+        return [isinstance(self.passes, Fused), drifting]
+
+    def under_way(self) -> dict[str, Array]:
+        """The latest rollout as far as it has come, for `resume`; nothing unless the collector `keeps` it."""
+        if not (self.keeps and self.steps):
+            return {}
+        steps = np.array([self.steps, *self.kind(self._choices.drifting)], np.int64)
+        return unfinished.packed(ROLLOUT, self._buffers) | {STEPS: steps}
+
+    def resume(self, state: Mapping[str, Array], *, drifting: bool, reset: bool) -> None:
+        """Have the next `collect` finish the rollout of `under_way`, if that fits this collector.
+
+        `drifting`: it will be given an `after_step`. `reset`: the simulators have begun new episodes since.
+        """
+        steps, *kind = unfinished.counts(state, STEPS, 3) or [0]
+        if not (self.keeps and 0 < steps <= self._steps and kind == self.kind(drifting)):
+            return
+        if (found := unfinished.unpacked(ROLLOUT, state, self._buffers, self.choices)) is None:
+            return
+        for name, buffer in self._buffers.items():
+            buffer.copy_(found[name])
+        self.steps, self._resumes, self._choices.drifting = steps, True, drifting
+        _, states, begins = self.rereading.seen
+        begins[steps + 1 :] = 0
+        if reset:
+            last = self.transitions(steps - 1, steps)
+            last.truncate(self.rereading.values_of)
+            self._on_host["truncated"].reshape(self._steps, -1)[steps - 1] = last.truncated[0].cpu().numpy()
+            states[steps], begins[steps] = 0, 1
+
     def _upload(self, array: object) -> torch.Tensor:
         return torch.from_numpy(np.asarray(array)).to(self._device)
 
@@ -219,32 +279,28 @@ class Collector:
         return [self._staging.up(observations[self._simulators.rows(group)], group) for group in range(self._groups)]
 
     def collect(self, after_step: Callable[[int], None] | None = None) -> Rollout:
-        """Take T steps in every simulator.
+        """Take T steps in every simulator, or those that a resumed rollout lacks.
 
         `after_step` is called with the number of steps taken, once the next actions are chosen. It may learn.
         """
         self._within_rollout, self._choices.drifting = True, after_step is not None
         self._rollouts += 1
         number = self._rollouts
-        self.passes.begin()
-        self._policy.inputs.observe(self._observations)
-        self._truncated_values.zero_()
         episodes: list[Episode] = []
         lap = self._stopwatch.lap
-        self._policy.distribution.draw(self._drawn, self._generator)
-        if self._drawn is not self._choices.noise:
-            self._choices.noise.copy_(self._drawn)
+        if not self._resumes:
+            self._begin()
+        first, self._resumes = self.steps * self._groups, False
         lap("sampling")
         for group in range(self._groups):
-            self._act(group)
+            self._act(first + group)
         lap("forward")
-        for turn in range(len(self._chosen)):
+        for turn in range(first, len(self._chosen)):
             group, following = turn % self._groups, turn + self._groups
             actions = self._staging.down(turn)
             lap("sampling")
             step = self._simulators.step(actions, group)
             lap("emulator")
-            self._poll()
             for name, column in self._on_host.items():
                 column[turn] = getattr(step, name)
             if step.final_observations is not None:
@@ -259,8 +315,12 @@ class Collector:
             lap("transfer")
             self._act(following)
             lap("forward")
-            if after_step is not None and group == self._groups - 1:
-                after_step(following // self._groups)
+            self.steps = (turn + 1) // self._groups
+            self._run.count(len(step.rewards), step.episodes)
+            if group == self._groups - 1:
+                self._end_step(after_step)
+            else:
+                self._run.poll()
         self._within_rollout = False
         arrays = self.passes.finish(self._choices)
         lap("forward")
@@ -281,8 +341,27 @@ class Collector:
             arrays=arrays,
         )
 
+    def _begin(self) -> None:
+        self.steps = 0
+        self.passes.begin()
+        self._policy.inputs.observe(self._observations)
+        self._truncated_values.zero_()
+        self._policy.distribution.draw(self._drawn, self._generator)
+        if self._drawn is not self._choices.noise:
+            self._choices.noise.copy_(self._drawn)
+
+    def _end_step(self, after_step: Callable[[int], None] | None) -> None:
+        """All groups have stepped, so the simulators' state can be saved."""
+        if after_step is not None:
+            after_step(self.steps)
+        self._run.poll()
+        if self.keeps:
+            self._within_rollout = False
+            self._run.may_interrupt()
+            self._within_rollout = True
+
     def transitions(self, begin: int, end: int) -> Transitions:
-        """Steps that the current rollout has taken, as views. Needs `several`."""
+        """Steps that the current rollout has taken, as views. Needs `several`, or that the collector `keeps`."""
         observations, states, begins = (tensor[begin : end + 1] for tensor in self.rereading.seen)
         log_probs = self.passes.log_probs(self._choices).view(self._steps, -1)
         return Transitions(

@@ -126,6 +126,12 @@ class Recomputation(Engine):
         """Observations, the recurrent states before them, and where episodes begin: views of T + 1 steps or more."""
         return self._by_step(self._observations), self._by_step(self._states), self._by_step(self._begins)
 
+    @property
+    def buffers(self) -> dict[str, torch.Tensor]:
+        """All that the passes of a rollout have left, by turns."""
+        names = "observations", "states", "begins", "outputs", "values"
+        return {name: getattr(self, f"_{name}") for name in names}
+
     def evaluate(
         self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor, rows: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor]:

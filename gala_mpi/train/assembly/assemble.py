@@ -210,7 +210,7 @@ def _around(
     checkpointer = Checkpointer(
         folder, parts, identity, config.record.checkpoint_every_s, config.environment.simulators
     )
-    origin = Origin(lines=lines) if resumption is None else go_on(comm, resumption, checkpointer, board)
+    origin = Origin(lines=lines) if resumption is None else go_on(comm, info, resumption, checkpointer, parts)
     if resumption and environment_of(resumption.learner.facts.config) != environment_of(identity.config):
         change_environment(shown)
 

@@ -46,7 +46,7 @@ def open_records(
     journal = Journal(recorder, comm.rank, zero_s, origin.update)
     if info.segment:
         journal.tell("resumed", "; ".join(origin.lines) or "starts from scratch: there was no checkpoint")
-    return recorder, journal, Position(origin.update, origin.agent_steps, zero_s, origin.time_s)
+    return recorder, journal, Position(origin.update, origin.agent_steps, zero_s, origin.time_s, origin.under_way)
 
 
 def _about(
@@ -59,13 +59,14 @@ def _about(
         about["topology"] = exchange.topology.name
         about["mixing"] = dict(enumerate(exchange.topology.rounds(comm.rank)))
     if info.segment:
-        # Rows of earlier segments after these updates are of training that was lost.
+        # Rows of earlier segments after both these updates and these times are of training that was lost.
         about["resumed"] = {
             "time_s": origin.time_s,
             "update": origin.update,
-            "agent_steps": origin.agent_steps,
+            "agent_steps": origin.agent_steps + origin.under_way,
             "size": resumption.size_before if resumption else comm.size,
             "updates": resumption.updates if resumption else [0] * comm.size,
+            "times_s": resumption.times_s if resumption else [0] * comm.size,
         }
     return about
 

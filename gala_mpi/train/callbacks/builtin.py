@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import suppress
@@ -15,14 +16,18 @@ from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.decline import DeclineWarning
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.rank import STUCK_FILES, Rank
-from gala_mpi.train.records.monitor import Monitor
+from gala_mpi.train.records.monitor import Monitor, per_second
+from gala_mpi.train.records.pace import Pace
 from gala_mpi.train.result import Score
+from gala_mpi.units import duration
 
 if TYPE_CHECKING:
     from gala_mpi.train.records.curves import Curves
 
 # For each transition. From here on SAC's gradient steps cost less than the steps that they save.
 SLOW_STEP_S = 0.005
+# A forecast comes after so many steps of each simulator and so many seconds, if the budget needs more than that again.
+FORECAST_STEPS, FORECAST_S, LONG_RUN_S = 3, 5.0, 600.0
 
 
 def builtin_callbacks(rank: Rank, *, verbose: bool) -> Iterator[Callback]:
@@ -31,6 +36,7 @@ def builtin_callbacks(rank: Rank, *, verbose: bool) -> Iterator[Callback]:
     yield DeclineWarning(rank.parts.board)
     if verbose:
         yield ProgressDisplay(rank)
+        yield Forecast(rank)
         yield SlowStepsHint(rank)
     if rank.config.record.tensorboard:
         yield TensorBoard(rank)
@@ -85,9 +91,16 @@ class ProgressDisplay(_Display):
 
     _first = math.nan
 
+    def on_poll(self, state: TrainingState) -> None:
+        """Note the steps, also between two lines."""
+        if self._view is not None:
+            self._pace.note(time.monotonic(), self._board.total_steps)
+        super().on_poll(state)
+
     def _open(self, every_s: float, total_steps: int) -> Monitor:
         rank = self._rank
-        return Monitor(rank.config.run, every_s, rank.position.zero_s + rank.origin.time_s, total_steps, self._rewards)
+        self._pace = Pace(time.monotonic(), self._board.total_steps, rank.simulators.count * rank.setup.comm.size)
+        return Monitor(rank.config.run, every_s, rank.position.zero_s + rank.origin.time_s, self._pace, self._rewards)
 
     def on_update(self, state: TrainingState) -> None:
         """Keep the reward of the policy before it has learned."""
@@ -99,6 +112,32 @@ class ProgressDisplay(_Display):
 
     def _rewards(self) -> str:
         return "" if math.isnan(self._first) else f"reward per step {self._reward():.4g} (at first {self._first:.4g})"
+
+
+class Forecast(_OfRank):
+    """Rank 0 says once how long the budget will take."""
+
+    _done, _steps = False, 0
+
+    def on_start(self, state: TrainingState) -> None:
+        """Checkpoints of the start follow, and count as a part of the first step."""
+        self._begin_s, self._steps = state.time_s, self._rank.position.paid_steps
+
+    def on_poll(self, state: TrainingState) -> None:
+        """Right after a step of its own, which it takes for those of all ranks: their counts arrive later."""
+        rank, before = self._rank, self._steps
+        if self._done or state.rank or (steps := rank.position.paid_steps) == before:
+            return
+        self._steps, elapsed_s = steps, state.time_s - self._begin_s
+        taken = steps - rank.origin.agent_steps - rank.origin.under_way
+        if taken < FORECAST_STEPS * rank.simulators.count or elapsed_s < FORECAST_S:
+            return
+        self._done, speed = True, taken * state.size / elapsed_s
+        left_s = (state.config.run.total_steps - rank.origin.total_steps) / speed - elapsed_s
+        rollout_s = rank.simulators.count * state.config.learner.rollout_steps * state.size / speed
+        if left_s > LONG_RUN_S:
+            each = f", and each update {duration(rollout_s)}" if rollout_s > FORECAST_S else ""
+            output.say(f"forecast: at {per_second(speed)} the rest of the budget takes {duration(left_s)}{each}")
 
 
 class SlowStepsHint(_OfRank):

@@ -22,6 +22,7 @@ from gala_mpi.files import first_line
 from gala_mpi.gossip.moments import NONE, Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.base import Algorithm, Saved
+from gala_mpi.learning.rollout.unfinished import LARGEST_BYTES
 from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.storage.checkpoint import (
@@ -286,8 +287,8 @@ def expect(
 
 
 def largest_bytes(flat: FlatParameters) -> int:
-    """What a checkpoint takes at most: parameters and the optimiser's state, and more than that again for the rest."""
-    return 64 * 2**20 + 24 * flat.size
+    """What a checkpoint takes at most: two rollouts, parameters and the optimiser's state, and room for the rest."""
+    return 2 * LARGEST_BYTES + 64 * 2**20 + 24 * flat.size
 
 
 def make_checkpoint_folder(run: Path, rank: int, keep: int) -> CheckpointFolder:

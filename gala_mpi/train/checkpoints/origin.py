@@ -14,16 +14,21 @@ from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.base import Algorithm
 from gala_mpi.storage.checkpoint import LARGEST_COUNT
+from gala_mpi.storage.outcome import recorded_steps
 from gala_mpi.storage.resume import Resumption, find_checkpoints
 from gala_mpi.storage.run_folder import RunInfo
-from gala_mpi.train.checkpoints.checkpointer import Checkpointer, expect, largest_bytes
-from gala_mpi.train.coordination.board import Board
+from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Parts, expect, largest_bytes
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 # Of training. A policy that is so far behind the others' would spoil them.
 OUTDATED_S = 600.0
+# By whether the last start has exited cleanly.
+WHY_LOST = {
+    False: "they are newer than its checkpoints; a shorter --checkpoint-every-s loses fewer",
+    True: "an unfinished rollout continues only with the same environment, ranks and batch, and if it is not too large",
+}
 log = logging.getLogger(__name__)
 
 
@@ -31,7 +36,8 @@ log = logging.getLogger(__name__)
 class Origin:
     """Where a rank counts from, and what there is to say of it; for a new run, nothing.
 
-    `update` and `agent_steps` are this rank's, `total_steps` those of all, `time_s` seconds of training.
+    `update` and `agent_steps` are this rank's, `total_steps` those of all, `time_s` seconds of training. Of an
+    unfinished update, this rank has kept `under_way` steps, which only `total_steps` counts.
     """
 
     update: int = 0
@@ -39,6 +45,7 @@ class Origin:
     total_steps: int = 0
     time_s: float = 0.0
     lines: list[str] = field(default_factory=list)
+    under_way: int = 0
 
 
 def find_resumption(
@@ -80,12 +87,20 @@ def find_resumption(
     return resumption
 
 
-def go_on(comm: Intracomm, resumption: Resumption, checkpointer: Checkpointer, board: Board) -> Origin:
+def go_on(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer: Checkpointer, parts: Parts) -> Origin:
     """Give the parts their states back; where the rank counts from. Collective."""
     go_on = comm.allgather(checkpointer.restore(resumption))
+    board, kept = parts.board, comm.allgather(parts.algorithm.resumed_steps)
+    board.note_resumed(kept)
     updates = [update for update in resumption.updates if update < LARGEST_COUNT]
     between = f"updates {min(updates):,} to {max(updates):,}"
     lines = [f"resumes from {board.total_steps:,} steps (checkpoints of {between})"]
+    if any(kept):
+        lines += [f"{sum(kept):,} of these steps are of unfinished rollouts, which continue"]
+    paid = comm.bcast((info.before.steps or recorded_steps(info.folder, info.segment - 1)) if comm.rank == 0 else 0)
+    # Fewer may come from dealing the steps out to the ranks.
+    if (lost := paid - board.total_steps) >= comm.size:
+        lines += [f"warning: {lost:,} steps of the last start are lost: {WHY_LOST[info.before.ended]}"]
     if anew := [rank for rank, whether in enumerate(go_on) if not whether]:
         which = "all ranks" if len(anew) == comm.size else f"rank {', '.join(map(str, anew))}"
         lines += [f"simulators and their wrappers are reset on {which}"]
@@ -95,4 +110,5 @@ def go_on(comm: Intracomm, resumption: Resumption, checkpointer: Checkpointer, b
         total_steps=board.total_steps,
         time_s=resumption.time_s,
         lines=lines,
+        under_way=kept[comm.rank],
     )

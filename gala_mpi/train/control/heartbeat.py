@@ -19,11 +19,12 @@ from gala_mpi.mpi.window import may_call_from_threads
 from gala_mpi.train.callbacks.base import Dispatcher
 from gala_mpi.train.control.saving import Saver
 from gala_mpi.train.control.stopping import Stopping
+from gala_mpi.train.control.tally import Tally
 from gala_mpi.train.coordination.handover import LOOK_EVERY_S
 from gala_mpi.train.rank import Rank
 from gala_mpi.user_code import PROGRESS
 
-# An update that ends allows an exact resume. So for this long it is neither abandoned, nor checkpointed by the clock.
+# For so long an update is not checkpointed by the clock, nor abandoned by an algorithm that cannot keep its steps.
 FINISH_WITHIN_S = 10.0
 LONG_UPDATE_S = 0.5
 
@@ -37,9 +38,9 @@ def longest_step_s(config: TrainConfig) -> float:
 class Heartbeat:
     """Attends from `start` to `close`."""
 
-    def __init__(self, rank: Rank, stopping: Stopping, saver: Saver, events: Dispatcher) -> None:
+    def __init__(self, rank: Rank, stopping: Stopping, saver: Saver, events: Dispatcher, tally: Tally) -> None:
         self._rank, self._stopping, self._saver, self._events = rank, stopping, saver, events
-        self._board, self._handover = rank.parts.board, rank.handover
+        self._board, self._handover, self._tally = rank.parts.board, rank.handover, tally
         self._timeout_s = rank.config.exchange.neighbour_timeout_s
         self._every_s = min(LOOK_EVERY_S, self._timeout_s / 8)
         self._longest_s = self._board.roster.longest_block_s = longest_step_s(rank.config)
@@ -95,7 +96,9 @@ class Heartbeat:
         is_long = age_s >= min(LONG_UPDATE_S, self._timeout_s / 8)
         if is_long and not self._handover.waiting:
             self._board.busy[self._rank.setup.comm.rank] += 1
-        # Not the time limit: a run whose limit is below one rollout would never advance.
+        if is_long:
+            self._tally.publish()
+        # Not the time limit: a run that cannot keep a rollout, and whose limit is below one, would never advance.
         stops = self._stopping.requested()
         self._board.come_by()
         self._excuse_the_busy()

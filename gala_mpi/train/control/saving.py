@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import SupportsFloat
 
-from gala_mpi.envs.environments import Episode
 from gala_mpi.train.callbacks.base import Dispatcher
+from gala_mpi.train.control.tally import Tally
 from gala_mpi.train.rank import STUCK_FILES, Rank
 
 # A job that is preempted has half a minute, mostly.
@@ -19,10 +19,10 @@ LONGEST_TURN_S = 5.0
 class Saver:
     """The heartbeat thread may call `save` and `flush_if_due`; all else is for the loop."""
 
-    def __init__(self, rank: Rank, events: Dispatcher) -> None:
+    def __init__(self, rank: Rank, events: Dispatcher, tally: Tally) -> None:
         self._rank, self._events, self._position, self._record = rank, events, rank.position, rank.config.record
-        self._interleaves = rank.config.interleaves(rank.setup.comm.size)
-        self._recorded_s, self._longest = -math.inf, 0
+        self._steps_count = rank.config.interleaves(rank.setup.comm.size) or rank.parts.algorithm.keeps
+        self._recorded_s, self._tally = -math.inf, tally
         self._saved_update = self._saved_absences = -1
         self._unrecorded: tuple[float, int, int, Mapping[str, SupportsFloat]] | None = None
         self._unannounced: Path | None = None
@@ -32,17 +32,6 @@ class Saver:
         position, record = self._position, self._record
         late = position.now_s() - self._recorded_s >= record.flush_every_s
         return late or (position.update + 1) % record.record_every == 0
-
-    def note_episodes(self, episodes: list[Episode]) -> None:
-        """Take note of the episodes that have ended, for the metrics, the checkpoints and the other ranks."""
-        if episodes:
-            rank, position, now_s = self._rank, self._position, self._position.now_s()
-            rank.metrics.note_episodes(now_s, position.update, position.agent_steps, episodes)
-            self._longest = max(self._longest, *(episode.length for episode in episodes))
-            overdue = rank.simulators.oldest_episode > 2 * self._longest
-            rank.checkpointer.note_episodes(episodes, overdue)
-            rank.parts.board.note_episodes(episodes, overdue)
-            rank.parts.stopwatch.lap("record")
 
     def note_update(self, metrics: Mapping[str, SupportsFloat]) -> None:
         """Keep the row of this update: the last one gets a row, whether that is due or not."""
@@ -72,23 +61,25 @@ class Saver:
         """Give the recorder all events, and let it write."""
         self._rank.journal.write(self._position.update)
         if self._rank.recorder.due:
+            self._tally.record()
             with self._rank.limit(STUCK_FILES):
                 for file in self._rank.files:
                     file.flush()
 
     @property
     def behind(self) -> bool:
-        """Whether the rank may have learned since its last checkpoint."""
+        """Whether the rank may have learned since its last checkpoint, or taken steps that one would keep."""
         if self._position.broken:
             return False
         stepped = self._rank.handover.absences > self._saved_absences
-        return self._position.update > self._saved_update or (self._interleaves and stepped)
+        return self._position.update > self._saved_update or (self._steps_count and stepped)
 
     def save(self) -> None:
         """Write a checkpoint of the run as it is now."""
         rank, position = self._rank, self._position
         with rank.limit(STUCK_FILES):
             # A run that goes on from a checkpoint then misses no row before it.
+            self._tally.record()
             rank.journal.write(position.update)
             for file in rank.files:
                 file.flush()

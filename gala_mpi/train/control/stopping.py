@@ -24,9 +24,13 @@ class Stopping:
         self._early: str | None = None
 
     def progress(self) -> float:
-        """Share of the budget that is spent."""
-        steps = self._rank.position.agent_steps * self._size if self._counts_alone else self._board.total_steps
-        return steps / self._run.total_steps
+        """Share of the budget that is spent, without the update under way."""
+        own = self._rank.position.agent_steps
+        if self._counts_alone:
+            return own * self._size / self._run.total_steps
+        # The other ranks are taken to be as far into theirs.
+        under_way = max(self._board.own_steps - own, 0) * self._size
+        return max(self._board.total_steps - under_way, 0) / self._run.total_steps
 
     def requested(self) -> bool:
         """Whether the run was asked to stop, here or on another rank."""
@@ -51,13 +55,18 @@ class Stopping:
             self._rank.journal.tell("stopped", reason)
             self._board.ask_all_to_stop(early=True)
 
+    @property
+    def complete(self) -> bool:
+        """Whether the budget is spent, and no update was left unfinished."""
+        return self._board.total_steps >= self._run.total_steps and not self._board.interrupted
+
     def reason(self) -> str | None:
         """Why the run ended before its budget was spent; None if it did not, or by its time limit."""
         # Who ends by an error asks all others to stop: the error is the reason, on whichever rank this is said.
         if failed := self._board.failed:
             return f"{'rank' if len(failed) == 1 else 'ranks'} {', '.join(map(str, failed))} ended by an error"
         # A signal may come while the last ones finish: there is nothing left to go on with.
-        if self._board.total_steps >= self._run.total_steps:
+        if self.complete:
             return None
         own = self._early if self._board.early else self._stop.reason
         return own or (BY_ANOTHER if self._board.stop_requested else None)

@@ -28,10 +28,13 @@ if TYPE_CHECKING:
 STOP, DIVERGED, FAILED, UNWRITTEN, EARLY = 2, 4, 8, 16, 128
 # The rank's mean return is no longer provisional; it may decide. Like all flags, they are only ever set.
 UNBIASED, DECISIVE = 1024, 2048
+# The rank has ended within an update.
+INTERRUPTED = 4096
 LARGEST_WEIGHT = 2**16 - 1
 # Above the flags: which error has ended a rank.
 ERROR_AT = 16
-assert not (FINISHED | MAY_BLOCK | SETTLED) & (STOP | DIVERGED | FAILED | UNWRITTEN | EARLY | UNBIASED | DECISIVE)
+OWN_FLAGS = STOP | DIVERGED | FAILED | UNWRITTEN | EARLY | UNBIASED | DECISIVE | INTERRUPTED
+assert not (FINISHED | MAY_BLOCK | SETTLED) & OWN_FLAGS
 
 # Short updates read the others' rows this often, and whenever they have spent this share of the remaining budget.
 POLL_EVERY_S, POLL_SHARE = 0.02, 1 / 32
@@ -109,7 +112,12 @@ class Board:
     @property
     def total_steps(self) -> int:
         """Agent steps of all ranks, as far as this rank knows; exact after `finish`, if no rank is lost."""
-        return self._others_steps + int(self._steps.item(self._rank))
+        return self._others_steps + self.own_steps
+
+    @property
+    def own_steps(self) -> int:
+        """Those that this rank has published."""
+        return int(self._steps.item(self._rank))
 
     @property
     def stop_requested(self) -> bool:
@@ -141,6 +149,11 @@ class Board:
         """Whether some rank has found the run complete before its budget."""
         return bool(self._with(EARLY))
 
+    @property
+    def interrupted(self) -> bool:
+        """Whether some rank has ended within an update."""
+        return bool(self._with(INTERRUPTED))
+
     def _with(self, flag: int) -> list[int]:
         return [int(rank) for rank in np.flatnonzero(self._rows["flags"] & flag)]
 
@@ -171,6 +184,19 @@ class Board:
     def first_ended_by(self, error: int) -> int:
         """The lowest rank that the same error has ended, this one included."""
         return int(np.argmax(self._rows["flags"] >> ERROR_AT == error))
+
+    def note_interruption(self) -> None:
+        """Let every rank see that this one ends within an update."""
+        self._mine["flags"] |= INTERRUPTED
+
+    def note_steps(self, agent_steps: int) -> None:
+        """Set this rank's steps within an update. The next `come_by` passes them on."""
+        self._own["agent_steps"][0] = agent_steps
+
+    def note_resumed(self, agent_steps: Sequence[int]) -> None:
+        """After `go_on_from`, before any rank publishes: add the steps that each has kept of an unfinished update."""
+        self._rows["agent_steps"] += agent_steps
+        self._sum_up()
 
     def note_episodes(self, episodes: list[Episode], overdue: bool = False) -> None:
         """Add whole episodes to this rank's last ones."""

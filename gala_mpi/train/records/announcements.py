@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from gala_mpi import __version__
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.exit_codes import EXIT_OK
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called
@@ -22,6 +23,12 @@ from gala_mpi.user_code import provided
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+# By whether the algorithm keeps them.
+UNFINISHED = {
+    True: "unfinished rollouts are in the checkpoints; a resume on as many ranks continues them",
+    False: "warning: unfinished rollouts are dropped; a resume says how many steps that is",
+}
 
 
 def opening(rank: Rank, changes: Sequence[str]) -> str:
@@ -57,7 +64,7 @@ def _graph(config: TrainConfig, topology: Topology) -> str:
 def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[float]) -> str:
     """How the run has ended, what it took, and how to continue it."""
     # Not at the top: that import starts MPI.
-    from gala_mpi.train.records.monitor import returns_line
+    from gala_mpi.train.records.monitor import per_second, returns_line
 
     config, new_steps, lines = rank.config, result.total_steps - rank.origin.total_steps, []
     if config.run.profile:
@@ -66,23 +73,26 @@ def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[floa
     if scores := result.evaluations:
         best = max(scores, key=lambda score: score.mean_return)
         lines += [f"best evaluation: mean return {best.mean_return:.2f} at {best.total_steps:,} steps"]
-    in_time = config.run.time_limit_s is None or result.total_steps >= config.run.total_steps
+    spent = result.total_steps >= config.run.total_steps and not rank.parts.board.interrupted
+    in_time = config.run.time_limit_s is None or spent
     ended = "finished" if in_time else "time limit reached"
     if result.stopped:
         how = "finished early" if result.exit_code == EXIT_OK else "stopped"
         ended = f"{how} ({result.stopped}{', see above' if result.failed else ''})"
     steps = f"{result.total_steps:,} steps" + (f", {new_steps:,} of them" if rank.setup.info.segment else "")
     summary = (
-        f"{ended}: {steps} in {result.seconds:,.1f} s ({new_steps / max(result.seconds, 1e-9):,.0f} steps/s), "
+        f"{ended}: {steps} in {result.seconds:,.1f} s ({per_second(new_steps / max(result.seconds, 1e-9))}), "
         f"{returns_line(rank.parts.board.overview())}, {cost(config, new_steps, nodes * result.seconds, energy_j)}"
     )
-    onward = "" if rank.setup.lease.lost or not result.folder.is_dir() else _onward(result, new_steps)
+    onward = "" if rank.setup.lease.lost or not result.folder.is_dir() else _onward(result, new_steps, spent)
+    if rank.parts.board.interrupted and not spec_for(config.learner.algorithm).replays:
+        lines += [UNFINISHED[rank.parts.algorithm.keeps]]
     return "\n".join([*lines, *result.faults, summary, f"metrics in {result.folder}{onward}"])
 
 
-def _onward(result: TrainResult, new_steps: int) -> str:
+def _onward(result: TrainResult, new_steps: int, spent: bool) -> str:
     budget, code = result.config.run.total_steps, result.config.code
-    if not result.stopped and result.total_steps >= budget:
+    if not result.stopped and spent:
         return "" if new_steps else f"; all {budget:,} steps are done: raise --total-steps"
     if result.stopped and result.exit_code == EXIT_OK:
         return ""

@@ -104,6 +104,10 @@ class Metrics:
                 add("episode_info", time_s, update, agent_steps, self._episodes, stored_name(name), value)
             self._episodes += 1
 
+    def note_progress(self, time_s: float, update: int, agent_steps: int, total_steps: int, share: float) -> None:
+        """A row of `progress`."""
+        self._recorder.append_in_order("progress", time_s, update, agent_steps, total_steps, share)
+
     def note_scalar(self, time_s: float, update: int, agent_steps: int, name: str, value: float) -> None:
         """A row of `scalars`. Raises ValueError for a name that cannot be stored, TypeError for what is no number."""
         stored, number = stored_name(name), _number(name, value)

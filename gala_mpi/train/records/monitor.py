@@ -15,28 +15,27 @@ from gala_mpi import output
 from gala_mpi.config import RunConfig
 from gala_mpi.episode_means import coverage
 from gala_mpi.train.coordination.board import Overview
+from gala_mpi.train.records.pace import Pace
 
 LIVE_EVERY_S = 0.5
-SPEED_OVER_S = 30.0
 
 
 class Monitor:
-    """Shows an Overview every `every_s` seconds. The run began at `begin_s`, and has taken `agent_steps` until now.
+    """Shows an Overview every `every_s` seconds. The run began at `begin_s`, and `pace` knows its steps.
 
     `begin_s` and the like are seconds of the monotonic clock. `note` gives a further part of the line, or nothing.
     """
 
     def __init__(
-        self, run: RunConfig, every_s: float, begin_s: float, agent_steps: int, note: Callable[[], str] = str
+        self, run: RunConfig, every_s: float, begin_s: float, pace: Pace, note: Callable[[], str] = str
     ) -> None:
-        self._note = note
+        self._note, self._pace = note, pace
         self._console = Console(file=output.stdout(), highlight=False)
         self._live = Live(console=self._console, auto_refresh=False) if _on_a_screen() else None
         self._every_s = LIVE_EVERY_S if self._live else every_s
         self._total_steps, self._time_limit_s = run.total_steps, run.time_limit_s
         self._begin_s, now = begin_s, time.monotonic()
         self._next_s = now + self._every_s
-        self._history = [(now, agent_steps)]
         if self._live:
             self._live.start()
 
@@ -48,9 +47,6 @@ class Monitor:
         """Show a line."""
         now = time.monotonic()
         self._next_s = now + self._every_s
-        self._history.append((now, overview.agent_steps))
-        while len(self._history) > 2 and now - self._history[0][0] > SPEED_OVER_S:
-            del self._history[0]
         line = self.line(overview, now)
         if self._live:
             self._live.update(Text(line, no_wrap=True, overflow="ellipsis"), refresh=True)
@@ -59,12 +55,11 @@ class Monitor:
 
     def line(self, overview: Overview, now: float) -> str:
         """The line of progress."""
-        (then, before), steps = self._history[0], overview.agent_steps
-        speed = (steps - before) / max(now - then, 1e-9)
+        steps, speed = overview.agent_steps, self._pace.steps_per_s(now)
         parts = [
             f"{timedelta(seconds=round(now - self._begin_s))}",
             f"{steps:,} of {self._total_steps:,} steps",
-            f"{speed:.2g} steps/s" if speed < 10 else f"{speed:,.0f} steps/s",
+            per_second(speed),
             returns_line(overview),
             *filter(None, [self._note()]),
             f"staleness {overview.staleness}",
@@ -82,6 +77,11 @@ class Monitor:
         """Leave the terminal as it was. What the run came to is told elsewhere."""
         if self._live:
             self._live.stop()
+
+
+def per_second(speed: float) -> str:
+    """A speed in steps, in words."""
+    return f"{speed:.2g} steps/s" if speed < 10 else f"{speed:,.0f} steps/s"
 
 
 def _on_a_screen() -> bool:

@@ -24,6 +24,7 @@ class OnPolicy(Algorithm):
 
     def __init__(self, context: Context, learner: Learner, *, may_fuse: bool = True) -> None:
         self._context, self._learner, self._may_fuse = context, learner, may_fuse
+        self._under_way = False
         self.optimisers = {"optimiser": learner.optimiser}
         if learner.config.critic_rate_factor != 1 and len(heads := context.model.actor.heads) == 2:
             first, *_, last = heads[1].parameters()
@@ -39,25 +40,36 @@ class OnPolicy(Algorithm):
         fused = self._may_fuse and dtype == torch.float32 and can_fuse(policy, flat)
         kernels = Kernels(policy, flat, simulators.actions.choices) if fused else None
         given = simulators, policy, steps, seed, generator, context.stopwatch, dtype
-        self._collector = Collector(*given, several=several, kernels=kernels, poll=context.controls.poll)
-        self.engine = self._collector.passes.name
+        self._collector = Collector(*given, several=several, kernels=kernels, run=context.controls)
+        self.engine, self.keeps = self._collector.passes.name, self._collector.keeps
 
     def advance(self, progress: float, *, measure: bool) -> Update:
-        controls = self._context.controls
+        controls, self._under_way = self._context.controls, True
         with controls.collecting():
             rollout = self._learner.collect(self._collector, progress, measure=measure)
         losses = self._learner.update(rollout, controls.progress(), measure=measure)
+        self._under_way = False
         return Update(rollout.rewards.numel(), rollout.episodes, vars(losses))
 
     def state(self) -> dict[str, Array]:
-        return self._learner.state() | self._collector.state()
+        return (
+            self._learner.state() | self._collector.state() | (self._collector.under_way() if self._under_way else {})
+        )
 
     def restore(self, saved: Saved) -> bool:
         self._learner.restore(saved.of_rank)
         self._learner.updates = saved.update
         # In another environment only the stream of actions continues.
         kept = {name: one for name, one in saved.of_rank.items() if saved.same_environment or name != "observations"}
-        return saved.own and self._collector.restore(kept)
+        goes_on = saved.own and self._collector.restore(kept)
+        if saved.own and saved.same_environment:
+            self._learner.resume(self._collector, saved.of_rank, reset=not goes_on)
+        self._under_way = self._collector.steps > 0
+        return goes_on
+
+    @property
+    def resumed_steps(self) -> int:
+        return self._collector.steps * self._context.simulators.count
 
     def forget(self) -> None:
         self._learner.forget()

@@ -81,6 +81,10 @@ class Learner(ABC):
     def restore(self, state: Mapping[str, Array]) -> None:  # noqa: B027
         """Take over what `state` gave."""
 
+    def resume(self, collector: Collector, state: Mapping[str, Array], *, reset: bool) -> None:
+        """Take over the transitions that this rank's checkpoint holds. `reset`: their episodes do not continue."""
+        collector.resume(state, drifting=False, reset=reset)
+
     def collect(self, collector: Collector, progress: float, *, measure: bool) -> Rollout:
         """The rollout for the next `update`."""
         return collector.collect()

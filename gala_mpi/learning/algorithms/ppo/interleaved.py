@@ -25,6 +25,7 @@ import torch
 from gala_mpi.learning.algorithms.on_policy.learner import Losses
 from gala_mpi.learning.algorithms.on_policy.returns import lambda_returns
 from gala_mpi.learning.algorithms.ppo.learner import ProximalLearner, clipped_loss
+from gala_mpi.learning.rollout import unfinished
 from gala_mpi.learning.rollout.collector import Collector, Rollout
 from gala_mpi.learning.rollout.engine import Array, Minibatch, Terms
 from gala_mpi.learning.rollout.transitions import Transitions
@@ -33,7 +34,8 @@ from gala_mpi.learning.rollout.transitions import Transitions
 SCALE_ROWS = 512
 # A recurrent core is unrolled over at least so many steps, where the window has them.
 SHORTEST_SEQUENCE = 16
-SCALE = "advantage_scale"
+# In checkpoints: that scale, the window, and the counters that belong to it.
+SCALE, WINDOW, COUNTERS = "advantage_scale", "window", "window.counters"
 # On a CPU an array, which is much quicker to split and to hand to the kernels.
 Rows: TypeAlias = torch.Tensor | Array
 
@@ -74,14 +76,20 @@ class InterleavedLearner(ProximalLearner):
         # The steps after which the window moves, each with its epochs: several if there are more of them than steps.
         self._moves = np.bincount([math.ceil(steps * (epoch + 1) / epochs) for epoch in range(epochs)]).tolist()
         self._epoch: Epoch | None = None
+        self._window: Transitions | None = None
         self._waiting: deque[Rows] = deque()
-        self._steps_left = 0
+        # The step of this rollout with which the window ends, those to its next move, and minibatches to be drawn anew.
+        self._seen = self._steps_left = self._owed = 0
         # Decayed sums of squared advantages, and of their number.
         self._scale = np.zeros(2)
 
     def state(self) -> dict[str, Array]:
-        """The scale of advantages. The window is not kept: it fills again after a resume."""
-        return {SCALE: self._scale}
+        """The scale of advantages, and the window if the collector keeps rollouts."""
+        if self._window is None or not self._collector.keeps:
+            return {SCALE: self._scale}
+        counters = [len(self._window.rewards), self._seen, self._steps_left, self._owed or len(self._waiting)]
+        kind, window = self._collector.kind(self.mixes), unfinished.packed(WINDOW, vars(self._window))
+        return {SCALE: self._scale, COUNTERS: np.array([*counters, *kind], np.int64), **window}
 
     def restore(self, state: Mapping[str, Array]) -> None:
         """Take over what `state` gave, if it is there and sound."""
@@ -89,20 +97,40 @@ class InterleavedLearner(ProximalLearner):
         if found is not None and found.shape == (2,) and np.isfinite(found).all() and (found >= 0).all():
             self._scale[:] = found
 
+    def resume(self, collector: Collector, state: Mapping[str, Array], *, reset: bool) -> None:
+        """The rollout under way, and the window with the minibatches that were still to come."""
+        self._collector = collector
+        collector.resume(state, drifting=self.mixes, reset=reset)
+        steps, seen, steps_left, owed, *kind = unfinished.counts(state, COUNTERS, 6) or [0] * 4
+        if not (
+            0 < steps <= self.config.rollout_steps and seen <= collector.steps and kind == collector.kind(self.mixes)
+        ):
+            return
+        like, choices = vars(collector.transitions(0, steps)), collector.choices
+        if (found := unfinished.unpacked(WINDOW, state, like, choices)) is not None:
+            self._window = Transitions(**found)
+            self._seen, self._steps_left, self._owed = seen, steps_left, owed
+            if reset and seen == collector.steps:
+                self._window.truncate(collector.rereading.values_of)
+
     def forget(self) -> None:
         """Also drop the window and the rest of this rollout, which a policy that was not finite may have filled."""
         super().forget()
         self._scale[:] = 0
         self._waiting.clear()
-        self._epoch, self._spoilt = None, True
+        self._epoch, self._window, self._spoilt = None, None, True
 
     def collect(self, collector: Collector, progress: float, *, measure: bool) -> Rollout:
         """Take a rollout, and learn meanwhile if it mixes."""
         self._open(progress, measure)
         self._gamma = self.discount(progress) if self.discount else self.config.gamma
         self._collector, self._passes = collector, collector.rereading
-        self._seen, self._spoilt = 0, False
+        self._spoilt = False
+        if self._window is not None and self._owed:
+            self._assess(self._window)
+            self._waiting, self._owed = deque(self._minibatches()[: self._owed]), 0
         rollout = collector.collect(self._after_step if self.mixes else None)
+        self._seen = 0
         if self._spoilt:
             collector.forget()
         return rollout
@@ -113,8 +141,8 @@ class InterleavedLearner(ProximalLearner):
 
     def _after_step(self, step: int) -> None:
         if self._moves[step] and not self._spoilt:
-            newer = self._collector.transitions(self._seen, step)
-            self._assess(newer.after(self._epoch.window if self._epoch else None, self.config.rollout_steps))
+            self._window = self._collector.transitions(self._seen, step).after(self._window, self.config.rollout_steps)
+            self._assess(self._window)
             self._waiting = deque(rows for _ in range(self._moves[step]) for rows in self._minibatches())
             ahead = self._moves[step + 1 :] + self._moves[1:]
             self._seen, self._steps_left = step, next(steps for steps, moves in enumerate(ahead, 1) if moves)

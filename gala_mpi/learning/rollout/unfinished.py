@@ -1,0 +1,45 @@
+"""Rollouts in checkpoints, so that a resume keeps the simulator steps that were paid for. Local."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+
+from gala_mpi.learning.rollout.engine import Array
+
+# Of one rank's rollout. A checkpoint may hold two: the one under way, and the window of interleaved PPO.
+LARGEST_BYTES = 128 * 2**20
+Tensors = Mapping[str, torch.Tensor]
+
+
+def packed(prefix: str, tensors: Tensors) -> dict[str, Array]:
+    """The tensors as a checkpoint takes them; on a CPU without a copy."""
+    return {f"{prefix}.{name}": tensor.cpu().numpy() for name, tensor in tensors.items() if tensor.numel()}
+
+
+def unpacked(prefix: str, state: Mapping[str, Array], like: Tensors, choices: tuple[int, ...]) -> Tensors | None:
+    """What `packed` was given, on the device of `like`. None unless it has their shapes and types, and is sound.
+
+    `choices` has the options of each component of a discrete action.
+    """
+    found = {}
+    for name, model in like.items():
+        if (stored := state.get(f"{prefix}.{name}")) is None and model.numel():
+            return None
+        found[name] = tensor = torch.zeros_like(model) if stored is None else torch.tensor(stored, device=model.device)
+        if tensor.shape != model.shape or tensor.dtype != model.dtype or not tensor.isfinite().all():
+            return None
+    actions = found["actions"]
+    if choices and ((actions < 0) | (actions >= torch.tensor(choices, device=actions.device))).any():
+        return None
+    return found
+
+
+def counts(state: Mapping[str, Array], name: str, length: int) -> list[int] | None:
+    """So many integers from 0 on that are stored under this name; None if it has anything else."""
+    stored = state.get(name)
+    if stored is None or stored.shape != (length,) or stored.dtype != "int64" or (stored < 0).any():
+        return None
+    found: list[int] = stored.tolist()
+    return found
