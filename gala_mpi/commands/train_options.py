@@ -26,6 +26,7 @@ COMMON = {
         "--env-kwargs": "An argument for it, as key=value. Repeatable.",
         "--env-command": "The command of a solver in C, C++ or Fortran.",
         "--wrapper": "A wrapper, as module:callable. Repeatable.",
+        "--base-controller": "Learn a correction to this module:function.",
         "--max-episode-steps": "Truncate episodes after so many steps.",
         "--total-simulators": "Environment instances of all ranks together.",
         "--workers": "Processes that step a rank's simulators.",

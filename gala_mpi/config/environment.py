@@ -84,6 +84,11 @@ class EnvironmentConfig:
     is_success is recorded without this option."""
     env_command: str | None = None
     """A solver in C, C++ or Fortran, in place of --env: the command that starts it, once for each simulator."""
+    base_controller: str | None = None
+    """Your controller, as module:name: a function from an observation to an action, or a class whose instances are
+    called so. The policy sees its action too, and learns a correction to it. Needs bounded continuous actions."""
+    max_correction: float = 0.25
+    """With --base-controller: the largest correction either way, as a share of each action's range."""
 
     def __post_init__(self) -> None:
         # The emulators' own spelling: they are imported in any case.
@@ -108,6 +113,12 @@ class EnvironmentConfig:
         at_least(self, 1, "frame_skip", "max_frames", below=2**31)
         at_least(self, 0, "noop_max", below=2**31)
         fraction(self, "sticky_actions")
+        if self.base_controller is not None and not all(self.base_controller.partition(":")):
+            raise ConfigError(
+                "base_controller", self.base_controller, "module:name, such as my_pid:PID for ./my_pid.py"
+            )
+        if not 0 < self.max_correction <= 1:
+            raise ConfigError("max_correction", self.max_correction, "a share of the action range above 0, up to 1")
 
     def require_wrappers(self, trained: tuple[str, ...]) -> None:
         """Raise ConfigError unless the wrappers that a run was `trained` with are among these, in their order."""
@@ -134,5 +145,6 @@ class EnvironmentConfig:
         """The options, with their values, that name code to be imported."""
         named = [("--env", self.env)] if ":" in self.env else []
         named += [("--env-command", self.env_command)] if self.env_command else []
+        named += [("--base-controller", self.base_controller)] if self.base_controller else []
         named += [("--import", module) for module in self.import_]
         return named + [("--wrapper", wrapper) for wrapper in self.wrapper]

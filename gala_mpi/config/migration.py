@@ -51,6 +51,7 @@ ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
 }
 ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {
     "run": {"replay_from": [], "eval_greedy": False},
+    "environment": {"base_controller": None, "max_correction": 0.25},
     "record": {"record_transitions": False},
     "policy": {"initial_value_bias": 0.0, "critic_hidden": [128, 128]},
     "learner": {

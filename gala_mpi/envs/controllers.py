@@ -85,12 +85,20 @@ class Controllers:
     """`count` instances of the controller `name`, one for each row. Errors name `setting`, which gave the name.
 
     Disjoint slices of rows may be used from different threads. Raises ConfigError if there is no such controller, or
-    if it cannot be instantiated or copied.
+    if it cannot be instantiated or copied. `found` is what `find_controller` gave, if the name may no longer hold.
     """
 
-    def __init__(self, setting: str, name: str, observations: Observations, actions: Actions, count: int) -> None:
+    def __init__(
+        self,
+        setting: str,
+        name: str,
+        observations: Observations,
+        actions: Actions,
+        count: int,
+        found: Controller | None = None,
+    ) -> None:
         self.name, self._setting, self._observations, self._actions = name, setting, observations, actions
-        self._pattern = find_controller(setting, name)
+        self._pattern = find_controller(setting, name) if found is None else found
         self._instances = [self._make() for _ in range(count)]
         self._rows = range(count)
         self._begins, self._used = np.ones(count, np.bool_), np.zeros(count, np.bool_)

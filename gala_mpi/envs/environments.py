@@ -82,6 +82,9 @@ class Step:
     """The valid rows as raw transitions, if the simulators have a `transcriber`."""
     taken: npt.NDArray[Any] | None = None
     """In an evaluation: the actions as the environment got them."""
+    raw_rewards: Any = None
+    finals: Any = None
+    """As the vector gave them: rewards, and by row the last observation that a reset hides, or None."""
 
 
 class Simulators:
@@ -244,9 +247,9 @@ class Simulators:
             raise
         if resting is not None:
             step.valid, step.taken = step.valid & ~resting[self.rows(group)], taken
+        step.raw_rewards, step.finals = stepped[1], None if self._resets_next_step else stepped[4].get("final_obs")
         if self.transcriber:
-            finals = None if self._resets_next_step else stepped[4].get("final_obs")
-            step.transitions = self.transcriber.note(self.rows(group), taken, stepped[1], step, finals)
+            step.transitions = self.transcriber.note(self.rows(group), taken, step.raw_rewards, step, step.finals)
             if resting is not None:
                 self.transcriber.skipped[self.rows(group)] -= resting[self.rows(group)]
         if self.signals and not group and not self.signals.note(step.observations):

@@ -62,6 +62,7 @@ def call_from_python(
     wrapper: Codes,
     import_: str | Sequence[str],
     network: Code | None,
+    base_controller: Code | None = None,
     *,
     needs_run: bool = True,
 ) -> Iterator[dict[str, Any]]:
@@ -77,13 +78,14 @@ def call_from_python(
             "wrapper": tuple(_name("wrapper", one) for one in several(wrapper)),
             "import_": several(import_),
             "network": None if network is None else _name("network", network),
+            "base_controller": None if base_controller is None else _name("base_controller", base_controller),
         }
 
 
 def _name(setting: str, code: object) -> str:
     if isinstance(code, str):
         return code
-    if not callable(code) or isinstance(code, torch.nn.Module):
+    if not callable(code) or (isinstance(code, torch.nn.Module) and setting != "base_controller"):
         raise ConfigError(setting, type(code), "a function or class that makes one, or its name as module:name")
     return provide(code)
 

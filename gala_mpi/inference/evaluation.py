@@ -49,6 +49,7 @@ def evaluate(
     greedy: bool = False,
     seed: int = PlayOptions.seed,
     network: Code | None = None,
+    base_controller: Code | None = None,
     env_kwargs: Mapping[str, Any] | None = None,
     wrapper: Codes = (),
     import_: str | Sequence[str] = (),
@@ -75,6 +76,7 @@ def evaluate(
         greedy: Take the most likely actions instead of sampling.
         seed: The same seed gives the same episodes.
         network: As for `load_policy`.
+        base_controller: Likewise. Give it as a `baseline` too, to see what the correction gains.
         env_kwargs: Arguments for the environment, over the run's. Another environment inherits none.
         wrapper: The run's wrappers in their order, as callables or "module:callable". More may be added.
         import_: Modules to import first.
@@ -94,16 +96,17 @@ def evaluate(
     """
     loaded, max_episode_steps = None, None if max_episode_steps is DEFAULT_LIMIT else max_episode_steps
     if isinstance(run, TrainedPolicy):
-        if policy != AUTO or network is not None:
-            raise ConfigError.because("policy", "a loaded policy takes no policy= or network=; pass the run's folder")
-        run, loaded, network = run._source
+        if policy != AUTO or network is not None or base_controller is not None:
+            fault = "a loaded policy takes no policy=, network= or base_controller="
+            raise ConfigError.because("policy", f"{fault}; pass the run's folder")
+        run, loaded, network, base_controller = run._source
     baselines = several(baseline)
     if len(baselines) > 1 and all(isinstance(one, Real) for one in baselines):
         remedy = "give one action as a NumPy array, or several constants as strings"
         raise ConfigError.because("baseline", f"a list of numbers is ambiguous; {remedy}")
     if callable(run):
         run, baselines = None, (run, *baselines)
-    with call_from_python(run, env, env_kwargs, wrapper, import_, network, needs_run=False) as given:
+    with call_from_python(run, env, env_kwargs, wrapper, import_, network, base_controller, needs_run=False) as given:
         given |= {"baseline": tuple(map(baseline_name, baselines)), "action_masks": action_masks}
         given |= {"episodes": episodes, "greedy": greedy, "seed": seed, "max_episode_steps": max_episode_steps}
         given |= {"simulators": simulators, "noop_max": noop_max, "sticky_actions": sticky_actions}

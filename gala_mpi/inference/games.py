@@ -175,12 +175,12 @@ class _Round:
         if (present := simulators.present) is not None:
             acting &= present
         if isinstance(player, Baseline):
-            step = simulators.take(player.act(observations, acting))
+            step = simulators.take(actions := player.act(observations, acting))
         else:
             step = simulators.step(actions := player.act(observations))
-            for index, trace in enumerate(self._traces if self._rules.greedy else ()):
-                rows = slice(index * self._agents, (index + 1) * self._agents)
-                trace.update(actions[rows].tobytes() + step.rewards[rows].tobytes())
+        for index, trace in enumerate(self._traces if self._rules.greedy else ()):
+            rows = slice(index * self._agents, (index + 1) * self._agents)
+            trace.update(actions[rows].tobytes() + step.rewards[rows].tobytes())
         player.forget(step.over)
         if self._trajectory and not self._resting[0]:
             self._trajectory.note(observations, acting, step)

@@ -42,6 +42,8 @@ class RunOptions:
     """Your own network, as module:function, if the run was trained with one."""
     env_command: str | None = None
     """The command that starts the solver. Repeat the run's, or give another: a stored command never runs by itself."""
+    base_controller: str | None = None
+    """The controller that the policy corrects, as module:name, if the run was trained with one."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "run", at_home(RUN, self.run))
@@ -52,11 +54,14 @@ class RunOptions:
         return any((self.env, self.env_kwargs, self.import_, self.wrapper, self.env_command))
 
 
-def configuration(options: RunOptions, *, keywords: bool = False, environment: bool = True) -> TrainConfig:
+def configuration(
+    options: RunOptions, *, keywords: bool = False, environment: bool = True, controller: bool = True
+) -> TrainConfig:
     """The run's configuration, with the code that the options name. Raises ConfigError if it would run any other.
 
     `keywords`: the options are the arguments of a Python call. `environment`: whether the run's environment is to be
     made again; if not, its code is not asked for, and only `options.env` may be made.
+    `controller`: whether its base controller is to run.
     """
     config = trained_config(options.run, RUN)
     trained, network = config.environment, config.policy.network
@@ -64,11 +69,16 @@ def configuration(options: RunOptions, *, keywords: bool = False, environment: b
         if not _stands_for(str(options.network), network):
             raise ConfigError("network", options.network, f"{network}, by which the run was trained")
         config = replace(config, policy=replace(config.policy, network=str(options.network)))
+    if options.base_controller not in (None, base := trained.base_controller):
+        if base is None or not _stands_for(str(options.base_controller), base):
+            raise ConfigError("base_controller", options.base_controller, f"{base or 'none'}, as in training")
+        trained = replace(trained, base_controller=options.base_controller)
     if not environment:
         trained = replace(trained, env_kwargs=(), import_=(), wrapper=(), env_command=None)
     config = replace(config, environment=_environment(options, trained))
     named = {f"--{name.rstrip('_').replace('_', '-')}" for name, value in vars(options).items() if value}
     named |= set() if environment else {"--env"}
+    named |= set() if controller else {"--base-controller"}
     if unasked := [(option, value) for option, value in config.code if option not in named]:
         raise ConfigError.because(RUN, f"{options.run} uses your own code; {_remedy(unasked, keywords)}")
     config.environment.require_wrappers(_renamed(trained.wrapper, config.environment.wrapper))
@@ -123,7 +133,7 @@ def _environment(options: RunOptions, trained: EnvironmentConfig) -> Environment
 
 def _remedy(unasked: list[tuple[str, str]], keywords: bool) -> str:
     if keywords:
-        names = {"--import": "import_", "--env-command": "env_command"}
+        names = {"--import": "import_", "--env-command": "env_command", "--base-controller": "base_controller"}
         return "pass " + ", ".join(f"{names.get(option, option[2:])}= ({value})" for option, value in unasked)
     for option, value in unasked:
         if option != "--env-command" and ANONYMOUS.search(value):

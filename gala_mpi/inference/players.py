@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import torch
 
+from gala_mpi.envs.corrected import policy_spaces
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.tasks import refused
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.baselines import Baseline, make_baseline
+from gala_mpi.inference.corrected_policy import deployed
 from gala_mpi.inference.games import AroundStep
 from gala_mpi.inference.policy import as_trained, make_again
 from gala_mpi.inference.protocol import Job
@@ -26,15 +28,18 @@ def make_players(job: Job, simulators: Simulators, warn: Callable[[str], None]) 
     for warning in as_trained(simulators, job.config, job.layout):
         warn(warning)
     seen, actions, count = simulators.observations, simulators.actions, simulators.count
+    environment = job.config.environment
     policies = [make_again(job.config, seen, actions, one) for one in job.policies]
+    shown = policy_spaces(environment, seen, actions)[0]
     try:
         for policy in policies[:1]:
-            row = np.clip(1, *seen.bounds).astype(seen.dtype).reshape(seen.shape)
+            row = np.clip(1, *shown.bounds).astype(shown.dtype).reshape(shown.shape)
             policy(torch.from_numpy(np.repeat(row[None], count, 0)))
     except (ValueError, RuntimeError, IndexError) as error:
         reason = f"it fails on a batch of {count} ({kind_and_text(error)}); change --episodes or --simulators"
         raise ConfigError.because("network", reason) from error
-    return [*policies, *(make_baseline(name, seen, actions, count) for name in job.options.baseline)]
+    players = [deployed(environment, policy, simulators, greedy=job.options.greedy) for policy in policies]
+    return [*players, *(make_baseline(name, seen, actions, count) for name in job.options.baseline)]
 
 
 def refusing_first_reset(env: str, around_step: AroundStep = contextlib.nullcontext) -> AroundStep:

@@ -12,6 +12,7 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.envs.corrected import policy_spaces
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import Layout, adopt
@@ -80,12 +81,14 @@ def as_trained(simulators: Simulators, config: TrainConfig, layout: Layout | Non
 
 
 def _actor(config: TrainConfig, observations: Observations, actions: Actions) -> Policy:
-    return spec_for(config.learner.algorithm).make_actor(config, observations, actions, drawn_by(config.run.seed))
+    spaces = policy_spaces(config.environment, observations, actions)
+    return spec_for(config.learner.algorithm).make_actor(config, *spaces, drawn_by(config.run.seed))
 
 
 def make_again(config: TrainConfig, observations: Observations, actions: Actions, learned: Learned) -> Policy:
     """The policy, on the CPU, without gradients; it takes observations as the environment gives them.
 
+    Under a base controller it has the `policy_spaces` of these.
     Raises UsageError if the parameters are not those of this task.
     """
     # An environment may have set another.
@@ -104,7 +107,7 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
     others = learned.tensors.keys() - dict(policy.named_parameters())
     if unused := sorted(name for name in others if not name.startswith(f"{AUXILIARY}.")):
         raise UsageError(f"{learned.name}: this network lacks {unused[0]}; use the one that the run was trained with")
-    observations = observations.unmasked
+    observations = policy_spaces(config.environment, observations, actions)[0].unmasked
     if config.learner.normalise_observations:
         if learned.moments.shape[1] < len(observations.numbers):
             raise UsageError(f"{learned.name}: it has no statistics of observations with {observations.shape} numbers")

@@ -83,7 +83,8 @@ class PlayOptions(RunOptions):
             raise ConfigError.because("baseline", "it needs an environment; name a run, or give --env or --env-command")
         if self.env_command and self.env not in (None, "solver"):
             raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
-        for name, given in (("policy", self.policy != (AUTO,)), ("network", self.network)):
+        of_run = {"policy": self.policy != (AUTO,), "network": self.network, "base_controller": self.base_controller}
+        for name, given in of_run.items():
             if given:
                 raise ConfigError.because(name, "applies only to a run; name its folder, or leave this out")
 

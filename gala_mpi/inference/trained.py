@@ -13,6 +13,7 @@ from gala_mpi.envs.masks import Masked
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.inference.batches import mask_rows, observation_rows, unbatched
 from gala_mpi.inference.calls import Code, Codes, call_from_python, one_policy
+from gala_mpi.inference.controller_state import BaseControl, ControllerState
 from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import Learned, find
 from gala_mpi.inference.policy import closed_simulator, make_again, stored_spaces
@@ -35,13 +36,15 @@ class TrainedPolicy:
         policy: Policy,
         observations: Observations,
         actions: Actions,
-        source: tuple[os.PathLike[str], Learned, Code | None],
+        source: tuple[os.PathLike[str], Learned, Code | None, Code | None],
         *,
         masked: bool,
         seed: int | None,
+        control: BaseControl | None = None,
     ) -> None:
+        self._control = control
         self._policy, self._observations, self._actions, self._masked = policy, observations, actions, masked
-        # For `evaluate`: the run, the parameters, and the network as the caller named it.
+        # For `evaluate`: the run, the parameters, and the network and base controller as the caller named them.
         self._source = source
         self.name, self.update = source[1].name, source[1].update
         self.observation_space, self.action_space = observations.space, actions.space
@@ -54,17 +57,18 @@ class TrainedPolicy:
     def predict(
         self,
         observation: Any,
-        state: Array | None = None,
+        state: Array | ControllerState | None = None,
         episode_start: Any = None,
         deterministic: bool = True,
         action_masks: Any = None,
-    ) -> tuple[Any, Array | None]:
+    ) -> tuple[Any, Any]:
         """Choose an action for one observation, or actions for a batch. Local.
 
         Args:
             observation: As the environment gives it. A batch of N has a leading axis on every array, as from a vector
                 environment, or is a list of observations.
-            state: The recurrent state from the previous call; None at the start. It is not modified.
+            state: The recurrent state from the previous call; None at the start. It is not modified, unless the policy
+                has a base controller: it then holds that controller's instances too.
             episode_start: A flag, or (N,) flags: the state is reset where an episode begins.
             deterministic: Take the most likely action. False samples, as in training.
             action_masks: A mask, or N masks, with 1 for allowed actions. A policy that was trained with masks requires
@@ -72,17 +76,22 @@ class TrainedPolicy:
 
         Returns:
             The action for `env.step`, or (N, ...) actions; and the next state, (size,) or (N, size), which is None
-            unless the policy is recurrent.
+            unless the policy is recurrent. With a base controller the action is the corrected one.
 
         Raises:
             ValueError: An argument has the wrong shape, an observation is not finite, or a mask allows nothing.
+            ConfigError: The base controller fails.
         """
         batch = unbatched(self.observation_space, observation)
         which = 0 if batch is None else slice(None)
         if batch is None:
             batch, action_masks = [observation], None if action_masks is None else [action_masks]
-        rows = torch.from_numpy(observation_rows(self._observations, batch))
-        outputs, _, following = self._policy.step(rows, self._state(state, episode_start, len(rows)))
+        rows = observation_rows(self._observations, batch)
+        if episode_start is not None and np.shape(episode_start) not in ((), (len(rows),)) and self._remembers(state):
+            raise ValueError(f"episode_start has the shape {np.shape(episode_start)}, not {(len(rows),)}")
+        if self._control is not None:
+            return self._corrected(self._control, rows, state, episode_start, deterministic, which)
+        outputs, _, following = self._policy.step(torch.from_numpy(rows), self._state(state, episode_start, len(rows)))
         if self._masked or action_masks is not None:
             if self._masks is None:
                 raise ValueError("action_masks requires discrete actions, but the action space is a Box")
@@ -90,7 +99,20 @@ class TrainedPolicy:
         actions = self._actions.decode(self._choose(outputs.detach(), deterministic))
         return actions[which], following.detach().numpy()[which] if self._policy.state_size else None
 
-    def _state(self, state: Array | None, episode_start: Any, count: int) -> torch.Tensor:
+    def _remembers(self, state: object) -> bool:
+        return state is not None and bool(self._policy.state_size or self._control)
+
+    def _corrected(
+        self, control: BaseControl, rows: Array, state: Any, episode_start: Any, deterministic: bool, which: int | slice
+    ) -> tuple[Any, ControllerState]:
+        held = control.state(state, episode_start, len(rows))
+        base, correction = held.controllers.act(rows), control.correction
+        shown = torch.from_numpy(correction.shown(rows, base))
+        outputs, _, following = self._policy.step(shown, self._state(held.recurrent, episode_start, len(rows)))
+        held.recurrent = following.detach().numpy()
+        return correction.taken(base, self._choose(outputs.detach(), deterministic))[which], held
+
+    def _state(self, state: Any, episode_start: Any, count: int) -> torch.Tensor:
         shape = count, self._policy.state_size
         if state is None or not self._policy.state_size:
             return torch.zeros(shape, dtype=torch.float32)
@@ -98,8 +120,6 @@ class TrainedPolicy:
         if found.shape != shape:
             raise ValueError(f"state has the shape {found.shape}, not {shape}; pass that of the previous call, or None")
         if episode_start is not None:
-            if np.shape(episode_start) not in ((), (count,)):
-                raise ValueError(f"episode_start has the shape {np.shape(episode_start)}, not {(count,)}")
             found[np.asarray(episode_start, np.bool_)] = 0
         return torch.from_numpy(found)
 
@@ -118,6 +138,7 @@ def load_policy(
     policy: str | int = "auto",
     *,
     network: Code | None = None,
+    base_controller: Code | None = None,
     seed: int | None = None,
     env: Code | None = None,
     env_kwargs: Mapping[str, Any] | None = None,
@@ -130,6 +151,7 @@ def load_policy(
         run: The run's folder. It may still be training.
         policy: "mean" of all ranks, "best", or a rank's number. "auto" is the mean, or the best without exchange.
         network: The network factory, or "module:function", if the run was trained with one.
+        base_controller: Likewise the controller that the policy corrects.
         seed: Seeds sampled actions. By default they differ from load to load.
         env: An environment to take the spaces from, as for `evaluate`. It is needed only if the run has not stored its
             spaces (version 0.1.0) and uses your own code.
@@ -141,7 +163,7 @@ def load_policy(
         ConfigError: There is no such run or policy, or the run needs code that was not passed.
         UsageError: A file is damaged, or the parameters do not fit the network. ConfigError is a subclass.
     """
-    with call_from_python(run, env, env_kwargs, wrapper, import_, network) as given:
+    with call_from_python(run, env, env_kwargs, wrapper, import_, network, base_controller) as given:
         options = RunOptions(**given)
         stored = not options.names_environment and options.run.is_dir() and read_description(options.run) is not None
         config = configuration(options, keywords=True, environment=not stored)
@@ -151,5 +173,8 @@ def load_policy(
         else:
             simulator, _ = closed_simulator(options, config)
             observations, actions = simulator.observations.unmasked, simulator.actions
-        made, source = make_again(config, observations, actions, learned), (options.run, learned, network)
-        return TrainedPolicy(made, observations, actions, source, masked=config.environment.action_masks, seed=seed)
+        made = make_again(config, observations, actions, learned)
+        source = options.run, learned, network, base_controller
+        control = BaseControl(config.environment, observations, actions) if base_controller else None
+        masked = config.environment.action_masks
+        return TrainedPolicy(made, observations, actions, source, masked=masked, seed=seed, control=control)

@@ -42,6 +42,7 @@ FIXED = (
     *("network", "hidden", "critic_hidden", "activation", "core", "core_size"),
     *("normalise_observations", "normalise_rewards", "centre_rewards", "normalise_frames", "centre_gradients"),
     *("scale_actions", "variance_floor", "image_scale", "action_masks"),
+    *("base_controller", "max_correction"),
     "optimiser",
     "seed",
     *("sketch_every_s", "sketch_dimension"),
@@ -87,6 +88,12 @@ class Resumption:
     updates: list[int]
     time_s: float
     times_s: list[float]
+
+    @property
+    def in_step(self) -> bool:
+        """Whether both checkpoints are of one update of an all-reduce. Each has the statistics of its own rollout."""
+        own, other = ((one.facts.segment, one.facts.update) for one in (self.checkpoint, self.learner))
+        return self.own and own == other and _was_synchronous(self.learner)
 
 
 @dataclass(frozen=True)

@@ -40,6 +40,8 @@ def protocol(job: Job) -> dict[str, Any]:
             found[name] = list(given)
     if environment.env_command:
         found["env_command"] = environment.env_command
+    if environment.base_controller:
+        found["base_controller"] = environment.base_controller
     if environment.action_masks:
         found["action_masks"] = True
     return found | rules_of(environment)

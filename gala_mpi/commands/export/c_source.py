@@ -24,6 +24,9 @@ from gala_mpi.learning.policies.player import Player
 from gala_mpi.learning.policies.user_module import is_user_module
 
 MARK = "Written by gala-mpi export."
+LACKS = """
+/* This policy corrects a base controller, which is not in this file. An observation ends with the controller's action,
+   clipped to the action bounds. Add the policy's action to that, and clip the sum. */"""
 # Of the self-test, in units of the network's outputs.
 TOLERANCE = 1e-3
 # In C and in Fortran.
@@ -74,7 +77,7 @@ def _fields(
         "LSTM": config.policy.core == "lstm",
         "CHOICES": sum(actions.choices),
         "MASKED": environment.action_masks,
-        "OF_SOLVER": environment.env == "solver" and not environment.wrapper,
+        "OF_SOLVER": environment.env == "solver" and not (environment.wrapper or environment.base_controller),
         "MAX_EPISODE_STEPS": environment.max_episode_steps or 0,
     }
     arrays = _of_observations(policy, seen)
@@ -82,6 +85,7 @@ def _fields(
     return dict(
         zip(("observations", "actions", "state", "mask"), counts, strict=True),
         mark=MARK,
+        lacks=LACKS * bool(environment.base_controller),
         prefix=prefix,
         PREFIX=prefix.upper(),
         parameters=", ".join(f"{PARAMETERS[name][0]} *{name}" for name in sizes),

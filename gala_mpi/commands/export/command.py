@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 
 HELP = "Write a run's policy for programs without this package: gala-mpi export runs/pong --out policy.onnx"
 SUFFIXES = (".onnx", ".pt2", ".c")
+CORRECTS = (
+    "append the controller's action, clipped to the action bounds, to each flat observation",
+    "the file gives a correction: add it to that action, and clip the sum to the bounds",
+)
 # Fortran allows 63 characters, with the longest suffix.
 PREFIX = re.compile("[A-Za-z][A-Za-z0-9_]{0,39}")
 
@@ -64,17 +68,21 @@ def report(args: list[str]) -> str:
     # An environment may change the working folder.
     out = options.out.absolute()
     stored = _from_stored_spaces(options)
-    config = configuration(options, environment=not stored)
+    config = configuration(options, environment=not stored, controller=False)
     (learned,) = find(options.run, (options.policy,), config)
     # Only now: torch takes seconds to import, and a bad option should be told at once.
     from gala_mpi.commands.export.c_source import write_sources
     from gala_mpi.commands.export.formats import FORMATS
     from gala_mpi.commands.export.program import MASKS, Program, differences, example_masks, examples
+    from gala_mpi.envs.corrected import policy_spaces
     from gala_mpi.inference.policy import make_again
 
     form = FORMATS[suffix]() if (suffix := out.suffix.lower()) in FORMATS else None
     observations, actions, notes = (_stored if stored else _environment)(config, options)
     policy = make_again(config, observations, actions, learned)
+    if controller := config.environment.base_controller:
+        observations, actions = policy_spaces(config.environment, observations, actions)
+        notes += [f"the file lacks the base controller {controller}", *CORRECTS]
     if form is None:
         # The stored spaces do without the wrappers, but a solver that is to run alone cannot.
         trained = replace(config, environment=trained_config(options.run, RUN).environment) if stored else config
@@ -109,7 +117,9 @@ def report(args: list[str]) -> str:
 def _from_stored_spaces(options: ExportOptions) -> bool:
     """Whether to do without the environment: it is a solver, or a callable that the command line cannot name."""
     trained = trained_config(options.run, RUN).environment
-    apart = trained.env == "solver" or any(ANONYMOUS.search(name) for _, name in trained.code)
+    apart = trained.env == "solver" or any(
+        ANONYMOUS.search(name) for option, name in trained.code if option != "--base-controller"
+    )
     return apart and not options.names_environment and read_description(options.run) is not None
 
 

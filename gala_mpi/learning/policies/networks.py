@@ -81,6 +81,12 @@ class Policy(nn.Module):
         outputs, values = self.judge(features)
         return self.allowed(outputs, observations), values, state
 
+    @torch.no_grad()
+    def zero_means(self, count: int) -> None:
+        """Make the first `count` outputs, the means of continuous actions, exactly 0 for every observation."""
+        for parameter in self.chains[0][-1].parameters():
+            parameter[:count] = 0
+
     def without_masks(self, observations: torch.Tensor) -> torch.Tensor:
         """What `inputs` takes of observations (N, ...)."""
         return observations[:, : -self.distribution.width] if self.masked else observations

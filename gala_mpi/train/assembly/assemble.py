@@ -13,6 +13,7 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.datasets.recording import record, transcribe
 from gala_mpi.datasets.spaces import Spaces
+from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.seeding import seeds_of
@@ -90,15 +91,16 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
         adopt_layout(config, setup, simulators)
         match_simulators(config, comm, setup.info, simulators)
         config = with_metrics(config, comm, setup.info, simulators)
+        acted_on = on_all_ranks(comm, lambda: corrected(config.environment, simulators))
         if config.learner.from_spaces:
-            config = for_spaces(config, simulators.observations, simulators.actions)
+            config = for_spaces(config, acted_on.observations, acted_on.actions)
             on_all_ranks(comm, lambda: complete_config(config, setup.info) if comm.rank == 0 else None)
         # Not stored: the next start derives it again.
         config = for_ranks(config, comm.size, simulators.agents) if simulators.agents > 1 else config
         evaluator = on_all_ranks(comm, lambda: make_evaluator(config, setup, simulators, undo))
         set_up_process(config, threads)
         try:
-            rank = _around(simulators, evaluator, config, setup, controls, windows)
+            rank = _around(acted_on, evaluator, config, setup, controls, windows)
             for file in rank.files:
                 undo.callback(file.close)
             for part in (rank.journal, rank.gauges):

@@ -49,6 +49,8 @@ def draw_networks(config: TrainConfig, simulators: Simulators) -> Networks:
     # One stream for each use: parameters from the seed alone, simulators and actions by rank.
     spec, shared = spec_for(config.learner.algorithm), drawn_by(config.run.seed)
     actor = spec.make_actor(config, simulators.observations, simulators.actions, shared)
+    if config.environment.base_controller:
+        actor.zero_means(simulators.actions.count)
     return actor, spec.make_auxiliary(config, actor, shared)
 
 

@@ -58,6 +58,7 @@ def warm_start(
         return []
     # One rank reads: the other run may still be training.
     trained, learned = comm.bcast(on_all_ranks(comm, lambda: _read(source) if comm.rank == 0 else None))
+    check_meaning(config, trained)
     views = flat.by_name(flat.data)
     for name in {**views, **learned.tensors}:
         here, there = (
@@ -66,7 +67,6 @@ def warm_start(
         if here != there:
             raise ConfigError.because(SETTING, f"the tensor {name} is {there} in {source}, but {here} here; {REMEDY}")
         views[name].copy_(torch.from_numpy(learned.tensors[name]))
-    check_meaning(config, trained)
     theirs = _by_kind(trained, learned.moments, observations)
     for kind, own in _by_kind(config, moments, observations).items():
         if own.shape == theirs[kind].shape:

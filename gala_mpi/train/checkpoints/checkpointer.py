@@ -245,7 +245,7 @@ class Checkpointer:
 def restore_moments(moments: Moments, resumption: Resumption) -> None:
     """Take over the statistics that belong to the parameters, if there are any."""
     if moments.size:
-        moments[:] = resumption.learner.tensors[MOMENTS]
+        moments[:] = (resumption.checkpoint if resumption.in_step else resumption.learner).tensors[MOMENTS]
 
 
 def named_tensors(

@@ -33,6 +33,7 @@ from gala_mpi.envs.workers.descendants import descendants, kill
 from gala_mpi.envs.workers.vector import CLOSE_WITHIN_S, WorkerError
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.moments import NONE
+from gala_mpi.inference.corrected_policy import deployed
 from gala_mpi.inference.games import Game, Rules, blocks, laid_out, longest_episode, play
 from gala_mpi.inference.parameters import Learned
 from gala_mpi.inference.policy import make_again
@@ -77,9 +78,9 @@ class Arena:
         named = {name.removeprefix(PARAMETERS): one for name, one in tensors.items() if name.startswith(PARAMETERS)}
         simulators, learned = self._simulators, Learned("the policy", 0, named, tensors.get(MOMENTS, NONE))
         policy = make_again(self._config, simulators.observations, simulators.actions, learned)
-        episodes = []
+        player, episodes = deployed(self._config.environment, policy, simulators, greedy=self._rules.greedy), []
         for block, count in enumerate(blocks(self._config.run.eval_episodes)):
-            episodes += play(policy, simulators, self._rules, block, count, around_step)
+            episodes += play(player, simulators, self._rules, block, count, around_step)
         return episodes
 
     def close(self) -> None:

@@ -16,6 +16,7 @@ from gala_mpi.config.limits import check_limits
 from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.envs.atari.ids import preprocessing_settings
+from gala_mpi.envs.controllers import find_controller
 from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.envs.tasks import check_environment
 from gala_mpi.errors import ConfigError, at_home, reaching
@@ -95,6 +96,8 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
     _check_kept(config)
     _refuse_lost_statistics(config)
     check_environment(config.environment, dry=dry)
+    if config.environment.base_controller:
+        find_controller("base_controller", config.environment.base_controller)
     if config.record.tensorboard and find_spec("tensorboard") is None:
         raise ConfigError.because("tensorboard", "requires TensorBoard: pip install 'gala-mpi[tensorboard]'")
     out, resume = config.record.out, config.run.resume

@@ -6,13 +6,19 @@ from gala_mpi.config import PolicyConfig, TrainConfig, settings
 from gala_mpi.errors import ConfigError
 
 # With other values the same tensors would fit, and be another policy.
-MEANING = ("activation", "image_scale", "scale_actions", "normalise_frames", "normalise_observations", "variance_floor")
+MEANING = (
+    *("activation", "image_scale", "scale_actions", "max_correction"),
+    *("normalise_frames", "normalise_observations", "variance_floor"),
+)
 INHERITED = {*MEANING, "action_masks", "centre_rewards", *vars(PolicyConfig())} - {"probability_floor"}
 
 
 def check_meaning(config: TrainConfig, trained: TrainConfig) -> None:
     """Raise ConfigError if the `trained` run's tensors would act differently under `config`."""
     here, there = settings.values(config), settings.values(trained)
+    if bool(here["base_controller"]) != bool(there["base_controller"]):
+        reason = f"{config.run.init_from} was trained with {there['base_controller'] or 'none'}"
+        raise ConfigError.because("base_controller", f"{reason}; --init-from needs one in both runs, or in neither")
     for name in MEANING:
         if here[name] != there[name]:
             reason = f"{config.run.init_from} was trained with {there[name]!r}, not {here[name]!r}"

@@ -24,6 +24,7 @@ FACTORIES = {
     "env": "an id, or a function that returns a new environment for each simulator, such as lambda: MyEnv()",
     "network": "a name, or a function that takes the observation space and returns a new nn.Module",
     "wrapper": "module:name, or a function that takes an environment and returns one",
+    "base_controller": "module:name, or a function, class or callable object that gives an observation's action",
 }
 
 
@@ -105,7 +106,7 @@ class Keywords:
             is_module = hasattr(value, "state_dict") and not isinstance(value, type)
             if not callable(value) or is_module:
                 raise ConfigError(name, type(value).__name__ + " object", FACTORIES[name])
-            return self._name(f"--{name}", value)
+            return self._name(f"--{name.replace('_', '-')}", value)
         if isinstance(value, os.PathLike):
             return os.fsdecode(value)
         if not isinstance(value, str | int | float):

@@ -48,6 +48,8 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
         yield OF_ATARI, f"{env} is not an Atari game"
     if config.run.eval_every is None:
         yield ("eval_episodes", "eval_greedy"), "--eval-every is not given"
+    if config.environment.base_controller is None:
+        yield ("max_correction",), "--base-controller is not given"
     if policy.core == "none":
         yield ("core_size",), "--core is none"
     if spec_for(learner.algorithm).replays:

@@ -1,0 +1,51 @@
+"""The base controller of a loaded policy, whose instances travel in the `state` of `predict`. Local."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.controllers import Controllers
+from gala_mpi.envs.corrected import Correction
+from gala_mpi.envs.spaces import Actions, Array, Observations
+
+# After so many calls in a row without a state, the caller has probably dropped it.
+FRESH_CALLS = 10
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class ControllerState:
+    """Of a batch of `count` episodes: an instance of the controller for each, and the policy's `recurrent` state."""
+
+    controllers: Controllers
+    count: int
+    recurrent: Array | None = None
+
+
+class BaseControl:
+    """Raises ConfigError if the controller cannot be found, or the spaces allow no correction."""
+
+    def __init__(self, config: EnvironmentConfig, observations: Observations, actions: Actions) -> None:
+        self.correction, self._fresh = Correction(config, observations, actions), 0
+        self.controller = self.correction.controller
+
+    def state(self, state: object, episode_start: Any, count: int) -> ControllerState:
+        """A new one for None; else `state`, reset where an episode begins. Raises ValueError if it does not fit."""
+        self._fresh = self._fresh + 1 if state is None else 0
+        if self._fresh == FRESH_CALLS and not inspect.isroutine(self.controller):
+            log.warning("predict starts the base controller anew at each call; pass it the state that it returned")
+        if state is None:
+            return ControllerState(self.correction.controllers(count), count)
+        if not isinstance(state, ControllerState) or state.count != count:
+            raise ValueError(
+                f"state is not of {count} episodes of this policy; pass that of the previous call, or None"
+            )
+        if episode_start is not None:
+            state.controllers.forget(np.broadcast_to(np.asarray(episode_start, np.bool_), count))
+        return state

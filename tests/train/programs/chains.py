@@ -1,0 +1,181 @@
+"""Runs that are stopped within a rollout, and resumed: mpirun -n 2 python tests/train/programs/chains.py CHECK..."""
+
+import json
+import signal
+import sys
+from functools import partial
+from pathlib import Path
+
+import gymnasium
+import h5py
+import numpy as np
+from mpi4py import MPI
+from pytest import raises
+
+import gala_mpi
+from gala_mpi.commands import status
+from gala_mpi.commands.watch.observer import Observer
+from gala_mpi.mpi.waiting import wait_until
+from gala_mpi.storage.checkpoint import CheckpointFolder, read
+from gala_mpi.storage.run_folder import rank_file
+from gala_mpi.train import trainer
+from gala_mpi.train.control import heartbeat
+
+WORLD = MPI.COMM_WORLD
+# Every update counts as long.
+trainer.LONG_UPDATE_S = heartbeat.LONG_UPDATE_S = 0.0
+train = partial(gala_mpi.train, verbose=False, budget="per-rank")
+ledger = []
+
+
+class Tank(gymnasium.Env):
+    """Calls `hook` with the number of steps that this rank has paid for."""
+
+    observation_space = gymnasium.spaces.Box(-9, 9, (1,))
+    action_space = gymnasium.spaces.Box(-1, 1, (1,))
+    hook = staticmethod(lambda paid: None)
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        self.level, self.steps = self.np_random.uniform(-2, 2), 0
+        return np.float32([self.level]), {}
+
+    def step(self, action):
+        self.level, self.steps = 0.9 * self.level + 0.5 * action[0], self.steps + 1
+        ledger.append(self.steps == 5)
+        self.hook(len(ledger))
+        return np.float32([self.level]), -(self.level**2), False, self.steps == 5, {}
+
+
+class StopAfter(gala_mpi.Callback):
+    """Signals the rank once it has taken so many steps in this start."""
+
+    def __init__(self, steps):
+        self.left = steps
+
+    def on_start(self, state):
+        tally = state._rank.parts.algorithm._context.controls.tally
+        count = tally.count
+
+        def counting(steps, episodes):
+            count(steps, episodes)
+            self.left -= steps
+            if steps and self.left == 0:
+                signal.raise_signal(signal.SIGTERM)
+
+        tally.count = counting
+
+
+def newest(run):
+    return read(CheckpointFolder(Path(run), WORLD.rank).newest_first()[0], 10**8)
+
+
+def chain(env, run, each, **settings):
+    """The results of starts that take `each` steps on this rank, or fewer, up to the end of the budget."""
+    results, start = [], {"out": run}
+    while len(results) < 200:
+        try:
+            return [*results, train(env, callbacks=[StopAfter(each)], **start, **settings)]
+        except gala_mpi.TrainingInterrupted as stop:
+            results.append(stop.result)
+            start = {"resume": run}
+    raise AssertionError("the chain does not advance")
+
+
+def exact():
+    """Where simulators can be saved, a chain of starts within rollouts gives the bits of one run."""
+    small = {"simulators": 2, "rollout_steps": 16, "total_steps": 96 * WORLD.size, "exchange": "allreduce"}
+    kinds = [
+        ("Pendulum-v1", {"preset": "ppo"}),
+        ("CartPole-v1", {"preset": "ppo", "core": "gru", "interleave": False, "minibatches": 2, "simulator_groups": 2}),
+        ("CartPole-v1", {"preset": "cartpole", "normalise_observations": True}),
+    ]
+    for number, (env, kind) in enumerate(kinds):
+        train(env, out=f"whole-{number}", **small, **kind)
+        # Rank 0 then waits with a whole rollout at times, and rank 1 is stopped before it can learn from one.
+        results = chain(env, f"chain-{number}", 14 if WORLD.rank == WORLD.size - 1 else -1, **small, **kind)
+        whole, pieces = newest(f"whole-{number}"), newest(f"chain-{number}")
+        assert len(results) == 7 and pieces.facts.update == whole.facts.update == 3
+        assert pieces.facts.episodes == whole.facts.episodes
+        # A rank that waits with a whole rollout has drawn PPO's minibatches, and draws others after the resume.
+        for name in whole.tensors if WORLD.size == 1 or kind["preset"] != "ppo" else ["optimiser.steps"]:
+            assert np.array_equal(whole.tensors[name], pieces.tensors[name]), (kind, name)
+
+
+def paid():
+    """Each step of an environment that cannot be saved is counted, and none is taken twice. Episodes are recorded."""
+    ledger.clear()
+    settings = {"simulators": 2, "rollout_steps": 32, "total_steps": 192 * WORLD.size, "epochs": 4, "minibatches": 2}
+    train(Tank, out="whole", **settings)
+    ledger.clear()
+    results = chain(Tank, "paid", 22, **settings)
+    assert len(results) > 8 and len(ledger) == 192 and results[-1].total_steps == 192 * WORLD.size
+    assert [one.total_steps for one in results] == sorted(one.total_steps for one in results)
+    steps = [int(newest(run).tensors["optimiser.steps"]) for run in ("whole", "paid")]
+    assert newest("paid").facts.episodes == sum(ledger) > 0 and steps[0] == steps[1]
+    WORLD.Barrier()
+    from gala_analysis.runs import read_run
+
+    assert len(read_run("paid").table("episodes")) == WORLD.allreduce(sum(ledger))
+
+
+def resumed_event(run, segment):
+    with h5py.File(rank_file(Path(run), 0, segment)) as file:
+        return file["events"][0]["text"].decode()
+
+
+def lost():
+    """A rollout that no longer fits is dropped, and the resume says so. A budget below one rollout is not yet spent."""
+    with raises(gala_mpi.TrainingInterrupted) as stop:
+        train(Tank, out="lost", simulators=2, rollout_steps=64, total_steps=16, callbacks=[StopAfter(22)])
+    result = train(Tank, resume="lost", rollout_steps=8)
+    assert result.total_steps == 16 * WORLD.size
+    assert f"warning: {stop.value.result.total_steps} steps" in resumed_event("lost", 1)
+
+
+def time_limit():
+    """It holds within a step, and the run advances by that."""
+    ledger.clear()
+
+    class TimeIsUp(gala_mpi.Callback):
+        def on_start(self, state):
+            def hook(paid):
+                if paid % 7 == 0:
+                    object.__setattr__(state.config.run, "time_limit_s", 1e-9)
+
+            Tank.hook = staticmethod(hook)
+
+    for number, start in enumerate([{"out": "limit"}, {"resume": "limit"}], 1):
+        result = train(Tank, simulators=1, rollout_steps=500, callbacks=[TimeIsUp()], **start)
+        assert (result.exit_code, result.total_steps, len(ledger)) == (0, 7 * number * WORLD.size, 7 * number)
+    Tank.hook = staticmethod(lambda paid: None)
+
+
+def alive():
+    """Within the first rollout, `status`, `watch` and the report have the steps and episodes so far."""
+    from gala_analysis.report.findings import find
+    from gala_analysis.runs import read_run
+
+    ledger.clear()
+    run, all_steps = Path("alive"), 11 * WORLD.size
+
+    def hook(paid):
+        if paid != 12:
+            return
+        if WORLD.rank == 0:
+            watch = Observer(run)
+            assert wait_until(lambda: (watch.look(1).steps, watch.look(1).games) == (all_steps, 2 * WORLD.size), 60)
+            assert watch.look(1).time_s > 0
+            assert wait_until(lambda: json.loads(status.report([str(run), "--json"])[0])["steps"] == all_steps, 60)
+            found = find(read_run(run), "alive")
+            assert len(found.curve) == 2 * WORLD.size and round(found.speed["agent_steps"].sum()) == all_steps
+            Path("seen").touch()
+        assert wait_until(Path("seen").exists, 200)
+
+    Tank.hook = staticmethod(hook)
+    train(Tank, out=run, simulators=1, rollout_steps=16, total_steps=16, flush_every_s=0.2)
+    Tank.hook = staticmethod(lambda paid: None)
+
+
+for check in sys.argv[1:]:
+    globals()[check]()

@@ -1,0 +1,27 @@
+"""A run with long rollouts shows its steps as they happen, and keeps them over a signal or a time limit."""
+
+from pathlib import Path
+
+import pytest
+
+from gala_mpi.train.records.pace import Pace
+
+PROGRAM = str(Path(__file__).with_name("programs") / "chains.py")
+
+
+@pytest.mark.parametrize(
+    ("size", "checks"), [(2, "paid lost time_limit alive"), (1, "exact paid lost time_limit"), (2, "exact")]
+)
+def test_steps_count_as_they_happen_and_outlast_a_resume(one_mpi, tmp_path, size, checks):
+    done = one_mpi.run(size, "-m", "mpi4py", PROGRAM, *checks.split(), cwd=tmp_path, timeout_s=240)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("step_s", [0.05, 2, 300])
+def test_the_speed_is_true_between_steps_and_falls_when_they_cease(step_s):
+    pace = Pace(100.0, 5000, simulators=8)
+    for step in range(1, 2000):
+        pace.note(100 + step * step_s, 5000 + 8 * step)
+        pace.note(100 + (step + 0.5) * step_s, 5000 + 8 * step)
+        assert pace.steps_per_s(100 + (step + 0.9) * step_s) == pytest.approx(8 / step_s)
+    assert pace.steps_per_s(100 + 20_000 * step_s) < 0.1 * 8 / step_s
