@@ -33,6 +33,7 @@ nav:
       - Networks: networks.md
       - PPO and A2C: algorithms.md
       - SAC for slow simulators: sac.md
+      - Starting from your controller: base-controller.md
       - Evaluation and export: using-a-policy.md
       - Clusters: clusters.md
       - Fault tolerance: fault-tolerance.md
