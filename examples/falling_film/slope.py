@@ -1,4 +1,4 @@
-"""A controller written by hand: each jet acts in proportion to the slope of the flow rate just upstream of it."""
+"""A simple controller: each jet acts in proportion to the slope of the flow rate just upstream of it."""
 
 from numpy import float32
 from numpy.typing import NDArray

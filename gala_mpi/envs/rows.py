@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -87,6 +87,12 @@ class RowVectorEnv(VectorEnv[Any, Any, Any], ABC):
     def begin(self, indices: range, seeds: Sequence[int | None]) -> tuple[Array, Info]:
         """Reset some simulators. Seeds and results are as long as the vector; only theirs count."""
         raise SimulatorError("its simulators cannot be reset one by one")
+
+    def rest(self, indices: Collection[int]) -> None:
+        """For evaluations: give these simulators no step and no reset, and wake the others, if the vector can.
+
+        From now on each also rests once its episode ends. A resting row shows a constant, and has no reward and no flag.
+        """
 
     def last_words(self, index: int) -> str:
         """What a simulator has printed last, as a clause to append to an error about it; empty if that is not known."""

@@ -8,7 +8,7 @@ again, and looked at: what does not have the shape and the type that its space s
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 import gymnasium
@@ -68,6 +68,8 @@ class SerialVectorEnv(RowVectorEnv):
         self.envs = [CLOSED] * len(makers)
         self._makers, self._first, self._site, self._tolerant = makers, first, site or Site(), tolerant
         self._spaces: Sequence[Any] = []
+        self.resting: set[int] | None = None
+        """None until the first call of `rest`."""
         # The simulator whose code runs.
         self._index = 0
         self._playing = Playing(lambda: self._name(self._index))
@@ -130,11 +132,28 @@ class SerialVectorEnv(RowVectorEnv):
         with contextlib.suppress(Exception):
             self._close(index)
         self.envs[index] = CLOSED
+        if self.resting:
+            self.resting.discard(index)
         try:
             self._make(index, restarts[index])
         except SimulatorError as error:
             return [self._failure(index, error)]
         return []
+
+    def rest(self, indices: Collection[int]) -> None:
+        """See `RowVectorEnv`."""
+        self.resting = set(indices)
+
+    def awake(self) -> Iterator[tuple[int, Env]]:
+        """The simulators that do not rest, with their indices."""
+        resting = self.resting
+        return (one for one in enumerate(self.envs) if one[0] not in resting) if resting else enumerate(self.envs)
+
+    def _fill_resting(self, observations: Array) -> None:
+        """With values within the space's bounds, and a mask that allows every action."""
+        constant = np.clip(1, *self.observations.bounds).reshape(self.observations.shape)
+        for index in self.resting or ():
+            observations[self.rows_of(range(index, index + 1))] = constant
 
     def reset(
         self, *, seed: int | list[int | None] | None = None, options: dict[str, Any] | None = None
@@ -156,9 +175,13 @@ class SerialVectorEnv(RowVectorEnv):
                     told = SimulatorError(f"{self._name(index)} cannot be reset ({summary(error)})")
                     told.__cause__ = error
                 info.setdefault("failures", []).append(self._failure(index, told))
+        if self.resting:
+            self._fill_resting(observations)
         return observations, info
 
     def _begin(self, index: int, observations: Array, info: Info, **given: Any) -> None:
+        if self.resting and index in self.resting:
+            return
         env = self.envs[index]
         note_progress()
         found = env.begin(given.get("seed")) if isinstance(env, Team) else {0: env.reset(**given)}
@@ -175,11 +198,13 @@ class SerialVectorEnv(RowVectorEnv):
         """Take `actions` (N, ...), and begin a new episode where one ends."""
         count, (observations, info) = self.num_envs, self._room()
         stepped = observations, np.zeros(count), np.zeros(count, np.bool_), np.zeros(count, np.bool_), info
-        pending = enumerate(self.envs)
+        pending = self.awake()
         while True:
             try:
                 with self._playing:
                     (self._step_teams if self._teams else self._step_each)(pending, actions, stepped)
+                if self.resting:
+                    self._fill_resting(observations)
                 return stepped
             except Exception as error:
                 failure = self._failure(self._index, error, in_step=self._index not in info.get("ended", ()))
@@ -241,6 +266,8 @@ class SerialVectorEnv(RowVectorEnv):
 
     def _end(self, index: int, observations: Array, info: Info) -> None:
         info.setdefault("ended", {})[index] = self._values.take(range(index * self.agents, (index + 1) * self.agents))
+        if self.resting is not None:
+            self.resting.add(index)
         self._begin(index, observations, info)
 
     def values_so_far(self) -> list[dict[str, float]]:

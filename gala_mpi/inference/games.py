@@ -17,7 +17,7 @@ import numpy as np
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Episode, Simulators, Step
-from gala_mpi.envs.resting import rest
+from gala_mpi.envs.rows import RowVectorEnv
 from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.tasks import rules_of
 from gala_mpi.episode_means import SUCCESS, info_means
@@ -166,7 +166,8 @@ class _Round:
 
     def _rest(self) -> None:
         (vector,) = self._simulators.groups
-        rest(vector, np.flatnonzero(self._resting).tolist())
+        if isinstance(vector, RowVectorEnv):
+            vector.rest(np.flatnonzero(self._resting).tolist())
         self._simulators.resting = self._resting.repeat(self._agents)
 
     def _step(self, observations: Array) -> Step:

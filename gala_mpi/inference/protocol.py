@@ -9,6 +9,7 @@ from typing import Any
 
 from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
 from gala_mpi.config.marks import Positional
+from gala_mpi.envs.solvers.solver_command import warn_of_operators
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.inference.baseline_names import constant_of, label
 from gala_mpi.inference.options import RUN, RunOptions, configuration, stored_layout
@@ -110,6 +111,7 @@ def prepare(
     options: PlayOptions, *, keywords: bool = False, environment: bool = True, loaded: Learned | None = None
 ) -> Job:
     """Read the run, and its policies unless one is `loaded`. The flags are those of `configuration`."""
+    warn_of_operators(options.env_command)
     if options.run is None:
         return Job(options, TrainConfig(environment=_environment(options, _named_environment(options))), [])
     config = configuration(options, keywords=keywords, environment=environment)

@@ -13,6 +13,7 @@ from solver_programs import assert_all_ended, built_probe, noted, probe_of_the_n
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import Site, current_instance
+from gala_mpi.envs.solvers.solver_command import warn_of_operators
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import SimulatorError, provide, withdraw
@@ -104,9 +105,6 @@ def test_first_resets_overlap_behind_a_wrapper_without_a_reset_of_its_own(probe,
         ("bash -c 'printf GALA >&$GALA_MPI_SOLVER_FD'", "short message of 4 bytes, and then exited"),
         ("./no-such-solver", "not an executable file"),
         ("'{}", "No closing quotation"),
-        ("{} > log", "without a shell, so > would"),
-        ("{} 'a' 2>&1", "without a shell, so 2> would"),
-        ("{} | tee log", "without a shell"),
         ("{} exit 1 '>' a\\ \\>b \"| c\" x>3", "exited with code 3"),
     ],
 )
@@ -201,3 +199,11 @@ def test_a_wrapper_acts_before_the_reset_of_its_solver(probe, tmp_path):
         simulators.step(STILL)
     withdraw(name)
     assert served == [0, 0, 2, 2]
+
+
+@pytest.mark.parametrize(
+    ("words", "operator"), [("> log", ">"), ("'a' 2>&1", "2>"), ("| tee log", "|"), ("'>' a\\ \\>b \"| c\" x>3", None)]
+)
+def test_an_operator_of_a_shell_stays_an_argument_with_a_warning(caplog, words, operator):
+    warn_of_operators(f"./solver {words}")
+    assert [record.args[0] for record in caplog.records] == [operator] * bool(operator)

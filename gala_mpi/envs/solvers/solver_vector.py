@@ -36,7 +36,7 @@ class SolverVectorEnv(SerialVectorEnv):
         solvers = self._solvers("step", TRANSPARENT_STEPS)
         for index, solver in solvers.items():
             solver.begin_step(actions[index * self.agents : (index + 1) * self.agents])
-        if ended := [index for index, solver in solvers.items() if self._finish(solver)]:
+        if (ended := [index for index, solver in solvers.items() if self._finish(solver)]) and self.resting is None:
             bare = self._solvers("step", ())
             self._reset_together([(bare[index], None) for index in ended if index in bare])
         return super().step(actions)
@@ -60,7 +60,7 @@ class SolverVectorEnv(SerialVectorEnv):
     def _solvers(self, method: str, transparent: Collection[object]) -> dict[int, SolverEnv]:
         """By index, those whose wrappers all have a `transparent` method. A lone one has nobody to overlap with."""
         found = {}
-        for index, env in enumerate(self.envs if len(self.envs) > 1 else ()):
+        for index, env in self.awake() if len(self.envs) > 1 else ():
             while isinstance(env, gymnasium.Wrapper) and getattr(getattr(env, method), "__func__", None) in transparent:
                 env = env.env
             if isinstance(solver := env.env if isinstance(env, SolverTeam) else env, SolverEnv):

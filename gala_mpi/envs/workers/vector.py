@@ -207,7 +207,7 @@ class WorkerVectorEnv(RowVectorEnv):
         self._answers()
 
     def rest(self, indices: Collection[int]) -> None:
-        """As `resting.rest`, in each worker."""
+        """See `RowVectorEnv`."""
         for worker in self._workers:
             worker.ask("rest", [place for place, index in enumerate(self._indices(worker)) if index in indices])
 

@@ -22,7 +22,6 @@ from typing import Any
 import numpy as np
 
 from gala_mpi import user_code
-from gala_mpi.envs.resting import rest
 from gala_mpi.envs.rows import Info
 from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.envs.spaces import Array, Observations, Space
@@ -106,7 +105,8 @@ class Requests:
 
     def rest(self, indices: Sequence[int]) -> None:
         """Let these simulators rest. It is not answered: it cannot fail, and the next request finds a lost worker."""
-        rest(self._env, indices)
+        assert self._env is not None
+        self._env.rest(indices)
 
     def picture(self) -> tuple[Array, float | None]:
         """What the first simulator renders, and its frames per second."""

@@ -18,6 +18,7 @@ from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.envs.atari.ids import preprocessing_settings
 from gala_mpi.envs.controllers import find_controller
 from gala_mpi.envs.seeding import seed_at_start
+from gala_mpi.envs.solvers.solver_command import warn_of_operators
 from gala_mpi.envs.tasks import check_environment
 from gala_mpi.errors import ConfigError, at_home, reaching
 from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
@@ -96,6 +97,7 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
     _check_kept(config)
     _refuse_lost_statistics(config)
     check_environment(config.environment, dry=dry)
+    warn_of_operators(config.environment.env_command)
     if config.environment.base_controller:
         find_controller("base_controller", config.environment.base_controller)
     if config.record.tensorboard and find_spec("tensorboard") is None:
