@@ -91,7 +91,7 @@ class RowVectorEnv(VectorEnv[Any, Any, Any], ABC):
     def rest(self, indices: Collection[int]) -> None:
         """For evaluations: give these simulators no step and no reset, and wake the others, if the vector can.
 
-        From now on each also rests once its episode ends. A resting row shows a constant, and has no reward and no flag.
+        From now on each also rests once its episode ends. A resting row shows a constant, without reward or flag.
         """
 
     def last_words(self, index: int) -> str:
