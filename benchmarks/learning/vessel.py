@@ -3,7 +3,7 @@
     python benchmarks/learning/vessel.py controller
     mpirun -n 2 python benchmarks/learning/vessel.py chain
 
-controller: a budget of 2,800 steps, with and without the PI controller as --base-controller, and the controllers alone.
+controller: under 3,000 steps, with and without the PI controller as --base-controller, and the controllers alone.
 chain: 20,480 steps of PPO in one start, and in starts that are stopped by a signal after 0.6 of a rollout each.
 Each run prints a line of JSON. Needs cc and c++.
 """
@@ -30,6 +30,8 @@ from gala_mpi.train import trainer
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "vessel"
 PI, SEEDS, ROLLOUT = "controllers:PI", (1, 2, 3), 2048
+# PPO finishes its last batch, of 512 steps.
+BUDGETS = {"ppo": 2560, "sac": 2800}
 
 
 class Preempted(gymnasium.Wrapper[Any, Any, Any, Any]):
@@ -62,10 +64,12 @@ def controller(solver: str, folder: Path) -> Iterator[dict[str, Any]]:
     """The baselines, and both algorithms with and without a base controller."""
     for baseline in ("50", PI, "controllers:optimal"):
         yield {"baseline": baseline, "mean_return": score(None, solver, baseline=baseline)}
-    for algorithm, base, seed in product(("ppo", "sac"), (PI, None), SEEDS):
+    for algorithm, base, seed in product(BUDGETS, (PI, None), SEEDS):
         run: dict[str, Any] = {"algorithm": algorithm, "base_controller": base, "seed": seed}
         out = folder / f"{algorithm}-{bool(base)}-{seed}"
-        steps = gala_mpi.train(env_command=solver, total_steps=2800, out=out, verbose=False, **run).total_steps
+        steps = gala_mpi.train(
+            env_command=solver, total_steps=BUDGETS[algorithm], out=out, verbose=False, **run
+        ).total_steps
         yield run | {"steps": steps, "mean_return": score(out, solver, base_controller=base)}
 
 
@@ -83,6 +87,7 @@ def chain(solver: str, folder: Path) -> Iterator[dict[str, Any]]:
                 done = bool(gala_mpi.train(total_steps=10 * ROLLOUT, batch_steps=ROLLOUT, **where, **given))
             except gala_mpi.TrainingInterrupted:
                 continue
+        Preempted.left = 0
         yield {"seed": seed, "starts": starts, "mean_return": score(out, solver, wrapper=Preempted)}
 
 
