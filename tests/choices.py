@@ -9,7 +9,7 @@ from gala_mpi.config import EnvironmentConfig, LearnerConfig, RecordConfig, RunC
 from gala_mpi.config.algorithms import ALGORITHMS
 
 # Another value of settings that are text.
-NAMES = {"env": "CartPole-v1", "network": "mlp", "algorithm": "ppo"}
+NAMES = {"base_controller": "pid:control", "env": "CartPole-v1", "network": "mlp", "algorithm": "ppo"}
 Section = EnvironmentConfig | LearnerConfig | RecordConfig | RunConfig
 
 
@@ -44,7 +44,7 @@ def with_another(section: Section, name: str) -> Any:
         other = value / 2 or 0.5
     elif isinstance(value, tuple):
         other = value[:1]
-    elif value is None:
+    elif value is None and name not in NAMES:
         # A number that need not be there.
         other = 64 if int in get_args(kind) else 1.5
     else:

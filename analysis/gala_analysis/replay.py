@@ -77,14 +77,14 @@ def radii(run: Run, sketches: pd.DataFrame) -> pd.DataFrame | None:
 
 def history(run: Run) -> dict[Update, Mix]:
     """The mixes whose whole past is on record, each after all that it depends on."""
-    heard = run.table("neighbours", ["time_s", "update", "rank", "staleness", "message_update", "weight"])
+    heard = run.table("neighbours", ["update", "rank", "staleness", "message_update", "weight"])
     # Nothing was mixed, or the files are from before weights were recorded.
     if heard["weight"].isna().all():
         return {}
     messages: dict[Update, dict[Update, float]] = defaultdict(dict)
     for row in heard[(heard["staleness"] == 0) & heard["weight"].notna()].itertuples():
         messages[row.receiver, row.update][row.rank, row.message_update] = row.weight
-    updates = run.table("updates", ["time_s", "update", "update_norm", "messages_mixed", "divergences"])
+    updates = run.table("updates", ["update", "update_norm", "messages_mixed", "divergences"])
     updates["mixed"] = updates.groupby("rank")["messages_mixed"].diff().fillna(updates["messages_mixed"])
     # Of the updates that are on record with all their messages.
     norms = {(rank, 0): 0.0 for rank in range(run.size)}

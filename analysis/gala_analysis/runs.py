@@ -98,9 +98,9 @@ class Run:
         rank that an event is about, `writer`. Rows of training that was lost, since a later segment went on from before
         it, are left out, unless `void` is true.
 
-        `only` names the columns that are read, `time_s` and `update` among them. With `most`, no more than so many rows
-        of each file are read, at even distances: enough for running sums. All rows of a long run may be more than
-        memory holds: for them there are `pieces` and `by_time`.
+        `only` names the columns that are read, `update` among them. With `most`, no more than so many rows of each file
+        are read, at even distances: enough for running sums. All rows of a long run may be more than memory holds: for
+        them there are `pieces` and `by_time`.
         """
         frames = list(itertools.chain.from_iterable(self._streams(name, only, void, most)))
         # An empty one may not know its types.
@@ -157,10 +157,12 @@ class Run:
 
         def stream(rank: int, index: int) -> Iterator[pd.DataFrame]:
             path, begin = self.segments[index].files[rank], 0
+            filters = not void and self.last_update(rank, index) < math.inf
+            wanted = [*only, "time_s"] if filters and only and "time_s" not in only else only
             while begin is not None:
                 try:
                     # Opened anew for each piece: none is held open, however many ranks there are.
-                    read = partial(piece_of, name=name, only=only, begin=begin, most_bytes=piece_bytes, most=most)
+                    read = partial(piece_of, name=name, only=wanted, begin=begin, most_bytes=piece_bytes, most=most)
                     frame, begin = read_file(path, read)
                 except DamagedError as error:
                     errors.append(error)
@@ -169,8 +171,8 @@ class Run:
                     warn(str(error))
                     return
                 progress.read(len(frame))
-                if not void and index < len(self.segments) - 1:
-                    frame = frame[self.stays(rank, index, frame)]
+                if filters:
+                    frame = frame.loc[self.stays(rank, index, frame), list(only or frame.columns)]
                 frame.insert(0, WRITERS.get(name, "rank"), rank)
                 frame.insert(1, "segment", self.segments[index].number)
                 yield frame

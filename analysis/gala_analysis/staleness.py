@@ -96,7 +96,7 @@ def summed(piece: pd.DataFrame, present: np.ndarray) -> pd.DataFrame:
 def fates(run: Run, name: str) -> pd.DataFrame:
     """One row a rank: what became of the messages that came to it; columns as in the module's docstring."""
     columns = [f"messages_{fate}" for fate in FATES]
-    updates = run.table("updates", ["time_s", "update", *columns], most=100)
+    updates = run.table("updates", ["update", *columns], most=100)
     ends = updates.groupby(["rank", "segment"])[columns].max()
     # Counters go on over the segments of a rank, but begin anew where it went on from another's checkpoint.
     segments = {segment.number: segment for segment in run.segments}

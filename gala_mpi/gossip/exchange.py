@@ -159,11 +159,12 @@ class AllReduce(NoExchange):
         self._watchdog = watchdog
         on_cpu = flat.data.device.type == "cpu"
         self._host = flat.grad_and_flags if on_cpu else torch.empty(len(flat.grad_and_flags), pin_memory=True)
-        # 1 for a rank that wants to stop. For one that gives up, more than all that want to stop come to.
+        # 1 for a rank that wants to stop. For one that gives up, more than all that want to stop come to. For one
+        # that is interrupted, more than all that give up.
         self._stop = 0
         self._all_stop = self._merged = False
-        self.abandoned = False
-        """Whether a rank has given up before the first gradient of this update."""
+        self.interrupted = self.abandoned = False
+        """Whether this rank ends within a rollout; and whether some rank did before this update's first gradient."""
         self._gradients = 0
 
     def average_gradient(self, grad: torch.Tensor, enough: bool = False) -> bool:
@@ -183,7 +184,7 @@ class AllReduce(NoExchange):
                     self._moments[:] = merge(self._moments[None], np.ones(1), self._total)
                     self._merged = True
             self._all_stop, all_enough = bool(self._host[-2] > 0), bool(self._host[-1] > 0)
-            self.abandoned = not self._gradients and bool(self._host[-2] > self._comm.size)
+            self.abandoned = not self._gradients and bool(self._host[-2] >= (self._comm.size + 1) ** 2)
             self._gradients += 1
             shared.copy_(self._host.div_(self._comm.size))
             self.counters.wait_s += time.perf_counter() - begin
@@ -209,7 +210,7 @@ class AllReduce(NoExchange):
         Collective with their next gradient or their own call, unless all have agreed to end.
         """
         if not self._all_stop:
-            self._stop = self._comm.size + 1
+            self._stop = (self._comm.size + 1) ** (1 + self.interrupted)
             self.average_gradient(self._flat.grad.zero_())
 
 

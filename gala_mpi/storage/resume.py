@@ -10,7 +10,7 @@ ranks must have the same parameters and optimiser, and take them from one checkp
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -87,13 +87,18 @@ class Resumption:
     agent_steps: list[int]
     updates: list[int]
     time_s: float
-    times_s: list[float]
+    times_s: Sequence[float] = ()
+
+    @property
+    def current(self) -> bool:
+        """Whether the rank's own checkpoint is of the update that it learns from next."""
+        own, other = ((one.facts.segment, one.facts.update) for one in (self.checkpoint, self.learner))
+        return self.own and own == other
 
     @property
     def in_step(self) -> bool:
-        """Whether both checkpoints are of one update of an all-reduce. Each has the statistics of its own rollout."""
-        own, other = ((one.facts.segment, one.facts.update) for one in (self.checkpoint, self.learner))
-        return self.own and own == other and _was_synchronous(self.learner)
+        """Whether that is an update of an all-reduce. Each rank then has the statistics of its own rollout."""
+        return self.current and _was_synchronous(self.learner)
 
 
 @dataclass(frozen=True)

@@ -57,7 +57,7 @@ class Segment:
         return updates[rank] if rank < len(updates) and updates[rank] < NOT_ITS_OWN else None
 
     def saved_s(self, rank: int) -> float:
-        """When `rank` wrote the checkpoint that it `went_on` from; 0 if that is not known."""
+        """When `rank` wrote the checkpoint that it `went_on` from, if it continued a rollout from there; else 0."""
         times_s = (self.resumed or {}).get("times_s", [])
         return float(times_s[rank]) if rank < len(times_s) else 0.0
 

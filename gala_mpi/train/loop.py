@@ -23,8 +23,7 @@ def run_loop(trainer: Trainer) -> None:
                 trainer.events.emit("on_episode", episode)
             trainer.events.emit("on_update")
     except RolloutAbandonedError:
-        trainer.rank.position.learning = False
-        trainer.rank.parts.board.note_interruption()
+        trainer.note_interruption()
         for episode in trainer.tally.episodes:
             trainer.events.emit("on_episode", episode)
     if last := algorithm.finish():

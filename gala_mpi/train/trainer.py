@@ -102,6 +102,13 @@ class Trainer(Controls):
         if position.now_s() - position.update_began_s >= LONG_UPDATE_S and self.stopping.wanted():
             raise RolloutAbandonedError
 
+    def note_interruption(self) -> None:
+        """Prepare to end within an update."""
+        self.rank.position.learning = False
+        self._parts.board.note_interruption()
+        if isinstance(self._parts.exchange, AllReduce):
+            self._parts.exchange.interrupted = True
+
     def should_stop(self) -> bool:
         return self.stopping.wanted()
 

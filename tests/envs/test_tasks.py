@@ -33,7 +33,10 @@ def play(simulators: Simulators, steps: int = 40) -> list[Step]:
 def assert_same(ours: list[Step], others: list[Step]) -> None:
     for one, other in zip(ours, others, strict=True):
         for field in dataclasses.fields(Step):
-            np.testing.assert_array_equal(getattr(one, field.name), getattr(other, field.name))
+            pair = getattr(one, field.name), getattr(other, field.name)
+            # These are arrays of arrays.
+            for rows in zip(*pair, strict=True) if field.name == "finals" and one.finals is not None else [pair]:
+                np.testing.assert_array_equal(*rows)
 
 
 def own_vector(mode: AutoresetMode, monkeypatch: pytest.MonkeyPatch, **changes: Any) -> None:

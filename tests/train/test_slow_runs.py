@@ -10,7 +10,8 @@ PROGRAM = str(Path(__file__).with_name("programs") / "chains.py")
 
 
 @pytest.mark.parametrize(
-    ("size", "checks"), [(2, "paid lost time_limit alive"), (1, "exact paid lost time_limit"), (2, "exact")]
+    ("size", "checks"),
+    [(2, "paid lost time_limit alive forecast"), (1, "exact paid lost time_limit"), (2, "exact stale")],
 )
 def test_steps_count_as_they_happen_and_outlast_a_resume(one_mpi, tmp_path, size, checks):
     done = one_mpi.run(size, "-m", "mpi4py", PROGRAM, *checks.split(), cwd=tmp_path, timeout_s=240)

@@ -97,6 +97,8 @@ class Saved:
     """From this rank's checkpoint if that is its `own`, else from the one that a new rank starts from."""
     own: bool
     same_environment: bool
+    current: bool = True
+    """False if `of_rank` is of an earlier update than the parameters."""
 
 
 class Earlier(NamedTuple):

@@ -18,7 +18,7 @@ from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.resume import Resumption
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.train.checkpoints.checkpointer import Parts
-from gala_mpi.train.checkpoints.origin import Origin
+from gala_mpi.train.checkpoints.origin import WARNING, Origin
 from gala_mpi.train.rank import Position, Setup
 from gala_mpi.train.records.gauges import Device, Gauges, gpus, processors, uuid_of
 from gala_mpi.train.records.host import host
@@ -46,6 +46,9 @@ def open_records(
     journal = Journal(recorder, comm.rank, zero_s, origin.update)
     if info.segment:
         journal.tell("resumed", "; ".join(origin.lines) or "starts from scratch: there was no checkpoint")
+    for line in origin.lines if comm.rank == 0 else ():
+        if line.startswith(WARNING):
+            journal.tell("warning", line.removeprefix(WARNING))
     return recorder, journal, Position(origin.update, origin.agent_steps, zero_s, origin.time_s, origin.under_way)
 
 
@@ -59,14 +62,15 @@ def _about(
         about["topology"] = exchange.topology.name
         about["mixing"] = dict(enumerate(exchange.topology.rounds(comm.rank)))
     if info.segment:
-        # Rows of earlier segments after both these updates and these times are of training that was lost.
+        # Rows of earlier segments after these updates are of training that was lost, but for those of a kept rollout.
+        times_s = resumption.times_s if resumption else ()
         about["resumed"] = {
             "time_s": origin.time_s,
             "update": origin.update,
             "agent_steps": origin.agent_steps + origin.under_way,
             "size": resumption.size_before if resumption else comm.size,
             "updates": resumption.updates if resumption else [0] * comm.size,
-            "times_s": resumption.times_s if resumption else [0] * comm.size,
+            "times_s": [time_s if kept else 0 for time_s, kept in zip(times_s, origin.kept, strict=False)],
         }
     return about
 

@@ -214,7 +214,8 @@ class Checkpointer:
         # Returns of another task say nothing of this one.
         task = task_of(self._identity.config)
         same = environment_of(facts.config) == environment_of(self._identity.config)
-        saved = Saved(learner.facts.update, learner.tensors, resumption.checkpoint.tensors, resumption.own, same)
+        tensors = learner.tensors, resumption.checkpoint.tensors
+        saved = Saved(learner.facts.update, *tensors, resumption.own, same, resumption.current)
         go_on = parts.algorithm.restore(saved)
         neighbours = {int(other): update for other, update in facts.neighbours.items()}
         parts.exchange.go_on_from(learner.facts.update, neighbours if resumption.own else {})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 # Of training. A policy that is so far behind the others' would spoil them.
 OUTDATED_S = 600.0
+WARNING = "warning: "
 # By whether the last start has exited cleanly.
 WHY_LOST = {
     False: "they are newer than its checkpoints; a shorter --checkpoint-every-s loses fewer",
@@ -36,8 +38,8 @@ log = logging.getLogger(__name__)
 class Origin:
     """Where a rank counts from, and what there is to say of it; for a new run, nothing.
 
-    `update` and `agent_steps` are this rank's, `total_steps` those of all, `time_s` seconds of training. Of an
-    unfinished update, this rank has kept `under_way` steps, which only `total_steps` counts.
+    `update` and `agent_steps` are this rank's, `total_steps` those of all, `time_s` seconds of training. Each
+    rank has `kept` so many steps of an unfinished update, which only `total_steps` counts; this one `under_way`.
     """
 
     update: int = 0
@@ -46,6 +48,7 @@ class Origin:
     time_s: float = 0.0
     lines: list[str] = field(default_factory=list)
     under_way: int = 0
+    kept: Sequence[int] = ()
 
 
 def find_resumption(
@@ -100,7 +103,7 @@ def go_on(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer: 
     paid = comm.bcast((info.before.steps or recorded_steps(info.folder, info.segment - 1)) if comm.rank == 0 else 0)
     # Fewer may come from dealing the steps out to the ranks.
     if (lost := paid - board.total_steps) >= comm.size:
-        lines += [f"warning: {lost:,} steps of the last start are lost: {WHY_LOST[info.before.ended]}"]
+        lines += [f"{WARNING}{lost:,} steps of the last start are lost: {WHY_LOST[info.before.ended]}"]
     if anew := [rank for rank, whether in enumerate(go_on) if not whether]:
         which = "all ranks" if len(anew) == comm.size else f"rank {', '.join(map(str, anew))}"
         lines += [f"simulators and their wrappers are reset on {which}"]
@@ -111,4 +114,5 @@ def go_on(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer: 
         time_s=resumption.time_s,
         lines=lines,
         under_way=kept[comm.rank],
+        kept=kept,
     )

@@ -26,7 +26,8 @@ class PeriodicEvaluation(Callback):
     ) -> None:
         self._rank, self._evaluator, self._stopping, self._events = rank, evaluator, stopping, events
         self._scores, self._every = scores, rank.config.run.eval_every or 1
-        self._period, self._update = rank.origin.total_steps // self._every, rank.origin.update
+        learned = rank.origin.total_steps - sum(rank.origin.kept)
+        self._period, self._update = learned // self._every, rank.origin.update
         self._snapshot: Checkpoint | None = None
         self._steps, self._warned = 0, set[str]()
 

@@ -1,24 +1,26 @@
 """Runs that are stopped within a rollout, and resumed: mpirun -n 2 python tests/train/programs/chains.py CHECK..."""
 
 import json
+import re
 import signal
 import sys
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import gymnasium
-import h5py
 import numpy as np
 from mpi4py import MPI
 from pytest import raises
 
 import gala_mpi
+from gala_analysis.runs import read_run
 from gala_mpi.commands import status
 from gala_mpi.commands.watch.observer import Observer
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.storage.checkpoint import CheckpointFolder, read
-from gala_mpi.storage.run_folder import rank_file
 from gala_mpi.train import trainer
+from gala_mpi.train.callbacks import builtin, state
 from gala_mpi.train.control import heartbeat
 
 WORLD = MPI.COMM_WORLD
@@ -106,22 +108,21 @@ def paid():
     """Each step of an environment that cannot be saved is counted, and none is taken twice. Episodes are recorded."""
     ledger.clear()
     settings = {"simulators": 2, "rollout_steps": 32, "total_steps": 192 * WORLD.size, "epochs": 4, "minibatches": 2}
-    train(Tank, out="whole", **settings)
+    settings |= {"eval_every": 100 * WORLD.size, "eval_episodes": 1} if WORLD.size == 1 else {}
+    whole = train(Tank, out="whole", **settings)
     ledger.clear()
     results = chain(Tank, "paid", 22, **settings)
-    assert len(results) > 8 and len(ledger) == 192 and results[-1].total_steps == 192 * WORLD.size
+    scores = [score.total_steps for one in results for score in one.evaluations]
+    assert scores == [score.total_steps for score in whole.evaluations]
+    # An evaluation takes one episode.
+    assert len(results) > 8 and len(ledger) == 192 + 5 * len(scores) and results[-1].total_steps == 192 * WORLD.size
     assert [one.total_steps for one in results] == sorted(one.total_steps for one in results)
     steps = [int(newest(run).tensors["optimiser.steps"]) for run in ("whole", "paid")]
-    assert newest("paid").facts.episodes == sum(ledger) > 0 and steps[0] == steps[1]
+    episodes = sum(ledger) - len(scores)
+    assert newest("paid").facts.episodes == episodes > 0 and steps[0] == steps[1]
     WORLD.Barrier()
-    from gala_analysis.runs import read_run
-
-    assert len(read_run("paid").table("episodes")) == WORLD.allreduce(sum(ledger))
-
-
-def resumed_event(run, segment):
-    with h5py.File(rank_file(Path(run), 0, segment)) as file:
-        return file["events"][0]["text"].decode()
+    rows = read_run("paid").table("episodes", ["update", "length"])
+    assert len(rows) == WORLD.allreduce(episodes) and list(rows) == ["rank", "segment", "update", "length"]
 
 
 def lost():
@@ -130,7 +131,46 @@ def lost():
         train(Tank, out="lost", simulators=2, rollout_steps=64, total_steps=16, callbacks=[StopAfter(22)])
     result = train(Tank, resume="lost", rollout_steps=8)
     assert result.total_steps == 16 * WORLD.size
-    assert f"warning: {stop.value.result.total_steps} steps" in resumed_event("lost", 1)
+    events, episodes = map(read_run("lost").table, ("events", "episodes"))
+    assert any(
+        text.startswith(f"{stop.value.result.total_steps} steps") for text in events.query("kind == 'warning'").text
+    )
+    assert set(episodes["segment"]) == {1}
+
+
+def stale():
+    """Under all-reduce, a rank whose checkpoint is of an earlier update does not continue the rollout in it."""
+    settings = {"simulators": 1, "rollout_steps": 16, "total_steps": 1000, "exchange": "allreduce"}
+    for start, steps in (({"out": "stale"}, 6), ({"resume": "stale"}, 30)):
+        with raises(gala_mpi.TrainingInterrupted):
+            train(Tank, callbacks=[StopAfter(steps if WORLD.rank else -1)], keep_checkpoints=9, **start, **settings)
+    if WORLD.rank:
+        for path in Path("stale/checkpoints/rank-00001").glob("segment-1-*"):
+            path.unlink()
+        Path("stale/checkpoints/rank-00001/best.safetensors").unlink(missing_ok=True)
+        assert newest("stale").tensors["rollout.steps"][0] == 6
+    WORLD.Barrier()
+    ledger.clear()
+    result = train(Tank, resume="stale", total_steps=96)
+    assert result.total_steps == 96 and (WORLD.rank == 0 or len(ledger) == 16)
+
+
+def forecast():
+    """It comes once, with the speed of all ranks."""
+    builtin.FORECAST_S, builtin.LONG_RUN_S, said = 0.0, 0.0, []
+    builtin.output = SimpleNamespace(say=said.append)
+
+    class Clock(gala_mpi.Callback):
+        def on_poll(self, state):
+            if any("forecast" in line for line in said):
+                state.stop()
+
+    # Each step of the two simulators takes a second of training time.
+    state.TrainingState.time_s = property(lambda self: self._rank.position.paid_steps / 2)
+    train(Tank, out="forecast", simulators=2, total_steps=72_000 * WORLD.size, callbacks=[Clock()], verbose=True)
+    lines = [line for line in said if line.startswith("forecast:")]
+    assert WORLD.rank or (len(lines) == 1 and f"{2 * WORLD.size} steps/s" in lines[0] and "hours" in lines[0]), said
+    assert WORLD.rank or abs(float(re.search(r"([0-9.]+) hours", lines[0])[1]) - 10) < 0.5, said
 
 
 def time_limit():
@@ -154,7 +194,6 @@ def time_limit():
 def alive():
     """Within the first rollout, `status`, `watch` and the report have the steps and episodes so far."""
     from gala_analysis.report.findings import find
-    from gala_analysis.runs import read_run
 
     ledger.clear()
     run, all_steps = Path("alive"), 11 * WORLD.size

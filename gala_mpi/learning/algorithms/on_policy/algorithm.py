@@ -62,7 +62,7 @@ class OnPolicy(Algorithm):
         # In another environment only the stream of actions continues.
         kept = {name: one for name, one in saved.of_rank.items() if saved.same_environment or name != "observations"}
         goes_on = saved.own and self._collector.restore(kept)
-        if saved.own and saved.same_environment:
+        if saved.own and saved.current and saved.same_environment:
             self._learner.resume(self._collector, saved.of_rank, reset=not goes_on)
         self._under_way = self._collector.steps > 0
         return goes_on
