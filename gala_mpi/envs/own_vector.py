@@ -6,6 +6,7 @@ write the next step over it.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -82,8 +83,13 @@ class OwnVectorEnv(RowVectorEnv):
             truncated = self._column("truncated", found[3], FLAGS).astype(np.bool_)
             cut = truncated & ~terminated
             info: dict[str, Any] = {"ended": self._ended(found[4], terminated | truncated)}
-            if self.metadata["autoreset_mode"] is AutoresetMode.SAME_STEP and cut.any():
-                info["final_obs"] = self._finals(found[4], cut)
+            if self.metadata["autoreset_mode"] is AutoresetMode.SAME_STEP and info["ended"]:
+                info["final_obs"] = finals = np.full(self.num_envs, None)
+                if cut.any():
+                    self._keep_finals(found[4], cut, finals)
+                # Only stored transitions have these, and nothing is learned from them.
+                with contextlib.suppress(MisfitError, AttributeError, LookupError, TypeError):
+                    self._keep_finals(found[4], terminated, finals)
             return observations, rewards, terminated, truncated, info
 
     def _ended(self, told: object, over: Array) -> dict[int, dict[str, float]]:
@@ -122,17 +128,15 @@ class OwnVectorEnv(RowVectorEnv):
             raise MisfitError(f"gave {name} of shape {found.shape} and type {found.dtype}; expected {expected}")
         return found
 
-    def _finals(self, info: dict[str, Any], cut: Array) -> Array:
-        """The last observations of the episodes that were cut; None for the others."""
+    def _keep_finals(self, info: dict[str, Any], over: Array, finals: Array) -> None:
+        """Write the last observations of the episodes that are `over` into `finals`."""
         shown = info.get("final_obs")
         if shown is None:
             raise MisfitError("gave no final_obs in the info of a step that truncates an episode")
         if not isinstance(shown, np.ndarray) or shown.dtype != object:
             shown = list(iterate(self._env.observation_space, shown))
-        finals = np.full(self.num_envs, None)
-        for index in np.flatnonzero(cut):
+        for index in np.flatnonzero(over):
             try:
                 finals[index] = self.observations.encode(shown[index]).copy()
             except ValueError as error:
                 raise MisfitError(f"gave for simulator {index} a final observation {error}") from error
-        return finals

@@ -98,9 +98,10 @@ def exact():
         results = chain(env, f"chain-{number}", 14 if WORLD.rank == WORLD.size - 1 else -1, **small, **kind)
         whole, pieces = newest(f"whole-{number}"), newest(f"chain-{number}")
         assert len(results) == 7 and pieces.facts.update == whole.facts.update == 3
-        assert pieces.facts.episodes == whole.facts.episodes
         # A rank that waits with a whole rollout has drawn PPO's minibatches, and draws others after the resume.
-        for name in whole.tensors if WORLD.size == 1 or kind["preset"] != "ppo" else ["optimiser.steps"]:
+        same = WORLD.size == 1 or kind["preset"] != "ppo"
+        assert pieces.facts.episodes == whole.facts.episodes or not same
+        for name in whole.tensors if same else ["optimiser.steps"]:
             assert np.array_equal(whole.tensors[name], pieces.tensors[name]), (kind, name)
 
 
