@@ -14,8 +14,8 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.envs.environments import Episode, Simulators
 from gala_mpi.learning.algorithms.optimisers import Optimiser
 from gala_mpi.learning.policies.model import Model
-from gala_mpi.learning.rollout.collector import Onlooker
 from gala_mpi.learning.rollout.engine import Array, Scalar
+from gala_mpi.learning.rollout.rollout import Onlooker
 from gala_mpi.stopwatch import Stopwatch
 
 

@@ -1,11 +1,10 @@
-"""Rollouts: T steps of N simulators, with what a learner needs of the policy's passes."""
+"""The collector: takes rollouts, T steps of N simulators, with what a learner needs of the policy's passes."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -18,6 +17,7 @@ from gala_mpi.learning.rollout import unfinished
 from gala_mpi.learning.rollout.engine import Array, Choices, Engine
 from gala_mpi.learning.rollout.fused import Fused, Kernels
 from gala_mpi.learning.rollout.recomputation import Recomputation
+from gala_mpi.learning.rollout.rollout import Onlooker, Rollout
 from gala_mpi.learning.rollout.staging import OnCpu, OnGpu, Staging
 from gala_mpi.learning.rollout.tape import Tape, serves
 from gala_mpi.learning.rollout.transitions import Transitions
@@ -26,72 +26,6 @@ from gala_mpi.stopwatch import Stopwatch
 COLUMNS = {"rewards": torch.float32, "terminated": torch.bool, "truncated": torch.bool, "valid": torch.bool}
 # In checkpoints: the buffers of a rollout under way, and its steps so far followed by its `Collector.kind`.
 ROLLOUT, STEPS = "rollout", "rollout.steps"
-
-
-class Onlooker:
-    """What a collector tells its run. These are the answers outside any run."""
-
-    def poll(self) -> None:
-        """Call between the steps of long work. It sends heartbeats, and while `collecting` may write a checkpoint."""
-
-    def count(self, steps: int, episodes: list[Episode]) -> None:
-        """So many more agent steps of this update are done, and these episodes. Its `Update` has them too."""
-
-    def may_interrupt(self) -> None:
-        """Call where `Algorithm.state` would keep the update so far. It raises if the run is to end here."""
-
-
-@dataclass
-class Rollout:
-    """T steps of N simulators; tensors are (T, N), and the collector's own: the next rollout overwrites them.
-
-    `evaluate` gives log-probabilities of the actions, values and entropies, with gradients, at the parameters as they
-    are: of some rows of all T * N, in their shape, or of all. `log_probs`, `values` and `entropies` are those of all;
-    it is called when one of them is first asked for, which raises RuntimeError after the next rollout. `taken` gives
-    log-probabilities and values as they were in the rollout. `split` deals out all rows, in an order that is drawn, to
-    so many parts of about equal size. `truncated_values` holds the value of the final observation where an episode was
-    truncated, 0 elsewhere; `last_values` (N,) that of the observation after the last step. `engine` has made the
-    passes, and `arrays` are what its `finish` gave.
-    """
-
-    evaluate: Callable[[torch.Tensor | None], tuple[torch.Tensor, torch.Tensor, torch.Tensor]]
-    taken: Callable[[], tuple[torch.Tensor, torch.Tensor]]
-    split: Callable[[int], Iterator[torch.Tensor]]
-    is_last: Callable[[], bool]
-    rewards: torch.Tensor
-    terminated: torch.Tensor
-    truncated: torch.Tensor
-    valid: torch.Tensor
-    truncated_values: torch.Tensor
-    last_values: torch.Tensor
-    episodes: list[Episode]
-    engine: Engine
-    arrays: tuple[Array, ...] = ()
-
-    def check(self) -> None:
-        """Raise RuntimeError if another rollout has been taken since."""
-        if not self.is_last():
-            raise RuntimeError("another rollout has been taken since: what this one gave is overwritten")
-
-    @cached_property
-    def _evaluated(self) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        self.check()
-        return self.evaluate(None)
-
-    @cached_property
-    def log_probs(self) -> torch.Tensor:
-        """Log-probabilities of the actions."""
-        return self._evaluated[0]
-
-    @cached_property
-    def values(self) -> torch.Tensor:
-        """Values of the observations."""
-        return self._evaluated[1]
-
-    @cached_property
-    def entropies(self) -> torch.Tensor:
-        """Entropies of the policy."""
-        return self._evaluated[2]
 
 
 def _within_its_words(stream: torch.Tensor) -> bool:

@@ -29,7 +29,8 @@ from gala_mpi.learning.algorithms.a2c.learner import A2CLearner, actor_critic_lo
 from gala_mpi.learning.algorithms.on_policy.learner import Learner
 from gala_mpi.learning.algorithms.schedule import learning_rate, rate_of_share
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.collector import Collector, Rollout
+from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.learning.rollout.rollout import Rollout
 
 CONFIG = LearnerConfig(gamma=0.5, value_weight=0.25, entropy_weight=0.1)
 # A new optimiser is among them by itself.

@@ -18,8 +18,9 @@ from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.collector import Collector, Rollout
+from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.learning.rollout.recomputation import Recomputation
+from gala_mpi.learning.rollout.rollout import Rollout
 
 
 def rollout_of(

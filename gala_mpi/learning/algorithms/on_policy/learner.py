@@ -15,8 +15,9 @@ from gala_mpi.learning.algorithms.base import Controls
 from gala_mpi.learning.algorithms.descent import Descent
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
 from gala_mpi.learning.algorithms.schedule import decayed, scheduled
-from gala_mpi.learning.rollout.collector import Collector, Rollout
+from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.learning.rollout.engine import Array, Scalar, Terms
+from gala_mpi.learning.rollout.rollout import Rollout
 from gala_mpi.stopwatch import Stopwatch
 
 UNKNOWN = torch.tensor(math.nan)

@@ -9,7 +9,7 @@ import torch
 from gala_mpi import _native
 
 if TYPE_CHECKING:
-    from gala_mpi.learning.rollout.collector import Rollout
+    from gala_mpi.learning.rollout.rollout import Rollout
     from gala_mpi.learning.rollout.transitions import Transitions
 
 

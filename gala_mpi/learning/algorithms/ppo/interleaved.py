@@ -26,8 +26,9 @@ from gala_mpi.learning.algorithms.on_policy.learner import Losses
 from gala_mpi.learning.algorithms.on_policy.returns import lambda_returns
 from gala_mpi.learning.algorithms.ppo.learner import ProximalLearner, clipped_loss
 from gala_mpi.learning.rollout import unfinished
-from gala_mpi.learning.rollout.collector import Collector, Rollout
+from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.learning.rollout.engine import Array, Minibatch, Terms
+from gala_mpi.learning.rollout.rollout import Rollout
 from gala_mpi.learning.rollout.transitions import Transitions
 
 # The scale of advantages averages over about this many of a rank's transitions, or over its window.

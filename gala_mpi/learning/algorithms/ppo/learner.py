@@ -17,8 +17,8 @@ from gala_mpi.config import LearnerConfig
 from gala_mpi.learning.algorithms.on_policy.learner import UNKNOWN, Learner, Losses, explained_variance
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.algorithms.schedule import scheduled
-from gala_mpi.learning.rollout.collector import Rollout
 from gala_mpi.learning.rollout.engine import Minibatch, Terms
+from gala_mpi.learning.rollout.rollout import Rollout
 
 # Added to the standard deviation of advantages, which may be zero.
 LEAST_DEVIATION = 1e-8
