@@ -18,7 +18,9 @@ def run_loop(trainer: Trainer) -> None:
     trainer.events.emit("on_start")
     trainer.saver.save_in_turn()
     try:
-        while ((progress := stopping.progress()) < 1 or algorithm.behind) and not exchange.agree(stopping.wanted()):
+        while (progress := stopping.progress()) < 1 or algorithm.behind:
+            if stopping.covered() or exchange.agree(stopping.wanted()):
+                break
             for episode in _update(trainer, progress).episodes:
                 trainer.events.emit("on_episode", episode)
             trainer.events.emit("on_update")

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from gala_mpi.commands.watch.view import speed
 from gala_mpi.train.records.pace import Pace
 
 PROGRAM = str(Path(__file__).with_name("programs") / "chains.py")
@@ -11,7 +12,11 @@ PROGRAM = str(Path(__file__).with_name("programs") / "chains.py")
 
 @pytest.mark.parametrize(
     ("size", "checks"),
-    [(2, "paid lost time_limit alive forecast"), (1, "exact paid lost time_limit"), (2, "exact stale")],
+    [
+        (2, "paid lost time_limit alive no_extra_rollout forecast"),
+        (1, "exact paid lost time_limit"),
+        (2, "exact stale"),
+    ],
 )
 def test_steps_count_as_they_happen_and_outlast_a_resume(one_mpi, tmp_path, size, checks):
     done = one_mpi.run(size, "-m", "mpi4py", PROGRAM, *checks.split(), cwd=tmp_path, timeout_s=240)
@@ -26,3 +31,7 @@ def test_the_speed_is_true_between_steps_and_falls_when_they_cease(step_s):
         pace.note(100 + (step + 0.5) * step_s, 5000 + 8 * step)
         assert pace.steps_per_s(100 + (step + 0.9) * step_s) == pytest.approx(8 / step_s)
     assert pace.steps_per_s(100 + 20_000 * step_s) < 0.1 * 8 / step_s
+
+
+def test_watch_does_not_round_a_slow_speed_to_zero():
+    assert [speed(value) for value in (0.0042, 0.36, 9.14, 1234.4)] == ["0.0042", "0.36", "9.1", "1,234"]

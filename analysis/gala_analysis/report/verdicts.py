@@ -171,7 +171,8 @@ def dropped(found: Findings) -> Verdict:
     """When the speed of all ranks together fell, and what changed then."""
     if found.speed.empty:
         return Verdict("unknown", TOO_EARLY, "No update has been recorded yet.")
-    whole, overall = _before_the_ends(found), f"All ranks together made {speed(found.speed):,.0f} steps/s."
+    whole, mean = _before_the_ends(found), speed(found.speed)
+    overall = f"All ranks together made {mean:{'.2g' if mean < 10 else ',.0f'}} steps/s."
     # Intervals between two records of a rank: nothing is known of changes within them.
     apart = found.alive["usual_s"].median() / (found.speed["end_s"] - found.speed["begin_s"]).iat[0]
     if len(whole) < 10 or not len(whole) >= FEWEST_RECORDS * apart:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from gala_mpi.commands.watch.view import RUNNING, Event, Rank, View, clock, number
+from gala_mpi.commands.watch.view import RUNNING, Event, Rank, View, clock, number, speed
 
 NAMES = ("rank", "state", "steps/s", "return", "staleness", "distance", "node")
 
@@ -14,7 +14,7 @@ def cells(rank: Rank) -> tuple[str, ...]:
     return (
         str(rank.rank),
         rank.state,
-        number(rank.steps_per_s),
+        speed(rank.steps_per_s),
         number(rank.mean_return, 2),
         number(rank.staleness),
         number(rank.distance, 3),
@@ -31,7 +31,7 @@ def summary(view: View) -> str:
         clock(view.time_s),
         view.state,
         f"{view.steps:,} of {view.total_steps:,} steps",
-        *([] if view.over else [f"{number(view.steps_per_s)} steps/s", f"{clock(view.left_s)} left"]),
+        *([] if view.over else [f"{speed(view.steps_per_s)} steps/s", f"{clock(view.left_s)} left"]),
         games,
         *([view.metrics_text] if view.metrics else []),
         *([] if view.over else [f"{sum(rank.state == RUNNING for rank in view.ranks)} of {len(view.ranks)} ranks run"]),

@@ -32,6 +32,7 @@ from gala_mpi.commands.watch.view import (
     View,
     clock,
     number,
+    speed,
 )
 
 GREEN, YELLOW, RED, BLUE, CYAN, VIOLET = "#5fc98a", "#e5c454", "#ee6a73", "#74a9f2", "#55c2d6", "#c792ea"
@@ -249,7 +250,7 @@ class Ranks(DataTable[Text]):
 def cells(rank: Rank) -> list[Text]:
     """A rank's line."""
     colour = COLOURS[rank.state]
-    numbers = [number(rank.steps_per_s), number(rank.mean_return, 2), number(rank.staleness), number(rank.distance, 3)]
+    numbers = [speed(rank.steps_per_s), number(rank.mean_return, 2), number(rank.staleness), number(rank.distance, 3)]
     return [
         Text(str(rank.rank), justify="right"),
         Text(rank.state, colour),
@@ -345,7 +346,7 @@ class WatchApp(App[None]):
             f"{number(view.mean_return, 2)} over {view.episodes_text}" if view.games else "no episode since this start"
         )
         self._returns.show(view.returns, games)
-        self._speeds.show(view.speeds, f"{number(view.steps_per_s)} now" if view.steps_per_s > 0 else "")
+        self._speeds.show(view.speeds, f"{speed(view.steps_per_s)} now" if view.steps_per_s > 0 else "")
         self._metrics.display = bool(view.metrics)
         if view.metrics:
             self._metrics.update(Text(view.metrics_text, CYAN))

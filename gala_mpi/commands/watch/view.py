@@ -96,6 +96,11 @@ class View:
         return max(self.total_steps - self.steps, 0) / self.steps_per_s if self.steps_per_s > 0 else math.inf
 
 
+def speed(steps_per_s: float) -> str:
+    """With two digits at least, for slow simulators."""
+    return f"{steps_per_s:.2g}" if 0 < steps_per_s < 10 else number(steps_per_s)
+
+
 def number(value: float, digits: int = 0) -> str:
     """A number for people; a dash for what is not known."""
     return f"{value:,.{digits}f}" if math.isfinite(value) else "-"

@@ -32,6 +32,15 @@ class Stopping:
         under_way = max(self._board.own_steps - own, 0) * self._size
         return max(self._board.total_steps - under_way, 0) / self._run.total_steps
 
+    def covered(self) -> bool:
+        """Whether other ranks will spend the budget with the rollouts that they are in, so this one need begin none."""
+        rank = self._rank
+        if self._counts_alone or rank.position.under_way or not rank.parts.algorithm.keeps:
+            return False
+        batch = rank.simulators.count * rank.config.learner.rollout_steps
+        left = self._run.total_steps - self._board.total_steps
+        return left < batch * self._size and self._board.steps_to_come(batch) >= left
+
     def requested(self) -> bool:
         """Whether the run was asked to stop, here or on another rank."""
         stop = self._stop

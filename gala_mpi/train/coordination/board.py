@@ -100,6 +100,7 @@ class Board:
         self._recent = RecentEpisodes(simulators, comm.size, self._keys)
         self._others_steps, self._stop, self._speaker = 0, False, 0
         self._poll_at_s, self._poll_at_steps = 0.0, 0.0
+        self._begun = np.zeros(comm.size, np.int64)
 
     def _sum_up(self) -> None:
         """Compute what the loop asks for several times an update. To be called whenever rows were read."""
@@ -118,6 +119,10 @@ class Board:
     def own_steps(self) -> int:
         """Those that this rank has published."""
         return int(self._steps.item(self._rank))
+
+    def steps_to_come(self, batch: int) -> int:
+        """Those that the published rollouts under way still lack, where each has `batch` steps."""
+        return int(((self._begun - self._steps) % batch)[~self.roster.lost].sum())
 
     @property
     def stop_requested(self) -> bool:
@@ -167,6 +172,7 @@ class Board:
     ) -> None:
         """Begin with the steps that each rank had taken, and this rank's episodes; see `RecentEpisodes.restore`."""
         self._rows["agent_steps"], self._mine["episodes"] = agent_steps, episodes
+        self._begun[:] = agent_steps
         self._recent.restore(recent, reset=reset)
         self.note_episodes([])
         self._sum_up()

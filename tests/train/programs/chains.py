@@ -156,6 +156,30 @@ def stale():
     assert result.total_steps == 96 and (WORLD.rank == 0 or len(ledger) == 16)
 
 
+def no_extra_rollout():
+    """Rank 0 ends its rollout while rank 1 lacks two steps of its own, which complete the budget."""
+    ledger.clear()
+
+    class Done(gala_mpi.Callback):
+        def on_start(self, state):
+            def hook(paid):
+                if (WORLD.rank, paid) == (0, 8):
+                    assert wait_until(lambda: state.total_steps >= 6 + 7, 60)
+                elif (WORLD.rank, paid) == (1, 7):
+                    assert wait_until(Path("ended").exists, 60)
+
+            Tank.hook = staticmethod(hook)
+
+        def on_end(self, state):
+            Path("ended").touch()
+
+    result = train(
+        Tank, out="covered", simulators=1, rollout_steps=8, total_steps=16, budget="shared", callbacks=[Done()]
+    )
+    assert (result.exit_code, result.total_steps, len(ledger)) == (0, 16, 8)
+    Tank.hook = staticmethod(lambda paid: None)
+
+
 def forecast():
     """It comes once, with the speed of all ranks."""
     builtin.FORECAST_S, builtin.LONG_RUN_S, said = 0.0, 0.0, []
