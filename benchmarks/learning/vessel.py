@@ -81,10 +81,10 @@ def chain(solver: str, folder: Path) -> Iterator[dict[str, Any]]:
         out, starts, done = folder / f"{each}-{seed}", 0, False
         given: dict[str, Any] = {"env_command": solver, "wrapper": Preempted, "verbose": False, "seed": seed}
         while not done:
-            Preempted.left, where = each, {"resume" if starts else "out": out}
+            Preempted.left, start = each, given | {"resume" if starts else "out": out}
             starts += 1
             try:
-                done = bool(gala_mpi.train(total_steps=10 * ROLLOUT, batch_steps=ROLLOUT, **where, **given))
+                done = bool(gala_mpi.train(total_steps=10 * ROLLOUT, batch_steps=ROLLOUT, **start))
             except gala_mpi.TrainingInterrupted:
                 continue
         Preempted.left = 0
