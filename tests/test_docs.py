@@ -283,6 +283,7 @@ def test_every_column_that_a_page_names_exists() -> None:
 # Besides columns and settings, a page may name what the code that it describes defines.
 DESCRIBES = {
     "analysis.md": ("gala_mpi/train/records/host.py", "gala_mpi/train/records/metrics.py", "analysis/**/*.py"),
+    "base-controller.md": ("gala_mpi/envs/corrected.py", "gala_mpi/inference/trained.py"),
     "clusters.md": ("jobs/*.sh",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
     "fault-tolerance.md": ("gala_mpi/learning/algorithms/ppo/interleaved.py",),

@@ -330,7 +330,7 @@ def around(learner):
     simulators = SimpleNamespace(actions=SimpleNamespace(choices=()))
     model = SimpleNamespace(actor=SimpleNamespace(heads=()))
     algorithm = OnPolicy(SimpleNamespace(config=TrainConfig(), model=model, simulators=simulators), learner)
-    algorithm._collector = SimpleNamespace(state=dict)
+    algorithm._collector = SimpleNamespace(state=dict, steps=0)
     return algorithm
 
 
