@@ -35,6 +35,10 @@ static int take_batch(struct held *held, PyObject **given, size_t features, size
     if (rewards == NULL)
         return -1;
     size_t count = batch->count = floats_in(rewards);
+    if (count == 0) {
+        PyErr_SetString(PyExc_ValueError, "rewards: expected at least one row");
+        return -1;
+    }
     batch->rewards = rewards->view.buf;
     if ((batch->observations = take_exactly(held, given[0], "observations", "f", count * features, READ)) == NULL ||
         (batch->actions = take_exactly(held, given[1], "actions", "f", count * components, READ)) == NULL ||

@@ -10,9 +10,11 @@
 #include "sac.h"
 #include "vectors.h"
 
-/* A tile of a product has HIGH x 2 vectors of LANES floats, and takes half of the registers. */
+/* A tile of a product has HIGH x 2 vectors of LANES floats, and takes up to three quarters of the registers. */
 #ifdef __AVX512F__
-enum { LANES = 16, HIGH = 8 };
+enum { LANES = 16, HIGH = 12 };
+#elif defined __AVX2__
+enum { LANES = WIDTH, HIGH = 6 };
 #else
 enum { LANES = WIDTH, HIGH = 4 };
 #endif
@@ -21,18 +23,23 @@ static const float NORM_EPSILON = 1e-5f;
 
 typedef float wide __attribute__((vector_size(LANES * sizeof(float)), aligned(sizeof(float)), may_alias));
 
-/* c (m, ROWS) += a (m, k) times b (k, ROWS). Element (i, p) of a is a[i * down + p * across]; rows of c are `stride`
- * apart. */
+/* c (m, ROWS) = a (m, k) times b (k, ROWS), plus what c held if it `adds`, plus a `bias` (m,) unless that is NULL.
+ * Element (i, p) of a is a[i * down + p * across]; rows of c are `stride` apart. */
 struct product {
     size_t k, down, across, stride;
+    int adds;
+    const float *bias;
 };
 
-INLINE void add_tile(size_t high, struct product of, const float *a, const float *b, float *c)
+INLINE void tile(size_t high, struct product of, const float *a, const float *b, float *c)
 {
     wide left[HIGH], right[HIGH];
     UNROLLED for (size_t i = 0; i < high; i++)
-        left[i] = right[i] = (wide){0};
+        left[i] = right[i] = (of.bias ? of.bias[i] : 0.0f) - (wide){0};
     for (size_t p = 0; p < of.k; p++, a += of.across, b += ROWS) {
+        /* The processor does not foresee the next tile of a transposed matrix. */
+        if (of.across != 1)
+            __builtin_prefetch(a + 2 * high - 1);
         wide first = *(const wide *)b, second = *(const wide *)(b + LANES);
         UNROLLED for (size_t i = 0; i < high; i++) {
             left[i] += a[i * of.down] * first;
@@ -40,20 +47,39 @@ INLINE void add_tile(size_t high, struct product of, const float *a, const float
         }
     }
     UNROLLED for (size_t i = 0; i < high; i++) {
-        *(wide *)(c + i * of.stride) += left[i];
-        *(wide *)(c + i * of.stride + LANES) += right[i];
+        wide *out = (wide *)(c + i * of.stride);
+        if (of.adds) {
+            left[i] += out[0];
+            right[i] += out[1];
+        }
+        out[0] = left[i];
+        out[1] = right[i];
     }
 }
 
-OUT_OF_LINE void add_product(size_t m, struct product of, const float *a, const float *b, float *c)
+/* As many tiles of one height as there is room for below row `i`. Returns the first row that is left. */
+INLINE size_t tiles(size_t high, size_t i, size_t m, struct product of, const float *a, const float *b, float *c)
 {
-    for (; m >= HIGH; m -= HIGH, a += HIGH * of.down, c += HIGH * of.stride)
+    for (const float *bias = of.bias; i + high <= m; i += high) {
+        of.bias = bias ? bias + i : NULL;
         for (size_t j = 0; j < ROWS; j += 2 * LANES)
-            add_tile(HIGH, of, a, b + j, c + j);
-    for (; m > 0; m--, a += of.down, c += of.stride)
-        for (size_t j = 0; j < ROWS; j += 2 * LANES)
-            add_tile(1, of, a, b + j, c + j);
+            tile(high, of, a + i * of.down, b + j, c + i * of.stride + j);
+    }
+    return i;
 }
+
+OUT_OF_LINE void multiply(size_t m, struct product of, const float *a, const float *b, float *c)
+{
+    size_t done = tiles(HIGH, 0, m, of, a, b, c);
+    done = tiles(4, done, m, of, a, b, c);
+    tiles(1, done, m, of, a, b, c);
+}
+
+/* Where a pass writes the gradient of its parameters, or `adds` it. With NULL it computes none. */
+struct gradient {
+    float *values;
+    int adds;
+};
 
 /* What a pass keeps: the inputs; of each hidden layer its values before ReLU, the layer norm's factors, and the values
  * after ReLU; then the outputs. */
@@ -65,7 +91,8 @@ INLINE size_t kept_floats(const struct perceptron *net)
     return units * ROWS;
 }
 
-OUT_OF_LINE void normalise(size_t units, float *restrict z, float *restrict factor)
+/* The layer norm of `z` in place, and its ReLU in `x`. */
+OUT_OF_LINE void activate(size_t units, float *restrict z, float *restrict factor, float *restrict x)
 {
     float mean[ROWS] = {0}, square[ROWS] = {0};
     for (size_t u = 0; u < units; u++)
@@ -79,17 +106,22 @@ OUT_OF_LINE void normalise(size_t units, float *restrict z, float *restrict fact
     for (size_t r = 0; r < ROWS; r++)
         factor[r] = 1.0f / sqrtf(square[r] / (float)units + NORM_EPSILON);
     for (size_t u = 0; u < units; u++)
-        for (size_t r = 0; r < ROWS; r++)
-            z[u * ROWS + r] = (z[u * ROWS + r] - mean[r]) * factor[r];
+        for (size_t r = 0; r < ROWS; r++) {
+            float normal = z[u * ROWS + r] = (z[u * ROWS + r] - mean[r]) * factor[r];
+            x[u * ROWS + r] = normal < 0.0f ? 0.0f : normal;
+        }
 }
 
-OUT_OF_LINE void through_norm(size_t units, const float *restrict z, const float *restrict factor, float *restrict d)
+OUT_OF_LINE void through_activation(size_t units, const float *restrict z, const float *restrict factor,
+                                    float *restrict d)
 {
     float mean[ROWS] = {0}, along[ROWS] = {0}, share = 1.0f / (float)units;
     for (size_t u = 0; u < units; u++)
         for (size_t r = 0; r < ROWS; r++) {
-            mean[r] += d[u * ROWS + r];
-            along[r] += d[u * ROWS + r] * z[u * ROWS + r];
+            float through = d[u * ROWS + r];
+            through = d[u * ROWS + r] = z[u * ROWS + r] <= 0.0f ? 0.0f : through;
+            mean[r] += through;
+            along[r] += through * z[u * ROWS + r];
         }
     for (size_t u = 0; u < units; u++)
         for (size_t r = 0; r < ROWS; r++)
@@ -102,49 +134,73 @@ static float *forward(const struct perceptron *net, const float *data, float *x)
     for (size_t l = 0;; l++) {
         size_t inputs = (size_t)net->widths[l], outputs = (size_t)net->widths[l + 1];
         float *z = x + inputs * ROWS;
-        for (size_t o = 0; o < outputs; o++)
-            for (size_t r = 0; r < ROWS; r += LANES)
-                *(wide *)(z + o * ROWS + r) = (wide){0} + data[outputs * inputs + o];
-        add_product(outputs, (struct product){inputs, inputs, 1, ROWS}, data, x, z);
+        multiply(outputs, (struct product){inputs, inputs, 1, ROWS, 0, data + outputs * inputs}, data, x, z);
         if (l + 1 == net->depth)
             return z;
-        normalise(outputs, z, z + outputs * ROWS);
         x = z + (outputs + 1) * ROWS;
-        for (size_t i = 0; i < outputs * ROWS; i++)
-            x[i] = z[i] < 0.0f ? 0.0f : z[i];
+        activate(outputs, z, z + outputs * ROWS, x);
         data += outputs * (inputs + 1);
     }
 }
 
-/* Adds the gradient of one layer, ROWS columns at a time. The columns left over and the bias go through `spare`. */
-static void add_gradient(size_t inputs, size_t outputs, const float *x, const float *d, float *restrict grad,
-                         float *restrict spare)
+/* Interleaves the halves of a block. That rotates the ten bits of each index by one, so five turns transpose it. */
+INLINE void turn(const float *restrict in, float *restrict out)
 {
-    _Alignas(64) float by_row[ROWS * ROWS];
-    size_t first = 0, rest = inputs % ROWS;
-    for (; first + ROWS <= inputs; first += ROWS, x += ROWS * ROWS) {
-        for (size_t i = 0; i < ROWS; i++)
-            for (size_t r = 0; r < ROWS; r++)
-                by_row[r * ROWS + i] = x[i * ROWS + r];
-        add_product(outputs, (struct product){ROWS, ROWS, 1, inputs}, d, by_row, grad + first);
-    }
-    for (size_t i = 0; i < ROWS * ROWS; i++)
-        by_row[i] = 1.0f;
-    for (size_t i = 0; i < rest; i++)
-        for (size_t r = 0; r < ROWS; r++)
-            by_row[r * ROWS + i] = x[i * ROWS + r];
-    memset(spare, 0, outputs * ROWS * sizeof *spare);
-    add_product(outputs, (struct product){ROWS, ROWS, 1, ROWS}, d, by_row, spare);
-    for (size_t o = 0; o < outputs; o++) {
-        for (size_t i = 0; i < rest; i++)
-            grad[o * inputs + first + i] += spare[o * ROWS + i];
-        grad[outputs * inputs + o] += spare[o * ROWS + rest];
+    for (size_t i = 0; i < ROWS * ROWS / 2; i++) {
+        out[2 * i] = in[i];
+        out[2 * i + 1] = in[ROWS * ROWS / 2 + i];
     }
 }
 
-/* From outputs that have been replaced by their gradient `d`. Adds to `grad` unless that is NULL, and replaces the last
- * `wanted` inputs by their gradient. `spare` has room for the widest layer. */
-static void backward(const struct perceptron *net, const float *data, float *d, float *grad, size_t wanted, float *spare)
+OUT_OF_LINE void transpose(const float *restrict block, float *restrict out)
+{
+    _Alignas(64) float between[ROWS * ROWS];
+    turn(block, out);
+    turn(out, between);
+    turn(between, out);
+    turn(out, between);
+    turn(between, out);
+}
+
+INLINE float sum_of_rows(const float *d)
+{
+    typedef float four __attribute__((vector_size(4 * sizeof(float)), aligned(sizeof(float)), may_alias));
+    const four *part = (const four *)d;
+    four sum = ((part[0] + part[1]) + (part[2] + part[3])) + ((part[4] + part[5]) + (part[6] + part[7]));
+    return (sum[0] + sum[2]) + (sum[1] + sum[3]);
+}
+
+/* The gradient of one layer, ROWS columns at a time. The columns left over go through `spare`. */
+static void differentiate(size_t inputs, size_t outputs, const float *x, const float *d, struct gradient into,
+                          float *restrict spare)
+{
+    _Alignas(64) float by_row[ROWS * ROWS], padded[ROWS * ROWS];
+    float *restrict grad = into.values, *restrict bias = grad + outputs * inputs;
+    size_t first = 0, rest = inputs % ROWS;
+    for (; first + ROWS <= inputs; first += ROWS, x += ROWS * ROWS) {
+        transpose(x, by_row);
+        multiply(outputs, (struct product){ROWS, ROWS, 1, inputs, into.adds, NULL}, d, by_row, grad + first);
+    }
+    for (size_t o = 0; o < outputs; o++)
+        bias[o] = (into.adds ? bias[o] : 0.0f) + sum_of_rows(d + o * ROWS);
+    if (rest == 0)
+        return;
+    memcpy(padded, x, rest * ROWS * sizeof *x);
+    memset(padded + rest * ROWS, 0, (ROWS - rest) * ROWS * sizeof *x);
+    transpose(padded, by_row);
+    multiply(outputs, (struct product){ROWS, ROWS, 1, ROWS, 0, NULL}, d, by_row, spare);
+    for (grad += first; outputs > 0; outputs--, grad += inputs, spare += ROWS)
+        if (into.adds)
+            for (size_t i = 0; i < rest; i++)
+                grad[i] += spare[i];
+        else
+            memcpy(grad, spare, rest * sizeof *grad);
+}
+
+/* From outputs that have been replaced by their gradient `d`. Replaces the last `wanted` inputs by their gradient.
+ * `spare` has room for the widest layer. */
+static void backward(const struct perceptron *net, const float *data, float *d, struct gradient into, size_t wanted,
+                     float *spare)
 {
     size_t at = parameters_of(net);
     float *z = d;
@@ -152,19 +208,15 @@ static void backward(const struct perceptron *net, const float *data, float *d, 
         size_t inputs = (size_t)net->widths[l], outputs = (size_t)net->widths[l + 1], first = l ? 0 : inputs - wanted;
         float *x = z - inputs * ROWS;
         at -= outputs * (inputs + 1);
-        if (grad)
-            add_gradient(inputs, outputs, x, d, grad + at, spare);
-        memset(x + first * ROWS, 0, (inputs - first) * ROWS * sizeof *x);
-        add_product(inputs - first, (struct product){outputs, 1, inputs, ROWS}, data + at + first, d, x + first * ROWS);
+        if (into.values)
+            differentiate(inputs, outputs, x, d, (struct gradient){into.values + at, into.adds}, spare);
+        multiply(inputs - first, (struct product){outputs, 1, inputs, ROWS, 0, NULL}, data + at + first, d,
+                 x + first * ROWS);
         if (l == 0)
             return;
         d = x;
         z = x - (inputs + 1) * ROWS;
-        for (size_t i = 0; i < inputs * ROWS; i++) {
-            float through = d[i];
-            d[i] = z[i] <= 0.0f ? 0.0f : through;
-        }
-        through_norm(inputs, z, z + inputs * ROWS, d);
+        through_activation(inputs, z, z + inputs * ROWS, d);
     }
 }
 

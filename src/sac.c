@@ -77,7 +77,6 @@ void sac_critics(const struct sac *sac, const struct replayed *batch, double mea
 {
     size_t begin = parameters_of(&sac->actor), each = parameters_of(&sac->critic);
     float weight = 0.5f / (float)batch->count, targets[ROWS] = {0};
-    memset(sac->grad + begin, 0, 2 * each * sizeof *sac->grad);
     for (size_t first = 0; first < batch->count; first += ROWS) {
         struct block block = block_at(sac, first, batch->count, scratch);
         act(sac, &block, batch->following, batch->noise);
@@ -99,7 +98,8 @@ void sac_critics(const struct sac *sac, const struct replayed *batch, double mea
                 means[1] += weight * value;
                 block.values[c][r] = 2.0f * weight * error;
             }
-            backward(&sac->critic, sac->data + at, block.values[c], sac->grad + at, 0, block.spare);
+            struct gradient into = {sac->grad + at, first > 0};
+            backward(&sac->critic, sac->data + at, block.values[c], into, 0, block.spare);
         }
     }
 }
@@ -107,7 +107,6 @@ void sac_critics(const struct sac *sac, const struct replayed *batch, double mea
 void sac_actor(const struct sac *sac, const struct replayed *batch, double means[2], float *scratch)
 {
     size_t begin = parameters_of(&sac->actor), each = parameters_of(&sac->critic);
-    memset(sac->grad, 0, begin * sizeof *sac->grad);
     for (size_t first = 0; first < batch->count; first += ROWS) {
         struct block block = block_at(sac, first, batch->count, scratch);
         size_t half = block.components * ROWS, seen = block.features * ROWS;
@@ -121,8 +120,8 @@ void sac_actor(const struct sac *sac, const struct replayed *batch, double means
             means[1] -= weight * block.log_probs[r];
             block.values[0][r] = block.values[1][r] = -0.5f * weight;
         }
-        for (size_t c = 0; c < 2; c++)
-            backward(&sac->critic, sac->data + begin + c * each, block.values[c], NULL, block.components, block.spare);
+        for (size_t c = 0, at = begin; c < 2; c++, at += each)
+            backward(&sac->critic, sac->data + at, block.values[c], (struct gradient){0}, block.components, block.spare);
         for (size_t i = 0; i < half; i++) {
             float action = block.actions[i], bounded = block.outputs[half + i];
             float by_action = block.critics[0][seen + i] + block.critics[1][seen + i];
@@ -133,6 +132,6 @@ void sac_actor(const struct sac *sac, const struct replayed *batch, double means
             float by_log_std = by_sample * block.deviations[i] - warmth[i % ROWS];
             block.outputs[half + i] = by_log_std * LOG_STD_REACH * (1.0f - bounded * bounded);
         }
-        backward(&sac->actor, sac->data, block.outputs, sac->grad, 0, block.spare);
+        backward(&sac->actor, sac->data, block.outputs, (struct gradient){sac->grad, first > 0}, 0, block.spare);
     }
 }

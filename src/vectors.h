@@ -21,7 +21,7 @@ typedef float lanes __attribute__((vector_size(WIDTH * sizeof(float)), aligned(s
 #ifdef __clang__
 #define UNROLLED _Pragma("clang loop unroll(full)")
 #else
-#define UNROLLED _Pragma("GCC unroll 8")
+#define UNROLLED _Pragma("GCC unroll 12")
 #endif
 
 /* tanh x = e / (e + 2) with e = exp(2x) - 1, in a form that becomes vector code. NaN stays NaN. */
