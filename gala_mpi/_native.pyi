@@ -113,6 +113,7 @@ def sac_gradient(
     weights: tuple[float, float, float, float],
     /,
 ) -> tuple[float, float]: ...
+def approach(targets: npt.NDArray[np.float32], values: npt.NDArray[np.float32], share: float, /) -> None: ...
 def to_grey(
     screen: npt.NDArray[np.uint8],
     palette: npt.NDArray[np.int16],

@@ -1,4 +1,4 @@
-/* The Python binding of sac.h. */
+/* The Python bindings of SAC's kernels. */
 #include "arguments.h"
 #include "kernels.h"
 #include "module.h"
@@ -81,7 +81,29 @@ static PyObject *py_sac_gradient(PyObject *Py_UNUSED(module), PyObject *args)
     return finish(&held, Py_BuildValue("dd", means[0], means[1]));
 }
 
+PyDoc_STRVAR(approach_doc,
+"approach(targets, values, share, /)\n--\n\n"
+"Move target networks that share of the way to their values, in place. Both are float32 (n,).\n"
+"Raises TypeError for a wrong type, ValueError for a wrong size, layout or overlap. Local.");
+
+static PyObject *py_approach(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *moved, *given;
+    struct taken *values;
+    struct held held;
+    float *targets, share;
+
+    begin(&held);
+    if (!PyArg_ParseTuple(args, "OOf", &moved, &given, &share) ||
+        (values = take_float32(&held, given, "values", READ)) == NULL ||
+        (targets = take_exactly(&held, moved, "targets", "f", floats_in(values), WRITE)) == NULL)
+        return finish(&held, NULL);
+    kernels->approach(floats_in(values), targets, values->view.buf, share);
+    return finish(&held, Py_NewRef(Py_None));
+}
+
 static PyMethodDef methods[] = {
+    {"approach", py_approach, METH_VARARGS, approach_doc},
     {"sac_gradient", py_sac_gradient, METH_VARARGS, sac_doc},
     {NULL, NULL, 0, NULL},
 };

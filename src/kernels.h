@@ -24,7 +24,8 @@
     X(delta_backward) X(delta_means) X(delta_active) X(dense_scratch) X(dense_values) X(dense_act) X(dense_gradient) \
     X(scale_frames) X(scale_frames_bfloat16) X(normalise_frames) X(normalise_frames_bfloat16) X(rmsprop) X(adam) \
     X(lambda_returns) X(mix) X(exchange) X(average) X(sketch) X(to_grey) X(push_frame) X(linear_forward) \
-    X(linear_backward) X(pack) X(all_finite) X(squared_norm) X(relay) X(sac_scratch) X(sac_critics) X(sac_actor)
+    X(linear_backward) X(pack) X(all_finite) X(squared_norm) X(relay) X(sac_scratch) X(sac_critics) X(sac_actor) \
+    X(approach)
 
 #define POINTER_TO(name) __typeof__(name) *name;
 struct kernels {

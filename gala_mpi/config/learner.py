@@ -149,9 +149,10 @@ class LearnerConfig:
     """SAC: steps of the job before the first gradient step."""
     cautious_steps: int = 0
     """SAC: steps of the job over which the horizon grows to that of --gamma, the entropy falls to --target-entropy,
-    and a pull towards the middle of the actions' range fades. Not with --init-from."""
+    and a pull towards the middle of the actions' range fades. Actions with fewer than six components take a sixth of
+    them for each. Not with --init-from."""
     return_steps: int = 3
-    """SAC: rewards that a target sums before it takes the critics' value."""
+    """SAC: rewards that a target sums before it takes the critics' value. Some targets sum only one."""
     tau: float = 0.03
     """SAC: share of the way to the critics that their target networks go in a gradient step."""
     target_entropy: float = -0.5

@@ -80,3 +80,24 @@ def test_the_gradient_may_not_overwrite_the_parameters():
     networks, batch, noise = case(0)
     with pytest.raises(ValueError, match="overlaps"):
         _native.sac_gradient((*networks[:4], networks[2]), True, tuple(batch), noise, WEIGHTS)
+
+
+def test_an_empty_batch_is_refused():
+    networks, batch, noise = case(0)
+    with pytest.raises(ValueError, match="at least one row"):
+        _native.sac_gradient(tuple(networks), False, tuple(one[:0] for one in batch), noise[:0], WEIGHTS)
+
+
+@pytest.mark.parametrize("size", [0, 1, 31, 1000])
+def test_targets_approach_their_values(size):
+    targets, values = np.random.default_rng(size).standard_normal((2, size), np.float32)
+    expected = 0.75 * targets + 0.25 * values
+    _native.approach(targets, values, 0.25)
+    np.testing.assert_allclose(targets, expected, atol=1e-6)
+
+
+def test_targets_that_do_not_fit_are_refused():
+    targets = np.zeros(8, np.float32)
+    for wrong in (targets, np.zeros(7, np.float32), np.zeros(8)):
+        with pytest.raises((TypeError, ValueError)):
+            _native.approach(targets, wrong, 0.5)

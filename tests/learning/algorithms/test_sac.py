@@ -6,6 +6,7 @@ from contextlib import closing
 import numpy as np
 import pytest
 import torch
+from gymnasium.envs.classic_control import PendulumEnv
 from gymnasium.spaces import Box, Discrete
 from gymnasium.wrappers import TransformObservation, TransformReward
 from learners import make_algorithm
@@ -18,11 +19,22 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Controls, Earlier, Saved
 from gala_mpi.learning.algorithms.sac.gradients import Autograd, Fused, Weights
 from gala_mpi.learning.algorithms.sac.replay import Batch, Replay
+from gala_mpi.learning.algorithms.sac.schedule import scheduled_for
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.train.settings.resolve import resolve
 
 UNIT = Box(-1, 1, (1,))
 ROW = transition_type(Observations.of(UNIT), Actions.of(UNIT))
+
+
+class Falls(PendulumEnv):
+    """Terminates after 100 steps."""
+
+    steps = 0
+
+    def step(self, action):
+        self.steps += 1
+        return *super().step(action)[:2], self.steps % 100 == 0, False, {}
 
 
 def configured(**given):
@@ -69,7 +81,8 @@ def test_returns_follow_a_trajectory_up_to_an_end_or_a_gap(seed):
     replay.pin(rows[:20])
     for part in np.array_split(rows[20:], 37):
         replay.add(part)
-    batch = replay.returns(replay.draw(rng, (20_000,), 1), 3, 0.5)
+    drawn, lengths = replay.draw(rng, (20_000,), 1), rng.integers(1, 5, 20_000)
+    batch = replay.returns(drawn, lengths, 0.5)
     firsts, places = np.unique(batch.observations.astype(int), return_index=True)
     assert firsts.tolist() == [*range(20), *range(250, 300)]
     for first, place in zip(firsts, places, strict=True):
@@ -77,12 +90,33 @@ def test_returns_follow_a_trajectory_up_to_an_end_or_a_gap(seed):
         for row in rows[first : 20 if first < 20 else None]:
             trajectory, step, *_, terminated, truncated = chain[-1]
             if (row["trajectory"], row["step"]) == (trajectory, step + 1) and not (
-                terminated or truncated or chain[2:]
+                terminated or truncated or len(chain) == lengths[place]
             ):
                 chain.append(row)
         assert batch.rewards[place] == pytest.approx(sum(row["reward"] / 2**n for n, row in enumerate(chain)))
         expected = (0, 0) if chain[-1]["terminated"] else (0.5 ** len(chain), chain[-1]["next_observation"])
         assert (batch.discounts[place], batch.following[place]) == expected
+
+
+@pytest.mark.parametrize(("components", "steps"), [(1, 2500), (3, 7500), (6, 15_000), (17, 15_000)])
+def test_caution_ends_sooner_with_fewer_components(components, steps):
+    config = configured()
+    before, after = (scheduled_for(config, 0.0, transitions, components) for transitions in (steps - 1, steps))
+    assert after == (0.99, -0.5, 0.0)
+    assert before.gamma < after.gamma and before.target_entropy > after.target_entropy and before.action_penalty > 0
+
+
+@pytest.mark.parametrize(
+    ("env", "cautious_steps", "share"),
+    [("Pendulum-v1", 0, 0.6), ("test_sac:Falls", 10**9, 0.6), ("test_sac:Falls", 0, 0)],
+)
+def test_only_a_trained_critic_of_terminations_has_no_targets_of_one_step(env, cautious_steps, share):
+    algorithm, *_ = started(env=env, cautious_steps=cautious_steps, gamma=0.5, replay_ratio=0.01)
+    for _ in range(300):
+        algorithm.advance(0.0, measure=False)
+    # The first batches were drawn from fewer transitions.
+    batches = [Batch(*algorithm._learner._draw()[1:]) for _ in range(40)][8:]
+    assert np.mean([batch.discounts == 0.5 for batch in batches]) == pytest.approx(share, abs=0.05)
 
 
 def test_earlier_data_takes_at_most_half_of_a_batch():

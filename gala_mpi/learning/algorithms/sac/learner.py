@@ -9,6 +9,7 @@ from typing import cast
 
 import numpy as np
 
+from gala_mpi import _native
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.base import Context
 from gala_mpi.learning.algorithms.descent import Descent
@@ -17,7 +18,7 @@ from gala_mpi.learning.algorithms.sac.gradients import Weights, gradients_for
 from gala_mpi.learning.algorithms.sac.networks import Auxiliary
 from gala_mpi.learning.algorithms.sac.replay import Batch, Replay
 from gala_mpi.learning.algorithms.sac.scales import Scales
-from gala_mpi.learning.algorithms.sac.schedule import batch_rows, scheduled_for
+from gala_mpi.learning.algorithms.sac.schedule import batch_rows, one_step_share, scheduled_for
 from gala_mpi.learning.algorithms.schedule import critic_factor, decayed
 
 ACTOR_EVERY = 2
@@ -43,6 +44,7 @@ class Learner:
         self._actor, self._critics = (Descent(one, self._config.max_grad_norm) for one in (actor, critics))
         self._log_temperature, self._excess_entropy = temperature.data.numpy(), temperature.grad.numpy()
         self.targets = critics.data.clone()
+        self._lagging = self.targets.numpy(), critics.data.numpy()
         self.gradients = gradients_for(model, self.targets)
         self._rows = batch_rows(context.config, context.ranks)
         self._drawn: Iterator[tuple[Array, ...]] = iter(())
@@ -59,7 +61,9 @@ class Learner:
         config, rate = self._context.config, self._context.rate()
         self._rate = decayed(rate, self._config.learning_rate_decay, progress)
         self._critic_rate = self._rate * critic_factor(config, rate)
-        self._now = scheduled_for(config, progress, transitions)
+        components = self._context.model.actor.distribution.noise
+        self._now = scheduled_for(config, progress, transitions, components)
+        self._one_step = one_step_share(config, transitions, self._scales.terminates)
 
     def _draw(self) -> tuple[Array, ...]:
         """The noise (2, N, k) of both losses, and the arrays of a batch."""
@@ -67,7 +71,8 @@ class Learner:
             return drawn
         shape, gamma = (max(DRAWN_ROWS // self._rows, 1), self._rows), self._now.gamma
         places = self._replay.draw(self.generator, shape, DRAWN_ROWS)
-        batches = self._scales.batch(self._replay.returns(places, self._config.return_steps, gamma), gamma)
+        lengths = np.where(self.generator.random(shape) < self._one_step, 1, self._config.return_steps)
+        batches = self._scales.batch(self._replay.returns(places, lengths, gamma), gamma)
         noise = self.generator.standard_normal((shape[0], 2, *batches.actions.shape[1:]), np.float32)
         self._drawn = zip(noise, *batches, strict=True)
         self._context.stopwatch.lap("loss")
@@ -98,7 +103,7 @@ class Learner:
             self._actor.step(self._rate)
             self.optimisers["temperature"].step(1.0, TEMPERATURE_RATE)
             self._log_temperature[0] = min(max(self._log_temperature[0], LOG_TEMPERATURES[0]), LOG_TEMPERATURES[1])
-            self.targets.lerp_(self.optimisers["critics"].data, 1 - (1 - self._config.tau) ** ACTOR_EVERY)
+            _native.approach(*self._lagging, 1 - (1 - self._config.tau) ** ACTOR_EVERY)
         self.steps += 1
         if self.steps % FLUSH_EVERY == 0:
             for values in (one.numpy() for optimiser in self.optimisers.values() for one in optimiser.state.values()):

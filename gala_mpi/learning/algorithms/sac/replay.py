@@ -84,12 +84,14 @@ class Replay:
             generator.random(shape) * (weight + held) < weight, generator.integers(self.pinned, size=shape), places
         )
 
-    def returns(self, places: Array, steps: int, gamma: float) -> Batch:
-        """Returns of up to so many `steps`: they end with an episode, at a gap, and with the newest row."""
+    def returns(self, places: Array, lengths: Array, gamma: float) -> Batch:
+        """Returns of up to so many steps as `lengths` has for each place. They end with an episode, at a gap, and with
+        the newest row.
+        """
         rows, last = self._rows, places
         rewards, discounts = rows["reward"][places], np.full(places.shape, gamma, np.float64)
-        for _ in range(steps - 1):
-            goes_on = last != (last := self._next[last])
+        for summed in range(1, lengths.max()):
+            goes_on = last != (last := np.where(summed < lengths, self._next[last], last))
             rewards += goes_on * discounts * rows["reward"][last]
             discounts *= np.where(goes_on, gamma, 1)
         ended, following = rows["terminated"][last], rows["next_observation"][last]

@@ -33,6 +33,11 @@ class Scales:
         rewards, ended = rows["reward"], rows["terminated"]
         RunningStatistics(self._moments).update(np.column_stack([rewards, ended, rewards * ended]))
 
+    @property
+    def terminates(self) -> bool:
+        """Whether an episode has ended other than by truncation."""
+        return bool(self._moments[1, 1] > 0)
+
     def observations(self, raw: Array) -> Array:
         """As the networks see them, float32."""
         return self._normaliser.normalise(raw).astype(np.float32, copy=False)

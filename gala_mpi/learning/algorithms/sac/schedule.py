@@ -14,6 +14,9 @@ FIRST_HORIZON, LONGEST_HORIZON = 20, 1000
 FIRST_ENTROPY, FIRST_PENALTY = 0.0, 10.0
 # The penalty biases the policy, so it is gone after this share of even a small budget.
 PENALISED_SHARE = 0.8
+# With fewer components, the effect of an action shows in proportionally fewer transitions.
+MANY_COMPONENTS = 6
+ONE_STEP_SHARE = 0.6
 
 
 def batch_rows(config: TrainConfig, ranks: int) -> int:
@@ -30,12 +33,26 @@ class Scheduled(NamedTuple):
     action_penalty: float
 
 
-def scheduled_for(config: TrainConfig, progress: float, transitions: float) -> Scheduled:
-    """A critic with few transitions supports only a short horizon and a cautious actor. A trained one needs neither."""
-    learner = config.learner
-    if transitions >= learner.cautious_steps or config.run.init_from:
+def _outgrown(config: TrainConfig, transitions: float) -> float:
+    """The share of the cautious steps that is over. A trained critic needs none."""
+    steps = config.learner.cautious_steps
+    return 1.0 if transitions >= steps or config.run.init_from else transitions / steps
+
+
+def one_step_share(config: TrainConfig, transitions: float, terminates: bool) -> float:
+    """The share of targets with a single reward.
+
+    A longer return holds the noise of later actions, which a critic learns by heart. But it tells of a termination
+    sooner, and once there are enough transitions that weighs more.
+    """
+    return ONE_STEP_SHARE * (1 - terminates * _outgrown(config, transitions))
+
+
+def scheduled_for(config: TrainConfig, progress: float, transitions: float, components: int) -> Scheduled:
+    """A critic with few transitions supports only a short horizon and a cautious actor. `components`: of an action."""
+    learner, done = config.learner, _outgrown(config, transitions * max(MANY_COMPONENTS / components, 1))
+    if done == 1:
         return Scheduled(learner.gamma, learner.target_entropy, 0.0)
-    done = transitions / learner.cautious_steps
     horizon = FIRST_HORIZON ** (1 - done) / max(1 - learner.gamma, 1 / LONGEST_HORIZON) ** done
     entropy = max(FIRST_ENTROPY * (1 - done) + learner.target_entropy * done, learner.target_entropy)
     penalty = FIRST_PENALTY * max(1 - max(done, progress / PENALISED_SHARE), 0)
