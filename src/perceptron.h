@@ -175,7 +175,7 @@ static void differentiate(size_t inputs, size_t outputs, const float *x, const f
                           float *restrict spare)
 {
     _Alignas(64) float by_row[ROWS * ROWS], padded[ROWS * ROWS];
-    float *restrict grad = into.values, *restrict bias = grad + outputs * inputs;
+    float *grad = into.values, *bias = grad + outputs * inputs;
     size_t first = 0, rest = inputs % ROWS;
     for (; first + ROWS <= inputs; first += ROWS, x += ROWS * ROWS) {
         transpose(x, by_row);
@@ -189,12 +189,12 @@ static void differentiate(size_t inputs, size_t outputs, const float *x, const f
     memset(padded + rest * ROWS, 0, (ROWS - rest) * ROWS * sizeof *x);
     transpose(padded, by_row);
     multiply(outputs, (struct product){ROWS, ROWS, 1, ROWS, 0, NULL}, d, by_row, spare);
-    for (grad += first; outputs > 0; outputs--, grad += inputs, spare += ROWS)
+    for (size_t o = 0; o < outputs; o++)
         if (into.adds)
             for (size_t i = 0; i < rest; i++)
-                grad[i] += spare[i];
+                grad[o * inputs + first + i] += spare[o * ROWS + i];
         else
-            memcpy(grad, spare, rest * sizeof *grad);
+            memcpy(grad + o * inputs + first, spare + o * ROWS, rest * sizeof *grad);
 }
 
 /* From outputs that have been replaced by their gradient `d`. Replaces the last `wanted` inputs by their gradient.

@@ -36,8 +36,8 @@ import gala_mpi._native as native
 assert native.__file__.startswith("$scratch"), native.__file__
 assert "__asan" in open(native.__file__, "rb").read().decode("latin-1"), "not the sanitized build"
 PY
-# The narrowest vectors, and the widest that this processor has.
-for GALA_MPI_INSTRUCTION_SET in sse2 ""; do
+# Each width of vectors that this processor has.
+for GALA_MPI_INSTRUCTION_SET in sse2 avx2 ""; do
     export GALA_MPI_INSTRUCTION_SET
     PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 "$python" -S -W error -m pytest -q -p no:cacheprovider --rootdir "$scratch" test_native*.py
 done

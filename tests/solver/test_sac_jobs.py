@@ -1,5 +1,6 @@
 """Whole SAC jobs: they learn, use earlier data, and lose no step that a solver has computed."""
 
+import math
 import os
 import signal
 
@@ -13,6 +14,7 @@ from gala_analysis.report import verdicts
 from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
+from gala_mpi.commands.watch.observer import Observer
 from gala_mpi.storage.checkpoint import CheckpointFolder, read
 from gala_mpi.storage.transitions import examine, transition_files
 
@@ -45,6 +47,22 @@ for env, out in ("untidy:Follow", "Follow"), ("valves:Crew", "Crew"):
     gala_mpi.train(env, **given, learning_starts=999, out=out, callbacks=[Lose()])
     gala_mpi.train(env, resume=out, learning_starts=0, callbacks=[Stop()])
     gala_mpi.train(env, resume=out)
+"""
+NO_ROOM = """
+import errno, functools, os, sys
+import gala_mpi
+from gala_mpi.commands import cli, train
+from gala_mpi.storage import recorder
+set_aside = recorder.set_aside
+def full(handle, *sizes):
+    if os.path.basename(os.path.dirname(os.readlink(f"/proc/self/fd/{handle}"))) == "transitions":
+        raise OSError(errno.ENOSPC, "No space left")
+    return set_aside(handle, *sizes)
+class Fill(gala_mpi.Callback):
+    def on_update(self, state):
+        recorder.set_aside = full
+train.run = functools.partial(train.run, callbacks=[Fill()])
+sys.exit(cli.train(sys.argv[1:]))
 """
 
 
@@ -82,6 +100,8 @@ def test_the_defaults_swing_up_within_the_first_episodes(one_mpi, tmp_path):
     assert gala_mpi.evaluate(tmp_path, greedy=True, episodes=16).mean_return > -400
     assert scalars(tmp_path / "rank-00000.h5")["replay_transitions"] > 2500 and stored(tmp_path) == 3008
     assert "rising" in verdicts.learned(find(read_run(tmp_path), "run")).head
+    rewards = {name: value for name, value, _ in Observer(tmp_path).look(math.inf).metrics}
+    assert -16.3 < rewards["reward per step"] < 0 and "disk space needed" in done.stdout
 
 
 def test_earlier_data_and_other_kinds_of_environment(one_mpi, tmp_path):
@@ -123,6 +143,27 @@ def test_a_signal_loses_no_step_and_a_kill_no_stored_one(mpich, once, tmp_path):
     assert done.returncode == 0 and f"from {kept:,} steps" in done.stdout, done
     assert scalars(run / "segment-2" / "rank-00002.h5")["replay_transitions"] > kept
     assert_all_ended(run)
+
+
+def test_transitions_that_stay_unwritten_are_told_by_the_exit_code(one_mpi, tmp_path):
+    done = one_mpi.run(1, "-c", NO_ROOM, *SAC[3:], "--total-steps", "256", "--out", str(tmp_path))
+    assert done.returncode == 5 and "No space left" in done.stderr and stored(tmp_path) < 256, done
+    assert math.isfinite(gala_mpi.evaluate(tmp_path, episodes=1).mean_return)
+
+
+@pytest.mark.slow
+def test_survivors_of_a_killed_rank_go_on_sharing(one_mpi, tmp_path):
+    paced = ("--env", "valves:Leaky", "--env-kwargs", "pause_s=0.03", "--simulators", "1", "--total-steps", "1200")
+    given = (*paced, "--flush-every-s", "0.1", "--record-every", "1", "--neighbour-timeout-s", "8")
+    job = one_mpi.surviving().start(3, *SAC, *given, "--out", str(tmp_path), env=PATH, forked=True)
+    wait_while_running(job, lambda: stored(tmp_path) > 200, "stored transitions")
+    os.kill(rank_process(job.pid, 1), signal.SIGKILL)
+    done = finish(job, 180)
+    assert done.returncode == 3 and "lost ranks: 1" in done.stdout and stored(tmp_path) > 1150, done
+    for survivor in (0, 2):
+        # Its own are at most half of them.
+        found = scalars(tmp_path / f"rank-{survivor:05d}.h5")
+        assert found["replay_transitions"] > 1100 and found["missed_transitions"] == 0
 
 
 @pytest.mark.parametrize("exchange", ["gossip", "allreduce"])

@@ -170,6 +170,16 @@ def test_a_stuck_worker_holds_up_neither_another_nor_the_learner(tmp_path):
         assert algorithm.finish().metrics["replay_transitions"] == 10 and algorithm.finish() is None
 
 
+def test_a_stuck_reset_holds_up_no_other_worker(tmp_path):
+    gate, ended = tmp_path / "gate", []
+    algorithm, _, simulators = started(env="valves:Valve", env_kwargs=(f"gate={gate}", "holds=reset"), workers=2)
+    with closing(simulators):
+        for _ in range(32):
+            ended += [episode.env_index for episode in algorithm.advance(0.0, measure=False).episodes]
+        gate.touch()
+        assert len(ended) >= 10 and set(ended) == {1} and algorithm.optimisers["critics"].steps >= 2 * 31
+
+
 def test_it_learns_up_to_the_cap_while_a_worker_computes(tmp_path):
     gate, controls = tmp_path / "gate", Controls()
     algorithm, _, simulators = started(
