@@ -19,7 +19,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Controls, Earlier, Saved
 from gala_mpi.learning.algorithms.sac.gradients import Autograd, Fused, Weights
 from gala_mpi.learning.algorithms.sac.replay import Batch, Replay
-from gala_mpi.learning.algorithms.sac.schedule import scheduled_for
+from gala_mpi.learning.algorithms.sac.schedule import one_step_share, scheduled_for
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.train.settings.resolve import resolve
 
@@ -117,6 +117,11 @@ def test_only_a_trained_critic_of_terminations_has_no_targets_of_one_step(env, c
     # The first batches were drawn from fewer transitions.
     batches = [Batch(*algorithm._learner._draw()[1:]) for _ in range(40)][8:]
     assert np.mean([batch.discounts == 0.5 for batch in batches]) == pytest.approx(share, abs=0.05)
+
+
+def test_many_actuators_with_terminations_never_have_targets_of_one_step():
+    shares = [one_step_share(configured(), 0, *task) for task in ((5, True), (6, False), (6, True))]
+    assert shares == [0.6, 0.6, 0]
 
 
 def test_earlier_data_takes_at_most_half_of_a_batch():

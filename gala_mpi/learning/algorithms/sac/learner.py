@@ -63,7 +63,7 @@ class Learner:
         self._critic_rate = self._rate * critic_factor(config, rate)
         components = self._context.model.actor.distribution.noise
         self._now = scheduled_for(config, progress, transitions, components)
-        self._one_step = one_step_share(config, transitions, self._scales.terminates)
+        self._one_step = one_step_share(config, transitions, components, self._scales.terminates)
 
     def _draw(self) -> tuple[Array, ...]:
         """The noise (2, N, k) of both losses, and the arrays of a batch."""

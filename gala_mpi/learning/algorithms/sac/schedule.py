@@ -39,12 +39,14 @@ def _outgrown(config: TrainConfig, transitions: float) -> float:
     return 1.0 if transitions >= steps or config.run.init_from else transitions / steps
 
 
-def one_step_share(config: TrainConfig, transitions: float, terminates: bool) -> float:
+def one_step_share(config: TrainConfig, transitions: float, components: int, terminates: bool) -> float:
     """The share of targets with a single reward.
 
     A longer return holds the noise of later actions, which a critic learns by heart. But it tells of a termination
-    sooner, and once there are enough transitions that weighs more.
+    sooner, and once there are enough transitions that weighs more. With many `components` it always does.
     """
+    if terminates and components >= MANY_COMPONENTS:
+        return 0.0
     return ONE_STEP_SHARE * (1 - terminates * _outgrown(config, transitions))
 
 
