@@ -15,32 +15,43 @@ PROGRAMS = {
     ("sbx-sac", 1): "SBX's SAC",
     ("sb3-sac", 1): "stable-baselines3's SAC",
 }
+TASKS, STEPS_S = ["pendulum", "doublependulum"], [1.0, 0.1]
 
 
-def seconds(program, ranks, step_s, task="pendulum"):
-    """Those of each seed with default settings, in whole seconds. Halves are rounded up."""
+def runs(program, task, step_s):
+    """Those of seeds 1 to 3 with default settings."""
     rows = map(json.loads, (ROOT / "benchmarks" / "results" / "time-to-policy.jsonl").read_text().splitlines())
-    wanted = {"program": program, "ranks": ranks, "task": task, "step_s": step_s}
-    rows = [row for row in rows if row["run"] == wanted | {"seed": row["run"]["seed"]}]
-    assert all(row["reached"] for row in rows)
-    return [int(row["seconds"] + 0.5) for row in rows]
+    wanted = {"program": program[0], "ranks": program[1], "task": task, "step_s": step_s}
+    by_seed = {row["run"]["seed"]: row for row in rows if row["run"] == wanted | {"seed": row["run"]["seed"]}}
+    return [by_seed[seed] for seed in (1, 2, 3)]
 
 
-def row(program, task="pendulum"):
-    both = [seconds(*program, step_s, task) for step_s in (1.0, 0.1)]
-    cells = [f"{median(one):,} ({min(one):,} to {max(one):,})" if one else "not run" for one in both]
-    return f"| {' | '.join([PROGRAMS[program], *cells])} |"
+def seconds(run):
+    """Halves are rounded up."""
+    return int(run["seconds"] + 0.5)
 
 
-def test_the_table_is_that_of_the_raw_file():
+def listed(found):
+    return "; ".join(f"{'' if run['reached'] else 'over '}{seconds(run):,}" for run in found)
+
+
+def row(program, task):
+    both = [runs(program, task, step_s) for step_s in STEPS_S]
+    steps = median(run["steps"] for run in both[0])
+    return f"| {' | '.join([PROGRAMS[program], *map(listed, both)])} | {steps:,} |"
+
+
+@pytest.mark.parametrize("task", TASKS)
+def test_the_table_is_that_of_the_raw_file(task):
     page = (ROOT / "docs" / "results" / "time-to-policy.md").read_text("utf-8")
-    assert "\n".join(map(row, PROGRAMS)) in page
-    assert "\n".join(row(one, "doublependulum") for one in (("sac", 32), ("ppo", 32), ("sbx-sac", 1))) in page
+    assert "\n".join(row(program, task) for program in PROGRAMS) in page
 
 
-@pytest.mark.parametrize("step_s", [1.0, 0.1])
-def test_the_readme_compares_with_the_fastest_peer(step_s):
-    peers = {one: name for one, name in PROGRAMS.items() if not name.startswith("gala-mpi")}
-    peer_s, peer = min((median(seconds(*one, step_s)), name) for one, name in peers.items())
-    cells = f"| SAC: {median(seconds('sac', 32, step_s))} s | {peer}: {peer_s} s |"
+@pytest.mark.parametrize("task", TASKS)
+@pytest.mark.parametrize("step_s", STEPS_S)
+def test_the_readme_compares_with_the_fastest_peer(task, step_s):
+    medians = {name: median(map(seconds, runs(one, task, step_s))) for one, name in PROGRAMS.items()}
+    peer_s, peer = min((value, name) for name, value in medians.items() if not name.startswith("gala-mpi"))
+    assert all(run["reached"] for run in runs(("sac", 32), task, step_s))
+    cells = f"| SAC: {medians[PROGRAMS['sac', 32]]} s | {peer}: {peer_s} s |"
     assert cells in (ROOT / "README.md").read_text("utf-8")
