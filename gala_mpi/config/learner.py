@@ -150,7 +150,7 @@ class LearnerConfig:
     cautious_steps: int = 0
     """SAC: steps of the job over which the horizon grows to that of --gamma, the entropy falls to --target-entropy,
     and a pull towards the middle of the actions' range fades. With fewer than six actuators, that takes a sixth of
-    them for each. If episodes terminate, targets of one reward fade over all of them. Not with --init-from."""
+    them for each, and if episodes terminate, targets of one reward fade over all of them. Not with --init-from."""
     return_steps: int = 3
     """SAC: rewards that a target sums before it takes the critics' value. Some targets sum only one."""
     tau: float = 0.03

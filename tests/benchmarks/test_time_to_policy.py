@@ -52,6 +52,9 @@ def test_the_table_is_that_of_the_raw_file(task):
 def test_the_readme_compares_with_the_fastest_peer(task, step_s):
     medians = {name: median(map(seconds, runs(one, task, step_s))) for one, name in PROGRAMS.items()}
     peer_s, peer = min((value, name) for name, value in medians.items() if not name.startswith("gala-mpi"))
-    assert all(run["reached"] for run in runs(("sac", 32), task, step_s))
+    for program in (one for one, name in PROGRAMS.items() if name.startswith("gala-mpi") or name == peer):
+        missed = sum(not run["reached"] for run in runs(program, task, step_s))
+        # One seed that was given up leaves the median a measured time.
+        assert missed <= (program[0] == "sbx-droq" and task == "doublependulum")
     cells = f"| SAC: {medians[PROGRAMS['sac', 32]]} s | {peer}: {peer_s} s |"
     assert cells in (ROOT / "README.md").read_text("utf-8")
