@@ -29,10 +29,3 @@ class Slow(gymnasium.Wrapper[Any, Any, Any, Any]):
 def briefly(env: Env) -> Env:
     """Steps of 20 ms, which is about the least that lets 32 ranks run side by side on two cores."""
     return Slow(env, 0.2)
-
-
-def with_straggler(env: Env) -> Env:
-    """The simulators of the last rank run at half speed."""
-    from mpi4py import MPI
-
-    return Slow(env, 2.0 if MPI.COMM_WORLD.rank == MPI.COMM_WORLD.size - 1 else 1.0)

@@ -1,6 +1,7 @@
 """Steps and seconds until the greedy policy reaches a return, with simulators that sleep for log-normal times.
 
     mpirun -n 32 python benchmarks/learning/time_to_policy.py sac ppo --tasks pendulum --step-s 1 0.1
+    mpirun -n 32 python benchmarks/learning/time_to_policy.py ppo --step-s 0.1 --settings '{"straggler": 2}'
     python benchmarks/learning/time_to_policy.py sb3-sac sbx-sac sbx-tqc sbx-droq sbx-crossq --step-s 1 0.1
 
 Each rank has one simulator. The policy of rank 0 plays the suite's episodes, each time the steps have grown by a tenth.
@@ -102,6 +103,9 @@ def ours(program: str, task: str, seed: int, step_s: float, settings: dict[str, 
     from mpi4py.MPI import COMM_WORLD
 
     meet()
+    settings = dict(settings)
+    straggler = settings.pop("straggler", 1)
+    step_s *= straggler if COMM_WORLD.rank == COMM_WORLD.size - 1 else 1
     watch, budget = Watch(Judge(task)), {"total_steps": TASKS[task].steps} if program == "ppo" else {}
     with tempfile.TemporaryDirectory() as scratch:
         given = {
@@ -147,7 +151,12 @@ def main() -> None:
     parser.add_argument("--tasks", nargs="+", choices=["pendulum", "doublependulum"], default=["pendulum"])
     parser.add_argument("--step-s", nargs="+", type=float, default=[1.0])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
-    parser.add_argument("--settings", type=json.loads, default={}, help="keywords of gala_mpi.train, as JSON")
+    parser.add_argument(
+        "--settings",
+        type=json.loads,
+        default={},
+        help="JSON: keywords of gala_mpi.train, and straggler, a factor on the last rank's step time",
+    )
     parser.add_argument(
         "--most-s", type=float, default=3600, help="seconds at 1 s a step after which a peer is given up"
     )

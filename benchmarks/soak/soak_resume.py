@@ -40,6 +40,8 @@ RANKS = 4
 FLUSH_S, CHECKPOINT_S = 0.5, 1.0
 ENDS = ("none", "kill one", "kill one", "kill all", "kill all", "SIGTERM", "SIGINT", "SIGUSR1")
 DEADLINE_S = 240
+# The share of ends that are timed from the launch. The others wait for the first metrics, however slow the start-up.
+IN_START_UP = 0.25
 
 
 def start(mpi: Mpi, run: Path, size: int, seed: int) -> subprocess.Popen[str]:
@@ -116,9 +118,15 @@ def one_run(library: str, seed: int, chance: random.Random, note: Any) -> dict[s
         while True:
             size = RANKS if not starts or chance.random() < 0.8 else chance.choice([1, 2, 3, 5])
             how = chance.choice(ENDS) if len(starts) < 12 else "none"
+            files = len(list(run.rglob("rank-*.h5")))
             process = start(MPIS[library], run, size, seed)
-            after_s = chance.uniform(1, 8)
+            after_s, trains = chance.uniform(0, 8), chance.random() > IN_START_UP
             if how != "none":
+                given_up_s = time.monotonic() + DEADLINE_S
+                while trains and process.poll() is None and time.monotonic() < given_up_s:
+                    if len(list(run.rglob("rank-*.h5"))) > files:
+                        break
+                    time.sleep(0.1)
                 with_end = time.monotonic() + after_s
                 while time.monotonic() < with_end and process.poll() is None:
                     time.sleep(0.02)
@@ -134,7 +142,8 @@ def one_run(library: str, seed: int, chance: random.Random, note: Any) -> dict[s
                 found["wrong"].append(f"exit code {code} after {how}: {said[-1500:]}")
             if found["lost_s"] > CHECKPOINT_S + FLUSH_S + 1:
                 found["wrong"].append(f"{found['lost_s']:.1f} s of training lost")
-            starts.append({"ranks": size, "end": how, "after_s": round(after_s, 2), "exit_code": code, **found})
+            timing = {"after_s": round(after_s, 2), "since": "metrics" if trains else "launch"}
+            starts.append({"ranks": size, "end": how, **timing, "exit_code": code, **found})
             note(starts[-1])
             if over:
                 break

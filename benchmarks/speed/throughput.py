@@ -4,12 +4,10 @@
     python benchmarks/speed/throughput.py --out throughput.json
     python benchmarks/speed/throughput.py --algorithm ppo --games ALE/Pong-v5 MinAtar/Breakout-v1
     python benchmarks/speed/throughput.py --games ALE/Pong-v5 --peers stable-baselines3 plain-torch
-    python benchmarks/speed/throughput.py --algorithm ppo --network nature-cnn --peers sample-factory cleanrl
 
 For each game, in turn (A B A B): gala-mpi with one rank a core, and each peer with all cores and its own environment,
 of the same game, with as many simulators in all, the same network, the same rollout length, epochs and minibatches, and
-the same optimiser. Each run's first seconds are left out. The peers' programs are in peers/. Sample Factory
-and CleanRL need environments of their own, which benchmarks/speed/peers/setup.sh makes.
+the same optimiser. Each run's first seconds are left out. The peers' programs are in peers/.
 
 Before each game's runs the limit is measured, on all cores at once: the emulator alone, at random actions, and the peak
 of torch's matrix product, in the precision of the run. With them a step takes at least
@@ -75,20 +73,16 @@ ALGORITHMS = {
 
 @dataclass(frozen=True)
 class Peer:
-    """A program of peers/, the Python that runs it, and the values of options that it is restricted to."""
+    """A program of peers/, and the values of options that it is restricted to."""
 
     program: str
-    python: str = sys.executable
     only: tuple[tuple[str, str], ...] = ()
     atari_only: bool = True
 
 
-PPO_OF_NATURE = (("algorithm", "ppo"), ("network", "nature-cnn"))
 PEERS = {
     "stable-baselines3": Peer("stable_baselines.py", atari_only=False),
     "plain-torch": Peer("plain_a2c.py", only=(("algorithm", "a2c"),)),
-    "sample-factory": Peer("sample_factory_ppo.py", f"{ROOT}/.venv-sample-factory/bin/python", PPO_OF_NATURE),
-    "cleanrl": Peer("cleanrl_ppo.py", f"{ROOT}/.venv-cleanrl/bin/python", PPO_OF_NATURE),
 }
 
 
@@ -124,7 +118,7 @@ def ours(game: str, precision: str, args: argparse.Namespace) -> float:
 def theirs(name: str, game: str, args: argparse.Namespace) -> float:
     """One run of a peer, in processes of its own. It ends with the first update that comes after the run's time."""
     algorithm, simulators = ALGORITHMS[args.algorithm], args.ranks * args.simulators
-    command = [PEERS[name].python, str(ROOT / "benchmarks" / "speed" / "peers" / PEERS[name].program), f"--game={game}"]
+    command = [sys.executable, str(ROOT / "benchmarks" / "speed" / "peers" / PEERS[name].program), f"--game={game}"]
     command += [f"--simulators={simulators}", f"--network={args.network}", f"--algorithm={args.algorithm}"]
     command += [f"--{setting}={getattr(algorithm, setting)}" for setting in ("rollout", "epochs", "minibatches")]
     command += ["--processes"] * args.peer_processes
@@ -291,8 +285,6 @@ def objections(args: argparse.Namespace) -> Iterator[str]:
                 yield f"--{option}: {getattr(args, option)} cannot be used with {name}; expected {value}"
         if other_games and peer.atari_only:
             yield f"--games: {other_games[0]} cannot be used with {name}; expected Atari games"
-        if not Path(peer.python).exists():
-            yield f"--peers: {name} is not installed; bash benchmarks/speed/peers/setup.sh {name} .venv installs it"
 
 
 def main() -> None:

@@ -1,10 +1,10 @@
-"""Two versions of gala-mpi, and other libraries, take turns at the same training on one machine.
+"""The default learners, other libraries and an earlier version take turns at the same training on one machine.
 
-    python benchmarks/speed/versions.py BEFORE/.venv .venv --workloads pong cartpole --out versions.json
-    python benchmarks/speed/versions.py BEFORE/.venv .venv --workloads pendulum --peers sbx rltools
+    python benchmarks/speed/versions.py --peers sbx rltools --out versions.json
+    python benchmarks/speed/versions.py --before BEFORE/.venv --workloads pong cartpole
 
-Name the environment of each version; both need MPICH. All train with the settings that the earlier version stores for
-its preset. Steps per second leave out the first quarter of a run. Peers (peers/setup.sh) run the PPO workloads only.
+Each version needs MPICH. All train with the settings that the earlier version stores, or else this one.
+Steps per second leave out the first quarter of a run. Peers (peers/setup.sh) run the PPO workloads only.
 """
 
 from __future__ import annotations
@@ -26,9 +26,12 @@ import h5py
 from harness.host import machine
 
 HERE = Path(__file__).resolve().parent
-GAMES = ("Pong", "Breakout", "Qbert", "SpaceInvaders", "Seaquest", "BeamRider")
-WORKLOADS = {game.lower(): f"--preset atari --env ALE/{game}-v5" for game in GAMES}
-WORKLOADS |= {name: f"--preset {name}" for name in ("cartpole", "cartpole-ppo", "pendulum", "halfcheetah")}
+WORKLOADS = {
+    "pong": "ALE/Pong-v5",
+    "cartpole": "CartPole-v1",
+    "pendulum": "Pendulum-v1",
+    "halfcheetah": "HalfCheetah-v5",
+}
 PEERS = {"sbx": "SBX", "rltools": "RLtools"}
 START_WITHIN_S = 900
 Figures = dict[str, float]
@@ -80,12 +83,14 @@ def train(environment: Path, options: list[str], out: Path, args: argparse.Names
 def take_turns(workload: str, args: argparse.Namespace) -> dict[str, Figures]:
     """One run of each program."""
     with tempfile.TemporaryDirectory() as scratch:
-        folder, options = Path(scratch), WORKLOADS[workload].split()
+        folder, found = Path(scratch), {}
         # With long updates, a short run would have too few rows.
-        options += ["--record-every", "5" if "atari" in options else "1"] * (workload != "cartpole")
-        found = {"before": train(args.before, options, folder / "before", args)}
-        settings = folder / "before" / "config.toml"
-        found["later"] = train(args.later, ["--preset", str(settings)], folder / "later", args)
+        options = ["--env", WORKLOADS[workload], "--record-every", "5" if workload == "pong" else "1"]
+        for name, environment in (("before", args.before), ("ours", Path(sys.prefix))):
+            if environment:
+                found[name] = train(environment, options, folder / name, args)
+                settings = folder / name / "config.toml"
+                options = ["--preset", str(settings)]
         is_ppo = tomllib.loads(settings.read_text("utf-8"))["learner"]["algorithm"] == "ppo"
         for peer in args.peers if is_ppo else ():
             python = HERE.parents[1] / f".venv-{peer}" / "bin" / "python"
@@ -96,15 +101,15 @@ def take_turns(workload: str, args: argparse.Namespace) -> dict[str, Figures]:
 
 
 def table(results: dict[str, Any], others: dict[str, str] = PEERS) -> str:
-    """Markdown: the later version's medians, and its speed over that of each of the `others` in every pair."""
+    """Markdown: our medians, and our speed over that of each of the `others` in every pair."""
     lines = [["workload", "steps/s", *(f"over {name}" for name in others.values()), "outside simulators"]]
     lines.append(["---"] * len(lines[0]))
     for workload in filter(results.__contains__, WORKLOADS):
         pairs = results[workload]["pairs"]
         speeds = [{name: run["steps_per_s"] for name, run in pair.items()} for pair in pairs]
-        ratios = [", ".join(f"{one['later'] / one[other]:.2f}" for one in speeds if other in one) for other in others]
-        speed = statistics.median(one["later"] for one in speeds)
-        outside = statistics.median(pair["later"]["outside_simulators"] for pair in pairs)
+        ratios = [", ".join(f"{one['ours'] / one[other]:.2f}" for one in speeds if other in one) for other in others]
+        speed = statistics.median(one["ours"] for one in speeds)
+        outside = statistics.median(pair["ours"]["outside_simulators"] for pair in pairs)
         lines.append([workload, f"{speed:,.0f}", *ratios, f"{outside:.0%}"])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
@@ -112,8 +117,7 @@ def table(results: dict[str, Any], others: dict[str, str] = PEERS) -> str:
 def main() -> None:
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("before", type=Path)
-    parser.add_argument("later", type=Path)
+    parser.add_argument("--before", type=Path, help="the environment of an earlier version")
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--peers", nargs="+", choices=PEERS, default=[])
     parser.add_argument("--pairs", type=int, default=2)
@@ -127,7 +131,7 @@ def main() -> None:
         results[workload] = {"machine": machine(), "ranks": args.ranks, "seconds": args.seconds, "pairs": pairs}
         if args.out is not None:
             args.out.write_text(json.dumps(results, indent=1) + "\n")
-    print(table(results, {"before": "BEFORE"} | PEERS))
+    print(table(results, ({"before": "BEFORE"} if args.before else {}) | PEERS))
 
 
 if __name__ == "__main__":

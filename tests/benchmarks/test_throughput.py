@@ -55,7 +55,7 @@ def test_plain_torch_makes_updates() -> None:
         ({}, None),
         ({"algorithm": "ppo"}, "--algorithm: ppo cannot be used with plain-torch; expected a2c"),
         ({"games": ["MinAtar/Breakout-v1"]}, "--games: MinAtar/Breakout-v1 cannot be used with plain-torch"),
-        ({"peers": ["cleanrl"], "algorithm": "ppo"}, "--network: auto cannot be used with cleanrl; expected nature"),
+        ({"games": ["MinAtar/Breakout-v1"], "network": "nature-cnn"}, "--network: nature-cnn cannot be used"),
     ],
 )
 def test_a_peer_is_compared_only_where_it_does_the_same_work(given: dict[str, object], said: str | None) -> None:

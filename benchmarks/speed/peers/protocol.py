@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-# The line after each update begins so. CleanRL's own does.
+# The line after each update begins so.
 UPDATED = "SPS"
 
 
