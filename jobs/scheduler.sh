@@ -48,9 +48,13 @@ find_the_ranks() {
 # Whether the job's nodes do; yes, if there is no way to ask them.
 all_nodes_answer() {
     [[ $scheduler == slurm ]] || return 0
+    # For every later launch too. A step that has lost a node's daemon keeps its cores, and srun would wait for them for ever.
+    # It also keeps its memory, which Slurm 22.05 does not share with a step that asks for an amount.
+    export SLURM_OVERLAP=1
+    unset SLURM_MEM_PER_CPU SLURM_MEM_PER_NODE
     # It is a step like any other.
     taken=$((taken + 1))
-    timeout 60 srun --mpi=none --overlap --nodes="${SLURM_NNODES:-1}" --ntasks="${SLURM_NNODES:-1}" --ntasks-per-node=1 \
+    timeout 60 srun --mpi=none --nodes="${SLURM_NNODES:-1}" --ntasks="${SLURM_NNODES:-1}" --ntasks-per-node=1 \
         --cpus-per-task=1 true > /dev/null 2>&1
 }
 

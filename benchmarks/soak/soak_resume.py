@@ -82,7 +82,7 @@ def examine(run: Path) -> dict[str, Any]:
                     newest[rank] = max(newest.get(rank, 0.0), facts.time_s)
             except CheckpointError as error:
                 wrong.append(str(error))
-    if not any(run.glob("rank-*.h5")):
+    if not any(run.rglob("rank-*.h5")):
         # Killed before it had one.
         return {"wrong": wrong, "lost_s": 0.0, "return": math.nan}
     try:

@@ -266,6 +266,18 @@ def test_a_job_that_loses_one_of_its_nodes_goes_on_when_it_is_back(site: Site, m
     assert ", restart 1\n" in site.log(job)
 
 
+def test_a_job_goes_on_where_a_dead_node_is_back_before_slurm_has_missed_it(site, mpis):
+    slurm = site.slurm
+    with (site.folder / "jobs" / "env.sh").open("a") as settings:
+        settings.write("dead_node_s=5\n")
+    job = site.train(*ENDLESS, **forked_by(mpis["openmpi"]))
+    site.says(job, "steps/s", 2)
+    slurm.kill_node("n2", whole=True)
+    slurm.script("start-node", "n2")
+    site.says(job, "checkpoints of updates")
+    assert slurm.fact(job, "Restarts") == "0"
+
+
 def test_a_job_whose_node_dies_goes_on_on_another(site: Site) -> None:
     slurm = site.slurm
     job = site.train(*ENDLESS, "--checkpoint-every-s", "1", nodes=("--nodelist=n2", *ONE_NODE), **REAL)
