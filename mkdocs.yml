@@ -45,7 +45,7 @@ nav:
       - Task suite: results/suite.md
       - Time to a policy: results/time-to-policy.md
       - SAC: results/sac.md
-      - Atari and tuned presets: results/learning.md
+      - Atari: results/atari.md
       - Gossip vs. all-reduce: results/gossip-vs-allreduce.md
       - Scaling: results/scaling.md
       - Speed: results/speed.md

@@ -1,6 +1,6 @@
 """Ranks that are held up: what the others keep of their speed, under gossip, all-reduce and no exchange.
 
-    python benchmarks/speed/held_up.py --out benchmarks/results/held-up.json
+    python benchmarks/speed/held_up.py --out held-up.json
 
 Pong on 1, 2, 4 and 8 ranks of this machine (marked where those are more than its cores); each free, with the last rank
 at a fraction of its speed (it computes for nothing, so that it keeps its share of a core), and with every rank pausing

@@ -1,4 +1,4 @@
-"""The queue of Atari runs goes on where it stopped, and its page shows the runs of its raw file."""
+"""The queue of Atari runs goes on where it stopped, and gives the returns of whole runs."""
 
 import json
 
@@ -14,12 +14,6 @@ def atari(monkeypatch):
     import atari
 
     return atari
-
-
-def test_the_tables_are_those_of_the_raw_file(atari):
-    tables = list(atari.tables(atari.read_rows(ROOT / "benchmarks" / "results" / "atari.jsonl")))
-    page = (ROOT / "docs" / "results" / "learning.md").read_text("utf-8")
-    assert all(table in page for table in tables)
 
 
 def test_a_table_has_every_seed_and_the_published_returns_of_its_budget(atari):

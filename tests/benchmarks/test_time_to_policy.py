@@ -18,10 +18,10 @@ PROGRAMS = {
 TASKS, STEPS_S = ["pendulum", "doublependulum"], [1.0, 0.1]
 
 
-def runs(program, task, step_s):
-    """Those of seeds 1 to 3 with default settings."""
+def runs(program, task, step_s, **settings):
+    """Those of seeds 1 to 3."""
     rows = map(json.loads, (ROOT / "benchmarks" / "results" / "time-to-policy.jsonl").read_text().splitlines())
-    wanted = {"program": program[0], "ranks": program[1], "task": task, "step_s": step_s}
+    wanted = {"program": program[0], "ranks": program[1], "task": task, "step_s": step_s, **settings}
     by_seed = {row["run"]["seed"]: row for row in rows if row["run"] == wanted | {"seed": row["run"]["seed"]}}
     return [by_seed[seed] for seed in (1, 2, 3)]
 
@@ -45,6 +45,13 @@ def row(program, task):
 def test_the_table_is_that_of_the_raw_file(task):
     page = (ROOT / "docs" / "results" / "time-to-policy.md").read_text("utf-8")
     assert "\n".join(row(program, task) for program in PROGRAMS) in page
+
+
+@pytest.mark.parametrize(("name", "settings"), [("gossip", {}), ("all-reduce", {"exchange": "allreduce"})])
+def test_the_table_with_a_straggler_is_that_of_the_raw_file(name, settings):
+    found = runs(("ppo", 32), "pendulum", 0.1, straggler=2, **settings)
+    line = f"| {name} | {listed(found)} | {median(run['steps'] for run in found):,} |"
+    assert line in (ROOT / "docs" / "results" / "gossip-vs-allreduce.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize("task", TASKS)
