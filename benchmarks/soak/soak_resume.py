@@ -47,16 +47,16 @@ IN_START_UP = 0.25
 def start(mpi: Mpi, run: Path, size: int, seed: int) -> subprocess.Popen[str]:
     """Start the run, or go on with it."""
     args = ["-m", "gala_mpi", "train"]
-    if run.exists():
-        args += ["--resume", str(run)]
-    else:
-        args += ["--preset", "cartpole", "--seed", str(seed), "--out", str(run), "--record-every", "1"]
-        args += ["--flush-every-s", str(FLUSH_S), "--checkpoint-every-s", str(CHECKPOINT_S)]
+    # Repeated on a resume: a start may be killed before it has stored them.
+    args += ["--preset", "cartpole", "--seed", str(seed), "--record-every", "1", "--flush-every-s", str(FLUSH_S)]
+    args += ["--checkpoint-every-s", str(CHECKPOINT_S), "--resume" if run.exists() else "--out", str(run)]
     return mpi.start(size, *args)
 
 
-def end_by(how: str, process: subprocess.Popen[str], size: int, chance: random.Random) -> None:
-    """End a start in the way that `how` says, if it is still there."""
+def end_by(how: str, process: subprocess.Popen[str], size: int, chance: random.Random) -> str:
+    """End a start in the way that `how` says. Returns that, or "none" if there was nothing to end."""
+    if process.poll() is not None:
+        return "none"
     try:
         if how == "kill all":
             kill(process)
@@ -65,7 +65,8 @@ def end_by(how: str, process: subprocess.Popen[str], size: int, chance: random.R
             os.kill(rank_process(process.pid, chance.randrange(size)), number)
     # There is no rank yet, or none any more.
     except ProcessLookupError:
-        pass
+        return "none"
+    return how
 
 
 def examine(run: Path) -> dict[str, Any]:
@@ -130,7 +131,7 @@ def one_run(library: str, seed: int, chance: random.Random, note: Any) -> dict[s
                 with_end = time.monotonic() + after_s
                 while time.monotonic() < with_end and process.poll() is None:
                     time.sleep(0.02)
-                end_by(how, process, size, chance)
+                how = end_by(how, process, size, chance)
             try:
                 done = finish(process, DEADLINE_S)
                 code, said = done.returncode, done.stdout + done.stderr
