@@ -27,7 +27,9 @@ from harness.launch import MPIS, ROOT
 from gala_analysis.learning_curves import total
 from gala_analysis.runs import read_run
 from gala_mpi import __version__
-from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_STOPPED
+from gala_mpi.commands.status import status_of
+from gala_mpi.errors import UsageError
+from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_DIVERGED, EXIT_LOST, EXIT_OK, EXIT_STOPPED
 
 Row = dict[str, Any]
 EPISODES = 100
@@ -45,12 +47,15 @@ PUBLISHED = {
 
 
 def read_rows(path: Path) -> list[Row]:
-    """The finished runs."""
-    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+    """The finished runs. Raises ValueError."""
+    rows = [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+    if not all(isinstance(row, dict) and "returns" in row for row in rows):
+        raise ValueError("it has other rows than those of this script")
+    return rows
 
 
 def train(run: Row, folder: Path) -> int:
-    """Start the run, or resume it; returns its exit code. SIGINT and SIGTERM make it checkpoint and end."""
+    """Start the run, or resume it; returns the launcher's exit code. A signal makes it checkpoint and end."""
     settings = ["--env", f"ALE/{run['game']}-v5", "--total-steps", str(run["total_steps"]), "--seed", str(run["seed"])]
     place = ["--resume" if folder.exists() else "--out", str(folder)]
     # -P: a checkout in the working directory must not hide the installed package.
@@ -66,6 +71,15 @@ def train(run: Row, folder: Path) -> int:
     for number, handler in zip(stops, before, strict=True):
         signal.signal(number, handler)
     return code
+
+
+def finished(folder: Path, total_steps: int) -> int | None:
+    """The run's own exit code if it has spent its budget. A launcher may return 0 after a signal too."""
+    try:
+        status = status_of(folder)
+    except UsageError:
+        return None
+    return status.code if status.code in (EXIT_OK, EXIT_LOST, EXIT_DIVERGED) and status.steps >= total_steps else None
 
 
 def outcome(folder: Path, total_steps: int) -> Row:
@@ -119,9 +133,10 @@ def main() -> int:
         if any(run.items() <= row.items() for row in rows):
             continue
         folder = args.folder / "-".join(map(str, run.values()))
-        if code := train(run, folder):
-            return code if code > 0 else EXIT_STOPPED
-        rows.append(run | outcome(folder, args.total_steps))
+        launched = train(run, folder) if finished(folder, args.total_steps) is None else EXIT_OK
+        if (code := finished(folder, args.total_steps)) is None:
+            return launched if launched > 0 else EXIT_STOPPED
+        rows.append(run | outcome(folder, args.total_steps) | {"exit_code": code})
         args.out.parent.mkdir(parents=True, exist_ok=True)
         with args.out.open("a") as file:
             file.write(json.dumps(rows[-1]) + "\n")

@@ -35,8 +35,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import h5py
 import torch
 from harness.host import launcher, machine
-from held_up import read
 from throughput import on_all_cores
+from timed_run import read
 
 QUERIED = ("utilization.gpu", "memory.used", "power.draw")
 NAMED = ("utilisation_percent", "memory_mib", "power_w")

@@ -43,7 +43,7 @@ TIMEOUT_S = 60.0
 SIZES = (16, 64, 256, 1_024, 4_096)
 REPEATS = 400
 WARM_UP_S, AGES_OVER_S = 60.0, 10.0
-# Pong by the preset gala-atari: trained parameters, and the update of a rank on one core (benchmarks/speed/held_up.py).
+# Pong by the preset gala-atari: trained parameters, and the update of a rank on one core.
 PARAMETERS = 866_439
 UPDATE_S = 0.0704
 STOP = 2

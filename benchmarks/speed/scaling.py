@@ -32,8 +32,8 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-import held_up
 import numpy as np
+import timed_run
 from harness.host import cpu_name
 from simulation import FREE, Checkpoints, Cluster, Network, Outcome, Straggling, allreduce, gossip
 from thin import Seen, Setting, courier_rest_s, running
@@ -299,7 +299,7 @@ def line(values: dict[str, Any], beside: dict[str, Any] | None = None) -> str:
 
 
 def simulate(
-    free: dict[str, held_up.Run], cost: Costs, args: argparse.Namespace
+    free: dict[str, timed_run.Run], cost: Costs, args: argparse.Namespace
 ) -> tuple[dict[str, float], list[dict[str, Any]]]:
     """What it begins with, and ranks of a cluster; prints a line for each."""
     network = Network(args.latency_us * 1e-6, args.gbit_per_s * 1e9 / 8)
@@ -417,8 +417,8 @@ def main() -> None:
     found, cost = checked(args)
     # One rank on each of two cores, the last runs of all.
     free = {
-        "none": held_up.run(2, "none", FREE, args),
-        "background": held_up.run(2, "gossip", FREE, args, delivery="background"),
+        "none": timed_run.run(2, "none", args),
+        "background": timed_run.run(2, "gossip", args, delivery="background"),
     }
     begun, simulated = simulate(free, cost, args)
     write(args, {"checked": found, "costs": asdict(cost), "simulated_from": begun, "simulated": simulated})

@@ -125,6 +125,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=8)
     parser.add_argument("--out", type=Path, help="JSON file; results of other workloads in it are kept")
     args = parser.parse_args()
+    for peer in args.peers:
+        if not (HERE.parents[1] / f".venv-{peer}").exists():
+            parser.error(f"{peer} is not installed; bash benchmarks/speed/peers/setup.sh {peer} .venv installs it")
     results = json.loads(args.out.read_text()) if args.out and args.out.exists() else {}
     for workload in args.workloads:
         pairs = [take_turns(workload, args) for _ in range(args.pairs)]

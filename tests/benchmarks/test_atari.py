@@ -25,8 +25,10 @@ def test_a_table_has_every_seed_and_the_published_returns_of_its_budget(atari):
 
 
 def test_the_queue_stops_with_a_run_and_repeats_no_finished_one(atari, monkeypatch, tmp_path):
-    started, codes, out = [], [0, 75, 0], tmp_path / "atari.jsonl"
-    monkeypatch.setattr(atari, "train", lambda _, folder: started.append(folder.name) or codes.pop(0))
+    started, out = [], tmp_path / "atari.jsonl"
+    # The launcher returns 0 even for the first start of seed 2, which is interrupted.
+    monkeypatch.setattr(atari, "train", lambda _, folder: started.append(folder.name) or 0)
+    monkeypatch.setattr(atari, "finished", lambda at, _: 0 if started.count(at.name) == int(at.name[-1]) else None)
     monkeypatch.setattr(atari, "outcome", lambda *_: {"returns": [1.0]})
     monkeypatch.setattr("sys.argv", ["atari.py", "--ranks", "2", "--games", "Pong", "--out", str(out)])
     assert [atari.main() for _ in range(3)] == [75, 0, 0]
@@ -40,6 +42,7 @@ def test_a_return_is_the_mean_of_the_last_episodes_over_all_starts(atari, one_mp
         args = ("--preset", "cartpole", "--total-steps", str(steps), place, str(run))
         done = one_mpi.run(1, "-m", "gala_mpi", "train", *args)
         assert done.returncode == 0, done.stderr
+    assert [atari.finished(*given) for given in ((run, 4000), (run, 8000), (tmp_path / "none", 1))] == [0, None, None]
     returns = []
     for path in (run / "rank-00000.h5", run / "segment-1" / "rank-00000.h5"):
         with h5py.File(path) as file:
