@@ -170,3 +170,8 @@ def _mpis() -> dict[str, Mpi]:
 
 
 MPIS = _mpis()
+
+
+def for_any_launcher() -> dict[str, str]:
+    """The variables of this process, over those that each library needs with more ranks than cores."""
+    return {name: value for mpi in MPIS.values() for name, value in mpi.environment} | dict(os.environ)

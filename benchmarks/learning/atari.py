@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -22,7 +21,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.host import launcher, machine
-from harness.launch import MPIS, ROOT
+from harness.launch import ROOT, for_any_launcher
 
 from gala_analysis.learning_curves import total
 from gala_analysis.runs import read_run
@@ -60,7 +59,7 @@ def train(run: Row, folder: Path) -> int:
     place = ["--resume" if folder.exists() else "--out", str(folder)]
     # -P: a checkout in the working directory must not hide the installed package.
     command = [launcher(), "-n", str(run["ranks"]), sys.executable, "-P", "-m", "gala_mpi", "train", *settings, *place]
-    variables = {name: value for mpi in MPIS.values() for name, value in mpi.environment} | dict(os.environ)
+    variables = for_any_launcher()
     # In a session of its own: Open MPI's launcher would kill the ranks at Ctrl-C, but passes SIGUSR1 on.
     with subprocess.Popen(
         command, env=variables, stdin=subprocess.DEVNULL, stdout=sys.stderr, start_new_session=True

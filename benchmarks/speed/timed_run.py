@@ -21,12 +21,11 @@ from harness.host import launcher
 
 @dataclass(frozen=True)
 class Run:
-    """What one run gave, for each rank: agent steps a second; of its updates the numbers and the seconds; and the
+    """What one run gave, for each rank: agent steps a second; the seconds of its updates; and the
     seconds of the first checkpoint, which it writes in its turn.
     """
 
     speeds: list[float]
-    updates: list[list[int]]
     compute_s: list[list[float]]
     exchange_s: list[list[float]]
     checkpoint_s: list[float]
@@ -46,10 +45,11 @@ def run(ranks: int, exchange: str, args: argparse.Namespace, **more: str) -> Run
         settings |= {"total_steps": 10**9, "time_limit_s": args.seconds, "record_every": 1}
         command += [f"--{name.replace('_', '-')}={value}" for name, value in (settings | more).items()]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=args.seconds + 60 * (5 + ranks))
-        return Run(*map(list, zip(*(read(folder / f"rank-{r:05d}.h5") for r in range(ranks)), strict=True)))
+        each = [read(folder / f"rank-{r:05d}.h5") for r in range(ranks)]
+    return Run(*(list(field) for field in zip(*each, strict=True)))
 
 
-def read(path: Path, tail_s: float = 1.0) -> tuple[float, list[int], list[float], list[float], float]:
+def read(path: Path, tail_s: float = 1.0) -> tuple[float, list[float], list[float], float]:
     """What a `Run` has of one rank, without the first quarter of its time and the last `tail_s`."""
     with h5py.File(path, "r", locking=False) as file:
         updates, profile = file["updates"][:], file["profile"][:]
@@ -62,10 +62,4 @@ def read(path: Path, tail_s: float = 1.0) -> tuple[float, list[int], list[float]
     parts = [name for name in profile.dtype.names if name.endswith("_s") and name not in ("time_s", "exchange_s")]
     compute = np.diff(sum(profile[name] for name in parts))
     exchange = np.diff(profile["exchange_s"])
-    return (
-        speed,
-        updates["update"][1:].tolist(),
-        compute.tolist(),
-        exchange.tolist(),
-        checkpoint_s,
-    )
+    return speed, compute.tolist(), exchange.tolist(), checkpoint_s

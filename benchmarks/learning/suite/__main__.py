@@ -29,7 +29,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from harness.host import launcher
-from harness.launch import MPIS, ROOT
+from harness.launch import ROOT, for_any_launcher
 
 from suite.results import PEER, Run, append, read, tables
 from suite.tasks import DISCRETE, SOLVERS, TASKS
@@ -116,7 +116,7 @@ def launch(runs: list[Run], folder: Path, out: Path) -> int:
     command = [sys.executable, "-m", "suite.trainers", str(folder), str(out.resolve())]
     if runs[0].ranks > 1:
         command[:1] = launcher(), "-n", str(runs[0].ranks), sys.executable, "-m", "mpi4py"
-    variables = {name: value for mpi in MPIS.values() for name, value in mpi.environment} | dict(os.environ)
+    variables = for_any_launcher()
     paths = [str(ROOT / "benchmarks" / "learning"), str(ROOT / "benchmarks"), os.environ.get("PYTHONPATH")]
     variables |= {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "OMP_NUM_THREADS": "1"}
     timeout_s = RUN_WITHIN_S * len(runs) * max(runs[0].budget_factor, 1)
