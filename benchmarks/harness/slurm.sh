@@ -5,7 +5,7 @@
 #   export SLURM_CONF=/tmp/slurm-one-machine/slurm.conf     # then sbatch, srun, squeue, scancel, scontrol as usual
 #   sudo bash slurm.sh status    # what runs
 #   sudo bash slurm.sh stop      # cancels all jobs, and ends the daemons that it started, by process id
-#   sudo bash slurm.sh clean     # the same, and removes $BASE: job numbers begin at 1 again
+#   sudo bash slurm.sh clean     # the same, and removes $BASE
 #   sudo bash slurm.sh kill-node n2     # SIGKILL to one slurmd: its jobs' processes live on
 #   sudo bash slurm.sh start-node n2    # and back
 #
@@ -101,8 +101,9 @@ write_configuration() {
 ClusterName=one
 SlurmctldHost=$(hostname -s)(127.0.0.1)
 SlurmctldPort=$PORT
-# MPICH names files in /dev/shm by job and step: those of another Slurm on this machine are not to be the same.
-FirstJobId=$(((PORT - 17000) * 1000 + 1))
+# MPICH names files in /dev/shm by job and step, and killed ranks leave them there. A job that gets the number of an earlier
+# Slurm's job fails in MPI_Init. Numbers go up to 67 million.
+FirstJobId=$(((RANDOM << 15 | RANDOM) % 60000000 + 1))
 SlurmUser=root
 SlurmdUser=root
 AuthType=auth/munge
