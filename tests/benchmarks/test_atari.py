@@ -24,6 +24,12 @@ def test_a_table_has_every_seed_and_the_published_returns_of_its_budget(atari):
     assert long[:2] == ["| Breakout | not run | 18 | 166 |", "| Qbert | 99.5; 1,500 | 1,344 | 4,281 |"]
 
 
+def test_the_page_has_the_tables_of_the_raw_file(atari):
+    page = (ROOT / "docs" / "results" / "atari.md").read_text("utf-8")
+    tables = list(atari.tables(atari.read_rows(ROOT / "benchmarks" / "results" / "atari.jsonl")))
+    assert tables and all(f"\n\n{table}\n\n" in page for table in tables)
+
+
 def test_the_queue_stops_with_a_run_and_repeats_no_finished_one(atari, monkeypatch, tmp_path):
     started, out = [], tmp_path / "atari.jsonl"
     # The launcher returns 0 even for the first start of seed 2, which is interrupted.
