@@ -43,6 +43,11 @@ def newest(run, rank=0):
     return read(CheckpointFolder(Path(run), rank).newest_first()[0], 10**8)
 
 
+def paid_steps(checkpoint, simulators):
+    """With those of a rollout that a stop has interrupted."""
+    return checkpoint.facts.agent_steps + simulators * int(checkpoint.tensors.get("rollout.steps", [0])[0])
+
+
 def table(run, name, rank=0):
     with h5py.File(Path(run) / f"rank-{rank:05d}.h5") as file:
         return file[name][:]
@@ -257,7 +262,7 @@ def halves():
     env, exchange = [("CartPole-v1", "gossip"), ("Pendulum-v1", "allreduce")][number]
     result = small(env, comm=half, exchange=exchange, total_steps=ENDLESS, callbacks=Meeting())
     assert result.stopped == "met" and len(set(WORLD.allgather(repr(result)))) == 2
-    assert result.total_steps == sum(newest(result, rank).facts.agent_steps for rank in range(2))
+    assert result.total_steps == sum(paid_steps(newest(result, rank), simulators=2) for rank in range(2))
     failing = [At(2, lambda _: 1 / 0)] * half.rank
     with raises(TrainingError, match="ended by an error: 1"):
         small(env, comm=half, exchange=exchange, total_steps=ENDLESS, callbacks=failing)
