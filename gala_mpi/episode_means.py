@@ -80,12 +80,16 @@ class RecentEpisodes:
             self._short.discard(simulator)
 
     def note_overdue(self, overdue: bool) -> None:
-        """Be told, after new episodes, whether one under way far outlasts all that have ended.
-
-        Long episodes are then missing from the mean. That counts only until it has once been decisive.
-        """
+        """Be told whether an episode under way far outlasts all that have ended: the mean then lacks long ones."""
         self._overdue = overdue and not self._settled
+
+    def settle(self) -> bool:
+        """Whether the mean is decisive; from then on no episode is overdue.
+
+        For the end of an update. Looks within one go by the clock, and the same run would decide by its speed.
+        """
         self._settled |= self.decisive
+        return self._settled
 
     def continue_from(self, earlier: RecentEpisodes) -> None:
         """Take in the episodes from before a resume, with their info values."""

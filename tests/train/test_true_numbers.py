@@ -24,6 +24,7 @@ from mpi4py import MPI
 from gala_mpi.envs.environments import Step
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.inference import games
+from gala_mpi.train.control.tally import Tally
 games.LONGEST_EPISODE, rank = 50, MPI.COMM_WORLD.rank
 
 def train(name, env, steps, given, **more):
@@ -34,7 +35,13 @@ def train(name, env, steps, given, **more):
         json.dump({"mean": result.mean_return, "stopped": result.stopped, "scores": scores}, file)
 
 train("wins", "Lottery", 16_000, {}, stop_at_return=0.95, log_info="won")
-train("lucky", "Lottery", 1000, {"share": 0.95, "long": 9999}, stop_at_return=0.9, simulators=2, rollout_steps=250)
+lucky = {"given": {"share": 0.95, "long": 9999}, "stop_at_return": 0.9, "simulators": 2, "rollout_steps": 250}
+train("lucky", "Lottery", 1000, **lucky)
+# Where steps are slow, the heartbeat publishes after each. Seeds 4 and 7 begin with 20 lucky episodes.
+count, Tally.count = Tally.count, lambda tally, *news: (count(tally, *news), tally.publish())
+train("lucky-slow", "Lottery", 1000, **lucky)
+train(f"lucky-alone-{rank}", "Lottery", 1000, comm=MPI.COMM_SELF, seed=[4, 7][rank], **lucky)
+Tally.count = count
 train("early", "Lottery", 1000, {})
 train("crashes", "Lottery", 3000, {"share": 0.3, "long": 8, "crashes": True}, stop_at_return=-0.9, max_env_restarts=999)
 train("first", "Follow", 1000, {"unit": 1e5})
@@ -83,9 +90,10 @@ def test_a_run_of_first_episodes_gets_no_verdict_and_no_best_checkpoint(runs):
     assert not list((runs / "early").rglob(BEST)) and Observer(runs / "early").look(10).provisional
 
 
-def test_lucky_first_episodes_decide_nothing_while_long_ones_are_under_way(runs):
-    assert result_of(runs / "lucky")["mean"] == 1 and not list((runs / "lucky").rglob(BEST))
-    assert "stopped" not in set(read_run(runs / "lucky").table("events")["kind"])
+@pytest.mark.parametrize("name", ["lucky", "lucky-slow", "lucky-alone-0", "lucky-alone-1"])
+def test_lucky_first_episodes_decide_nothing_while_long_ones_are_under_way(runs, name):
+    assert result_of(runs / name)["mean"] == 1 and not list((runs / name).rglob(BEST))
+    assert "stopped" not in set(read_run(runs / name).table("events")["kind"])
 
 
 @pytest.mark.parametrize(("reward", "kept"), [(1, True), (1e-3, False), (100, False), (-1, False)])

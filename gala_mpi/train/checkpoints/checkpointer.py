@@ -95,7 +95,10 @@ class Checkpointer:
         for episode in episodes:
             self._recent.add(episode.env_index, episode.episode_return)
         self._recent.note_overdue(overdue)
-        if self._episodes - self._judged >= self._patience and not self._recent.decisive:
+
+    def settle(self) -> None:
+        """At the end of an update, after its episodes: see `RecentEpisodes.settle`. Warns if they never decide."""
+        if not self._recent.settle() and self._episodes - self._judged >= self._patience:
             self._patience = LARGEST_COUNT
             log.warning(
                 "a simulator finishes hardly any episodes, so the mean return may choose no best checkpoint, nor "

@@ -32,6 +32,8 @@ class Tally:
         position.update, position.agent_steps, position.under_way = position.update + 1, position.paid_steps, 0
         if self.episodes:
             self._publish_episodes()
+            self._rank.checkpointer.settle()
+            self._rank.parts.board.settle()
             self._rank.parts.stopwatch.lap("record")
         self.episodes, self._published = [], 0
 
@@ -50,8 +52,9 @@ class Tally:
     def _publish_episodes(self) -> None:
         new = [episode for episode in self.episodes[self._published :] if not episode.broken]
         rank, self._published = self._rank, len(self.episodes)
-        if new:
-            self._longest = max(self._longest, *(episode.length for episode in new))
+        self._longest = max([self._longest, *(episode.length for episode in new)])
+        # Without new episodes too: one under way may have become overdue.
+        if self._longest:
             overdue = rank.simulators.oldest_episode > 2 * self._longest
             rank.checkpointer.note_episodes(new, overdue)
             rank.parts.board.note_episodes(new, overdue)

@@ -175,6 +175,7 @@ class Board:
         self._begun[:] = agent_steps
         self._recent.restore(recent, reset=reset)
         self.note_episodes([])
+        self.settle()
         self._sum_up()
 
     def ask_all_to_stop(self, *, failed: bool = False, early: bool = False) -> None:
@@ -214,7 +215,11 @@ class Board:
         for place, (value, simulators, given) in enumerate(recent.means()):
             own["value"][place] = value if simulators else 0.0
             own["simulators"][place], own["given"][place] = min(simulators, LARGEST_WEIGHT), min(given, LARGEST_WEIGHT)
-        own["flags"][0] |= (not recent.provisional) * UNBIASED | recent.decisive * DECISIVE
+        own["flags"][0] |= (not recent.provisional) * UNBIASED
+
+    def settle(self) -> None:
+        """At the end of an update, after its episodes: let every rank see if this one's mean may decide."""
+        self._own["flags"][0] |= self._recent.settle() * DECISIVE
 
     def report(self, agent_steps: int, staleness: int) -> None:
         """Publish this rank's row, and read the others' if that is due: near the end of the budget it always is."""
