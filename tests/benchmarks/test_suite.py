@@ -43,6 +43,15 @@ def test_tables_keep_held_out_tasks_apart_and_hide_no_failure_or_gap():
     assert "hopper" not in tuning and "| **IQM** | 1.00 |" in held_out
 
 
+@pytest.mark.parametrize(("name", "page"), [("suite", "suite"), ("suite-ranks", "suite")])
+def test_the_pages_have_the_scores_of_the_raw_files(name, page):
+    lines = (ROOT / "docs" / "results" / f"{page}.md").read_text("utf-8").splitlines()
+    runs = [run for run in read(ROOT / "benchmarks" / "results" / f"{name}.jsonl") if run.label != "0.2.0"]
+    rows = [row for table in tables(runs) for row in table.splitlines()[2:]]
+    scores = [row for row in rows if not row.startswith(("| runs", "| processor"))]
+    assert scores and [row for row in scores if row not in lines] == []
+
+
 @pytest.mark.parametrize(("words", "named"), [("--ranks 1", "--label"), ('--settings {"seed":1}', "--settings")])
 def test_results_of_other_settings_are_not_mixed(words, named, tmp_path):
     append(tmp_path / "out", RUN)

@@ -61,7 +61,8 @@ def gossip_run(once: Once, mpi: Mpi, size: int) -> Path:
 
     def make(folder: Path) -> None:
         args = ("--total-steps", "24_000", "--sketch-every-s", "0.2", "--seed", "9", "--out", str(folder / "run"))
-        done = mpi.run(size, *COMMAND, *args)
+        # No periodic checkpoint, however slow the machine is.
+        done = mpi.run(size, *COMMAND, *args, "--checkpoint-every-s", "1000000")
         assert done.returncode == 0, done.stderr
         (folder / "output").write_text(done.stdout)
 
