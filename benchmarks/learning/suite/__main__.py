@@ -31,6 +31,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from harness.host import launcher
 from harness.launch import ROOT, for_any_launcher
 
+from gala_mpi import __version__
 from suite.results import PEER, Run, append, read, tables
 from suite.tasks import DISCRETE, SOLVERS, TASKS
 
@@ -61,7 +62,7 @@ def options() -> argparse.ArgumentParser:
 def our_version(algorithm: str = "ppo") -> str:
     """With a checksum of the default preset, so that a retuned one does not inherit results."""
     preset = tomllib.loads((resources.files("gala_mpi") / f"config/presets/{algorithm}.toml").read_text())
-    return f"{metadata.version('gala-mpi')}, preset {zlib.crc32(json.dumps(preset, sort_keys=True).encode()):08x}"
+    return f"{__version__}, preset {zlib.crc32(json.dumps(preset, sort_keys=True).encode()):08x}"
 
 
 def missing(args: argparse.Namespace, tasks: list[str]) -> list[Run]:
