@@ -43,7 +43,7 @@ def test_tables_keep_held_out_tasks_apart_and_hide_no_failure_or_gap():
     assert "hopper" not in tuning and "| **IQM** | 1.00 |" in held_out
 
 
-@pytest.mark.parametrize(("name", "page"), [("suite", "suite"), ("suite-ranks", "suite")])
+@pytest.mark.parametrize(("name", "page"), [("suite", "suite"), ("suite-ranks", "suite"), ("suite-sac-long", "sac")])
 def test_the_pages_have_the_scores_of_the_raw_files(name, page):
     lines = (ROOT / "docs" / "results" / f"{page}.md").read_text("utf-8").splitlines()
     runs = [run for run in read(ROOT / "benchmarks" / "results" / f"{name}.jsonl") if run.label != "0.2.0"]
