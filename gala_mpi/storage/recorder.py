@@ -28,6 +28,8 @@ from gala_mpi.storage.schema import SCHEMA_VERSION, TABLES
 KEPT_ROWS = 100_000
 # For what HDF5 keeps beside the rows.
 ROOM_BYTES = 64 * 1024
+# Of each table. Only its last chunk is written again; by default HDF5 2 would keep 8 MiB.
+CACHE_BYTES = 128 * 1024
 log = logging.getLogger(__name__)
 
 
@@ -51,7 +53,7 @@ class TableFile(ABC):
         self._rows: dict[str, list[Any]] = {}
         self._chunk_bytes = 0
         try:
-            self._file = h5py.File(scratch, "x", libver=("v110", "v110"), locking=False)
+            self._file = h5py.File(scratch, "x", libver=("v110", "v110"), locking=False, rdcc_nbytes=CACHE_BYTES)
             self._lay_out()
             self._file.swmr_mode = True
             give_new_name(scratch, path)

@@ -195,3 +195,31 @@ def test_the_first_flush_comes_earlier_by_its_phase_and_the_others_do_not(tmp_pa
     with open_for_reading(path) as file:
         assert 0 < len(file["episodes"]) < 1000
     recorder.close()
+
+
+GROWTH = """
+import re, sys
+from pathlib import Path
+import numpy as np
+from gala_mpi.config import RecordConfig
+from gala_mpi.storage.recorder import Recorder
+from gala_mpi.storage.transitions import TransitionFile
+folder, values = Path(sys.argv[1]), np.arange(1024, dtype=np.float32)
+recorder = Recorder(folder / "metrics.h5", {}, RecordConfig(), seed=1)
+rows = np.zeros(10, [("values", "<f4", 1024)])
+transitions = TransitionFile(folder, 0, 0, rows.dtype, {}, 1.0)
+for flush in range(250):
+    for _ in range(10):
+        recorder.append_in_order("sketches", 0.0, flush, 0, values)
+    transitions.append(rows)
+    assert recorder.flush() and transitions.flush()
+    if flush in (20, 249):
+        print(re.search(r"RssAnon:\\s+(\\d+)", Path("/proc/self/status").read_text())[1])
+"""
+
+
+def test_rows_that_are_written_do_not_stay_in_memory(tmp_path: Path) -> None:
+    """Each of the two files gets 10 MB. HDF5 would cache 1 MiB of every table, and 8 MiB from its version 2 on."""
+    done = subprocess.run([sys.executable, "-c", GROWTH, tmp_path], stdout=subprocess.PIPE, timeout=120, check=True)
+    early_kib, late_kib = map(int, done.stdout.split())
+    assert late_kib - early_kib < 2048
