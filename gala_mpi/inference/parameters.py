@@ -34,6 +34,7 @@ from gala_mpi.storage.checkpoint import (
     read_facts,
 )
 from gala_mpi.storage.comparable import task_of
+from gala_mpi.storage.outcome import is_final
 from gala_mpi.storage.run_folder import run_id_of
 from gala_mpi.units import spans
 
@@ -41,7 +42,7 @@ AUTO, MEAN, BEST_ONE, MEMBERS = "auto", "mean", "best", "members"
 ALLOWED = f"{MEAN}, {BEST_ONE}, {MEMBERS}, or the number of a rank"
 # Above any policy: what is larger is no checkpoint.
 LARGEST_BYTES = 2**36
-# The last checkpoints of a run come within this, one rank after another; those of a run that goes on may not.
+# Checkpoints that lie so near to each other are of the same time.
 TOGETHER_S = 30.0
 # Of a rank that writes just now all that was listed may be gone.
 LOOKS = 3
@@ -99,10 +100,12 @@ def _mean(run: Path) -> Learned:
     """The mean of the ranks' newest parameters, in float64 until the end, and their statistics together.
 
     Ranks whose newest checkpoint is older than others' are left out: policies of different times have no centre.
+    A rank that has merely finished sooner stays in: with slow steps, the last rollouts end minutes apart.
     """
     members = _members(run)
-    newest_s = max(one.time_s for one in members)
-    if old := [one.rank for one in members if one.time_s < newest_s - TOGETHER_S]:
+    newest_s, segment = max(one.time_s for one in members), max(one.segment for one in members)
+    behind = [one for one in members if one.time_s < newest_s - TOGETHER_S]
+    if old := [one.rank for one in behind if one.segment < segment or not is_final(run, one)]:
         log.warning("%s left out of the mean: other checkpoints are newer by more than %g s", spans(old), TOGETHER_S)
     sums: dict[str, npt.NDArray[np.float64]] = {}
     updates, moments, ranks = [], [], []

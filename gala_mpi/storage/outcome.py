@@ -1,9 +1,10 @@
-"""What files say of a run whose lease has no exit code: it runs, was killed, or its version stored none. Local."""
+"""What metrics and checkpoints say of how far a run or a rank has come, where the lease does not. Local."""
 
 from __future__ import annotations
 
 import contextlib
 import json
+from itertools import takewhile
 from pathlib import Path
 
 from gala_mpi.exit_codes import EXIT_OK
@@ -21,6 +22,8 @@ from gala_mpi.storage.run_folder import ranks_with_metrics, stored_rank_file
 ENDED = "ended, by a version that did not note how"
 # Each rank records the steps of all. So many are asked, as some may be lost.
 ASKED = 4
+# More than a rank records between its last checkpoint and its end.
+LAST_EVENTS = 64
 
 
 def checkpointed_steps(folder: Path) -> int:
@@ -61,6 +64,21 @@ def completed(end: End, folder: Path, total_steps: int) -> End:
     steps = max(sum(facts.agent_steps for facts in last), *(facts.total_steps for facts in last))
     finished = steps >= total_steps or _reached_time_limit(folder, max(last, key=lambda facts: facts.time_s))
     return End(ended=True, code=EXIT_OK if finished else None, steps=steps)
+
+
+def is_final(folder: Path, facts: Facts) -> bool:
+    """Whether a rank has exited cleanly with the policy of this checkpoint. False if its metrics do not show that."""
+    # h5py is slow to import.
+    from gala_mpi.storage.growing_file import left_open
+    from gala_mpi.storage.reader import RunError, last_rows, read_file
+
+    path = stored_rank_file(folder, facts.rank, facts.segment)
+    with contextlib.suppress(OSError, RunError):
+        if path.is_file() and not left_open(path):
+            rows, _ = read_file(path, lambda file: last_rows(file, "events", ("kind", "update"), LAST_EVENTS))
+            since = dict(takewhile(lambda row: row[0] != b"checkpoint", reversed(rows.tolist())))
+            return since.get(b"ended") == facts.update and b"diverged" not in since
+    return False
 
 
 def _newest_of_each_rank(folder: Path) -> list[Path]:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import h5py
 import numpy as np
 import pytest
 import torch
@@ -27,7 +28,7 @@ from gala_mpi.inference.policy import make_again
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.storage import checkpoint
 from gala_mpi.storage.checkpoint import CheckpointFolder, encode, read
-from gala_mpi.storage.run_folder import saved_config
+from gala_mpi.storage.run_folder import rank_file, saved_config
 
 
 @pytest.fixture
@@ -81,12 +82,40 @@ def test_the_mean_is_that_of_the_members(run: Path) -> None:
     assert mean.update == max(first.update, second.update) > 0
 
 
-def test_policies_of_different_times_have_no_mean(run: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """As of ranks that write their checkpoints in turn, or of one that was lost an hour ago."""
-    newest, *_ = CheckpointFolder(run, 1).newest_first()
+def go_on_alone(run, rank, segment=0):
+    newest, *_ = CheckpointFolder(run, rank).newest_first()
     last = read(newest, 2**26)
-    facts = dataclasses.replace(last.facts, time_s=last.facts.time_s + 100)
-    newest.with_name("segment-0-update-000000999999.safetensors").write_bytes(encode(last.tensors, facts))
+    facts = dataclasses.replace(last.facts, time_s=last.facts.time_s + 100, segment=segment)
+    newest.with_name(f"segment-{segment}-update-000000999999.safetensors").write_bytes(encode(last.tensors, facts))
+
+
+def test_a_rank_that_has_finished_sooner_is_in_the_mean(run, caplog):
+    (before,) = policies(run, "mean")
+    go_on_alone(run, 1)
+    (mean,) = policies(run, "mean")
+    assert mean.name == "mean of 2 ranks" and alike(mean, before) and not caplog.records
+
+
+@pytest.mark.parametrize("fate", ["lost", "diverged", "unwritten", "lost in a later start", "no metrics", "damaged"])
+def test_policies_of_different_times_have_no_mean(run, fate, caplog):
+    """As of ranks that write their checkpoints in turn, or of one that was lost an hour ago."""
+    go_on_alone(run, 1, segment=int(fate == "lost in a later start"))
+    with h5py.File(rank_file(run, 0), "r+") as file:
+        events = file["events"]
+        last = events[-1:]
+        assert last["kind"] == b"ended"
+        if fate == "lost":
+            events.resize((len(events) - 1,))
+        elif fate == "diverged":
+            events.resize((len(events) + 1,))
+            events[-1:] = last
+            events[-2, "kind"] = b"diverged"
+        elif fate == "unwritten":
+            events[-1, "update"] = last["update"] + 1
+    if fate == "no metrics":
+        rank_file(run, 0).unlink()
+    elif fate == "damaged":
+        rank_file(run, 0).write_bytes(b"half")
     assert [one.name for one in policies(run, "mean", "members")] == ["rank 1", "rank 0", "rank 1"]
     assert "rank 0 left out of the mean: other checkpoints are newer by more than 30 s" in caplog.text
 
