@@ -20,7 +20,7 @@ VALUES = 100_003
 
 def cases(native: ModuleType) -> dict[str, list[Call]]:
     """The calls of each case, for one build of `gala_mpi._native`. Every build gets equal arguments."""
-    groups = _messages, _learning, _dense, _sparse, _frames
+    groups = _messages, _learning, _dense, _sac, _sparse, _frames
     return {name: calls for group in groups for name, calls in group(native, np.random.default_rng(0))}
 
 
@@ -36,11 +36,12 @@ def arrays_in(value: object) -> list[Array]:
     return [value] if isinstance(value, np.ndarray) else []
 
 
-def digests(native: ModuleType) -> dict[str, str]:
-    """For each case, a hash of all that it returns and writes."""
+def digests(native: ModuleType, *, sac: bool = False) -> dict[str, str]:
+    """For each case, a hash of all that it returns and writes. With `sac` those too whose bits vary by build."""
     return {
         name: hashlib.sha256(b"".join([repr(run(calls)).encode(), *map(bytes, arrays_in(calls))])).hexdigest()
         for name, calls in cases(native).items()
+        if sac or not name.startswith("sac ")
     }
 
 
@@ -97,6 +98,21 @@ def _dense(native: ModuleType, rng: np.random.Generator) -> Cases:
         learn = native.dense_gradient, network, *batch, _floats(rng, end + 6), (1 / rows, 0.2, 0.5, 0.01)
         yield f"dense {width} act", [act]
         yield f"dense {width} gradient", [learn]
+
+
+def _sac(native: ModuleType, rng: np.random.Generator) -> Cases:
+    for features, components, width, rows in ((3, 1, 64, 32), (17, 6, 100, 61)):
+        widths = (features, width, width, 2 * components), (features + components, 2 * width, 2 * width, 1)
+        actor, critic = (sum((inputs + 1) * outputs for inputs, outputs in pairwise(one)) for one in widths)
+        arrays = [_floats(rng, size, scale=0.2) for size in (actor + 2 * critic, 2 * critic, actor + 2 * critic)]
+        networks = *np.array(widths, np.int64), *arrays
+        seen, following = _floats(rng, 2, rows, features)
+        actions, noise = _floats(rng, 2, rows, components)
+        batch = seen, actions, *_floats(rng, 2, rows, least=0), following
+        for name, of_actor in (("critics", False), ("actor", True)):
+            call = native.sac_gradient, networks, of_actor, batch, noise, (0.2, -components, 0.5, 0.01)
+            yield f"sac {width} {name}", [call]
+    yield "sac targets", [(native.approach, _floats(rng, VALUES), _floats(rng, VALUES), 0.005)]
 
 
 def _moving(rng: np.random.Generator, count: int, height: int, width: int) -> Array:

@@ -50,7 +50,7 @@ def times_s(builds: list[list[Call]], rounds: int) -> list[list[float]]:
 
 def compare(modules: list[ModuleType], rounds: int) -> dict[str, object]:
     """Print and return the ratios of each case. A star marks bits that differ from the first build's."""
-    hashes, calls = [digests(module) for module in modules], [cases(module) for module in modules]
+    hashes, calls = [digests(module, sac=True) for module in modules], [cases(module) for module in modules]
     found: dict[str, object] = {}
     for name in calls[0]:
         times = np.array(times_s([one[name] for one in calls], rounds))
