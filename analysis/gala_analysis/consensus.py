@@ -161,5 +161,5 @@ def main(arguments: Sequence[str]) -> None:
             f"{data['relative_distance'].max():.2%} of the mean's norm{beside(data)}"
         )
         if any(map(ball.interleaved, given.run.segments)):
-            say("  no bound is computed with --interleave: the optimiser steps between mixes are not recorded")
+            say("  no bound is computed for interleaved PPO or SAC: the optimiser steps between mixes are not recorded")
     say(table, picture)

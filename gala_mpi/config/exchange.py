@@ -26,7 +26,7 @@ class ExchangeConfig:
     None: it never waits. If the topology changes from update to update, a message from any neighbour counts."""
     neighbour_timeout_s: float = 60.0
     """A neighbour counts as lost after this many seconds without a message. During training no rank waits longer than
-    this for another."""
+    twice this for another."""
     wire: Literal["float32", "bfloat16", "float16"] = "float32"
     """Number format of the parameters in messages to neighbours."""
     delivery: Literal["auto", "inline", "background", "device"] = "auto"
