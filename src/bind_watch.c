@@ -1,9 +1,11 @@
-/* The Python binding of watch.h. */
+/* The Python bindings of watch.h and touch.h. */
 #include <limits.h>
 #include <math.h>
+#include <string.h>
 
 #include "arguments.h"
 #include "module.h"
+#include "touch.h"
 #include "watch.h"
 
 PyDoc_STRVAR(watch_doc,
@@ -124,6 +126,24 @@ static PyObject *py_end_within(PyObject *Py_UNUSED(module), PyObject *object)
     Py_RETURN_NONE;
 }
 
+PyDoc_STRVAR(touch_if_late_doc,
+"touch_if_late(path)\n--\n\n"
+"Unless called again within one to two seconds, touch the file every second until the next call. b'' touches none.\n\n"
+"A thread without Python does so, for one file of a process. It follows no link, and ignores errors. path: bytes, fewer\n"
+"than 4,096. Raises ValueError; RuntimeError if no thread can be started. Local.");
+
+static PyObject *py_touch_if_late(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    const char *path;
+    if (!PyArg_ParseTuple(args, "y", &path))
+        return NULL;
+    if (strlen(path) >= TOUCH_PATH_BYTES)
+        return PyErr_Format(PyExc_ValueError, "path: expected fewer than %d bytes", TOUCH_PATH_BYTES);
+    if (touch_if_late(path) < 0)
+        return PyErr_Format(PyExc_RuntimeError, "no thread can be started");
+    Py_RETURN_NONE;
+}
+
 static PyMethodDef methods[] = {
     {"watch", (PyCFunction)(void (*)(void))py_watch, METH_VARARGS | METH_KEYWORDS, watch_doc},
     {"running_s", py_running_s, METH_NOARGS, running_s_doc},
@@ -132,6 +152,7 @@ static PyMethodDef methods[] = {
     {"keep_handler", py_keep_handler, METH_O, keep_handler_doc},
     {"restore_handler", py_restore_handler, METH_O, restore_handler_doc},
     {"end_within", py_end_within, METH_O, end_within_doc},
+    {"touch_if_late", py_touch_if_late, METH_VARARGS, touch_if_late_doc},
     {NULL, NULL, 0, NULL},
 };
 

@@ -118,14 +118,14 @@ static void *count_down(void *unused)
     return NULL;
 }
 
-static int start(void)
+int start_thread(void *(*run)(void *))
 {
     pthread_t thread;
     sigset_t all, before;
     sigfillset(&all);
     /* Signals are for the main thread. */
     pthread_sigmask(SIG_SETMASK, &all, &before);
-    int failed = pthread_create(&thread, NULL, count_down, NULL);
+    int failed = pthread_create(&thread, NULL, run, NULL);
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     if (!failed)
         pthread_detach(thread);
@@ -137,7 +137,7 @@ static int start_once(void)
 {
     static pid_t started_in;
     if (started_in != getpid()) {
-        if (start() < 0)
+        if (start_thread(count_down) < 0)
             return -1;
         started_in = getpid();
     }

@@ -9,6 +9,9 @@
 
 enum { WATCH_TICKS_PER_SECOND = 4, WATCH_MESSAGE_BYTES = 256, WATCH_SPEAK_SECONDS = 10 };
 
+/* Start a detached thread that takes no signals. -1 if that fails. */
+int start_thread(void *(*run)(void *));
+
 /* Ticks since the first call; one is one, however long the process was stopped in it. -1 if no thread can be started. Both
  * are to be called with the interpreter's lock held. */
 long long ticks_until_now(void);

@@ -5,7 +5,8 @@ from a thread of its own: rank 0, also while the ranks set up; then two on each 
 that speaks for the run, which notes there how the segment has ended. A start that finds a lease without that note waits
 for WAIT_S: if the file was touched meanwhile, the run goes on. The file is compared with itself alone, so clocks need
 not agree. Whoever finds the lease of an earlier segment, from a start that was slow to write it, writes its own again;
-whoever finds that of a later one, or of another run, ends. All is local.
+whoever finds that of a later one, or of another run, ends. While a simulator holds the GIL, a thread in C does
+the touching. All is local.
 """
 
 from __future__ import annotations
@@ -170,6 +171,7 @@ class Lease:
         """Touch the file from now on."""
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="lease", daemon=True)
+            self._touch_if_late()
             self._thread.start()
 
     def let_go(self) -> bool:
@@ -178,6 +180,7 @@ class Lease:
             return False
         self._ending.set()
         self._thread.join(WAIT_S)
+        self._touch_if_late()
         return True
 
     def end(self, end: End) -> None:
@@ -208,6 +211,13 @@ class Lease:
             # Of an earlier start, which was slow to write it: so it will see this one, and end.
             write_lease(self._folder, self._run_id, self._segment)
 
+    def _touch_if_late(self) -> None:
+        # Readers of the lease need no extension.
+        from gala_mpi import _native
+
+        holds = not (self.lost or self._ending.is_set())
+        _native.touch_if_late(os.fsencode(self._folder / LEASE_FILE) if holds else b"")
+
     def _run(self) -> None:
         while not self._ending.wait(BEAT_S):
             # What cannot be read or touched is no sign of another: the folder may be away for a while.
@@ -215,3 +225,4 @@ class Lease:
                 self._look_for_another()
                 if not self.lost:
                     os.utime(self._folder / LEASE_FILE, follow_symlinks=False)
+            self._touch_if_late()
