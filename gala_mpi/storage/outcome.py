@@ -67,14 +67,19 @@ def completed(end: End, folder: Path, total_steps: int) -> End:
 
 
 def is_final(folder: Path, facts: Facts) -> bool:
-    """Whether a rank has exited cleanly with the policy of this checkpoint. False if its metrics do not show that."""
+    """Whether a rank ended with the policy of this checkpoint because the whole job was ending.
+
+    The others then only finished their rollouts, which may take minutes. False if the rank's metrics do not show it.
+    """
     # h5py is slow to import.
     from gala_mpi.storage.growing_file import left_open
     from gala_mpi.storage.reader import RunError, last_rows, read_file
 
+    # With budgets of their own, slower ranks may have learned for most of the run since.
+    shared = isinstance(run := facts.config.get("run"), dict) and run.get("budget") == "shared"
     path = stored_rank_file(folder, facts.rank, facts.segment)
     with contextlib.suppress(OSError, RunError):
-        if path.is_file() and not left_open(path):
+        if shared and path.is_file() and not left_open(path):
             rows, _ = read_file(path, lambda file: last_rows(file, "events", ("kind", "update"), LAST_EVENTS))
             since = dict(takewhile(lambda row: row[0] != b"checkpoint", reversed(rows.tolist())))
             return since.get(b"ended") == facts.update and b"diverged" not in since

@@ -10,6 +10,7 @@ ranks must have the same parameters and optimiser, and take them from one checkp
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -30,7 +31,9 @@ from gala_mpi.storage.checkpoint import (
     NewerCheckpointError,
     ranks_with_checkpoints,
     read,
+    read_facts,
 )
+from gala_mpi.storage.outcome import is_final
 from gala_mpi.storage.run_folder import LEFT_OUT
 
 if TYPE_CHECKING:
@@ -100,6 +103,17 @@ class Resumption:
         """Whether that is an update of an all-reduce. Each rank then has the statistics of its own rollout."""
         return self.current and _was_synchronous(self.learner)
 
+    def steps_beside(self, kept: int) -> list[int]:
+        """`agent_steps`, where all ranks together have `kept` so many steps of unfinished rollouts.
+
+        Ranks that left no checkpoint count from all steps that no other's whole updates explain, so from those too.
+        """
+        missing = [update == LARGEST_COUNT for update in self.updates]
+        if len(missing) != len(self.agent_steps) or not any(missing):
+            return self.agent_steps
+        each = kept // sum(missing)
+        return [max(steps - each * gone, 0) for steps, gone in zip(self.agent_steps, missing, strict=True)]
+
 
 @dataclass(frozen=True)
 class _Found:
@@ -128,7 +142,8 @@ def find_checkpoints(
 
     `check` raises CheckpointError for what does not fit. Rank r takes the checkpoint of rank r modulo their number
     then. One that cannot be used is named by `warn`, and the one before it taken; raises UsageError, on all ranks, if
-    no rank left any that can. One that is more than `outdated_s` of training behind the newest counts as none.
+    no rank left any that can. One that is more than `outdated_s` of training behind the newest counts as none,
+    unless its rank had merely finished sooner.
     """
     before: list[int] = comm.bcast(on_all_ranks(comm, lambda: _ranks_before(run) if comm.rank == 0 else []))
 
@@ -153,6 +168,10 @@ def find_checkpoints(
         )
     oldest_s = max(one.time_s for one in found.values()) - outdated_s
     outdated = {rank for rank, one in found.items() if one.time_s < oldest_s}
+    if outdated:
+        segment = max(one.segment for one in found.values())
+        asked = {rank: one.path for rank, one in mine[0].items() if rank in outdated and one.segment == segment}
+        outdated.difference_update(*comm.allgather([rank for rank, path in asked.items() if _is_final(run, path)]))
     found = {rank: one for rank, one in found.items() if rank not in outdated}
     last = max(found.values(), key=lambda one: one.segment)
     present = [rank for rank in sorted(found) if rank < last.size]
@@ -202,6 +221,12 @@ def _shares(found: dict[int, _Found], total: int, before: int, size: int, alike:
         return [total // size] * size
     rest = (total - sum(own.values())) // max(size - len(own), 1)
     return [own.get(rank, rest) for rank in range(size)]
+
+
+def _is_final(run: Path, path: Path) -> bool:
+    with contextlib.suppress(CheckpointError):
+        return is_final(run, read_facts(path))
+    return False
 
 
 def _was_synchronous(checkpoint: Checkpoint) -> bool:

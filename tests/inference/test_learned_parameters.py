@@ -82,8 +82,12 @@ def test_the_mean_is_that_of_the_members(run: Path) -> None:
     assert mean.update == max(first.update, second.update) > 0
 
 
-def go_on_alone(run, rank, segment=0):
-    newest, *_ = CheckpointFolder(run, rank).newest_first()
+def go_on_alone(run, segment=0, budget="shared"):
+    ended, *_ = CheckpointFolder(run, 0).newest_first()
+    last = read(ended, 2**26)
+    last.facts.config["run"]["budget"] = budget
+    ended.write_bytes(encode(last.tensors, last.facts))
+    newest, *_ = CheckpointFolder(run, 1).newest_first()
     last = read(newest, 2**26)
     facts = dataclasses.replace(last.facts, time_s=last.facts.time_s + 100, segment=segment)
     newest.with_name(f"segment-{segment}-update-000000999999.safetensors").write_bytes(encode(last.tensors, facts))
@@ -91,15 +95,15 @@ def go_on_alone(run, rank, segment=0):
 
 def test_a_rank_that_has_finished_sooner_is_in_the_mean(run, caplog):
     (before,) = policies(run, "mean")
-    go_on_alone(run, 1)
+    go_on_alone(run)
     (mean,) = policies(run, "mean")
     assert mean.name == "mean of 2 ranks" and alike(mean, before) and not caplog.records
 
 
-@pytest.mark.parametrize("fate", ["lost", "diverged", "unwritten", "lost in a later start", "no metrics", "damaged"])
+@pytest.mark.parametrize("fate", ["lost", "diverged", "unwritten", "later start", "no metrics", "damaged", "per-rank"])
 def test_policies_of_different_times_have_no_mean(run, fate, caplog):
     """As of ranks that write their checkpoints in turn, or of one that was lost an hour ago."""
-    go_on_alone(run, 1, segment=int(fate == "lost in a later start"))
+    go_on_alone(run, int(fate == "later start"), "per-rank" if fate == "per-rank" else "shared")
     with h5py.File(rank_file(run, 0), "r+") as file:
         events = file["events"]
         last = events[-1:]

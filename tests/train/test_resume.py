@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import ctypes
 import dataclasses
 import errno
 import json
 import math
 import os
 import re
+import shlex
 import shutil
 import signal
 import time
@@ -402,6 +404,20 @@ def no_room(*_: object) -> None:
     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
+def test_the_lease_is_renewed_while_compiled_code_holds_the_gil(tmp_path):
+    lease.write_lease(tmp_path, "one", 0)
+    holder, path = lease.Lease(tmp_path, "one", 0), tmp_path / lease.LEASE_FILE
+    os.utime(path, (1, 1))
+    wait = f'timeout 60 sh -c \'until [ "$(stat -c %Y "$0")" != 1 ]; do sleep 0.1; done\' {shlex.quote(str(path))}'
+    # A call by PyDLL keeps the GIL.
+    system = ctypes.PyDLL(None).system
+    holder.hold()
+    try:
+        assert system(wait.encode()) == 0
+    finally:
+        holder.let_go()
+
+
 def test_of_two_starts_at_once_one_is_refused(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The other may have its lease, or its configuration, only."""
     before = saved_config(run)
@@ -525,14 +541,27 @@ def test_a_rank_that_left_none_takes_another_ranks(one_mpi: Mpi, run: Path) -> N
     assert len(read_run(run).table("updates")) >= kept
 
 
-def test_a_rank_that_was_lost_long_before_the_others_takes_another_ranks(one_mpi: Mpi, run: Path) -> None:
-    """Its own policy would be far from theirs."""
-    rows = len(read_run(run).table("updates"))
-    # As if rank 0 had gone on for another quarter of an hour.
+def let_rank_0_end_a_quarter_of_an_hour_later(run):
     for path in CheckpointFolder(run, 0).newest_first():
         checkpoint = read(path, 10**8)
         facts = dataclasses.replace(checkpoint.facts, time_s=checkpoint.facts.time_s + 900)
         path.write_bytes(encode(checkpoint.tensors, facts))
+
+
+def test_a_rank_that_has_finished_long_before_the_others_keeps_its_own(one_mpi, run):
+    updates = [newest(run, rank).facts.update for rank in range(2)]
+    let_rank_0_end_a_quarter_of_an_hour_later(run)
+    resume(one_mpi, run, 2, "--total-steps", "6_600")
+    assert read_run(run).segments[1].resumed["updates"] == updates
+
+
+def test_a_rank_that_was_lost_long_before_the_others_takes_another_ranks(one_mpi: Mpi, run: Path) -> None:
+    """Its own policy would be far from theirs."""
+    rows = len(read_run(run).table("updates"))
+    let_rank_0_end_a_quarter_of_an_hour_later(run)
+    with h5py.File(run_folder.rank_file(run, 1), "r+") as file:
+        assert file["events"][-1]["kind"] == b"ended"
+        file["events"].resize((len(file["events"]) - 1,))
     said = resume(one_mpi, run, 2, "--total-steps", "12_800")
     assert "rank 1 left no checkpoint of the last 10 minutes: rank 1 resumes from that of rank 0" in said
     assert len(read_run(run).table("updates")) > rows

@@ -94,7 +94,9 @@ def go_on(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer: 
     """Give the parts their states back; where the rank counts from. Collective."""
     go_on = comm.allgather(checkpointer.restore(resumption))
     board, kept = parts.board, comm.allgather(parts.algorithm.resumed_steps)
-    board.note_resumed(kept)
+    # Ranks in step must have the same count.
+    agent_steps = resumption.steps_beside(0 if parts.exchange.synchronous else sum(kept))
+    board.note_resumed(agent_steps, kept)
     updates = [update for update in resumption.updates if update < LARGEST_COUNT]
     between = f"updates {min(updates):,} to {max(updates):,}"
     lines = [f"resumes from {board.total_steps:,} steps (checkpoints of {between})"]
@@ -109,7 +111,7 @@ def go_on(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer: 
         lines += [f"simulators and their wrappers are reset on {which}"]
     return Origin(
         update=resumption.learner.facts.update,
-        agent_steps=resumption.agent_steps[comm.rank],
+        agent_steps=agent_steps[comm.rank],
         total_steps=board.total_steps,
         time_s=resumption.time_s,
         lines=lines,

@@ -200,9 +200,10 @@ class Board:
         """Set this rank's steps within an update. The next `come_by` passes them on."""
         self._own["agent_steps"][0] = agent_steps
 
-    def note_resumed(self, agent_steps: Sequence[int]) -> None:
-        """After `go_on_from`, before any rank publishes: add the steps that each has kept of an unfinished update."""
-        self._rows["agent_steps"] += agent_steps
+    def note_resumed(self, agent_steps: Sequence[int], kept: Sequence[int]) -> None:
+        """After `go_on_from`, before any rank publishes: each one's steps, and those `kept` of an unfinished update."""
+        self._begun[:] = agent_steps
+        self._rows["agent_steps"] = self._begun + kept
         self._sum_up()
 
     def note_episodes(self, episodes: list[Episode], overdue: bool = False) -> None:
