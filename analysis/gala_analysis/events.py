@@ -64,8 +64,10 @@ def events(run: Run) -> tuple[pd.DataFrame, pd.DataFrame]:
     last_s = run.table("updates", ["time_s", "update"], void=True, most=1)["time_s"].max()
     apart_s = float(np.nan_to_num(last_s)) / MOMENTS
     found, alive = of_updates(run, apart_s)
-    notes = run.table("events", ["time_s", "update", "kind", "text"], void=True)
-    found += [*starts(run), *silent(run, alive, notes), *lost(run, apart_s), *of_hosts(run, apart_s), *noted(notes)]
+    notes = run.table("events", ["time_s", "update", "kind", "rank", "text"], void=True)
+    losses = list(lost(run, apart_s))
+    losses += lost_within_updates(notes, losses)
+    found += [*starts(run), *silent(run, alive, notes), *losses, *of_hosts(run, apart_s), *noted(notes)]
     table = pd.DataFrame(found, columns=COLUMNS).sort_values(["begin_s", "rank"], kind="stable", ignore_index=True)
     return table, alive
 
@@ -192,6 +194,18 @@ def lost(run: Run, apart_s: float) -> Iterator[Event]:
         for sender, parts in of_sender.items():
             for _, _, begin_s, end_s, _ in joined(np.concatenate(parts), apart_s):
                 yield begin_s, end_s, sender, "lost", f"rank {receiver} received nothing from it"
+
+
+def lost_within_updates(notes: pd.DataFrame, known: list[Event]) -> list[Event]:
+    """The losses that ranks have noted and that are not `known`: `neighbours` has rows only at the ends of updates."""
+    found: list[Event] = []
+    for (rank, _, writer), rows in notes[notes["kind"].isin(["lost", "back"])].groupby(["rank", "segment", "writer"]):
+        told = [(begin_s, end_s) for begin_s, end_s, about, *_ in (*known, *found) if about == rank]
+        for kind, begin_s, back_s in zip(rows["kind"], rows["time_s"], [*rows["time_s"][1:], np.inf], strict=True):
+            if kind == "lost" and not any(first_s <= back_s and begin_s <= last_s for first_s, last_s in told):
+                end_s = back_s if back_s < np.inf else notes["time_s"][notes["segment"] == rows["segment"].iat[0]].max()
+                found.append((begin_s, end_s, rank, "lost", f"rank {writer} received nothing from it"))
+    return found
 
 
 def of_hosts(run: Run, apart_s: float) -> Iterator[Event]:

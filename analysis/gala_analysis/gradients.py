@@ -61,7 +61,8 @@ def movements(run: Run) -> pd.DataFrame:
         unseen = np.isnan(first[instants, 0])
         first[instants[unseen]] = sketches[unseen]
         apart = sketches - first[instants]
-        old = np.flatnonzero(np.diff(about["instant"]) == 1)
+        # A rank that stands still within a long rollout would pass for uncorrelated.
+        old = np.flatnonzero((np.diff(about["instant"]) == 1) & (np.diff(about["update"]) != 0))
         begin, move, pair = apart[old], apart[old + 1] - apart[old], instants[old]
         times, updates = about["time_s"].to_numpy(), about["update"].to_numpy()
         squares = [(one * other).sum(axis=1) for one, other in ((move, move), (begin, begin), (move, begin))]

@@ -79,7 +79,7 @@ def phases(run: Run, rows: pd.DataFrame, profile: pd.DataFrame | None) -> dict[s
     known, sums = profile["update"].to_numpy(float), profile[[*PARTS]].to_numpy(float)
     segment = next(one for one in run.segments if one.number == rows["segment"].iat[0])
     # Sums continue from a rank's own checkpoint, and otherwise start at 0.
-    continued = segment.went_on(int(rows["rank"].iat[0]))
+    continued = segment.went_on(int(rows["rank"].iat[0])) is not None
     if len(known) == 1 or (not continued and update[0] < known[0]):
         known, sums = np.insert(known, 0, 0 if continued else update[0]), np.insert(sums, 0, 0, axis=0)
     beyond = (update - update.clip(known[0], known[-1])) / max(known[-1] - known[0], 1)

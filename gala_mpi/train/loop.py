@@ -44,7 +44,8 @@ def _count(trainer: Trainer, update: Update) -> None:
 def _update(trainer: Trainer, progress: float) -> Update:
     rank, saver = trainer.rank, trainer.saver
     position, algorithm = rank.position, rank.parts.algorithm
-    position.update_began_s, row_due = position.now_s(), saver.row_due()
+    row_due = saver.row_due()
+    position.update_began_s = position.now_s()
     # The last update gets a row too, and any near the end of the budget may be that one.
     measure = row_due or progress >= trainer.near_the_end
     stream = rank.config.run.seed, trainer.state.rank, position.update

@@ -19,7 +19,7 @@ from gala_analysis.compare import scores
 from gala_analysis.events import events
 from gala_analysis.runs import read_run
 from gala_analysis.staleness import distribution, neighbours, oldest
-from gala_analysis.throughput import stragglers, where
+from gala_analysis.throughput import PARTS, phases, stragglers, where
 from gala_mpi.storage.run_folder import rank_file
 
 
@@ -156,6 +156,34 @@ def test_tasks_are_scaled_and_a_single_run_has_no_interval(tmp_path: Path) -> No
     assert (tmp_path / "compare.pdf").read_bytes()[:4] == b"%PDF"
     unknown = analyse("compare", *runs, "--by", "colour")
     assert unknown.returncode == 2 and "has no setting 'colour'" in unknown.stderr
+
+
+def test_a_loss_between_two_updates_is_told_once(tmp_path):
+    for rank in range(3):
+        recorder = write_rank(tmp_path, rank, size=3, config=CONFIG)
+        for update in (1, 2, 3):
+            row(recorder, "updates", time_s=100.0 * update, update=update)
+            row(recorder, "neighbours", time_s=100.0 * update, update=update, rank=2, lost=(rank, update) == (0, 2))
+        for kind, time_s in (("lost", 20), ("back", 30), ("lost", 190), ("back", 210)) if rank < 2 else ():
+            row(recorder, "events", time_s=time_s + rank, kind=kind, rank=2, text="")
+        recorder.close()
+    found = events(read_run(tmp_path))[0].query("kind == 'lost'")
+    assert found[["rank", "begin_s", "end_s"]].to_numpy().tolist() == [[2, 20, 30], [2, 200, 200]]
+
+
+def test_a_rollout_that_was_resumed_before_the_first_update_is_not_charged_to_its_last_steps(tmp_path):
+    write_rank(tmp_path, 0, size=1, config=CONFIG).close()
+    resumed = {"time_s": 90.0, "agent_steps": 0, "updates": [0]}
+    recorder = write_rank(tmp_path, 0, size=1, segment=1, config=CONFIG, resumed=resumed)
+    for update in (1, 2, 3):
+        row(recorder, "profile", time_s=100.0 * update, update=update, emulator_s=100.0 * update)
+    recorder.close()
+    run = read_run(tmp_path)
+    profile = run.table("profile").assign(**dict.fromkeys(PARTS, 0.0))
+    rows = pd.DataFrame({"rank": 0, "segment": 1, "update": [0.9, 1, 2]})
+    assert phases(run, rows, profile.assign(simulators=profile["emulator_s"]))["simulators"] == pytest.approx(
+        [90, 100, 200]
+    )
 
 
 def test_what_went_wrong_is_told_with_its_time(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ PROGRAM = str(Path(__file__).with_name("programs") / "chains.py")
         (2, "paid lost time_limit alive no_extra_rollout forecast"),
         (1, "exact paid lost time_limit"),
         (2, "exact stale"),
+        (2, "without_one records"),
     ],
 )
 def test_steps_count_as_they_happen_and_outlast_a_resume(one_mpi, tmp_path, size, checks):

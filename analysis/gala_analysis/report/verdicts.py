@@ -153,7 +153,7 @@ def slow(found: Findings) -> Verdict:
     if found.speed["rank"].nunique() < 2:
         return Verdict("good", "The run has a single rank")
     if profiled(found.speed)["rank"].nunique() < 2:
-        return Verdict("unknown", "Too few records to compare ranks", "A smaller --record-every gives more.")
+        return Verdict("unknown", "Too few records to compare ranks", "That takes a finished update of two ranks.")
     if found.last_s < SHORTEST_S:
         return Verdict("unknown", "Too short a run to compare ranks", f"That takes {lasting(SHORTEST_S)}.")
     ranks = stragglers(found.speed)
@@ -249,6 +249,8 @@ def one_policy(found: Findings) -> Verdict:
         return Verdict("good", "The run has a single rank")
     if data.empty or data["instant"].nunique() < 3:
         return Verdict("unknown", TOO_EARLY, "Measuring consensus takes three snapshots of the parameters.")
+    if not data["update"].any():
+        return Verdict("unknown", TOO_EARLY, "No rank has finished an update yet.")
     end = late(data)
     radius, share = end["relative_distance"].max(), _own_share(end)
     numbers = f"In the last fifth of the run, the parameters of each rank were within {radius:.2%} of their mean."

@@ -17,7 +17,7 @@ LONGEST_TURN_S = 5.0
 
 
 class Saver:
-    """The heartbeat thread may call `save` and `flush_if_due`; all else is for the loop."""
+    """The heartbeat thread may call `save`, `sketch_if_due` and `flush_if_due`; all else is for the loop."""
 
     def __init__(self, rank: Rank, events: Dispatcher, tally: Tally) -> None:
         self._rank, self._events, self._position, self._record = rank, events, rank.position, rank.config.record
@@ -28,9 +28,9 @@ class Saver:
         self._unannounced: Path | None = None
 
     def row_due(self) -> bool:
-        """Whether the next update gets a row."""
+        """Whether the next update gets a row, asked before it begins. After a long one it will be long too."""
         position, record = self._position, self._record
-        late = position.now_s() - self._recorded_s >= record.flush_every_s
+        late = position.now_s() - min(self._recorded_s, position.update_began_s) >= record.flush_every_s
         return late or (position.update + 1) % record.record_every == 0
 
     def note_update(self, metrics: Mapping[str, SupportsFloat]) -> None:
@@ -49,13 +49,18 @@ class Saver:
         rank, now_s = self._rank, self._position.now_s()
         if row_due:
             self.write_row()
-        rank.metrics.sketch_if_due(now_s, self._position.update)
+        self.sketch_if_due()
         self.flush_if_due()
         rank.parts.stopwatch.lap("record")
         if rank.checkpointer.due(now_s) or rank.handover.blocked_s:
             self.save()
             rank.parts.stopwatch.lap("checkpoint")
         self.announce()
+
+    def sketch_if_due(self) -> None:
+        """Also within long updates, whose ends seldom fall into the same interval on two ranks."""
+        position = self._position
+        self._rank.metrics.sketch_if_due(position.now_s(), position.update, position.noise)
 
     def flush_if_due(self) -> None:
         """Give the recorder all events, and let it write."""

@@ -21,6 +21,8 @@ from gala_mpi.storage.run_folder import RunInfo, rank_file
 from gala_mpi.storage.schema import LEARNED, stored_name
 
 if TYPE_CHECKING:
+    import torch
+
     from gala_mpi.envs.environments import Episode
     from gala_mpi.gossip.exchange import Exchange
     from gala_mpi.gossip.parameters import FlatParameters
@@ -180,9 +182,10 @@ class Metrics:
                 lost=n.lost,
             )
 
-    def sketch_if_due(self, time_s: float, update: int) -> None:
-        """Sketch the parameters at the first update after each instant t0 + k * interval, on all ranks alike."""
-        self._sketch_if_due("sketches", self._flat.host, time_s, update)
+    def sketch_if_due(self, time_s: float, update: int, noise: torch.Tensor | None = None) -> None:
+        """Sketch the parameters, less any `noise`, at the first call after each instant t0 + k * interval."""
+        values = self._flat.host if noise is None else lambda: (self._flat.data - noise).cpu().numpy()
+        self._sketch_if_due("sketches", values, time_s, update)
 
     def sketch_gradient_if_due(self, time_s: float, update: int) -> None:
         """The same of the gradient, which is that for `update`."""

@@ -2,8 +2,10 @@
 
 import json
 import re
+import shutil
 import signal
 import sys
+import time
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -137,6 +139,54 @@ def lost():
         text.startswith(f"{stop.value.result.total_steps} steps") for text in events.query("kind == 'warning'").text
     )
     assert set(episodes["segment"]) == {1}
+
+
+def without_one():
+    """A rank that left no checkpoint does not count the unfinished rollout of another as its own steps."""
+    settings = {"simulators": 1, "rollout_steps": 16, "total_steps": 1000}
+    with raises(gala_mpi.TrainingInterrupted):
+        train(Tank, out="without", callbacks=[StopAfter(-1 if WORLD.rank else 22)], **settings)
+    known = WORLD.bcast(newest("without").facts.total_steps)
+    if WORLD.rank:
+        shutil.rmtree("without/checkpoints/rank-00001")
+    WORLD.Barrier()
+    counted = []
+
+    class Look(gala_mpi.Callback):
+        def on_start(self, state):
+            counted.append(state.total_steps)
+            state.stop()
+
+    train(Tank, resume="without", total_steps=2000, callbacks=[Look()])
+    assert counted == [known], (counted, known)
+
+
+def records():
+    """Ranks sketch their policies at shared instants within a rollout, and each long update has a row."""
+    from gala_analysis.consensus import distances
+    from gala_analysis.report.findings import find
+    from gala_analysis.report.verdicts import one_policy
+
+    ledger.clear()
+
+    def hook(paid):
+        if (WORLD.rank, paid) == (0, 2):
+            assert wait_until(lambda: distances(read_run("records"))["instant"].nunique() >= 3, 60)
+            assert one_policy(find(read_run("records"), "records")).tone == "unknown"
+            # Rounding is all that is left of each rank's own noise.
+            assert distances(read_run("records"))["distance_to_mean"].max() < 1e-4
+            Path("sketched").touch()
+        assert paid != 2 or wait_until(Path("sketched").exists, 200)
+        time.sleep(0.06)
+
+    Tank.hook = staticmethod(hook)
+    every = {"flush_every_s": 0.2, "sketch_every_s": 0.5, "record_every": 100}
+    # It learns nothing within a rollout.
+    classic = {"interleave": False, "minibatches": 1, "parameter_noise": 1.0}
+    train(Tank, out="records", simulators=1, rollout_steps=4, total_steps=40, **classic, **every)
+    Tank.hook = staticmethod(lambda paid: None)
+    WORLD.Barrier()
+    assert read_run("records").table("updates")["update"].tolist() == [1, 2, 3, 4, 5] * 2
 
 
 def stale():
