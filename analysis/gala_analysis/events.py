@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 import numpy as np
@@ -66,7 +67,7 @@ def events(run: Run) -> tuple[pd.DataFrame, pd.DataFrame]:
     found, alive = of_updates(run, apart_s)
     notes = run.table("events", ["time_s", "update", "kind", "rank", "text"], void=True)
     losses = list(lost(run, apart_s))
-    losses += lost_within_updates(notes, losses)
+    losses += list(lost_within_updates(run, notes, losses))
     found += [*starts(run), *silent(run, alive, notes), *losses, *of_hosts(run, apart_s), *noted(notes)]
     table = pd.DataFrame(found, columns=COLUMNS).sort_values(["begin_s", "rank"], kind="stable", ignore_index=True)
     return table, alive
@@ -196,16 +197,22 @@ def lost(run: Run, apart_s: float) -> Iterator[Event]:
                 yield begin_s, end_s, sender, "lost", f"rank {receiver} received nothing from it"
 
 
-def lost_within_updates(notes: pd.DataFrame, known: list[Event]) -> list[Event]:
+def lost_within_updates(run: Run, notes: pd.DataFrame, known: list[Event]) -> Iterator[Event]:
     """The losses that ranks have noted and that are not `known`: `neighbours` has rows only at the ends of updates."""
-    found: list[Event] = []
-    for (rank, _, writer), rows in notes[notes["kind"].isin(["lost", "back"])].groupby(["rank", "segment", "writer"]):
-        told = [(begin_s, end_s) for begin_s, end_s, about, *_ in (*known, *found) if about == rank]
-        for kind, begin_s, back_s in zip(rows["kind"], rows["time_s"], [*rows["time_s"][1:], np.inf], strict=True):
-            if kind == "lost" and not any(first_s <= back_s and begin_s <= last_s for first_s, last_s in told):
-                end_s = back_s if back_s < np.inf else notes["time_s"][notes["segment"] == rows["segment"].iat[0]].max()
-                found.append((begin_s, end_s, rank, "lost", f"rank {writer} received nothing from it"))
-    return found
+    told = defaultdict[int, list[tuple[float, float]]](list)
+    for begin_s, end_s, rank, *_ in known:
+        told[rank].append((begin_s, end_s))
+    for segment in run.segments:
+        own = notes[notes["segment"] == segment.number]
+        rows = own[own["kind"].isin(["lost", "back"])]
+        back_s = rows.groupby(["writer", "rank"])["time_s"].shift(-1).fillna(own["time_s"].max())
+        # Who misses most others is cut off itself.
+        credible = rows.groupby("writer")["rank"].transform("nunique") <= segment.size / 2
+        losses = rows.assign(back_s=back_s)[credible & (rows["kind"] == "lost")]
+        for begin_s, end_s, rank, writer in losses[["time_s", "back_s", "rank", "writer"]].itertuples(index=False):
+            if not any(first_s <= end_s and begin_s <= last_s for first_s, last_s in told[rank]):
+                told[rank].append((begin_s, end_s))
+                yield begin_s, end_s, rank, "lost", f"rank {writer} received nothing from it"
 
 
 def of_hosts(run: Run, apart_s: float) -> Iterator[Event]:

@@ -142,7 +142,11 @@ def draw(found: dict[Given, pd.DataFrame], path: Path) -> None:
                 panel.plot(time, smooth(data[column]), label=plain(str(given)), **style)
             bottom.plot(time, data["mixed"], **style)
         if not any(data["correlation"].notna().any() for data in found.values()):
-            said = "sketches are too far apart to tell" if any(map(len, found.values())) else "no two sketches yet"
+            said = (
+                "sketches are too far apart to tell"
+                if any(map(len, found.values()))
+                else "no update between two sketches"
+            )
             top.text(0.5, 0.5, said, transform=top.transAxes, ha="center")
         top.axhline(0, color="black", linewidth=0.8)
         top.set_ylabel("correlation of the updates\nof different ranks")
@@ -166,7 +170,7 @@ def main(arguments: Sequence[str]) -> None:
     draw(found, picture)
     for given, data in found.items():
         if data.empty:
-            say(f"{given}: fewer than two ranks have two sketches yet")
+            say(f"{given}: fewer than two ranks have finished an update between the same two sketches")
         elif data["correlation"].isna().mean() > 0.5:
             say(
                 f"{given}: mixing hides the correlation: {data['mixed'].median():.0%} of the differences vanish by the "

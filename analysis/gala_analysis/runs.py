@@ -172,7 +172,11 @@ class Run:
                     return
                 progress.read(len(frame))
                 if filters:
-                    frame = frame.loc[self.stays(rank, index, frame), list(only or frame.columns)]
+                    stays = self.stays(rank, index, frame)
+                    # One from within a rollout has the number of the update before, but its instant comes again.
+                    if name == "sketches" and (resumed := self.segments[index + 1].resumed):
+                        stays &= frame["time_s"] <= resumed["time_s"]
+                    frame = frame.loc[stays, list(only or frame.columns)]
                 frame.insert(0, WRITERS.get(name, "rank"), rank)
                 frame.insert(1, "segment", self.segments[index].number)
                 yield frame

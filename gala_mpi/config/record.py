@@ -17,7 +17,7 @@ class RecordConfig:
     """Folder of the run. It must not hold a run yet. By default a new folder under runs/."""
     record_every: int = 10
     """Updates between two rows of the tables updates, profile and neighbours. The first and last update get a row
-    too, and so does one every flush-every-s."""
+    too, and so does one every flush-every-s. If updates take longer than that, each gets a row."""
     flush_every_s: float = 5.0
     """Seconds between two writes to the file. A killed run loses at most the rows of this time."""
     sketch_every_s: float = 10.0

@@ -171,16 +171,16 @@ class Lease:
         """Touch the file from now on."""
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="lease", daemon=True)
-            self._touch_if_late()
             self._thread.start()
+            self._touch_if_late()
 
     def let_go(self) -> bool:
         """Touch the file no more; whether this rank did."""
         if self._thread is None:
             return False
         self._ending.set()
-        self._thread.join(WAIT_S)
         self._touch_if_late()
+        self._thread.join(WAIT_S)
         return True
 
     def end(self, end: End) -> None:
@@ -226,3 +226,5 @@ class Lease:
                 if not self.lost:
                     os.utime(self._folder / LEASE_FILE, follow_symlinks=False)
             self._touch_if_late()
+        # It may have been asked for just as this rank let go.
+        self._touch_if_late()

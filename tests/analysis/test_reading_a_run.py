@@ -166,9 +166,23 @@ def test_a_loss_between_two_updates_is_told_once(tmp_path):
             row(recorder, "neighbours", time_s=100.0 * update, update=update, rank=2, lost=(rank, update) == (0, 2))
         for kind, time_s in (("lost", 20), ("back", 30), ("lost", 190), ("back", 210)) if rank < 2 else ():
             row(recorder, "events", time_s=time_s + rank, kind=kind, rank=2, text="")
+        # Rank 2 is the one that is cut off.
+        for other in (0, 1) if rank == 2 else ():
+            row(recorder, "events", time_s=20, kind="lost", rank=other, text="")
         recorder.close()
     found = events(read_run(tmp_path))[0].query("kind == 'lost'")
     assert found[["rank", "begin_s", "end_s"]].to_numpy().tolist() == [[2, 20, 30], [2, 200, 200]]
+
+
+def test_sketches_of_a_lost_part_of_a_rollout_are_void(tmp_path):
+    resumed = {"time_s": 25.0, "agent_steps": 0, "updates": [1]}
+    for segment, times_s, about in ((0, (10, 20, 30, 40), {}), (1, (30,), {"resumed": resumed})):
+        recorder = write_rank(tmp_path, 0, size=1, segment=segment, config=CONFIG, **about)
+        for time_s in times_s:
+            row(recorder, "sketches", time_s=time_s, update=1)
+        recorder.close()
+    rows = read_run(tmp_path).table("sketches", ["time_s", "update"])
+    assert rows[["segment", "time_s"]].to_numpy().tolist() == [[0, 10], [0, 20], [1, 30]]
 
 
 def test_a_rollout_that_was_resumed_before_the_first_update_is_not_charged_to_its_last_steps(tmp_path):

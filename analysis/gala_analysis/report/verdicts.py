@@ -249,8 +249,8 @@ def one_policy(found: Findings) -> Verdict:
         return Verdict("good", "The run has a single rank")
     if data.empty or data["instant"].nunique() < 3:
         return Verdict("unknown", TOO_EARLY, "Measuring consensus takes three snapshots of the parameters.")
-    if not data["update"].any():
-        return Verdict("unknown", TOO_EARLY, "No rank has finished an update yet.")
+    if data.groupby("rank")["update"].max().median() < 3:
+        return Verdict("unknown", TOO_EARLY, "Most ranks have finished fewer than three updates.")
     end = late(data)
     radius, share = end["relative_distance"].max(), _own_share(end)
     numbers = f"In the last fifth of the run, the parameters of each rank were within {radius:.2%} of their mean."

@@ -112,7 +112,9 @@ class Heartbeat:
             if self._saver.behind and (urgent or overdue or self._handover.blocked_s):
                 self._handover.blocked_s = 0.0
                 self._saver.save()
-            self._saver.sketch_if_due()
+            # A rank that waits for others is between two steps of its update, or before its mix.
+            if not self._rank.position.learning:
+                self._saver.sketch_if_due()
             self._saver.flush_if_due()
 
     def _excuse_the_busy(self) -> None:
