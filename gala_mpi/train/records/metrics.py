@@ -199,6 +199,6 @@ class Metrics:
             self._next_instants[table] = instant + 1
             sketch = np.zeros(self._record.sketch_dimension, np.float32)
             squared = _native.sketch(values(), sketch, self._seed)
-            # One such sketch would hide the distances of all ranks.
+            # A sketch of non-finite parameters would hide the distances of all ranks.
             if math.isfinite(squared) or table != "sketches":
                 self._recorder.append(table, time_s=time_s, update=update, norm=math.sqrt(squared), sketch=sketch)
