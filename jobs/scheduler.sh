@@ -30,6 +30,7 @@ find_the_ranks() {
         ranks="${SLURM_NTASKS:-$((${SLURM_NNODES:-0} * ${SLURM_NTASKS_PER_NODE:-0}))}"
         [[ "$ranks" != 0 ]] ||
             refuse "SLURM_NTASKS: is not set, nor SLURM_NNODES and SLURM_NTASKS_PER_NODE; add #SBATCH --ntasks=<ranks>"
+        note_resources
     elif [[ -n "${PBS_JOBID:-}" ]]; then
         scheduler=pbs job=$PBS_JOBID name="$PBS_JOBNAME" hosts=$PBS_NODEFILE member=${PBS_ARRAY_INDEX:-}
         ranks=$(wc -l < "$PBS_NODEFILE") nodes=$(sort -u "$PBS_NODEFILE" | paste -sd, -)
@@ -43,6 +44,22 @@ find_the_ranks() {
     number=${job//[^0-9A-Za-z]/-}
     # LSF does not tell how often it has begun a job.
     if [[ $scheduler == lsf && -s "$runs/.job-$number" ]]; then read -r _ _ _ restarts < "$runs/.job-$number"; fi
+}
+
+# The job's memory and GPUs, as options of sbatch. Not from scontrol, which shows 1536 MB as 1.50G: sbatch refuses that.
+note_resources() {
+    resources=()
+    # These three exclude each other.
+    if [[ -n "${SLURM_MEM_PER_GPU:-}" ]]; then
+        resources+=(--mem-per-gpu="$SLURM_MEM_PER_GPU")
+    elif [[ -n "${SLURM_MEM_PER_CPU:-}" ]]; then
+        resources+=(--mem-per-cpu="${SLURM_MEM_PER_CPU}M")
+    elif [[ -n "${SLURM_MEM_PER_NODE:-}" ]]; then
+        resources+=(--mem="${SLURM_MEM_PER_NODE}M")
+    fi
+    if [[ -n "${SLURM_GPUS:-}" ]]; then resources+=(--gpus="$SLURM_GPUS"); fi
+    if [[ -n "${SLURM_GPUS_PER_NODE:-}" ]]; then resources+=(--gpus-per-node="$SLURM_GPUS_PER_NODE"); fi
+    if [[ -n "${SLURM_GPUS_PER_TASK:-}" ]]; then resources+=(--gpus-per-task="$SLURM_GPUS_PER_TASK"); fi
 }
 
 # Whether the job's nodes do; yes, if there is no way to ask them.
@@ -124,9 +141,15 @@ resubmit() {
             # This job's own variables would count as options of the next one.
             (
                 for field in "${!SLURM_@}"; do [[ "$field" == SLURM_CONF ]] || unset "$field"; done
+                options+=(--job-name="$name" --dependency="afterany:$job" "$script" ${submitted[@]+"${submitted[@]}"})
+                # A site may set the memory itself, and refuse a job that asks for any. A trial, as a submission that
+                # times out may have been queued all the same.
+                if [[ -n "${resources[*]-}" ]] && ! sbatch --test-only "${resources[@]}" "${options[@]}" &> /dev/null; then
+                    say "sbatch does not accept ${resources[*]}: the next job has the memory and GPUs of the script's header"
+                    resources=()
+                fi
                 # The script's header may say NONE.
-                sbatch --export=ALL "${options[@]}" --job-name="$name" --dependency="afterany:$job" \
-                    "$script" ${submitted[@]+"${submitted[@]}"}
+                sbatch --export=ALL ${resources[@]+"${resources[@]}"} "${options[@]}"
             )
             ;;
         pbs) pbs_submit "$0" ;;

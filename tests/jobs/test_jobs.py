@@ -476,6 +476,30 @@ def test_a_job_that_submits_itself_again_leaves_its_own_variables_behind(tmp_pat
     assert f"GALA_MPI_OUT={tmp_path}/run\n" in said and said.endswith("--export=ALL\n")
 
 
+@pytest.mark.parametrize(
+    ("variables", "options"),
+    [
+        ({}, []),
+        ({"SLURM_MEM_PER_CPU": "1536", "SLURM_GPUS": "a100:2"}, ["--mem-per-cpu=1536M", "--gpus=a100:2"]),
+        ({"SLURM_MEM_PER_NODE": "8192", "SLURM_GPUS_PER_TASK": "1"}, ["--mem=8192M", "--gpus-per-task=1"]),
+        ({"SLURM_MEM_PER_NODE": "8192", "SLURM_MEM_PER_GPU": "4096"}, ["--mem-per-gpu=4096"]),
+        # The site refuses this amount.
+        ({"SLURM_MEM_PER_NODE": "1"}, []),
+    ],
+)
+def test_one_successor_is_submitted_with_the_memory_and_gpus_that_the_site_accepts(variables, options, tmp_path):
+    environment = stand_ins(tmp_path)
+    command(environment, "mpirun", "kill -USR1 $PPID\nexec sleep 60")
+    refuses = '[[ "$*" == *--mem=1M* ]] && exit 1'
+    command(tmp_path, "sbatch", f'{refuses}\n[ "$1" = --test-only ] || echo "$@" >> {tmp_path}/queue')
+    given = {**SLURM, "GALA_MPI_AGAIN": "resubmit", **variables}
+    ended = finish(start(tmp_path, environment=environment, given=given), 60)
+    assert ended.returncode == 75, ended
+    (submitted,) = (tmp_path / "queue").read_text().splitlines()
+    assert [word for word in submitted.split() if word.startswith(("--mem", "--gpus"))] == options
+    assert ("--mem=1M" in ended.stdout) == (bool(variables) and not options)
+
+
 @pytest.mark.parametrize("script", ["doctor.sbatch", "doctor.pbs", "doctor.lsf"])
 def test_the_doctor_leaves_no_notes(script: str, tmp_path: Path) -> None:
     environment = stand_ins(tmp_path)

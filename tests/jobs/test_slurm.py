@@ -301,15 +301,17 @@ def test_where_a_job_may_not_queue_itself_again_it_submits_itself_or_says_how_to
     assert site.ends(job) == 75
     assert "set GALA_MPI_AGAIN=resubmit" in site.log(job)
     out = {"GALA_MPI_OUT": str(site.run(job)), "GALA_MPI_AGAIN": "resubmit"}
-    again = site.train(*ENDLESS, nodes=("--no-requeue", *TWO_NODES[:3], "--time=1-00:00:00"), **out)
+    options = ("--no-requeue", *TWO_NODES[:2], "--mem-per-cpu=1536", "--gpus-per-node=1", "--time=1-00:00:00")
+    again = site.train(*ENDLESS, nodes=options, **out)
     site.says(again, "resumes from")
     slurm.warn(again)
     assert site.ends(again) == 75
     assert "Submitted batch job" in site.log(again), site.log(again)
-    last = again + 1
+    last = int(site.log(again).partition("Submitted batch job")[2].split()[0])
     site.says(last, "resumes from")
     assert slurm.fact(last, "NumNodes") == "2" and slurm.fact(last, "TimeLimit") == "1-00:00:00"
     assert slurm.fact(last, "NtasksPerN:B:S:C").startswith("1:")
+    assert slurm.fact(last, "MinMemoryCPU") == "1.50G" and slurm.fact(last, "TresPerNode").endswith("gpu:1")
     slurm.run("scancel", str(last))
 
 
