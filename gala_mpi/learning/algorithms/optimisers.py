@@ -18,6 +18,11 @@ from gala_mpi.config import LearnerConfig
 from gala_mpi.learning.rollout.engine import Array
 
 Number = TypeVar("Number", float, torch.Tensor)
+# The running means of a unit that gets no gradient sink to denormal numbers, where rounding keeps them for ever.
+# Intel's processors are many times slower with those.
+FLUSH_EVERY, TINY = 128, 1e-25
+# In float32, this share of a number changes nothing when it is added.
+ROUNDED_AWAY = 2.0**-25
 
 
 class Optimiser(ABC):
@@ -61,6 +66,14 @@ class Optimiser(ABC):
         """One step on `scale` times the gradient, on a CPU."""
         self._steps[0] += 1
         self._step(scale, learning_rate)
+        if self._steps[0] % FLUSH_EVERY == 0:
+            self._flush_to_zero()
+
+    def _flush_to_zero(self) -> None:
+        # A mean square may go only if its root is nothing beside epsilon: else the next step would be huge.
+        epsilon = min(self._config.adam_epsilon, self._config.rmsprop_epsilon)
+        for values in (tensor.numpy() for tensor in self.state.values()):
+            values[abs(values) < min(TINY, (ROUNDED_AWAY * epsilon) ** 2)] = 0
 
     def step_in_graph(self, scale: torch.Tensor, learning_rate: torch.Tensor) -> None:
         """The same for a CUDA graph, with numbers that are tensors ()."""

@@ -94,3 +94,28 @@ def test_one_range_can_have_a_higher_rate(name, form, end):
         form(optimiser, 1.0, 0.1)
     plain.data[20:end] *= 4
     torch.testing.assert_close(scaled.data, plain.data)
+
+
+@pytest.mark.parametrize("name", OPTIMISERS)
+@pytest.mark.parametrize("epsilon", [1e-5, 1e-8])
+def test_a_dead_unit_leaves_no_denormal_numbers(name, epsilon):
+    config = LearnerConfig(adam_beta2=0.99, adam_epsilon=epsilon, rmsprop_epsilon=epsilon)
+    optimiser = OPTIMISERS[name](torch.ones(2), torch.ones(2), config)
+    optimiser.step(1.0, 1e-3)
+    optimiser.grad[0] = 0
+    for _ in range(12_000):
+        optimiser.step(1.0, 1e-3)
+    for values in optimiser.state.values():
+        assert values[0] == 0 and values[1] == pytest.approx(1, rel=1e-4)
+
+
+@pytest.mark.parametrize("name", OPTIMISERS)
+@pytest.mark.parametrize("epsilon", [1e-5, 1e-30])
+def test_flushing_to_zero_changes_no_parameter(name, epsilon, monkeypatch):
+    config = LearnerConfig(adam_epsilon=epsilon, rmsprop_epsilon=epsilon)
+    flushed, plain = (OPTIMISERS[name](torch.ones(SIZE), torch.logspace(-40, 0, SIZE), config) for _ in range(2))
+    monkeypatch.setattr(plain, "_flush_to_zero", lambda: None)
+    for step in range(2000):
+        for optimiser in (flushed, plain):
+            optimiser.step(float(not 300 < step < 1700), 1e-3)
+    assert torch.equal(flushed.data, plain.data)

@@ -27,8 +27,6 @@ LOG_TEMPERATURES = -12.0, 5.0
 PESSIMISM = 0.3
 # Rows that are drawn at once, for several steps.
 DRAWN_ROWS = 512
-# The running means of a unit that gets no gradient would sink to denormal numbers, which are very slow.
-FLUSH_EVERY, TINY = 128, 1e-25
 
 
 class Learner:
@@ -105,8 +103,5 @@ class Learner:
             self._log_temperature[0] = min(max(self._log_temperature[0], LOG_TEMPERATURES[0]), LOG_TEMPERATURES[1])
             _native.approach(*self._lagging, 1 - (1 - self._config.tau) ** ACTOR_EVERY)
         self.steps += 1
-        if self.steps % FLUSH_EVERY == 0:
-            for values in (one.numpy() for optimiser in self.optimisers.values() for one in optimiser.state.values()):
-                values[np.abs(values) < TINY] = 0
         self._context.stopwatch.lap("optimiser")
         return ends
