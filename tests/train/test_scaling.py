@@ -250,6 +250,15 @@ def test_eight_ranks_learn_from_the_budget_of_two(one_mpi, tmp_path):
     assert last["wait_s"] == 0 and last["messages_sent"] > 32 * last["update"]
 
 
+def test_a_flat_critic_does_not_diverge_in_the_first_updates_on_space_invaders(one_mpi, tmp_path):
+    """Rewards are clipped to 1, and rare. With a gain of 1 the mean loss is in the hundreds or above."""
+    args = "--env ALE/SpaceInvaders-v5 --initial-value-gain 0.01 --simulators 8 --total-steps 1000 --record-every 1"
+    rate = "--learning-rate 1e-3 --learning-rate-scaling none --learning-rate-decay none"
+    done = one_mpi.run(1, *TRAIN, *args.split(), *rate.split(), "--out", str(tmp_path / "run"))
+    assert done.returncode == 0, done.stderr
+    assert table(tmp_path / "run", "updates")["value_loss"].mean() < 1
+
+
 @pytest.mark.slow
 def test_the_default_learns_short_truncated_episodes_from_a_small_budget(one_mpi, tmp_path):
     """Runs end near -6, and random play gets -27. With this seed, a critic that does not start flat mostly fails."""
