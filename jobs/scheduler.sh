@@ -47,6 +47,7 @@ find_the_ranks() {
 }
 
 # The job's memory and GPUs, as options of sbatch. Not from scontrol, which shows 1536 MB as 1.50G: sbatch refuses that.
+# Taken at the start, as all_nodes_answer unsets the variables for memory.
 note_resources() {
     resources=()
     # These three exclude each other.
