@@ -63,6 +63,28 @@ note_resources() {
     if [[ -n "${SLURM_GPUS_PER_TASK:-}" ]]; then resources+=(--gpus-per-task="$SLURM_GPUS_PER_TASK"); fi
 }
 
+# A trial, as a submission that times out may have been queued all the same.
+sbatch_accepts() { sbatch --test-only "$@" &> /dev/null; }
+
+# A site may set the memory itself, and refuse a job that asks for any. The arguments are the rest of the submission.
+drop_refused_resources() {
+    local refused option kept dropped
+    if [[ -z "${resources[*]-}" ]] || sbatch_accepts "${resources[@]}" "$@"; then return 0; fi
+    for refused in --mem --gpus --; do
+        kept=() dropped=()
+        for option in "${resources[@]}"; do
+            if [[ $option == "$refused"* ]]; then dropped+=("$option"); else kept+=("$option"); fi
+        done
+        if [[ -n "${dropped[*]-}" ]] && sbatch_accepts ${kept[@]+"${kept[@]}"} "$@"; then
+            # The first trial may have met an outage that is over now.
+            if sbatch_accepts "${resources[@]}" "$@"; then return 0; fi
+            say "sbatch does not accept ${dropped[*]}: the next job has what the script's header asks for instead"
+            resources=(${kept[@]+"${kept[@]}"})
+            return 0
+        fi
+    done
+}
+
 # Whether the job's nodes do; yes, if there is no way to ask them.
 all_nodes_answer() {
     [[ $scheduler == slurm ]] || return 0
@@ -143,12 +165,7 @@ resubmit() {
             (
                 for field in "${!SLURM_@}"; do [[ "$field" == SLURM_CONF ]] || unset "$field"; done
                 options+=(--job-name="$name" --dependency="afterany:$job" "$script" ${submitted[@]+"${submitted[@]}"})
-                # A site may set the memory itself, and refuse a job that asks for any. A trial, as a submission that
-                # times out may have been queued all the same.
-                if [[ -n "${resources[*]-}" ]] && ! sbatch --test-only "${resources[@]}" "${options[@]}" &> /dev/null; then
-                    say "sbatch does not accept ${resources[*]}: the next job has the memory and GPUs of the script's header"
-                    resources=()
-                fi
+                drop_refused_resources "${options[@]}"
                 # The script's header may say NONE.
                 sbatch --export=ALL ${resources[@]+"${resources[@]}"} "${options[@]}"
             )

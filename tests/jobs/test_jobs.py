@@ -500,6 +500,28 @@ def test_one_successor_is_submitted_with_the_memory_and_gpus_that_the_site_accep
     assert ("--mem=1M" in ended.stdout) == (bool(variables) and not options)
 
 
+@pytest.mark.parametrize(
+    ("fails", "options"),
+    [
+        pytest.param('[[ "$*" == *--mem=* ]]', ["--gpus=2"], id="memory"),
+        pytest.param('[[ "$*" == *--gpus=* ]]', ["--mem=8M"], id="gpus"),
+        pytest.param('[[ "$*" == *--mem=* || "$*" == *--gpus=* ]]', [], id="both"),
+        pytest.param('mkdir "$0.called"', ["--mem=8M", "--gpus=2"], id="first-trial"),
+        pytest.param('[ "$1" = --test-only ]', ["--mem=8M", "--gpus=2"], id="every-trial"),
+    ],
+)
+def test_the_next_job_loses_only_what_the_site_refuses(fails, options, tmp_path):
+    environment = stand_ins(tmp_path)
+    command(environment, "mpirun", "kill -USR1 $PPID\nexec sleep 60")
+    command(tmp_path, "sbatch", f'{fails} && exit 1\n[ "$1" = --test-only ] || echo "$@" >> {tmp_path}/queue')
+    given = {**SLURM, "GALA_MPI_AGAIN": "resubmit", "SLURM_MEM_PER_NODE": "8", "SLURM_GPUS": "2"}
+    ended = finish(start(tmp_path, environment=environment, given=given), 60)
+    assert ended.returncode == 75, ended
+    (submitted,) = (tmp_path / "queue").read_text().splitlines()
+    assert [word for word in submitted.split() if word.startswith(("--mem", "--gpus"))] == options
+    assert all((option in ended.stdout) != (option in options) for option in ("--mem=8M", "--gpus=2"))
+
+
 @pytest.mark.parametrize("script", ["doctor.sbatch", "doctor.pbs", "doctor.lsf"])
 def test_the_doctor_leaves_no_notes(script: str, tmp_path: Path) -> None:
     environment = stand_ins(tmp_path)
