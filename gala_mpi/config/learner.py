@@ -52,6 +52,8 @@ class LearnerConfig:
     learning_rate_warmup: int = 1000
     """Updates over which the learning rate rises from learning-rate to its scaled value, if that is higher. 0: it
     starts at its scaled value."""
+    warmup_from_zero: bool = False
+    """Start that warm-up at zero, even if the learning rate is not scaled."""
     learning_rate_decay: Literal["none", "linear", "cooldown"] = "none"
     """linear: the learning rate falls to zero by the end of the budget; cooldown: it does so within the last fifth of
     the budget; none: it does not fall."""

@@ -58,6 +58,7 @@ ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {
         "centre_rewards": False,
         "critic_rate_factor": 1.0,
         "gamma_warmup": 0,
+        "warmup_from_zero": False,
         "kl_penalty": 0.0,
         "relay_gradients": False,
         "action_penalty": 0.0,
@@ -84,7 +85,8 @@ RETUNED = {
         "environment policy learner",
     ),
     3: (
-        "acrobot bipedalwalker cartpole-ppo halfcheetah hopper lunarlander minatar minatar-long pendulum ppo walker2d",
+        "acrobot atari bipedalwalker cartpole-ppo halfcheetah hopper lunarlander minatar minatar-long pendulum ppo "
+        "walker2d",
         "environment policy learner",
     ),
 }

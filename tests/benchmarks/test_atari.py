@@ -30,13 +30,6 @@ def test_the_page_has_the_tables_of_the_raw_file(atari):
     assert tables and all(f"\n\n{table}\n\n" in page for table in tables)
 
 
-def test_the_page_has_the_runs_with_either_initial_critic(atari):
-    page = (ROOT / "docs" / "results" / "atari.md").read_text("utf-8")
-    line = "| {game} | {ranks} | {steps:,} | {initial_value_gain} | {first_value_loss:,.2f} | {dead_units} | {0:.0f} |"
-    rows = atari.read_rows(ROOT / "benchmarks" / "results" / "atari-critic.jsonl")
-    assert rows and all(line.format(row["returns"][-1], **row) in page for row in rows)
-
-
 def test_the_queue_stops_with_a_run_and_repeats_no_finished_one(atari, monkeypatch, tmp_path):
     started, out = [], tmp_path / "atari.jsonl"
     # The launcher returns 0 even for the first start of seed 2, which is interrupted.

@@ -250,9 +250,10 @@ def test_eight_ranks_learn_from_the_budget_of_two(one_mpi, tmp_path):
     assert last["wait_s"] == 0 and last["messages_sent"] > 32 * last["update"]
 
 
-def test_a_flat_critic_does_not_diverge_in_the_first_updates_on_space_invaders(one_mpi, tmp_path):
-    """Rewards are clipped to 1, and rare. With a gain of 1 the mean loss is in the hundreds or above."""
-    args = "--env ALE/SpaceInvaders-v5 --initial-value-gain 0.01 --simulators 8 --total-steps 1000 --record-every 1"
+@pytest.mark.parametrize("options", ["", "--no-warmup-from-zero --initial-value-gain 0.01"], ids=["default", "flat"])
+def test_the_critic_does_not_diverge_in_the_first_updates_on_space_invaders(one_mpi, tmp_path, options):
+    """Rewards are clipped to 1, and rare. With neither remedy the mean loss is in the hundreds or above."""
+    args = f"--env ALE/SpaceInvaders-v5 {options} --simulators 8 --total-steps 1000 --record-every 1"
     rate = "--learning-rate 1e-3 --learning-rate-scaling none --learning-rate-decay none"
     done = one_mpi.run(1, *TRAIN, *args.split(), *rate.split(), "--out", str(tmp_path / "run"))
     assert done.returncode == 0, done.stderr

@@ -60,7 +60,7 @@ TABLE_TIMEOUT_S = 300
 LOOK_EVERY_S = 15.0
 # The grids compare exchanges at a fixed batch per rank. These options go before a cell's own, if it has that preset.
 PINNED = {
-    "atari": "--simulators 16 --probability-floor 0 "
+    "atari": "--simulators 16 --probability-floor 0 --no-warmup-from-zero "
     "--learning-rate-max 0.01 --learning-rate-decay cooldown --max-grad-norm 0.5"
 }
 

@@ -58,6 +58,8 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
         if config.run.init_from:
             yield ("cautious_steps",), "the critic of --init-from is trained"
         return
+    if not learner.learning_rate_warmup:
+        yield ("warmup_from_zero",), "--learning-rate-warmup is 0"
     if ":" in policy.network:
         yield ("hidden", "activation"), f"--network is {policy.network}"
     if policy.core != "none" or policy.network not in ("auto", MLP):

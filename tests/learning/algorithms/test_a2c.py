@@ -362,11 +362,20 @@ def test_a_learner_on_a_gpu_refuses_what_its_graph_does_not_see(monkeypatch: pyt
 
 
 @pytest.mark.parametrize(
-    ("scaled", "warmup", "expected"),
-    [(5e-3, 4, [1e-3, 2e-3, 3e-3, 4e-3, 5e-3, 5e-3]), (5e-3, 0, [5e-3] * 3), (5e-4, 4, [5e-4] * 6)],
+    ("scaled", "warmup", "from_zero", "expected"),
+    [
+        (5e-3, 4, False, [1e-3, 2e-3, 3e-3, 4e-3, 5e-3, 5e-3]),
+        (5e-3, 0, False, [5e-3] * 3),
+        (5e-4, 4, False, [5e-4] * 6),
+        (8e-3, 4, True, [0, 2e-3, 4e-3, 6e-3, 8e-3, 8e-3]),
+        (5e-3, 0, True, [5e-3] * 3),
+        (4e-4, 4, True, [0, 1e-4, 2e-4, 3e-4, 4e-4, 4e-4]),
+    ],
 )
-def test_the_learning_rate_rises_to_the_scaled_one(scaled: float, warmup: int, expected: list[float]) -> None:
-    config = LearnerConfig(learning_rate=1e-3, learning_rate_warmup=warmup)
+def test_the_learning_rate_rises_to_the_scaled_one(
+    scaled: float, warmup: int, from_zero: bool, expected: list[float]
+) -> None:
+    config = LearnerConfig(learning_rate=1e-3, learning_rate_warmup=warmup, warmup_from_zero=from_zero)
     policy = mlp(4, (8,), 2, torch.Generator().manual_seed(1))
     taken = []
 

@@ -155,3 +155,9 @@ def test_unscaled_actions_have_a_penalty_only_on_request():
 def test_a_setting_without_effect_gets_one_warning(name, value, spoiler):
     quiet, (warning,) = (list(unused({name: value}, default(**{name: value}, **more), 2)) for more in ({}, spoiler))
     assert not quiet and name.replace("_", "-") in warning
+
+
+def test_a_warm_up_from_zero_needs_a_length():
+    given = {"warmup_from_zero": True}
+    quiet, (warning,) = (list(unused(given, default(**given, learning_rate_warmup=n), 2)) for n in (5, 0))
+    assert not quiet and "--warmup-from-zero" in warning and "--learning-rate-warmup" in warning

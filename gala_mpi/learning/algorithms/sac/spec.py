@@ -39,7 +39,7 @@ class SAC(Spec):
             "normalise_rewards",
             "centre_rewards",
         ),
-        *("learning_rate_warmup", "initial_value_gain", "initial_value_bias", "probability_floor"),
+        *("learning_rate_warmup", "warmup_from_zero", "initial_value_gain", "initial_value_bias", "probability_floor"),
     )
     fewest_updates = usual_updates = 100
 
