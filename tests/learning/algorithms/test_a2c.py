@@ -367,9 +367,9 @@ def test_a_learner_on_a_gpu_refuses_what_its_graph_does_not_see(monkeypatch: pyt
         (5e-3, 4, False, [1e-3, 2e-3, 3e-3, 4e-3, 5e-3, 5e-3]),
         (5e-3, 0, False, [5e-3] * 3),
         (5e-4, 4, False, [5e-4] * 6),
-        (8e-3, 4, True, [0, 2e-3, 4e-3, 6e-3, 8e-3, 8e-3]),
+        (8e-3, 4, True, [2e-3, 4e-3, 6e-3, 8e-3, 8e-3]),
         (5e-3, 0, True, [5e-3] * 3),
-        (4e-4, 4, True, [0, 1e-4, 2e-4, 3e-4, 4e-4, 4e-4]),
+        (4e-4, 4, True, [1e-4, 2e-4, 3e-4, 4e-4, 4e-4]),
     ],
 )
 def test_the_learning_rate_rises_to_the_scaled_one(

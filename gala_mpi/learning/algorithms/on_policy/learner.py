@@ -106,9 +106,12 @@ class Learner(ABC):
 
     def _rate_at(self, progress: float) -> float:
         config, rate = self.config, self.rate()
-        first = 0.0 if config.warmup_from_zero else config.learning_rate
-        if self.updates < config.learning_rate_warmup and rate > first:
-            rate = first + (rate - first) * self.updates / config.learning_rate_warmup
+        warming_up = self.updates < config.learning_rate_warmup
+        if warming_up and config.warmup_from_zero:
+            # A rate of exactly zero would waste the first rollout.
+            rate *= (self.updates + 1) / config.learning_rate_warmup
+        elif warming_up and rate > config.learning_rate:
+            rate = config.learning_rate + (rate - config.learning_rate) * self.updates / config.learning_rate_warmup
         return decayed(rate, config.learning_rate_decay, progress)
 
     def _step(self, learning_rate: float, measure: bool) -> Terms:
