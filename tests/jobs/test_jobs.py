@@ -463,14 +463,28 @@ def test_a_comparison_that_may_not_go_on_by_itself_names_the_folder_of_all_its_r
     assert ended.returncode == 75 and f"submit it again with GALA_MPI_OUT={tmp_path}/run\n" in ended.stdout, ended
 
 
+def resubmit(folder, sbatch, variables):
+    """The output of a Slurm job that meets its time limit and submits itself with this stand-in for sbatch."""
+    environment = stand_ins(folder)
+    command(environment, "mpirun", "kill -USR1 $PPID\nexec sleep 60")
+    command(folder, "sbatch", sbatch)
+    given = {**SLURM, "GALA_MPI_AGAIN": "resubmit", **variables}
+    ended = finish(start(folder, environment=environment, given=given), 60)
+    assert ended.returncode == 75, ended
+    return ended.stdout
+
+
+def next_resources(folder, fails, variables):
+    """The memory and GPU options of the one next job, and the first one's output. sbatch fails if `fails` holds."""
+    said = resubmit(folder, f'{fails} && exit 1\n[ "$1" = --test-only ] || echo "$@" >> {folder}/queue', variables)
+    (submitted,) = (folder / "queue").read_text().splitlines()
+    return [word for word in submitted.split() if word.startswith(("--mem", "--gpus"))], said
+
+
 def test_a_job_that_submits_itself_again_leaves_its_own_variables_behind(tmp_path: Path) -> None:
     """Slurm takes them for options of the next job, and these may not go with its own."""
-    environment = stand_ins(tmp_path)
-    command(environment, "mpirun", "kill -USR1 $PPID\nexec sleep 60")
-    command(tmp_path, "sbatch", f'env > {tmp_path}/queue\necho "$1" >> {tmp_path}/queue')
-    given = {**SLURM, "GALA_MPI_AGAIN": "resubmit", "SLURM_MEM_PER_CPU": "1024", "SLURM_CONF": "/etc/slurm.conf"}
-    ended = finish(start(tmp_path, environment=environment, given=given), 60)
-    assert ended.returncode == 75, ended
+    variables = {"SLURM_MEM_PER_CPU": "1024", "SLURM_CONF": "/etc/slurm.conf"}
+    resubmit(tmp_path, f'env > {tmp_path}/queue\necho "$1" >> {tmp_path}/queue', variables)
     said = (tmp_path / "queue").read_text()
     assert [line for line in said.splitlines() if line.startswith("SLURM_")] == ["SLURM_CONF=/etc/slurm.conf"]
     assert f"GALA_MPI_OUT={tmp_path}/run\n" in said and said.endswith("--export=ALL\n")
@@ -488,16 +502,9 @@ def test_a_job_that_submits_itself_again_leaves_its_own_variables_behind(tmp_pat
     ],
 )
 def test_one_successor_is_submitted_with_the_memory_and_gpus_that_the_site_accepts(variables, options, tmp_path):
-    environment = stand_ins(tmp_path)
-    command(environment, "mpirun", "kill -USR1 $PPID\nexec sleep 60")
-    refuses = '[[ "$*" == *--mem=1M* ]] && exit 1'
-    command(tmp_path, "sbatch", f'{refuses}\n[ "$1" = --test-only ] || echo "$@" >> {tmp_path}/queue')
-    given = {**SLURM, "GALA_MPI_AGAIN": "resubmit", **variables}
-    ended = finish(start(tmp_path, environment=environment, given=given), 60)
-    assert ended.returncode == 75, ended
-    (submitted,) = (tmp_path / "queue").read_text().splitlines()
-    assert [word for word in submitted.split() if word.startswith(("--mem", "--gpus"))] == options
-    assert ("--mem=1M" in ended.stdout) == (bool(variables) and not options)
+    requested, said = next_resources(tmp_path, '[[ "$*" == *--mem=1M* ]]', variables)
+    assert requested == options
+    assert ("--mem=1M" in said) == (bool(variables) and not options)
 
 
 @pytest.mark.parametrize(
@@ -511,15 +518,9 @@ def test_one_successor_is_submitted_with_the_memory_and_gpus_that_the_site_accep
     ],
 )
 def test_the_next_job_loses_only_what_the_site_refuses(fails, options, tmp_path):
-    environment = stand_ins(tmp_path)
-    command(environment, "mpirun", "kill -USR1 $PPID\nexec sleep 60")
-    command(tmp_path, "sbatch", f'{fails} && exit 1\n[ "$1" = --test-only ] || echo "$@" >> {tmp_path}/queue')
-    given = {**SLURM, "GALA_MPI_AGAIN": "resubmit", "SLURM_MEM_PER_NODE": "8", "SLURM_GPUS": "2"}
-    ended = finish(start(tmp_path, environment=environment, given=given), 60)
-    assert ended.returncode == 75, ended
-    (submitted,) = (tmp_path / "queue").read_text().splitlines()
-    assert [word for word in submitted.split() if word.startswith(("--mem", "--gpus"))] == options
-    assert all((option in ended.stdout) != (option in options) for option in ("--mem=8M", "--gpus=2"))
+    requested, said = next_resources(tmp_path, fails, {"SLURM_MEM_PER_NODE": "8", "SLURM_GPUS": "2"})
+    assert requested == options
+    assert all((option in said) != (option in options) for option in ("--mem=8M", "--gpus=2"))
 
 
 @pytest.mark.parametrize("script", ["doctor.sbatch", "doctor.pbs", "doctor.lsf"])
