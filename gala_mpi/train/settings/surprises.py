@@ -42,8 +42,9 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
     if learner.learning_rate_scaling == "none":
         yield ("learning_rate_max",), "--learning-rate-scaling is none"
     if is_limited(config, ranks):
-        limit = f"the scaled rate is at --learning-rate-max, {learner.learning_rate_max:g}, once its warm-up is over"
-        yield ("learning_rate",), limit
+        limit = f"the scaled rate is at --learning-rate-max, {learner.learning_rate_max:g}"
+        starts_warmup = learner.learning_rate_warmup and not learner.warmup_from_zero
+        yield ("learning_rate",), f"{limit}, once its warm-up is over" if starts_warmup else limit
     if not is_atari(env):
         yield OF_ATARI, f"{env} is not an Atari game"
     if config.run.eval_every is None:
