@@ -298,7 +298,7 @@ DESCRIBES = {
 }
 # Names that Gymnasium, Linux, the schedulers and EasyBuild define.
 FOREIGN = {"render_mode", "rgb_array", "reward_threshold", "slurm_job_id", "cray_shasta", "pbs_tmrsh", "exts_list"}
-FOREIGN |= {"is_success", "possible_agents", "sched_runtime", "sched_setattr"}
+FOREIGN |= {"is_success", "possible_agents"}
 
 
 # The names in from-sb3.md are those of other libraries.
