@@ -11,6 +11,7 @@ from pathlib import Path
 
 from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
 from gala_mpi.config.marks import Positional
+from gala_mpi.envs.solvers.solver_command import words_of
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.storage.spaces_file import read_spaces
@@ -82,6 +83,10 @@ def configuration(
     if unasked := [(option, value) for option, value in config.code if option not in named]:
         raise ConfigError.because(RUN, f"{options.run} uses your own code; {_remedy(unasked, keywords)}")
     config.environment.require_wrappers(_renamed(trained.wrapper, config.environment.wrapper))
+    before, now = trained.env_command, config.environment.env_command
+    # The program's own path varies with the working folder and the build.
+    if before and now and words_of(before)[1:] != words_of(now)[1:]:
+        log.warning("--env-command: its arguments differ from the run's, so the task may too; the run had %r", before)
     return config
 
 

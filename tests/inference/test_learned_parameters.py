@@ -18,7 +18,7 @@ from gymnasium import spaces
 from learned import learned_run
 from torch import nn
 
-from gala_mpi.config import PolicyConfig, RunConfig, TrainConfig
+from gala_mpi.config import EnvironmentConfig, PolicyConfig, RunConfig, TrainConfig
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import merge
@@ -28,7 +28,7 @@ from gala_mpi.inference.policy import make_again
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.storage import checkpoint
 from gala_mpi.storage.checkpoint import CheckpointFolder, encode, read
-from gala_mpi.storage.run_folder import rank_file, saved_config
+from gala_mpi.storage.run_folder import as_toml, rank_file, saved_config
 
 
 @pytest.fixture
@@ -203,6 +203,18 @@ def test_no_file_chooses_what_code_runs(section: str, option: str, value: str, r
         configuration(RunOptions(run))
     config = configuration(RunOptions(run, **{section: given}))
     assert config.code == [(option, value)]
+
+
+@pytest.mark.parametrize(
+    ("command", "warns"), [("./solver 30", False), ("../solver  '30'", False), ("./solver", True), ("./solver 3", True)]
+)
+def test_other_arguments_of_the_solver_are_warned_of(command, warns, run, caplog):
+    solver = EnvironmentConfig(env="solver", env_command="./solver 30")
+    (run / "config.toml").write_text(as_toml(TrainConfig(environment=solver)))
+    assert configuration(RunOptions(run, env_command=command)).environment.env_command == command
+    assert ("./solver 30" in caplog.text) == warns
+    with pytest.raises(ConfigError, match=r"^--env-command: "):
+        configuration(RunOptions(run, env_command=f'{command} "'))
 
 
 def test_one_argument_of_the_environment_is_changed_and_the_others_stay(run: Path) -> None:
