@@ -14,15 +14,17 @@ from gala_mpi import output
 from gala_mpi.commands.train_options import DryRunOptions, TrainOptions
 from gala_mpi.config import TrainConfig, arguments, settings
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.datasets.loading import check_source
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.doctor.libraries import launch
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.envs.tasks import make_simulators
-from gala_mpi.errors import UsageError
+from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.gossip.topology.teams import team_of
 from gala_mpi.learning.algorithms.sac.replay import capacity
+from gala_mpi.storage.outcome import checkpointed_steps
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import SET_SIMULATORS, for_spaces
 from gala_mpi.train.settings.resolve import Resolution
@@ -43,8 +45,10 @@ def report(args: list[str]) -> str:
     now, ranks = found.settings, size // found.settings.values["ranks_per_simulator"]
     if single:
         now.sources["simulators"] = "default beside an MPI solver"
+    found.notes += _check_folders(now.config)
+    done = checkpointed_steps(now.config.run.resume) if now.config.run.resume else 0
     try:
-        agents = 1 if now.config.environment.env == SOLVER or ranks != size else _read_spaces(found, ranks)
+        agents = 1 if now.config.environment.env == SOLVER or ranks != size else _read_spaces(found, ranks, done)
     except (UsageError, SimulatorError) as error:
         # The fault may be this node's alone, and the settings are still of use.
         output.say("\n".join(_table(found)))
@@ -53,12 +57,34 @@ def report(args: list[str]) -> str:
     lines = [*_table(found), *_described(config, ranks, agents), *found.notes]
     if config.learner.from_spaces:
         lines.append(f"no simulator was started, so the spaces may yet change {', '.join(config.learner.from_spaces)}")
-    if warning := budget_warning(config, ranks, agents):
+    if done:
+        lines.append(f"resume: {done:,} of {config.run.total_steps:,} steps are done, by the newest checkpoint")
+    if done >= config.run.total_steps:
+        lines.append(f"warning: the budget includes the steps that are done; raise --total-steps above {done}")
+    elif warning := budget_warning(config, ranks, agents):
         lines.append(f"warning: {warning}")
     return "\n".join([*lines, f"dry run for {size} rank{'s' * (size > 1)}: nothing was written"])
 
 
-def _read_spaces(found: Resolution, ranks: int) -> int:
+def _nearest_existing(config: TrainConfig) -> Path:
+    """The run's folder, or what it would be made in."""
+    out = (config.run.resume or config.record.out or Path("runs")).absolute()
+    return next(filter(os.path.exists, (out, *out.parents)))
+
+
+def _check_folders(config: TrainConfig) -> list[str]:
+    """Raise ConfigError for a folder that cannot serve on any node. Returns warnings on what may differ by node."""
+    if spec_for(config.learner.algorithm).replays:
+        for source in filter(os.path.exists, config.run.replay_from):
+            check_source(Path(source))
+    if not (place := _nearest_existing(config)).is_dir():
+        raise ConfigError.because("out", f"{place} is a file, so no folder can be made in it; choose another path")
+    if not os.access(place, os.W_OK | os.X_OK):
+        return [f"warning: {place} cannot be written from this node; make sure that the job's nodes can write there"]
+    return []
+
+
+def _read_spaces(found: Resolution, ranks: int, done: int) -> int:
     """Derive what depends on the spaces from one simulator, which is neither reset nor stepped. Returns its agents."""
     now, config = found.settings, found.settings.config
     with closing(make_simulators(replace(config.environment, simulators=1, simulator_groups=1, workers=0), 1)) as one:
@@ -72,8 +98,7 @@ def _read_spaces(found: Resolution, ranks: int) -> int:
             # It imports torch.
             from gala_mpi.train.assembly.replay import disk_lines, load_prior
 
-            out = (config.run.resume or config.record.out or Path()).absolute()
-            found.notes += disk_lines(config, spaces, next(filter(Path.exists, (out, *out.parents))), 0)
+            found.notes += disk_lines(config, spaces, _nearest_existing(config), done)
             if replays:
                 found.notes += load_prior(config, spaces, capacity(spaces.row, config.learner.replay_mb) // 2)[1]
         return one.agents

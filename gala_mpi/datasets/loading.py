@@ -10,7 +10,7 @@ import numpy as np
 from gala_mpi.datasets.minari import Dataset, data_folder
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.spaces import Array
-from gala_mpi.errors import ConfigError
+from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.files import first_line
 from gala_mpi.storage.reader import UNREADABLE
 from gala_mpi.storage.transitions import FOLDER, Stored, examine, transition_files
@@ -36,8 +36,7 @@ def load(source: Path, spaces: Spaces, most: int) -> tuple[Array, int]:
             count, columns = dataset.count, spaces.columns_in(dataset.spaces)
             rows = joined((spaces.adopt(one, columns) for one in dataset.episodes(most / max(count, most))), spaces)
         else:
-            run = source.parent if source.name == FOLDER and not transition_files(source) else source
-            files = list(filter(None, map(examine, transition_files(run).values())))
+            files = list(filter(None, map(examine, _files(source))))
             count = sum(file.count for file in files)
             rows = joined(newest(files, most / max(count, most), spaces), spaces)
     except ImportError as error:
@@ -48,6 +47,23 @@ def load(source: Path, spaces: Spaces, most: int) -> tuple[Array, int]:
         reason = str(error) if type(error) is ValueError else f"it cannot be read ({first_line(error)}); restore it"
         raise ConfigError.because("replay_from", f"{source}: {reason}") from error
     if not len(rows):
-        remedy = "give the folder of a Minari dataset, of a SAC run, or of one made with --record-transitions"
-        raise ConfigError.because("replay_from", f"{source} has no transitions; {remedy}")
+        raise _empty(source)
     return rows[-most:], count
+
+
+def check_source(source: Path) -> None:
+    """Raise ConfigError if the folder has no file for `load` to read."""
+    with reaching("replay_from", source):
+        found = data_folder(source) or _files(source)
+    if not found:
+        raise _empty(source)
+
+
+def _files(source: Path) -> list[Path]:
+    run = source.parent if source.name == FOLDER and not transition_files(source) else source
+    return list(transition_files(run).values())
+
+
+def _empty(source: Path) -> ConfigError:
+    remedy = "give the folder of a Minari dataset, of a SAC run, or of one made with --record-transitions"
+    return ConfigError.because("replay_from", f"{source} has no transitions; {remedy}")

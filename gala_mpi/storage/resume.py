@@ -285,6 +285,17 @@ def _as_chosen(section: dict[str, Any]) -> dict[str, Any]:
     return section | {name: "derived" for name, source in DERIVED_FROM.items() if section.get(source) is not None}
 
 
+def _fixed(name: str, before: object, now: object, run: Path) -> ConfigError:
+    reason = f"cannot change from {before!r} to {now!r} when resuming {run}"
+    return ConfigError.because(name, f"{reason}; keep the value, or start a new run")
+
+
+def check_algorithm(before: str, now: str, run: Path) -> None:
+    """Raise ConfigError if the run's networks are of no use to the algorithm that would resume it."""
+    if spec_for(before).family != spec_for(now).family:
+        raise _fixed("algorithm", before, now, run)
+
+
 def check_changes(before: TrainConfig, now: TrainConfig, run: Path) -> list[str]:
     """A line for each setting that is no longer as it was in the run. Raises ConfigError for one that must be."""
     lines = []
@@ -293,9 +304,8 @@ def check_changes(before: TrainConfig, now: TrainConfig, run: Path) -> list[str]
         for name, value in _as_chosen(old).items():
             if name in LEFT_OUT or new[name] == value:
                 continue
-            if name in FIXED or (name == "algorithm" and spec_for(value).family != spec_for(new[name]).family):
-                reason = f"cannot change from {value!r} to {new[name]!r} when resuming {run}"
-                raise ConfigError.because(name, f"{reason}; keep the value, or start a new run")
+            if name in FIXED:
+                raise _fixed(name, value, new[name], run)
             meaning = MEANING.get(name, OTHER_TASK if section == "environment" else "applies from now on")
             lines.append(f"changed: --{name.replace('_', '-')} from {value} to {new[name]}: {meaning}")
     return lines

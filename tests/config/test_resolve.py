@@ -19,6 +19,7 @@ from gala_mpi.commands.train_options import help_text
 from gala_mpi.config import TrainConfig, arguments, files, migration, settings
 from gala_mpi.errors import UsageError
 from gala_mpi.learning.algorithms.schedule import learning_rate
+from gala_mpi.storage.outcome import checkpointed_steps
 from gala_mpi.storage.run_folder import LEFT_OUT, as_toml, saved_config
 from gala_mpi.train.settings.defaults import for_spaces
 
@@ -41,6 +42,12 @@ def effective(case, ranks=8):
 def begin(case):
     Path("unborn/config.toml").write_text(text := effective(case))
     return text
+
+
+def unpack_run():
+    with tarfile.open(ROOT / "tests" / "releases" / "58a1182.tar.xz") as tar:
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)
+        tar.extractall()
 
 
 def rows(text):
@@ -177,6 +184,48 @@ def test_a_dry_run_refuses_what_the_run_would(args):
         dry_run.report(["--env", "CartPole-v1", *args.split(), "--dry-run"])
 
 
+@pytest.mark.parametrize("env", ["--env Pendulum-v1", "--env-command true"])
+@pytest.mark.parametrize("args", ["--out unborn/run.json/a/b", "--replay-from unborn --algorithm sac"])
+def test_a_dry_run_refuses_useless_folders_with_or_without_a_simulator(env, args):
+    with pytest.raises(UsageError, match=f"^{args.split()[0]}: "):
+        dry_run.report(f"{env} {args} --dry-run".split())
+
+
+@pytest.mark.parametrize("writable", [True, False])
+def test_a_dry_run_only_warns_of_a_folder_that_this_node_cannot_write(writable, monkeypatch):
+    # Permissions do not bind root.
+    monkeypatch.setattr(os, "access", lambda _, mode: writable or not mode & os.W_OK)
+    printed = dry_run.report(["--env-command", "true", "--out", "unborn/a/b", "--dry-run"])
+    assert (f"warning: {Path('unborn').absolute()} " in printed) != writable
+
+
+def test_a_dry_run_of_a_resume_counts_the_steps_that_are_done():
+    unpack_run()
+    done = checkpointed_steps(Path("run"))
+    for budget, spent in ((done // 2, True), (done, True), (done + 1, False)):
+        printed = dry_run.report(f"--resume run --total-steps {budget} --dry-run".split())
+        assert f"{done:,} of {budget:,}" in printed
+        assert (f"--total-steps above {done}" in printed) == spent
+
+
+@pytest.mark.parametrize("more", ["", "--simulators 1"])
+@pytest.mark.parametrize(("before", "now"), [("sac", "ppo"), ("sac", "a2c"), ("ppo", "sac"), ("a2c", "sac")])
+def test_a_resume_with_an_algorithm_of_other_networks_blames_the_algorithm(before, now, more):
+    begin(f"--env Pendulum-v1 --algorithm {before} {more}")
+    with pytest.raises(UsageError, match=f"^--algorithm: .*{before}.*{now}"):
+        resolved(f"--resume unborn --algorithm {now}", 8)
+
+
+@pytest.mark.parametrize(
+    ("given", "lost"),
+    [([], []), (["is_slippery=true"], ["map_name=8x8"]), (["is_slippery=true", "map_name=4x4"], [])],
+)
+def test_a_resume_names_the_arguments_that_the_environment_loses(given, lost):
+    begin("--env FrozenLake-v1 --env-kwargs is_slippery=false --env-kwargs map_name=8x8")
+    printed = dry_run.report(["--resume", "unborn", *(f"--env-kwargs={one}" for one in given), "--dry-run"])
+    assert re.findall(r"--env-kwargs (\w+=\w+)", printed) == lost
+
+
 def test_ranks_alone_start_no_run():
     with pytest.raises(UsageError, match=r"^--ranks: .*mpirun"):
         resolved("--ranks 4", 1)
@@ -260,8 +309,6 @@ def test_a_list_leaves_the_positional_its_argument(args):
 
 
 def test_report_is_that_of_the_analysis():
-    with tarfile.open(ROOT / "tests" / "releases" / "58a1182.tar.xz") as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)
-        tar.extractall()
+    unpack_run()
     done = without_mpi("report", "run", "--out", "page.html")
     assert done.returncode == 0 and "Pendulum-v1" in Path("page.html").read_text(), done.stderr

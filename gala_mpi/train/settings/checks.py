@@ -26,7 +26,7 @@ from gala_mpi.storage.resume import check_changes
 from gala_mpi.storage.run_folder import LEFT_OUT, as_toml, holds_a_run, run_id_of
 from gala_mpi.train.settings.resolve import Resolution, resolve
 from gala_mpi.train.settings.scaling import for_ranks, overridden
-from gala_mpi.train.settings.surprises import unused
+from gala_mpi.train.settings.surprises import dropped_arguments, unused
 
 # Of the 4,096 that a path may have; the rest is for the files of a run.
 LONGEST_FOLDER = 3900
@@ -62,7 +62,7 @@ def read_settings(
     now.sources |= {name: f"derived from {by}" for name, by in derived.items() if now.values[by]}
     if folder is not None and saved is not None:
         config.environment.require_wrappers(saved.environment.wrapper)
-        found.notes += check_changes(saved, config, folder)
+        found.notes += [*check_changes(saved, config, folder), *dropped_arguments(saved, config)]
     elif folder is not None:
         found.notes.append(f"{folder} holds no configuration: all settings are those given here, or the preset's")
     for warning in unused(given, config, ranks):

@@ -17,6 +17,7 @@ from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.files import Preset, load_preset, preset_names, read_preset
 from gala_mpi.config.sourced import DEFAULT, MODIFIED_BY, Sourced
 from gala_mpi.errors import ConfigError, at_home, reaching
+from gala_mpi.storage.resume import check_algorithm
 from gala_mpi.storage.run_folder import LEFT_OUT, first_revision, saved_config, trained_config
 from gala_mpi.train.settings.defaults import default_preset, largest_batch
 from gala_mpi.train.settings.inheritance import INHERITED
@@ -58,6 +59,8 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
     if found.saved is None:
         _check_family(found)
     else:
+        # Before the new algorithm finds fault with settings that were made for the old one.
+        check_algorithm(found.saved.learner.algorithm, now.values["algorithm"], given["resume"])
         stored = found.saved.environment.env_kwargs
         now.values["env_kwargs"] = migration.repeated_keywords(now.values["env_kwargs"], stored)
         if now.sources["learning_rate"] == RESUMED and "learning_rate" not in found.saved.learner.from_spaces:
