@@ -2,7 +2,7 @@
 
 Games come in blocks of GAMES. A block has a seed, from which each of its games has its own. They are played side by
 side, in several rounds if there are fewer simulators. A round ends with its last game: short games count no more than
-long ones. Ranks share blocks, so any number of ranks and simulators plays the same games.
+long ones. Ranks share rounds, and any number of ranks and simulators plays the same games.
 """
 
 from __future__ import annotations
@@ -90,6 +90,15 @@ def blocks(episodes: int) -> list[int]:
     return [min(episodes - first, GAMES) for first in range(0, episodes, GAMES)]
 
 
+def rounds(episodes: int, simulators: int) -> list[tuple[int, range]]:
+    """The block of each round that so many simulators need, and the places of its games in that block."""
+    return [
+        (block, range(first, min(first + simulators, games)))
+        for block, games in enumerate(blocks(episodes))
+        for first in range(0, games, simulators)
+    ]
+
+
 def seeds(seed: int, block: int) -> tuple[int, int]:
     """Of a block: for its first simulator, whose successors the others take, and for the policy's noise."""
     simulators, noise = np.random.SeedSequence([seed, block]).generate_state(2)
@@ -105,15 +114,16 @@ def play(
     games: int,
     around_step: AroundStep = nullcontext,
     show: Callable[[], None] | None = None,
+    start: int = 0,
 ) -> list[Game]:
-    """The first `games` games of a block.
+    """The first `games` games of a block, without those before place `start`.
 
-    Each reset and step is taken within `around_step(steps until then)`. `show` is called before each step of the first
-    game. Raises ConfigError if a baseline's controller fails.
+    Each reset and step is taken within `around_step(steps until then)`. `show` is called before each step of the
+    block's first game. Raises ConfigError if a baseline's controller fails.
     """
     found: list[Game] = []
     count = simulators.count // simulators.agents
-    for first in range(0, games, count):
+    for first in range(start, games, count):
         places = range(first, min(first + count, games))
         found += _Round(policy, simulators, rules, block, places).play(around_step, None if first else show)
     return found

@@ -2,7 +2,7 @@
 
 options, configuration, parameters    read by rank 0, for all
 film, window                          rank 0: the first game of the first policy
-games                                 in blocks, dealt out over the ranks (see `games`)
+games                                 in rounds, dealt out over the ranks (see `games`)
 estimates, CSV, JSON, plot            rank 0
 """
 

@@ -16,7 +16,7 @@ from gala_mpi.commands.eval.showing import Showing
 from gala_mpi.datasets.recording import record_evaluation
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.inference.baselines import Baseline
-from gala_mpi.inference.games import Game, Rules, blocks, laid_out, longest_episode, play
+from gala_mpi.inference.games import Game, Rules, laid_out, longest_episode, play, rounds
 from gala_mpi.inference.players import make_players, refusing_first_reset
 from gala_mpi.inference.policy import site_of
 from gala_mpi.inference.protocol import Job
@@ -33,14 +33,13 @@ class Contest:
     def __init__(self, options: EvalOptions, job: Job, rank: int, size: int, watchdog: Watchdog) -> None:
         environment = job.config.environment
         self._watchdog, self._timeout_s = watchdog, environment.simulator_timeout_s
-        sizes = blocks(options.episodes)
-        work = [(number, block, games) for number in range(len(job.players)) for block, games in enumerate(sizes)]
-        self._work = work[rank::size]
         self._speaks, self._next_s = rank == 0, time.monotonic() + PROGRESS_EVERY_S
         self._played = 0
         threads = len(os.sched_getaffinity(0)) if size == 1 else 1
         # Constructors draw what they drew on rank 0 in training, whichever rank plays.
         played, stream = laid_out(environment, options.episodes, options.simulators), (job.config.run.seed, 0)
+        each = rounds(options.episodes, played.simulators)
+        self._work = [(number, *one) for number in range(len(job.players)) for one in each][rank::size]
         seen, site = None, site_of(options.run, job.config, options.seed, rank * played.simulators)
         if self._speaks and (options.video or options.watch):
             find_display(needed=options.watch)
@@ -65,18 +64,18 @@ class Contest:
     def play(self) -> list[tuple[int, Game]]:
         """This rank's games, each with the number of its player. Raises UsageError if one cannot play."""
         found = []
-        for number, block, games in self._work:
-            found += [(number, game) for game in self._block(self._players[number], block, games)]
+        for number, block, places in self._work:
+            found += [(number, game) for game in self._round(self._players[number], block, places)]
             self._played = len(found)
         return found
 
-    def _block(self, policy: Policy | Baseline, block: int, games: int) -> list[Game]:
+    def _round(self, policy: Policy | Baseline, block: int, places: range) -> list[Game]:
         showing, self._showing = self._showing, None
         if showing is None:
-            return play(policy, self._simulators, self.rules, block, games, self._around_step)
+            return play(policy, self._simulators, self.rules, block, places.stop, self._around_step, start=places.start)
         played: list[Game] = []
         try:
-            played = play(policy, self._simulators, self.rules, block, games, self._around_step, showing.show)
+            played = play(policy, self._simulators, self.rules, block, places.stop, self._around_step, showing.show)
         finally:
             showing.close(whole=bool(played))
         self.shown = None if showing.broken else played[0]
@@ -87,7 +86,7 @@ class Contest:
         """Around each step: each simulator's call must end, and now and then there is a word on how far all is."""
         if self._speaks and time.monotonic() > self._next_s:
             self._next_s = time.monotonic() + PROGRESS_EVERY_S
-            all_games = sum(games for _, _, games in self._work)
+            all_games = sum(len(places) for _, _, places in self._work)
             output.complain(f"{self._played:,} of {all_games:,} episodes of rank 0; {steps:,} steps into the next")
         complaint = f"a simulator: no answer within {self._timeout_s:g} s (the run's --simulator-timeout-s)"
         with self._watchdog.limit(self._timeout_s, complaint, renewed=True):

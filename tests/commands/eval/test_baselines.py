@@ -5,6 +5,7 @@ import json
 import shutil
 import subprocess
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 
 import gymnasium
@@ -18,6 +19,8 @@ from scipy import stats
 import gala_mpi
 from gala_mpi.commands import cli
 from gala_mpi.commands.eval import command
+from gala_mpi.commands.eval.contest import Contest
+from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.envs.transitions import Transcriber, transition_type
@@ -25,6 +28,7 @@ from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import make_baseline
 from gala_mpi.inference.estimates import difference
 from gala_mpi.inference.games import Rules, play, seeds
+from gala_mpi.inference.protocol import prepare
 from gala_mpi.storage import comparisons
 from gala_mpi.storage.run_folder import run_id_of
 
@@ -249,6 +253,20 @@ def test_an_episode_is_written_and_plotted_beside_a_baselines(evaluate):
 def test_what_cannot_be_played_is_one_line(evaluate, args, setting):
     with pytest.raises(UsageError, match=rf"^{setting}: [^\n]+\Z"):
         evaluate(*args)
+
+
+@pytest.mark.parametrize(("simulators", "size", "most"), [(1, 32, 1), (1, 4, 5), (3, 8, 3), (8, 4, 8)])
+def test_ranks_with_few_simulators_share_the_same_episodes_evenly(simulators, size, most, run):
+    def shares(simulators, size):
+        options = EvalOptions(run, episodes=10, simulators=simulators, baseline=("random",), max_episode_steps=30)
+        job = prepare(options)
+        for rank in range(size):
+            with closing(Contest(options, job, rank, size, Patient())) as contest:
+                yield [(player, game.number, game.episode_return) for player, game in contest.play()]
+
+    (alone,), shared = shares(8, 1), list(shares(simulators, size))
+    assert sorted(game for share in shared for game in share) == alone
+    assert max(map(len, shared)) == most
 
 
 def test_ranks_share_the_baselines_and_the_failure_of_one(one_mpi, evaluate, tmp_path):
