@@ -37,7 +37,8 @@ class Game:
 
     `cut`: it was ended after the most steps that were allowed, and counts as it stood. `trace` is a digest of
     its actions and rewards under --greedy: games that repeat each other have the same. `values` are those of the
-    logged info keys. Only the first game has a `trajectory`, and only if the rules ask for it.
+    logged info keys. Only the first game has a `trajectory`, and only if the rules ask for it. `start` is a digest of
+    its first observation.
     """
 
     number: int
@@ -47,6 +48,7 @@ class Game:
     trace: bytes = field(default=b"", compare=False, repr=False)
     values: Mapping[str, float] = field(default_factory=dict, hash=False)
     trajectory: Trajectory | None = field(default=None, compare=False, repr=False)
+    start: bytes = field(default=b"", compare=False, repr=False)
 
 
 @dataclass(frozen=True)
@@ -149,6 +151,7 @@ class _Round:
             )
         self._traces = [hashlib.blake2b(digest_size=8) for _ in places]
         self._trajectory = Trajectory.of(simulators) if rules.records and self._numbers[0] == 0 else None
+        self._starts: list[bytes] = []
         self._found: dict[int, Game] = {}
         self._resting = np.arange(count) >= len(places)
 
@@ -157,6 +160,8 @@ class _Round:
         self._rest()
         with around_step(0):
             observations, steps = simulators.reset(self._seed), 0
+        each = np.split(observations, len(self._resting))
+        self._starts = [hashlib.blake2b(rows.tobytes(), digest_size=8).digest() for rows in each]
         while not self._resting.all():
             if show is not None and not self._resting[0]:
                 show()
@@ -205,5 +210,5 @@ class _Round:
                 # Earlier steps are those of episodes that a failure broke off.
                 del trajectory.steps[: -episode.length]
             totals = episode.episode_return, episode.length, cut
-            trace = self._traces[index].digest()
-            self._found[index] = Game(self._numbers[index], *totals, trace, dict(episode.values), trajectory)
+            trace, start = self._traces[index].digest(), self._starts[index]
+            self._found[index] = Game(self._numbers[index], *totals, trace, dict(episode.values), trajectory, start)

@@ -74,8 +74,23 @@ def summarise(job: Job, games: Sequence[Iterable[Game]]) -> list[Evaluation]:
     return found
 
 
-def caveats(job: Job, one: Evaluation) -> Iterator[str]:
-    """What makes the result say less than it seems to."""
+def _ignored_seeds(one: Evaluation, ranks: int) -> Iterator[str]:
+    """Signs that the start of an episode depends on the instance that plays it, and not on its seed."""
+    starts, remedy = [game.start for game in one.episodes], "make the simulator use the seed of reset"
+    for other in one.baselines.values():
+        if starts != [game.start for game in other.episodes]:
+            fault = "began differently with the same seeds, so their difference may be that of the starts"
+            yield f"{one.policy} and {other.policy} {fault}; {remedy}"
+    if ranks > 1 and 2 * (distinct := len(set(starts))) <= len(starts):
+        fault = f"only {distinct:,} of {len(starts):,} first observations differ"
+        yield f"{one.policy}: {fault}; if more should, the ranks repeat each other: {remedy}"
+
+
+def caveats(job: Job, one: Evaluation, ranks: int = 1) -> Iterator[str]:
+    """What makes the result, which so many `ranks` have played, say less than it seems to."""
+    # An Atari game uses its seed, though its first frames may not show that.
+    if not is_atari(job.config.environment.env):
+        yield from _ignored_seeds(one, ranks)
     if one.update == 0 and job.config.run.init_from is None:
         yield f"{one.policy}: the checkpoint is of update 0, so this policy is untrained"
     for key in job.config.environment.log_info:

@@ -66,7 +66,7 @@ def run(args: list[str], comm: Intracomm) -> int:
         return EXIT_OK
     played = [one for part in games for one in part]
     results = summarise(job, [[game for own, game in played if own == number] for number in range(len(job.players))])
-    for warning in (text for one in results for text in caveats(job, one)):
+    for warning in (text for one in results for text in caveats(job, one, comm.size)):
         log.warning("%s", warning)
     told = replace(job, options=replace(options, max_episode_steps=contest.rules.max_steps))
     if options.json:

@@ -39,7 +39,9 @@ class Contest:
         # Constructors draw what they drew on rank 0 in training, whichever rank plays.
         played, stream = laid_out(environment, options.episodes, options.simulators), (job.config.run.seed, 0)
         each = rounds(options.episodes, played.simulators)
-        self._work = [(number, *one) for number in range(len(job.players)) for one in each][rank::size]
+        work = [(number, *one) for number in range(len(job.players)) for one in each]
+        # Full rounds first, as they may alternate with short ones. The game that is shown stays the first of rank 0.
+        self._work = sorted(work, key=lambda one: -len(one[2]))[rank::size]
         seen, site = None, site_of(options.run, job.config, options.seed, rank * played.simulators)
         if self._speaks and (options.video or options.watch):
             find_display(needed=options.watch)

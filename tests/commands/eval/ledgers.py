@@ -38,6 +38,16 @@ class Tank(gymnasium.Env):
         return self.seen(), self.price * float(action.sum()), self.steps == self.length, False, {}
 
 
+class Stubborn(Tank):
+    """Counts its own seeds."""
+
+    resets = 0
+
+    def reset(self, *, seed=None, options=None):
+        self.resets += 1
+        return super().reset(seed=self.resets)
+
+
 class Leaky(Tank):
     """The first one that is made fails in its third step."""
 

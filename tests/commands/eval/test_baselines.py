@@ -29,6 +29,7 @@ from gala_mpi.inference.baselines import make_baseline
 from gala_mpi.inference.estimates import difference
 from gala_mpi.inference.games import Rules, play, seeds
 from gala_mpi.inference.protocol import prepare
+from gala_mpi.inference.results import caveats, summarise
 from gala_mpi.storage import comparisons
 from gala_mpi.storage.run_folder import run_id_of
 
@@ -255,17 +256,30 @@ def test_what_cannot_be_played_is_one_line(evaluate, args, setting):
         evaluate(*args)
 
 
-@pytest.mark.parametrize(("simulators", "size", "most"), [(1, 32, 1), (1, 4, 5), (3, 8, 3), (8, 4, 8)])
+def played_by_ranks(job, size):
+    for rank in range(size):
+        with closing(Contest(job.options, job, rank, size, Patient())) as contest:
+            yield contest.play()
+
+
+@pytest.mark.parametrize("env", ["Tank", "Pair", "Stubborn"])
+@pytest.mark.parametrize(("size", "warnings"), [(1, 1), (3, 2), (6, 1)], ids=["unpaired", "both", "repeated"])
+def test_a_simulator_that_ignores_its_seeds_is_warned_of(env, size, warnings):
+    job = prepare(EvalOptions(env=f"ledgers:{env}", episodes=3, simulators=1, baseline=("1", "2")))
+    played = [one for share in played_by_ranks(job, size) for one in share]
+    first, _ = summarise(job, [[game for own, game in played if own == player] for player in range(2)])
+    assert sum("seed" in text for text in caveats(job, first, size)) == warnings * (env == "Stubborn")
+
+
+@pytest.mark.parametrize(("simulators", "size", "most"), [(1, 32, 1), (1, 4, 5), (3, 8, 3), (8, 4, 8), (6, 3, 8)])
 def test_ranks_with_few_simulators_share_the_same_episodes_evenly(simulators, size, most, run):
     def shares(simulators, size):
         options = EvalOptions(run, episodes=10, simulators=simulators, baseline=("random",), max_episode_steps=30)
-        job = prepare(options)
-        for rank in range(size):
-            with closing(Contest(options, job, rank, size, Patient())) as contest:
-                yield [(player, game.number, game.episode_return) for player, game in contest.play()]
+        for share in played_by_ranks(prepare(options), size):
+            yield [(player, game.number, game.episode_return) for player, game in share]
 
     (alone,), shared = shares(8, 1), list(shares(simulators, size))
-    assert sorted(game for share in shared for game in share) == alone
+    assert sorted(game for share in shared for game in share) == sorted(alone)
     assert max(map(len, shared)) == most
 
 
