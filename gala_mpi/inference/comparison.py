@@ -45,7 +45,7 @@ def store_comparison(job: Job, found: Evaluation, *, borrowed: bool = False) -> 
                 low=found.differences[name].low,
                 high=found.differences[name].high,
                 checkpoints=job.checkpoints,
-                changes=changes,
+                changes=changes or _unfair_starts(found, baseline),
             )
             for name, baseline in found.baselines.items()
         ]
@@ -53,6 +53,12 @@ def store_comparison(job: Job, found: Evaluation, *, borrowed: bool = False) -> 
     except (OSError, ValueError, UsageError) as error:
         path = options.run / COMPARISONS_FILE
         log.warning("%s cannot be written (%s), so the report will lack this comparison", path, first_line(error))
+
+
+def _unfair_starts(found: Evaluation, baseline: Evaluation) -> str:
+    """Empty unless each played a few starts of its own, again and again. The interval allows for independent ones."""
+    own, other = ([game.start for game in one.episodes] for one in (found, baseline))
+    return "other starts for the baseline, despite equal seeds" if own != other and len(set(own)) < len(own) else ""
 
 
 def _changes(job: Job, trained: EnvironmentConfig, found: Evaluation) -> Iterator[str]:

@@ -37,7 +37,7 @@ class Comparison:
     """The mean returns of a policy and a baseline over the same episodes.
 
     `low` and `high` bound their difference with 95 % confidence; one episode has no such interval. `checkpoints` is the
-    run's `checkpoints_mark` at the time. `changes` names the options that made the environment another than the run's.
+    run's `checkpoints_mark` at the time. `changes` names what made the environment another than the run's.
     """
 
     baseline: str

@@ -26,8 +26,9 @@ from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.envs.transitions import Transcriber, transition_type
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import make_baseline
+from gala_mpi.inference.comparison import store_comparison
 from gala_mpi.inference.estimates import difference
-from gala_mpi.inference.games import Rules, play, seeds
+from gala_mpi.inference.games import Game, Rules, play, seeds
 from gala_mpi.inference.protocol import prepare
 from gala_mpi.inference.results import caveats, summarise
 from gala_mpi.storage import comparisons
@@ -254,6 +255,14 @@ def test_an_episode_is_written_and_plotted_beside_a_baselines(evaluate):
 def test_what_cannot_be_played_is_one_line(evaluate, args, setting):
     with pytest.raises(UsageError, match=rf"^{setting}: [^\n]+\Z"):
         evaluate(*args)
+
+
+@pytest.mark.parametrize(("own", "other", "flawed"), [("aa", "aa", False), ("ab", "cd", False), ("aa", "bb", True)])
+def test_the_report_is_told_of_a_comparison_between_two_starts(own, other, flawed, run):
+    job = prepare(EvalOptions(run, baseline=("random",)))
+    games = [[Game(n, n, 1, False, start=one.encode()) for n, one in enumerate(starts)] for starts in (own, other)]
+    store_comparison(job, summarise(job, games)[0])
+    assert [bool(one.changes) for one in stored(run)] == [flawed]
 
 
 def played_by_ranks(job, size):
