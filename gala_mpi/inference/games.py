@@ -94,11 +94,12 @@ def blocks(episodes: int) -> list[int]:
 
 def rounds(episodes: int, simulators: int) -> list[tuple[int, range]]:
     """The block of each round that so many simulators need, and the places of its games in that block."""
-    return [
-        (block, range(first, min(first + simulators, games)))
-        for block, games in enumerate(blocks(episodes))
-        for first in range(0, games, simulators)
-    ]
+    return [(block, places) for block, games in enumerate(blocks(episodes)) for places in _split(0, games, simulators)]
+
+
+def _split(start: int, stop: int, simulators: int) -> list[range]:
+    """These places of a block, as one range for each round."""
+    return [range(first, min(first + simulators, stop)) for first in range(start, stop, simulators)]
 
 
 def seeds(seed: int, block: int) -> tuple[int, int]:
@@ -124,10 +125,8 @@ def play(
     block's first game. Raises ConfigError if a baseline's controller fails.
     """
     found: list[Game] = []
-    count = simulators.count // simulators.agents
-    for first in range(start, games, count):
-        places = range(first, min(first + count, games))
-        found += _Round(policy, simulators, rules, block, places).play(around_step, None if first else show)
+    for places in _split(start, games, simulators.count // simulators.agents):
+        found += _Round(policy, simulators, rules, block, places).play(around_step, None if places.start else show)
     return found
 
 
