@@ -14,7 +14,6 @@ from gala_mpi import output
 from gala_mpi.commands.train_options import DryRunOptions, TrainOptions
 from gala_mpi.config import TrainConfig, arguments, settings
 from gala_mpi.config.algorithms import spec_for
-from gala_mpi.datasets.loading import check_source
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.doctor.libraries import launch
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
@@ -74,7 +73,10 @@ def _nearest_existing(config: TrainConfig) -> Path:
 
 def _check_folders(config: TrainConfig) -> list[str]:
     """Raise ConfigError for a folder that cannot serve on any node. Returns warnings on what may differ by node."""
-    if spec_for(config.learner.algorithm).replays:
+    if config.run.replay_from and spec_for(config.learner.algorithm).replays:
+        # It imports h5py.
+        from gala_mpi.datasets.loading import check_source
+
         for source in filter(os.path.exists, config.run.replay_from):
             check_source(Path(source))
     if not (place := _nearest_existing(config)).is_dir():
