@@ -18,6 +18,8 @@ FROM_SPACES = (
     "critic_rate_factor",
     "relay_gradients",
 )
+# The remedy that warnings give. A lower --learning-rate alone may leave a capped rate as it is.
+LOWER_RATE = "a lower --learning-rate (--learning-rate-max, if the rate is at that cap)"
 
 
 def algorithm_names() -> tuple[str, ...]:

@@ -8,7 +8,7 @@ import pytest
 from gala_mpi.config.files import load_preset
 from gala_mpi.envs.environments import Episode
 from gala_mpi.episode_means import RecentEpisodes, pooled
-from gala_mpi.train.callbacks.decline import DeclineWarning
+from gala_mpi.train.callbacks.decline import DeclineWarning, remedies
 
 CONFIG = load_preset("ppo")
 JOBS = [(1, 1), (1, 16), (2, 8), (8, 2), (32, 1)]
@@ -88,3 +88,8 @@ def test_a_job_warns_once_and_before_its_end(one_mpi, tmp_path):
     assert done.returncode == 0, done.stderr
     (line,) = (line for line in done.stderr.splitlines() if "--gamma" in line)
     assert int(line.rpartition(" after ")[2].split()[0].replace(",", "")) < 4000
+
+
+@pytest.mark.parametrize(("preset", "capped"), [("atari", True), ("ppo", False)])
+def test_the_remedy_names_the_cap_of_a_run_that_has_one(preset, capped):
+    assert ("--learning-rate-max" in remedies(load_preset(preset))) == capped

@@ -8,6 +8,7 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.config.learner import LOWER_RATE
 from gala_mpi.train.callbacks.base import Callback
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ def remedies(config: TrainConfig) -> str:
     found = ["--kl-penalty 1"] * (learner.interleave and not learner.kl_penalty)
     found += ["--normalise-rewards"] * (not learner.normalise_rewards)
     found += ["--gamma 0.95 if actions take effect within 20 steps"] * (learner.gamma > 0.95)
-    return ", or ".join([*found, "a lower --learning-rate"])
+    return ", or ".join([*found, LOWER_RATE if learner.learning_rate_max else "a lower --learning-rate"])
 
 
 class DeclineWarning(Callback):

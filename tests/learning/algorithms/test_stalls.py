@@ -73,6 +73,19 @@ def test_a_policy_without_doubts_is_told_once(
     assert bool(said) == warns and (not warns or "--entropy-weight" in said)
 
 
+@pytest.mark.parametrize(
+    ("column", "value_loss", "setting"),
+    [
+        ("explained_variance", 1e20, "--normalise-rewards"),
+        ("explained_variance", 1.0, "--normalise-observations"),
+        ("explained_variance", 1.0, "--learning-rate-max"),
+        ("entropy", 1.0, "--learning-rate-max"),
+    ],
+)
+def test_a_warning_names_the_setting_that_helps(column, value_loss, setting, caplog):
+    assert setting in told(column, [0.0] * MOST_ROWS, caplog, value_loss=value_loss)
+
+
 @pytest.mark.parametrize(("record_every", "count"), [(1, 50), (10, 50), (20, 25), (1000, 10)])
 def test_it_takes_some_five_hundred_updates(record_every: int, count: int, caplog: pytest.LogCaptureFixture) -> None:
     watch = StallWatch(record_every, actions=2)

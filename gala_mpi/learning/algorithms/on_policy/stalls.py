@@ -8,6 +8,8 @@ import statistics
 from collections import deque
 from collections.abc import Callable
 
+from gala_mpi.config.learner import LOWER_RATE
+
 MOST_ROWS, FEWEST_ROWS, UPDATES = 50, 10, 500
 BLIND_BELOW = 1e-4
 # A policy of this entropy (nat) takes another action than its first choice once in some 100,000 times.
@@ -55,7 +57,7 @@ class _Sign:
 
 CERTAIN = (
     "the entropy has collapsed to 0: the policy is certain of every action and no longer explores. Unless the "
-    "environment is solved, start a new run with a higher --entropy-weight, or a lower --learning-rate"
+    f"environment is solved, start a new run with a higher --entropy-weight, or {LOWER_RATE}"
 )
 
 
@@ -63,11 +65,11 @@ def _why_blind(value_loss: float) -> str:
     if value_loss > LARGE_LOSS:
         return (
             f"values explain nothing of the returns, which are far larger (squared error {value_loss:.2g}): rewards "
-            "are too large to learn from; scale them in a wrapper"
+            "are too large to learn from; start a new run with --normalise-rewards, or scale them by a constant"
         )
     return (
         "the value of all observations has long been the same (explained variance 0). If the return does not depend on "
         "what is seen, this is as it should be. Else the critic is dead, and perhaps the policy with it: start a new "
-        "run with a lower --learning-rate, or with --learning-rate-scaling none; scale observations that are in the "
-        "thousands in a wrapper"
+        f"run with {LOWER_RATE}, or with --learning-rate-scaling none; for observations in the thousands, add "
+        "--normalise-observations"
     )
