@@ -117,7 +117,7 @@ def _nothing(row: np.dtype) -> np.ndarray:
 def _written(folder: Path, name: str) -> Iterator[tuple[Path, Path]]:
     """The path of a file, and another to write it at: it has its name once it is whole."""
     path = output(folder, name)
-    scratch = path.with_name(f"{name}.tmp")
+    scratch = output(folder, f"{name}.tmp")
     try:
         yield path, scratch
         scratch.replace(path)

@@ -137,7 +137,7 @@ static void open_log(int rank) {
     if (rank) snprintf(name, sizeof name, "solver-%d.log", rank);
     const int folder = open(gala_folder(), O_RDONLY | O_DIRECTORY);
     if (folder < 0) return;
-    const int file = openat(folder, name, O_WRONLY | O_CREAT | O_APPEND, 0666);
+    const int file = openat(folder, name, O_WRONLY | O_CREAT | O_APPEND | O_NOFOLLOW, 0666);
     close(folder);
     if (file < 0) return;
     fflush(stdout);

@@ -203,6 +203,14 @@ def test_results_are_not_written_through_a_link(script: str, tmp_path: Path) -> 
     assert (tmp_path / "precious").read_text() == "mine" and not list((tmp_path / "run").glob("*.csv"))
 
 
+def test_a_conversion_is_not_written_through_a_link(tmp_path):
+    make_run(tmp_path / "run")
+    (tmp_path / "precious").write_text("mine")
+    (tmp_path / "episodes.csv.tmp").symlink_to(tmp_path / "precious")
+    assert analyse("convert", tmp_path / "run", "--to", "csv", "--out", tmp_path).returncode == 2
+    assert (tmp_path / "precious").read_text() == "mine"
+
+
 LOADERS = [fuzz.try_checkpoint, fuzz.try_facts, fuzz.try_config, fuzz.try_restore, fuzz.try_folder]
 
 

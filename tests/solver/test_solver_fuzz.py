@@ -11,7 +11,7 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.solvers.solver_env import SolverEnv
 from gala_mpi.envs.solvers.solver_log import log_of, open_log, quoted
 from gala_mpi.envs.solvers.solver_process import SolverProcess
-from gala_mpi.envs.solvers.solver_protocol import HEADER, Kind, answer_in, message
+from gala_mpi.envs.solvers.solver_protocol import HEADER, Kind, SolverError, answer_in, message
 from gala_mpi.user_code import SimulatorError
 
 # By protocol version: a declaration and a result. The second has two agents and two metrics.
@@ -127,3 +127,11 @@ def test_any_log_is_quoted_in_one_short_line(tmp_path):
             clause = quoted(path, log)
         assert clause == quoted(path) and clause.isprintable() and len(clause) < len(str(path)) + 700
         path.unlink()
+
+
+def test_a_log_is_not_written_through_a_link(tmp_path):
+    (tmp_path / "precious").write_text("mine")
+    log_of(tmp_path).symlink_to(tmp_path / "precious")
+    with pytest.raises(SolverError, match="link"):
+        open_log(log_of(tmp_path))
+    assert (tmp_path / "precious").read_text() == "mine"

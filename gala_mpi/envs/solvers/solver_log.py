@@ -28,6 +28,8 @@ def log_of(folder: Path, rank: int = 0) -> Path:
 
 def open_log(path: Path) -> BinaryIO:
     """The file for a process that is about to start. Raises SolverError."""
+    if path.is_symlink():
+        raise SolverError(f"the solver's log {path} is a link, which may lead out of the run; remove it")
     try:
         with path.open("ab") as file:
             file.write(MARK)
