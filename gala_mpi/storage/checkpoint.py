@@ -21,8 +21,6 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from safetensors import SafetensorError
-from safetensors.numpy import load, save
 
 from gala_mpi.config.limits import SIMULATORS
 from gala_mpi.config.migration import CHECKPOINT_FORMAT, upgrade_settings, upgrade_tensors
@@ -157,6 +155,9 @@ class Checkpoint:
 
 def encode(tensors: Tensors, facts: Facts) -> bytes:
     """The bytes of a checkpoint."""
+    # The analysis lists checkpoints, and does without this package.
+    from safetensors.numpy import save
+
     text = facts.to_json()
     # The library stores memory as it lies: in the order of the shape, please.
     ordered = {name: np.asarray(tensor, order="C") for name, tensor in tensors.items()}
@@ -166,6 +167,9 @@ def encode(tensors: Tensors, facts: Facts) -> bytes:
 
 def decode(data: bytes) -> tuple[Facts, Tensors]:
     """What `encode` was given. Raises ValueError for any bytes that it did not make."""
+    from safetensors import SafetensorError
+    from safetensors.numpy import load
+
     length = int.from_bytes(data[:8], "little")
     if len(data) < 8 or length > min(LARGEST_HEADER_BYTES, len(data) - 8):
         raise ValueError(NO_CHECKPOINT)

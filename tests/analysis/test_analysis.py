@@ -306,7 +306,8 @@ def test_neither_torch_nor_mpi_is_imported() -> None:
     code = (
         "import importlib, sys; from gala_analysis.__main__ import COMMANDS\n"
         "for name in COMMANDS: importlib.import_module('gala_analysis.' + name.replace('-', '_'))\n"
-        "bad = {'torch', 'mpi4py', 'tyro', 'rich', 'gymnasium', 'gala_mpi._native'} & set(sys.modules)\n"
+        "bad = {'torch', 'mpi4py', 'tyro', 'rich', 'gymnasium', 'safetensors', 'gala_mpi._native'}\n"
+        "bad &= set(sys.modules)\n"
         "assert not bad, bad"
     )
     # As in a clone that is not installed: without `site`, an editable installation is not found.
