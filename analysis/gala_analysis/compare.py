@@ -5,7 +5,8 @@
 
 A run's score is the mean return of its last --window episodes. Runs on one environment are compared at the step count
 that all of them reached, or with --x time at the same training time. Give each group several runs that differ only in
---seed. With several environments, scores are scaled from 0 (an environment's worst run) to 1 (its best).
+--seed. With several environments, scores are scaled from 0 (an environment's worst run) to 1 (its best). Other
+arguments, wrappers, time limits or solver commands make another environment, if several groups ran on each.
 
 Writes a figure and four tables to --out (default: the first run's folder):
 
@@ -33,6 +34,7 @@ from scipy import stats
 from gala_analysis.command_line import Given, count, options, outputs, read_runs, say, write
 from gala_analysis.learning_curves import curve
 from gala_analysis.style import GREY, drawing, look, plain
+from gala_analysis.tasks import tasks_of
 from gala_mpi.storage.reader import RunError
 
 RESAMPLES, SEED = 2000, 1
@@ -44,14 +46,14 @@ def scores(runs: Sequence[Given], x: str, window: int) -> pd.DataFrame:
     """One row a run; columns as in the module's docstring. Raises RunError if a run has no episode by then."""
     along = "agent_steps" if x == "steps" else "time_s"
     curves = [curve(given.run, window, given.name) for given in runs]
-    tasks = [given.run.env_id for given in runs]
+    tasks = tasks_of(runs)
     ends = pd.Series([data[along].max() for data in curves], dtype=float).groupby(tasks).transform("min")
     rows = []
-    for given, data, end in zip(runs, curves, ends, strict=True):
+    for given, task, data, end in zip(runs, tasks, curves, ends, strict=True):
         reached = data[data[along] <= end]
         if reached.empty:
             raise RunError(f"{given.run.folder}: no episode had ended when the shortest run did; omit short runs")
-        rows.append((given.name, given.group, given.run.env_id, reached["mean_return"].iloc[-1]))
+        rows.append((given.name, given.group, task, reached["mean_return"].iloc[-1]))
     return scored(pd.DataFrame(rows, columns=["run", "group", "task", "episode_return"]))
 
 

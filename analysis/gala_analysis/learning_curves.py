@@ -36,6 +36,7 @@ from gala_analysis.running_means import RunningMeans
 from gala_analysis.runs import Run
 from gala_analysis.step_counts import within_updates
 from gala_analysis.style import clock, drawing, look, plain, scale
+from gala_analysis.tasks import warn_of_mixed_tasks
 
 # Of a long run: the rows of its table, and those of each rank from which steps are interpolated.
 POINTS = 2000
@@ -239,6 +240,7 @@ def main(arguments: Sequence[str]) -> None:
     parser.add_argument("--x", type=str.lower, choices=[*COLUMNS], default="steps", help="the x axis (default steps)")
     args = parser.parse_args(arguments)
     curves = {given: curve(given.run, args.window, given.name) for given in read_runs(args)}
+    warn_of_mixed_tasks(list(curves))
     groups = dict.fromkeys(given.group for given, data in curves.items() if given.by and len(data))
     bands = {
         group: band([data for given, data in curves.items() if given.group == group and len(data)], COLUMNS[args.x])

@@ -202,9 +202,12 @@ class Run:
     def setting(self, name: str, segment: int | None = None) -> str:
         """The value of a setting, by its name in the configuration or on the command line. Raises RunError.
 
-        It is that of the last segment, or of the one of this number.
+        It is that of the last segment, or of the one of this number. The preset is the last that a start has named.
         """
         field = name.lstrip("-").replace("-", "_")
+        if field == "preset" and segment is None:
+            named = (self.setting(name, one.number) for one in reversed(self.segments))
+            return next((preset for preset in named if preset != "None"), "None")
         config = next((one.config for one in self.segments if one.number == segment), self.config)
         for section in _sections(config):
             if isinstance(section, dict) and field in section:

@@ -10,6 +10,11 @@ TASK = ("env", "env_kwargs", "wrapper", "max_episode_steps", "env_command")
 ATARI_TASK = (*TASK, "frame_skip", "noop_max", "sticky_actions", "max_frames")
 
 
+def task_settings(env: str) -> tuple[str, ...]:
+    """The names of the settings that returns on this environment depend on."""
+    return ATARI_TASK if env.startswith("ALE/") else TASK
+
+
 def evaluates(config: dict[str, Any]) -> bool:
     """Whether evaluations choose the best checkpoint, and not the returns in training."""
     run = config.get("run")
@@ -27,5 +32,4 @@ def environment_of(config: dict[str, Any]) -> str:
     environment = config.get("environment")
     if not isinstance(environment, dict):
         return "[]"
-    names = ATARI_TASK if str(environment.get("env")).startswith("ALE/") else TASK
-    return json.dumps([environment.get(name) for name in names])
+    return json.dumps([environment.get(name) for name in task_settings(str(environment.get("env")))])

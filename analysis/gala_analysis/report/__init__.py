@@ -20,6 +20,7 @@ from gala_analysis.command_line import options, output, read_runs, say
 from gala_analysis.report.baselines import questions
 from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
+from gala_analysis.tasks import warn_of_mixed_tasks
 
 OUT = "folder for report.html, or the page's own name, which ends in .html; by default the folder of the first run"
 
@@ -31,6 +32,7 @@ def main(arguments: Sequence[str]) -> None:
     if folder.suffix.lower() == ".html" and not folder.is_dir():
         folder, name = folder.parent, folder.name
     runs = read_runs(args)
+    warn_of_mixed_tasks(runs)
     path = output(folder, name)
     found = [find(given.run, str(given), given.group) for given in runs]
     path.write_text(page(found), "utf-8")

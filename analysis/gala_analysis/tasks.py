@@ -1,0 +1,61 @@
+"""Which runs share a task, so that their returns can be compared. All solvers have one id, so that is not enough."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from gala_analysis.command_line import Given
+from gala_analysis.progress import warn
+from gala_mpi.config.migration import upgrade_settings
+from gala_mpi.storage.comparable import task_settings
+
+
+def tasks_of(runs: Sequence[Given]) -> list[str]:
+    """The task of each run: its environment's id, and the settings in which runs of that id differ.
+
+    An id is split only if that leaves groups to compare on each part: an argument may be no more than a run's own
+    folder. Otherwise its runs are one task, with a warning.
+    """
+    found = {given: given.run.env_id for given in runs}
+    for variants in _variants(runs):
+        if all(len({given.group for given in own}) > 1 for own in variants.values()):
+            found |= {given: task for task, own in variants.items() for given in own}
+        else:
+            _warn(variants)
+    return list(found.values())
+
+
+def warn_of_mixed_tasks(runs: Sequence[Given]) -> None:
+    """Warn if grouped runs have one environment's id, but differ in settings that returns depend on."""
+    for variants in _variants([given for given in runs if given.by]):
+        _warn(variants)
+
+
+def _warn(variants: dict[str, list[Given]]) -> None:
+    one, other, *_ = (f"{own[0].name} has {task!r}" for task, own in variants.items())
+    warn(f"{one}, but {other}; they count as one task, so if that changes the returns, list them separately")
+
+
+def _variants(runs: Sequence[Given]) -> Iterator[dict[str, list[Given]]]:
+    """For each id whose runs differ: those runs by their task."""
+    for env in dict.fromkeys(given.run.env_id for given in runs):
+        of = {given: _settings(given) for given in runs if given.run.env_id == env}
+        differing = [name for name in task_settings(env) if len({own.get(name) for own in of.values()}) > 1]
+        variants: dict[str, list[Given]] = {}
+        for given, own in of.items():
+            flags = [f"--{name.replace('_', '-')} {own[name]}" for name in differing if own[name]]
+            variants.setdefault(" ".join([env, *flags]), []).append(given)
+        if len(variants) > 1:
+            yield variants
+
+
+def _settings(given: Given) -> dict[str, str]:
+    """As text, without the one that runs are grouped by."""
+    stored = given.run.config.get("environment")
+    values = upgrade_settings({}, 1).get("environment", {}) | (stored if isinstance(stored, dict) else {})
+    found = {}
+    for name in set(task_settings(given.run.env_id)) - {given.by.lstrip("-").replace("-", "_")}:
+        value = values.get(name)
+        words = [str(one) for one in (value if isinstance(value, list | tuple) else [value]) if one is not None]
+        found[name] = " ".join(sorted(words, key=lambda one: one.partition("=")[0]) if name == "env_kwargs" else words)
+    return found
