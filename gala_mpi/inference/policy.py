@@ -108,6 +108,7 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
     if unused := sorted(name for name in others if not name.startswith(f"{AUXILIARY}.")):
         raise UsageError(f"{learned.name}: this network lacks {unused[0]}; use the one that the run was trained with")
     observations = policy_spaces(config.environment, observations, actions)[0].unmasked
+    observations = observations.with_image_scale(config.policy.image_scale)
     if config.learner.normalise_observations:
         if learned.moments.shape[1] < len(observations.numbers):
             raise UsageError(f"{learned.name}: it has no statistics of observations with {observations.shape} numbers")

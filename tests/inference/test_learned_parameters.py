@@ -18,7 +18,7 @@ from gymnasium import spaces
 from learned import learned_run
 from torch import nn
 
-from gala_mpi.config import EnvironmentConfig, PolicyConfig, RunConfig, TrainConfig
+from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RunConfig, TrainConfig
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import merge
@@ -26,6 +26,7 @@ from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import Learned, find
 from gala_mpi.inference.policy import make_again
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
+from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.storage import checkpoint
 from gala_mpi.storage.checkpoint import CheckpointFolder, encode, read
 from gala_mpi.storage.run_folder import as_toml, rank_file, saved_config
@@ -70,6 +71,26 @@ def test_a_policy_that_is_made_again_has_what_its_network_drew() -> None:
     again = make_again(config, *task, Learned("rank 0", 1, tensors, np.zeros((3, 0))))
     shown = torch.randn(5, 4)
     torch.testing.assert_close(again(shown), trained(shown))
+
+
+@pytest.mark.parametrize(
+    "space",
+    [
+        spaces.Box(0, 1, (6, 6, 2), bool),
+        spaces.Dict(image=spaces.Box(0, 255, (6, 6, 2), np.uint8), speed=spaces.Box(-1, 1, (2,))),
+    ],
+)
+def test_a_normalised_policy_keeps_its_image_scale(space):
+    learner = LearnerConfig(normalise_observations=True)
+    config = TrainConfig(learner=learner, policy=PolicyConfig(network="mlp", image_scale=4))
+    seen, actions = Observations.of(space), Actions.of(spaces.Discrete(2))
+    trained = make_policy(config.policy, seen, actions, drawn_by(1))
+    raw = np.random.default_rng(1).integers(2, size=(20, *seen.shape)).astype(seen.dtype)
+    normaliser = Normaliser(20, seen.shape, 0.99, observations=True, rewards=False, columns=seen.numbers)
+    expected = trained(torch.from_numpy(normaliser.observe(raw)))
+    tensors = {name: parameter.detach().numpy() for name, parameter in trained.named_parameters()}
+    again = make_again(config, seen, actions, Learned("rank 0", 1, tensors, normaliser.moments))
+    torch.testing.assert_close(again(torch.from_numpy(raw)), expected)
 
 
 def test_the_mean_is_that_of_the_members(run: Path) -> None:
