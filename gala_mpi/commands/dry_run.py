@@ -16,6 +16,7 @@ from gala_mpi.config import TrainConfig, arguments, settings
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.doctor.libraries import launch
+from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError, UsageError
@@ -89,12 +90,13 @@ def _check_folders(config: TrainConfig) -> list[str]:
 def _read_spaces(found: Resolution, ranks: int, done: int) -> int:
     """Derive what depends on the spaces from one simulator, which is neither reset nor stepped. Returns its agents."""
     now, config = found.settings, found.settings.config
-    with closing(make_simulators(replace(config.environment, simulators=1, simulator_groups=1, workers=0), 1)) as one:
+    with closing(make_simulators(replace(config.environment, simulators=1, simulator_groups=1, workers=0), 1)) as raw:
+        one = corrected(config.environment, raw)
         spec_for(config.learner.algorithm).check_spaces(config, one.observations, one.actions)
         now.sources |= dict.fromkeys(config.learner.from_spaces, "derived from the spaces")
         now.derive(for_spaces(config, one.observations, one.actions), "derived from the spaces")
         now.derive(for_ranks(now.config, ranks, one.agents), f"derived from batch_steps, for {one.agents} agents")
-        warn_of_format(found, one)
+        warn_of_format(found, raw)
         spaces, replays = Spaces.of(one), spec_for(config.learner.algorithm).replays
         if replays or config.record.record_transitions:
             # It imports torch.

@@ -21,6 +21,7 @@ from gala_mpi.errors import UsageError
 from gala_mpi.learning.algorithms.schedule import learning_rate
 from gala_mpi.storage.outcome import checkpointed_steps
 from gala_mpi.storage.run_folder import LEFT_OUT, as_toml, saved_config
+from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import for_spaces
 
 EXTENDS = 'extends = "ppo"\n'
@@ -312,3 +313,24 @@ def test_report_is_that_of_the_analysis():
     unpack_run()
     done = without_mpi("report", "run", "--out", "page.html")
     assert done.returncode == 0 and "Pendulum-v1" in Path("page.html").read_text(), done.stderr
+
+
+@pytest.mark.parametrize(
+    "more",
+    ["--hidden 128 128", "--gamma 0.95 --gamma-warmup 20", "--algorithm sac --replay-ratio 1 --replay-ratio-max 4"],
+)
+def test_the_config_of_a_result_repeats_its_run(more):
+    ran = for_spaces(resolved(f"--env Pendulum-v1 {more}", 8), *SPACES)
+    assert read_settings({}, 8, ran).settings.config.learner == ran.learner
+
+
+def test_a_dry_run_has_the_spaces_of_a_correction():
+    with pytest.raises(UsageError, match="--base-controller"):
+        dry_run.report(["--env", "CartPole-v1", "--base-controller", "numpy:sum", "--dry-run"])
+    job = ["--env", "Pendulum-v1", "--algorithm", "sac", "--dry-run"]
+    plain, corrected = (
+        int(re.search(r"(\d+) bytes a step", dry_run.report(job + more))[1])
+        for more in ([], ["--base-controller", "numpy:sum"])
+    )
+    # The controller's action is in both observations.
+    assert corrected == plain + 8

@@ -129,7 +129,9 @@ def _start_from_config(found: Resolution, base: TrainConfig, given: Mapping[str,
     now.take(values, CONFIG)
     if found.saved is not None:
         _keep_stored(found, given["resume"], built_in)
-    edits = dict(off for name, off in MODIFIED_BY.items() if name in edits) | edits
+    # Once the spaces have chosen, it is a run's own configuration, and repeats that run as it is.
+    if values["from_spaces"] or not original["from_spaces"]:
+        edits = dict(off for name, off in MODIFIED_BY.items() if name in edits) | edits
     fixed = edits.keys() & original["from_spaces"]
     now.take(edits | {"from_spaces": tuple(name for name in now.values["from_spaces"] if name not in fixed)}, CONFIG)
 
