@@ -106,6 +106,11 @@ def provide(found: Callable[..., Any]) -> str:
     return name
 
 
+def is_nameless(name: str) -> bool:
+    """Whether `provide` gives this name to unrelated callables: to lambdas, or to all of `functools.partial`."""
+    return "<lambda>" in name or name.startswith("functools:")
+
+
 def provided(name: str) -> Callable[..., Any] | None:
     """The callable that `provide` has given this name, if any."""
     return PROVIDED.get(name)

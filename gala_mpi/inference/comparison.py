@@ -17,6 +17,7 @@ from gala_mpi.inference.results import Evaluation
 from gala_mpi.storage.comparable import ATARI_TASK
 from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, add_comparisons
 from gala_mpi.storage.run_folder import run_id_of, trained_config
+from gala_mpi.user_code import is_nameless
 
 log = logging.getLogger(__name__)
 
@@ -68,6 +69,8 @@ def _changes(job: Job, trained: EnvironmentConfig, found: Evaluation) -> Iterato
         if _meaning(played, name) != _meaning(trained, name) and (value := getattr(played, name)) is not None:
             for one in value if isinstance(value, tuple) else [value]:
                 yield f"--{name.replace('_', '-')} {shlex.quote(str(one))}"
+    if any(map(is_nameless, (played.env, *played.wrapper))):
+        yield "a lambda or partial, which cannot be told from another; use a named function"
     everyone: Sequence[Evaluation] = [found, *found.baselines.values()]
     if job.options.max_episode_steps and any(game.cut for one in everyone for game in one.episodes):
         yield f"--max-episode-steps {job.options.max_episode_steps}"

@@ -131,6 +131,9 @@ class Algorithm(ABC):
     def advance(self, progress: float, *, measure: bool) -> Update:
         """Make one update, at this share of the budget. Costly metrics are needed only with `measure`."""
 
+    def change_environment(self) -> None:  # noqa: B027
+        """After --init-from, drop those of `Context.statistics` that may not hold in another environment."""
+
     def refill(self, earlier: Earlier) -> None:  # noqa: B027
         """Fill the replay before `start`, if `Spec.replays`."""
 

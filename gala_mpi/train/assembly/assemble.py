@@ -194,6 +194,7 @@ def _around(
         lines = warm_start(config, comm, flat, moments, simulators.observations)
         if config.run.init_from:
             change_environment(shown)
+            algorithm.change_environment()
     else:
         # What cannot go on begins anew, and not with what it began with before.
         stream += [info.segment, resumption.learner.facts.update]

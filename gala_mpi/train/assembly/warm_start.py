@@ -26,6 +26,7 @@ from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.storage.spaces_file import read_spaces
 from gala_mpi.train.rank import Setup
 from gala_mpi.train.settings.inheritance import check_meaning
+from gala_mpi.user_code import is_nameless
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -76,16 +77,15 @@ def warm_start(
     lines = [f"starts from {source} ({learned.name}, update {learned.update:,}), with its network and normalisation"]
     if LOG_STD in views and _explores_anew(config, trained):
         views[LOG_STD].clamp_(min=config.policy.initial_log_std)
-        lines += ["the environment differs, so the noise of actions is raised to --initial-log-std"]
+        lines += ["the environment may differ, so the noise of actions is raised to --initial-log-std"]
     return lines
 
 
 def _explores_anew(config: TrainConfig, trained: TrainConfig) -> bool:
     """A run with centred rewards ends with too little noise to find another environment's optimum."""
     here, there = vars(config.environment), vars(trained.environment)
-    return trained.learner.centre_rewards and any(
-        here[name] != there[name] for name in TASK if name != "max_episode_steps"
-    )
+    differs = any(here[name] != there[name] for name in TASK if name != "max_episode_steps")
+    return trained.learner.centre_rewards and (differs or any(map(is_nameless, (here["env"], *here["wrapper"]))))
 
 
 def _read(source: Path) -> tuple[TrainConfig, Learned]:

@@ -65,6 +65,9 @@ class SoftActorCritic(Algorithm):
         self._learner.reset_targets()
         self._context.simulators.reset(seed)
 
+    def change_environment(self) -> None:
+        self._scales.change_environment()
+
     def refill(self, earlier: Earlier) -> None:
         for rows in earlier.prior:
             self._replay.pin(rows)

@@ -13,6 +13,7 @@ import numpy as np
 from gala_mpi.envs.spaces import Actions, Array
 from gala_mpi.learning.algorithms.sac.replay import Batch
 from gala_mpi.learning.policies.normalisation import Normaliser, RunningStatistics
+from gala_mpi.learning.policies.reward_centring import fits
 
 # Of the rewards that critics see.
 DEVIATION = 0.2
@@ -26,11 +27,21 @@ class Scales:
 
     def __init__(self, normaliser: Normaliser, moments: Array, actions: Actions) -> None:
         self._normaliser, self._moments, self._actions = normaliser, moments, actions
+        self._inherited: Array | None = None
+
+    def change_environment(self) -> None:
+        """Set the statistics aside. They return if the first rewards fit them, as those of a `Normaliser` do."""
+        self._inherited = self._moments.copy()
+        self._moments[:] = 0
 
     def count(self, rows: Array) -> None:
         """Take in new transitions (n,)."""
         self._normaliser.observe(rows["observation"])
         rewards, ended = rows["reward"], rows["terminated"]
+        if self._inherited is not None and rewards.any():
+            if fits(rewards, *self._inherited[:, 0]):
+                self._moments[:] = self._inherited
+            self._inherited = None
         RunningStatistics(self._moments).update(np.column_stack([rewards, ended, rewards * ended]))
 
     @property
