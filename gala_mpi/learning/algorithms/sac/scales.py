@@ -20,6 +20,8 @@ DEVIATION = 0.2
 # Rewards that vary by less than this share of their mean count as constant.
 ROUNDING = 1e-7
 LONGEST_HORIZON = 1e4
+# So many rewards decide whether inherited statistics fit. One alone often misleads.
+EVIDENCE = 64
 
 
 class Scales:
@@ -28,6 +30,7 @@ class Scales:
     def __init__(self, normaliser: Normaliser, moments: Array, actions: Actions) -> None:
         self._normaliser, self._moments, self._actions = normaliser, moments, actions
         self._inherited: Array | None = None
+        self._evidence: Array = np.empty(0)
 
     def change_environment(self) -> None:
         """Set the statistics aside. They return if the first rewards fit them, as those of a `Normaliser` do."""
@@ -38,10 +41,12 @@ class Scales:
         """Take in new transitions (n,)."""
         self._normaliser.observe(rows["observation"])
         rewards, ended = rows["reward"], rows["terminated"]
-        if self._inherited is not None and rewards.any():
-            if fits(rewards, *self._inherited[:, 0]):
-                self._moments[:] = self._inherited
-            self._inherited = None
+        if self._inherited is not None:
+            self._evidence = np.append(self._evidence[-EVIDENCE:], rewards)
+            if len(self._evidence) >= EVIDENCE and self._evidence.any():
+                if fits(self._evidence, *self._inherited[:, 0]):
+                    self._moments[:] = self._inherited
+                self._inherited, self._evidence = None, np.empty(0)
         RunningStatistics(self._moments).update(np.column_stack([rewards, ended, rewards * ended]))
 
     @property
@@ -55,7 +60,9 @@ class Scales:
 
     def of_values(self, gamma: float) -> tuple[float, float]:
         """The centre and the unit."""
-        (count, *_), (reward, ended, both), (squares, *_) = self._moments.tolist()
+        # Rewards of zero fit any unit.
+        moments = self._moments if self._inherited is None or self._evidence.any() else self._inherited
+        (count, *_), (reward, ended, both), (squares, *_) = moments.tolist()
         centre = reward / max(1 - gamma * (1 - ended), 1 / LONGEST_HORIZON)
         # A termination forfeits the centre.
         loss = gamma * centre

@@ -1,0 +1,34 @@
+"""What SAC does with the statistics of another run's rewards, when new ones come one at a time."""
+
+import numpy as np
+import pytest
+
+from gala_mpi.learning.algorithms.sac.scales import Scales
+from gala_mpi.learning.policies.normalisation import Normaliser
+
+ROW = [("observation", float), ("reward", float), ("terminated", bool)]
+
+
+def counted(rewards, scales=None):
+    scales = scales or Scales(Normaliser(1, (1,), 0.99, observations=False, rewards=False), np.zeros((3, 3)), None)
+    for reward in rewards:
+        scales.count(np.array([(0, reward, False)], ROW))
+    return scales
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "kept"),
+    [
+        ([-1, -9] * 500, [-0.001] + [-5] * 70, True),
+        ([0] * 990 + [1] * 10, [0] * 300, True),
+        ([0] * 990 + [1] * 10, [0] * 100 + [1], True),
+        ([-1, -9] * 500, [-5] + [-100, -900] * 35, False),
+        ([-1, -9] * 500, [-0.001, -0.009] * 35, False),
+        ([0] * 990 + [1000] * 10, [0] * 100 + [1], False),
+    ],
+)
+def test_the_scale_of_values_is_kept_only_for_rewards_that_fit(old, new, kept):
+    scales = counted(old)
+    scales.change_environment()
+    expected = counted(old if kept else new).of_values(0.99)
+    assert counted(new, scales).of_values(0.99) == pytest.approx(expected, rel=0.1 if kept else 1e-9)
