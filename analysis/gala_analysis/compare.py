@@ -6,7 +6,7 @@
 A run's score is the mean return of its last --window episodes. Runs on one environment are compared at the step count
 that all of them reached, or with --x time at the same training time. Give each group several runs that differ only in
 --seed. With several environments, scores are scaled from 0 (an environment's worst run) to 1 (its best). Other
-arguments, wrappers, time limits or solver commands make another environment, if several groups ran on each.
+arguments, wrappers, time limits or solver commands make another environment, if each has several groups and seeds.
 
 Writes a figure and four tables to --out (default: the first run's folder):
 

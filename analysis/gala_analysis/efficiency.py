@@ -6,7 +6,7 @@
 Writes a figure and efficiency.csv to --out (default: the first run's folder). The CSV has one row per run: run, group,
 ranks and nodes (since the last resume), seconds (training time of all segments whose files are present), frames (of all
 ranks in that time: --frame-skip per Atari step, otherwise one per step), frames_per_s, rank_hours, node_hours,
-frames_per_node_hour, efficiency (frames per second per rank, relative to the group's smallest run).
+frames_per_node_hour, efficiency (frames per second per rank, relative to the mean of the group's smallest runs).
 
 These columns are empty unless devices were monitored: devices (GPUs) and ranks_per_device (both since the last resume),
 frames_per_s_per_device, utilisation (mean fraction of time that a GPU was busy), joules_per_million_frames (GPUs and
@@ -28,6 +28,7 @@ from gala_analysis.learning_curves import total, unseen
 from gala_analysis.runs import Run
 from gala_analysis.step_counts import step_counts
 from gala_analysis.style import GREY, drawing, look, plain
+from gala_analysis.tasks import warn_of_mixed_tasks
 
 OF_DEVICES = (
     "devices",
@@ -105,8 +106,9 @@ def costs(runs: Sequence[Given]) -> pd.DataFrame:
     table = pd.DataFrame([{"run": given.name, "group": given.group, **cost(given.run)} for given in runs])
     # A run may have had more ranks, or fewer, before it was resumed.
     each = table["frames"] / table["rank_hours"]
-    smallest = table.groupby("group")["ranks"].transform("idxmin")
-    table.insert(table.columns.get_loc("devices"), "efficiency", each / each[smallest].to_numpy())
+    smallest = table["ranks"] == table.groupby("group")["ranks"].transform("min")
+    baseline = each.where(smallest).groupby(table["group"]).transform("mean")
+    table.insert(table.columns.get_loc("devices"), "efficiency", each / baseline)
     return table
 
 
@@ -149,6 +151,7 @@ def main(arguments: Sequence[str]) -> None:
     """The command line."""
     args = options("efficiency", __doc__).parse_args(arguments)
     runs = read_runs(args)
+    warn_of_mixed_tasks(runs)
     table = costs(runs)
     picture, numbers = outputs(args, "efficiency")
     write(numbers, [table])

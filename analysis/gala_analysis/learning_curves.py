@@ -240,7 +240,8 @@ def main(arguments: Sequence[str]) -> None:
     parser.add_argument("--x", type=str.lower, choices=[*COLUMNS], default="steps", help="the x axis (default steps)")
     args = parser.parse_args(arguments)
     curves = {given: curve(given.run, args.window, given.name) for given in read_runs(args)}
-    warn_of_mixed_tasks(list(curves))
+    if args.by:
+        warn_of_mixed_tasks(list(curves))
     groups = dict.fromkeys(given.group for given, data in curves.items() if given.by and len(data))
     bands = {
         group: band([data for given, data in curves.items() if given.group == group and len(data)], COLUMNS[args.x])

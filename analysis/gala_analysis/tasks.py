@@ -13,12 +13,12 @@ from gala_mpi.storage.comparable import task_settings
 def tasks_of(runs: Sequence[Given]) -> list[str]:
     """The task of each run: its environment's id, and the settings in which runs of that id differ.
 
-    An id is split only if that leaves groups to compare on each part: an argument may be no more than a run's own
-    folder. Otherwise its runs are one task, with a warning.
+    An id is split only if each part has groups to compare, and several runs in one of them: an argument may be no more
+    than a run's own folder or seed. Otherwise its runs are one task, with a warning.
     """
     found = {given: given.run.env_id for given in runs}
     for variants in _variants(runs):
-        if all(len({given.group for given in own}) > 1 for own in variants.values()):
+        if all(len(own) > len({given.group for given in own}) > 1 for own in variants.values()):
             found |= {given: task for task, own in variants.items() for given in own}
         else:
             _warn(variants)
@@ -26,14 +26,17 @@ def tasks_of(runs: Sequence[Given]) -> list[str]:
 
 
 def warn_of_mixed_tasks(runs: Sequence[Given]) -> None:
-    """Warn if grouped runs have one environment's id, but differ in settings that returns depend on."""
-    for variants in _variants([given for given in runs if given.by]):
+    """Warn if a group has several environments, or if the runs of one differ in settings that returns depend on."""
+    groups: dict[str, dict[str, list[Given]]] = {}
+    for given in runs:
+        groups.setdefault(given.group, {}).setdefault(given.run.env_id, []).append(given)
+    for variants in (*(ids for ids in groups.values() if len(ids) > 1), *_variants(runs)):
         _warn(variants)
 
 
 def _warn(variants: dict[str, list[Given]]) -> None:
     one, other, *_ = (f"{own[0].name} has {task!r}" for task, own in variants.items())
-    warn(f"{one}, but {other}; they count as one task, so if that changes the returns, list them separately")
+    warn(f"{one}, but {other}; they count as one task, so if the difference matters, list them separately")
 
 
 def _variants(runs: Sequence[Given]) -> Iterator[dict[str, list[Given]]]:

@@ -32,4 +32,6 @@ def environment_of(config: dict[str, Any]) -> str:
     environment = config.get("environment")
     if not isinstance(environment, dict):
         return "[]"
+    # The metrics of the first release lack these.
+    environment = {"env_kwargs": [], "wrapper": []} | environment
     return json.dumps([environment.get(name) for name in task_settings(str(environment.get("env")))])

@@ -2,17 +2,20 @@
 
 import pytest
 from made_runs import CONFIG, episode, write_rank
+from test_reading_a_run import steady
 from warm import analyse
 
 from gala_analysis.command_line import options, read_runs
 from gala_analysis.compare import measures, scores
+from gala_analysis.efficiency import costs
 from gala_analysis.runs import read_run
+from gala_mpi.storage.comparable import environment_of
 
 
 def make(folder, algorithm, value, **environment):
     run = folder / str(value)
     config = CONFIG | {"learner": {"algorithm": algorithm}, "environment": environment}
-    recorder = write_rank(run, 0, size=1, config=config, env_id="solver")
+    recorder = write_rank(run, 0, size=1, config=config, env_id=environment.get("env", "solver"))
     episode(recorder, 1.0, 100, value)
     recorder.close()
     return str(run)
@@ -26,9 +29,13 @@ def compared(runs, by="algorithm"):
     "other", [{"env_command": "./flow 100"}, {"env_kwargs": ["g=5"]}, {"wrapper": ["a:b"]}, {"max_episode_steps": 9}]
 )
 def test_each_variant_of_an_environment_is_a_task(other, tmp_path, capsys):
-    small = [make(tmp_path, "sac", 2), make(tmp_path, "ppo", 1)]
-    table = compared([*small, make(tmp_path, "sac", 200, **other), make(tmp_path, "ppo", 100, **other)])
-    assert table["score"].tolist() == [1, 1, 0, 0] and measures(table)[2]["probability"].tolist() == [1]
+    runs = [
+        make(tmp_path, algorithm, value * unit, **settings)
+        for unit, settings in ((1, {}), (100, other))
+        for algorithm, value in (("sac", 3), ("sac", 2), ("ppo", 1))
+    ]
+    table = compared(runs)
+    assert table["score"].tolist() == [1, 0.5, 1, 0.5, 0, 0] and measures(table)[2]["probability"].tolist() == [1]
     assert not capsys.readouterr().err
 
 
@@ -57,3 +64,33 @@ def test_a_resumed_run_keeps_its_preset(presets, group, tmp_path):
     for segment, preset in enumerate(presets):
         write_rank(tmp_path, 0, size=1, segment=segment, config={"run": {"preset": preset}}).close()
     assert read_run(tmp_path).setting("preset") == group
+
+
+def test_seeds_in_the_command_are_no_tasks(tmp_path, capsys):
+    runs = [
+        make(tmp_path, algorithm, value + seed, env_command=f"./flow {seed}")
+        for algorithm, value in (("sac", 10), ("ppo", 20))
+        for seed in (1, 2)
+    ]
+    assert compared(runs)["score"].tolist() == [11, 12, 21, 22] and "--env-command" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["learning-curves", "efficiency"])
+def test_a_group_of_two_environments_gets_a_warning(command, tmp_path):
+    runs = make(tmp_path, "ppo", 2, env="One-v0"), make(tmp_path, "ppo", 100, env="Other-v0")
+    done = analyse(command, *runs, "--by", "algorithm")
+    assert done.returncode == 0 and "One-v0" in done.stderr and "Other-v0" in done.stderr
+
+
+def test_efficiency_is_relative_to_all_the_smallest_runs(tmp_path):
+    for name, update_s in ("fast", 0.1), ("slow", 0.4):
+        steady(tmp_path / name, 0, 1, update_s, 0.05)
+    runs = read_runs(options("efficiency", "").parse_args([str(tmp_path / "fast"), str(tmp_path / "slow")]))
+    assert costs(runs)["efficiency"].tolist() == pytest.approx([1.6, 0.4])
+    assert costs(runs[::-1])["efficiency"].tolist() == pytest.approx([0.4, 1.6])
+
+
+def test_settings_that_the_first_release_lacks_make_no_other_task():
+    old = {"env": "CartPole-v1"}
+    new = old | {"env_kwargs": [], "wrapper": [], "env_command": None}
+    assert environment_of({"environment": old}) == environment_of({"environment": new})

@@ -32,7 +32,8 @@ def main(arguments: Sequence[str]) -> None:
     if folder.suffix.lower() == ".html" and not folder.is_dir():
         folder, name = folder.parent, folder.name
     runs = read_runs(args)
-    warn_of_mixed_tasks(runs)
+    if args.by:
+        warn_of_mixed_tasks(runs)
     path = output(folder, name)
     found = [find(given.run, str(given), given.group) for given in runs]
     path.write_text(page(found), "utf-8")
