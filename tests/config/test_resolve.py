@@ -334,3 +334,9 @@ def test_a_dry_run_has_the_spaces_of_a_correction():
     )
     # The controller's action is in both observations.
     assert corrected == plain + 8
+
+
+def test_a_new_run_does_not_inherit_earlier_data():
+    Path("old-data").mkdir()
+    assert "old-data" in begin("--env Pendulum-v1 --algorithm sac --replay-from old-data")
+    assert resolved("--init-from unborn --env-kwargs g=2", 1).run.replay_from == ()

@@ -46,8 +46,9 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
     elif found.saved is not None and "preset" not in given:
         found.settings.take(settings.values(found.saved), RESUMED)
     elif given.get("init_from") and not given.keys() & {"env", "env_command", "preset"}:
-        # The threshold that the earlier run has reached would end this one at once.
-        found.settings.take(settings.values(_trained(given["init_from"])) | {"stop_at_return": None}, TRAINED)
+        # The threshold that the earlier run has reached would end this one at once, and its data may not fit.
+        left_out: dict[str, Any] = {"stop_at_return": None, "replay_from": ()}
+        found.settings.take(settings.values(_trained(given["init_from"])) | left_out, TRAINED)
     else:
         _start_from_preset(found, given)
     now, built_in = found.settings, found.preset is not None and found.preset.built_in is not None
