@@ -107,8 +107,8 @@ def provide(found: Callable[..., Any]) -> str:
 
 
 def is_nameless(name: str) -> bool:
-    """Whether `provide` gives this name to unrelated callables: to lambdas, or to all of `functools.partial`."""
-    return "<lambda>" in name or name.startswith("functools:")
+    """Whether `provide` gives this name to unrelated callables: lambdas, closures, or any `functools.partial`."""
+    return "<" in name or name.startswith("functools:")
 
 
 def provided(name: str) -> Callable[..., Any] | None:

@@ -33,6 +33,8 @@ def store_comparison(job: Job, found: Evaluation, *, borrowed: bool = False) -> 
     try:
         trained = trained_config(options.run, RUN).environment
         changes = "an environment object from Python" if borrowed else " ".join(_changes(job, trained, found))
+        if not changes and (unknown := next(filter(is_nameless, (trained.env, *trained.wrapper)), None)):
+            log.warning("%s is known only by that name; the report assumes that it is the one of training", unknown)
         comparisons = [
             Comparison(
                 baseline=name,
@@ -69,8 +71,6 @@ def _changes(job: Job, trained: EnvironmentConfig, found: Evaluation) -> Iterato
         if _meaning(played, name) != _meaning(trained, name) and (value := getattr(played, name)) is not None:
             for one in value if isinstance(value, tuple) else [value]:
                 yield f"--{name.replace('_', '-')} {shlex.quote(str(one))}"
-    if any(map(is_nameless, (played.env, *played.wrapper))):
-        yield "a lambda or partial, which cannot be told from another; use a named function"
     everyone: Sequence[Evaluation] = [found, *found.baselines.values()]
     if job.options.max_episode_steps and any(game.cut for one in everyone for game in one.episodes):
         yield f"--max-episode-steps {job.options.max_episode_steps}"

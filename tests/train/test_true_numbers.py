@@ -6,7 +6,7 @@ import os
 import numpy as np
 import pytest
 from conftest import ROOT
-from untidy import Lottery
+from untidy import Follow, Lottery
 
 import gala_mpi
 from gala_analysis.curves import curves
@@ -17,7 +17,6 @@ from gala_mpi.envs.environments import Step
 from gala_mpi.inference import games
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.storage.checkpoint import BEST, CheckpointFolder, read, read_facts
-from gala_mpi.storage.comparisons import read_comparisons
 
 PROGRAM = """
 import json, shutil, gala_mpi
@@ -58,11 +57,10 @@ if rank == 1:
     short = {"comm": MPI.COMM_SELF, "total_steps": 64, "epochs": 1}
     gala_mpi.train(lambda: Follow(), out="lambda", initial_log_std=-3, **short)
     gala_mpi.train(lambda: Follow(sign=-1), out="other-lambda", init_from="lambda", initial_log_std=0, **short)
-    gala_mpi.evaluate("lambda", lambda: Follow(sign=-1), baseline="zero", episodes=2)
 sac = {"algorithm": "sac", "replay_ratio": 0.1}
-train("sac", "Follow", 320, {"unit": 1e5}, **sac)
+train("sac", "Follow", 1000, {"unit": 1e5}, **sac)
 train("sac-other", "Follow", 160, {}, init_from="sac", **sac)
-train("sac-same", "Follow", 16, {"unit": 1e5}, init_from="sac", **sac)
+train("sac-same", "Follow", 160, {"unit": 1e5}, init_from="sac", **sac)
 alone = {"comm": MPI.COMM_SELF, "eval_every": 500, "eval_episodes": 1, "stop_at_return": -0.9}
 train(["cut", "limited"][rank], "Lottery", 1500, {"share": 0}, max_episode_steps=[None, 100][rank], **alone)
 """
@@ -162,12 +160,17 @@ def test_sac_keeps_the_statistics_of_earlier_rewards_only_if_they_fit(runs):
         read(CheckpointFolder(runs / name, 0).newest_first()[0], 2**30).tensors["moments"][:2, -3]
         for name in ("sac", "sac-same", "sac-other")
     )
-    assert same[0] > first[0] / 2 > 32 and same[1] < -1e3
+    assert same[0] > first[0] / 2 > 160 and same[1] < -1e3
     assert -4 < other[1] < 0
 
 
-def test_two_lambdas_do_not_pass_for_one_environment(runs):
+def test_two_lambdas_do_not_pass_for_one_environment(runs, caplog):
     tensors = read(CheckpointFolder(runs / "other-lambda", 0).newest_first()[0], 2**30).tensors
     assert tensors["parameters.distribution.log_std"] == pytest.approx([0], abs=0.5)
-    (compared,) = read_comparisons(runs / "lambda", read_run(runs / "lambda").run_id)
-    assert compared.changes
+
+    def other():
+        return Follow(sign=-1)
+
+    other.__module__, other.__qualname__ = "__main__", "<lambda>"
+    gala_mpi.evaluate(runs / "lambda", other, baseline="zero", episodes=2)
+    assert "__main__:<lambda>" in caplog.text
