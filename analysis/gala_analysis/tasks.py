@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 
 from gala_analysis.command_line import Given
 from gala_analysis.progress import warn
-from gala_mpi.config.migration import upgrade_settings
 from gala_mpi.storage.comparable import task_settings
 
 
@@ -55,7 +54,7 @@ def _variants(runs: Sequence[Given]) -> Iterator[dict[str, list[Given]]]:
 def _settings(given: Given) -> dict[str, str]:
     """As text, without the one that runs are grouped by."""
     stored = given.run.config.get("environment")
-    values = upgrade_settings({}, 1).get("environment", {}) | (stored if isinstance(stored, dict) else {})
+    values = stored if isinstance(stored, dict) else {}
     found = {}
     for name in set(task_settings(given.run.env_id)) - {given.by.lstrip("-").replace("-", "_")}:
         value = values.get(name)
