@@ -108,12 +108,12 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
     if unused := sorted(name for name in others if not name.startswith(f"{AUXILIARY}.")):
         raise UsageError(f"{learned.name}: this network lacks {unused[0]}; use the one that the run was trained with")
     observations = policy_spaces(config.environment, observations, actions)[0].unmasked
-    observations = observations.with_image_scale(config.policy.image_scale)
     if config.learner.normalise_observations:
         if learned.moments.shape[1] < len(observations.numbers):
             raise UsageError(f"{learned.name}: it has no statistics of observations with {observations.shape} numbers")
+        scaled = observations.with_image_scale(config.policy.image_scale)
         policy.inputs = NormalisedInputs(
-            observations, learned.moments, config.learner.variance_floor, as_numbers=len(policy.inputs.shape) == 1
+            scaled, learned.moments, config.learner.variance_floor, as_numbers=len(policy.inputs.shape) == 1
         )
     if config.environment.normalise_frames:
         _see_frames_as_trained(policy, config, observations, learned)
