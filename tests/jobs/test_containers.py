@@ -19,7 +19,7 @@ DEFINITION = (CONTAINERS / "gala-mpi.def").read_text("utf-8")
 COMMAND = CONTAINERS / "bin" / "gala-mpi"
 # Has the words of the real one, and no image: what it would run inside runs here.
 STAND_IN = """#!/usr/bin/env bash
-printf '%s\\n' "library path: $APPTAINERENV_LD_LIBRARY_PATH" "$@" > "$SAID"
+printf '%s\\n' "library path: ${APPTAINERENV_LD_LIBRARY_PATH-default}" "$@" > "$SAID"
 while [[ "$1" != *.sif ]]; do shift; done
 shift
 exec "$@"
@@ -97,6 +97,12 @@ def test_a_command_of_an_image_is_run_there_with_what_the_site_has_bound_in(imag
     assert said[0] == "library path: /opt/l"
     options = ["exec", "--nv", "--cleanenv", "--bind", "/opt/site,/scratch", str(image)]
     assert said[1:] == [*options, "gala-mpi", "train", "--out", "my run"]
+
+
+@pytest.mark.parametrize("host", [{}, {"LD_LIBRARY_PATH": ""}])
+def test_a_host_without_a_library_path_leaves_that_of_the_image(image, host):
+    run(image.parent, "doctor", GALA_MPI_IMAGE=str(image), **host)
+    assert (image.parent / "said").read_text().splitlines()[0] == "library path: default"
 
 
 def test_the_file_is_the_command_that_it_is_named_for(image: Path) -> None:
