@@ -120,9 +120,12 @@ begin() {
 }
 
 compare() {
-    local exchange code worst=0 draw
+    local given exchange code worst=0 draw
     folder=$1
     shift
+    for given in "$@"; do
+        [[ "${given%%=*}" != --exchange ]] || refuse "--exchange: a comparison runs each exchange in turn; leave it out"
+    done
     remember "$folder"/{gossip,allreduce,none}
     for exchange in gossip allreduce none; do
         train "$folder/$exchange" --exchange "$exchange" "$@" && code=0 || code=$?

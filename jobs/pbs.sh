@@ -13,6 +13,13 @@ pbs_submit() (
     qsub -v "$(pbs_variables | paste -sd, -)" "$1"
 )
 
+# The same for one member of an array. If the header asked for the array, each member would submit all of it again.
+pbs_submit_member() (
+    copy=$(mktemp) || exit
+    trap 'rm -f "$copy"' EXIT
+    sed -E '/^\s*#PBS/ s/\s(-J\s*|-W\s*max_run_subjobs=)\S+//g; /^\s*#PBS\s*(#.*)?$/d' "$1" > "$copy" && pbs_submit "$copy"
+)
+
 pbs_variables() { compgen -e | grep -E '^(GALA_MPI_|PYTHONPATH$)'; }
 
 # Decode what pbs_submit has encoded. The quotes of a user's own `qsub -v` cannot be recovered, and the arguments would split

@@ -170,8 +170,9 @@ resubmit() {
                 sbatch --export=ALL ${resources[@]+"${resources[@]}"} "${options[@]}"
             )
             ;;
-        pbs) pbs_submit "$0" ;;
-        lsf) bsub < "$0" ;;
+        pbs) if [[ -n "$member" ]]; then pbs_submit_member "$0"; else pbs_submit "$0"; fi ;;
+        # A name without indices overrides an array in the header.
+        lsf) bsub ${member:+-J "${name%%[[]*}"} < "$0" ;;
     esac
 }
 

@@ -6,7 +6,7 @@ import shlex
 import signal
 
 import pytest
-from conftest import finish
+from conftest import ROOT, finish
 from harness.slurm import wait_for
 from test_jobs import LSF, SLURM, command, pbs, stand_ins, start
 
@@ -28,6 +28,38 @@ def test_quoted_arguments_survive_resubmissions_under_pbs(tmp_path):
         ended = finish(start(tmp_path, script="train.pbs", environment=environment, given=pbs(tmp_path) | given), 60)
         assert "".join(f"<{word}>" for word in (out, *shlex.split(arguments))) + "\n" in ended.stdout, ended
         given = dict(through_qsub(line).split("=", 1) for line in (tmp_path / "sent").read_text().splitlines())
+
+
+@pytest.mark.parametrize(
+    "header",
+    ["-N gala-mpi\n#PBS -J 1-4%2  # seeds", "-J1-8:2 -N gala-mpi", "-N gala-mpi -J '1-4'\n#PBS -W max_run_subjobs=2"],
+)
+def test_a_member_of_a_pbs_array_resubmits_only_itself(header, tmp_path):
+    environment = stand_ins(tmp_path)
+    command(environment, "mpirun", "kill -USR1 $PPID\nexec sleep 60")
+    command(tmp_path, "qsub", f'cat "$3" > {tmp_path}/submitted; echo $GALA_MPI_OUT $GALA_MPI_ARGS > {tmp_path}/sent')
+    plain = (ROOT / "jobs" / "train.pbs").read_text()
+    (tmp_path / "array.pbs").write_text(plain.replace("-N gala-mpi", header))
+    given = pbs(tmp_path) | {"PBS_JOBID": "9[3].server", "PBS_ARRAY_INDEX": "3"}
+    ended = finish(start(tmp_path, script=str(tmp_path / "array.pbs"), environment=environment, given=given), 60)
+    assert ended.returncode == 75 and (tmp_path / "submitted").read_text() == plain, ended
+    assert (tmp_path / "sent").read_text() == f"{tmp_path}/run/3 --seed 3\n"
+
+
+def test_a_member_of_an_lsf_array_resubmits_only_itself(tmp_path):
+    environment = stand_ins(tmp_path)
+    command(environment, "mpirun", "kill -USR1 $PPID\nexec sleep 60")
+    command(tmp_path, "bsub", PRINTS_ARGUMENTS)
+    given = LSF | {"LSB_JOBNAME": "my seeds[1-4]%2", "LSB_JOBINDEX": "3", "GALA_MPI_AGAIN": "resubmit"}
+    ended = finish(start(tmp_path, script="train.lsf", environment=environment, given=given), 60)
+    assert ended.returncode == 75 and "\n<-J><my seeds>\n" in ended.stdout, ended
+
+
+@pytest.mark.parametrize("arguments", ["--exchange none", "--seed 2 --exchange=none"])
+def test_a_comparison_refuses_one_exchange_for_all_its_runs(arguments, tmp_path):
+    given = LSF | {"GALA_MPI_ARGS": arguments}
+    ended = finish(start(tmp_path, script="compare.lsf", environment=stand_ins(tmp_path), given=given), 60)
+    assert ended.returncode == 2 and ended.stderr.startswith("--exchange:") and "gala-mpi train" not in ended.stdout
 
 
 def test_arguments_that_qsub_has_mangled_are_refused(tmp_path):
