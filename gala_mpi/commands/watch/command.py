@@ -76,6 +76,9 @@ def _tell(observer: Observer, every_s: float) -> None:
     told: set[Event] = set()
     while True:
         view = _known(observer, SHARE * every_s)
+        if view.over:
+            # The last line covers all ranks, not only those whose turn it was.
+            view = observer.look(math.inf)
         new = tuple(event for event in view.events if event not in told)
         output.say("\n".join([*lines.happened(new), lines.summary(view)]))
         if view.over:

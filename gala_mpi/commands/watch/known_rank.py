@@ -37,7 +37,7 @@ class KnownRank:
         """Take what a visit has found. `recent` is empty, and makes the means of its episodes."""
         for (*_, simulator, value), info in zip(found.episodes.tolist(), found.info, strict=False):
             recent.add(simulator, value, info)
-        self.means, self.provisional = recent.means(), recent.provisional and found.all_episodes
+        self.means, self.provisional = recent.means(), recent.provisional
         self.found, self.touched, self.failures = found, touched, 0
         for time_s, _, steps in found.counts.tolist():
             if not self._marks or steps > self._marks[-1][1]:

@@ -33,8 +33,6 @@ from gala_mpi.storage.reader import Rows
 from gala_mpi.storage.run_folder import config_file, ranks_with_metrics, run_id_of, saved_config, stored_rank_file
 
 RUN, KILLED = "RUN", "killed"
-# Simulators finish episodes unevenly, so this many times a rank's share of the mean return is read.
-SPARE = 4
 # Without a touch of the lease, of a run that was seen to go on.
 KILLED_AFTER_S = 20.0
 # Until each file was read once.
@@ -159,7 +157,7 @@ class Observer:
                 return
             simulators, keys = self._config.environment.simulators, info_keys(self._config.environment.log_info)
             recent = RecentEpisodes(simulators, len(self._ranks), keys)
-            found = reading.look(path, SPARE * simulators * recent.length, len(keys))
+            found = reading.look(path, simulators, recent.length, len(keys))
         except FileNotFoundError:
             return
         except reading.UNREADABLE:
@@ -242,6 +240,7 @@ class Observer:
             returns=self._returns.points(),
             speeds=self._speeds.points(),
             metrics=tuple(self._metrics(heard, returns.episodes)),
+            until_s=min((known.found.until_s for known in self._ranks.values() if known.found), default=math.inf),
         )
 
     def _metrics(self, heard: list[KnownRank], episodes: int) -> Iterator[tuple[str, float, str]]:

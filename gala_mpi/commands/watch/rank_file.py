@@ -24,6 +24,9 @@ TAIL, EDGES, EVENTS_AT_ONCE = 128, 512, 32
 SKETCHES = 4
 # Places in a long table from which the past is read, and games at each.
 PLACES, AT_EACH = 64, 8
+# Simulators finish episodes unevenly. So this many times a rank's share of the mean return is read, and this many times
+# more while a simulator lacks its own, until MOST_EPISODES are reached.
+SPARE, MOST_EPISODES = 4, 20_000
 WHEN = ("time_s", "update")
 COUNTING = ("updates", "progress")
 
@@ -39,6 +42,8 @@ class Found:
     node: str
     begin_s: float
     begin_steps: int
+    until_s: float
+    """The training time at which the time limit ends this start; infinite without one."""
     closed: bool
     updates: Rows
     counts: Rows
@@ -50,21 +55,25 @@ class Found:
     events_in_all: int
     info: list[dict[str, float]]
     """For each of `episodes`."""
-    all_episodes: bool
     evaluations: Rows
     rewards: list[float]
     """The last reward per step, if the algorithm records it."""
 
 
-def look(path: Path, games: int, info_keys: int) -> Found:
-    """What the file says, with at most so many games, and their values of so many keys. Raises one of UNREADABLE."""
+def look(path: Path, simulators: int, share: int, info_keys: int) -> Found:
+    """What the file says, with each simulator's last `share` episodes and so many info keys. Raises UNREADABLE."""
     with growing_file(path) as (file, closed):
         head = head_of(path, file)
         neighbours = _tail(file, "neighbours", ("rank", "staleness", "lost"), EDGES)
         events, events_in_all = last_rows(file, "events", (*WHEN, "kind", "rank", "text"), EVENTS_AT_ONCE)
-        episodes, count = last_rows(file, "episodes", (*WHEN, "env_index", "episode_return"), games)
+        episodes, count = _last_episodes(file, simulators, share)
         info: dict[int, dict[str, float]] = {number: {} for number in range(count - len(episodes), count)}
-        named = _tail(file, "episode_info", ("episode", "name", "value"), games * info_keys)
+        named = _tail(
+            file,
+            "episode_info",
+            ("episode", "name", "value"),
+            max(len(episodes), SPARE * simulators * share) * info_keys,
+        )
         for *_, number, name, value in named.tolist():
             info.get(number, {})[name.decode(errors="replace")] = value
         scalars = _tail(file, "scalars", ("name", "value"), TAIL)
@@ -73,6 +82,7 @@ def look(path: Path, games: int, info_keys: int) -> Found:
             node=head["node"],
             begin_s=_before(head, "time_s"),
             begin_steps=int(_before(head, "agent_steps")),
+            until_s=_before(head, "time_s") + _time_limit_s(head),
             closed=closed,
             updates=_tail(file, "updates", ("staleness",), 1),
             counts=_in_order([_tail(file, name, ("agent_steps",), TAIL) for name in COUNTING]),
@@ -82,7 +92,6 @@ def look(path: Path, games: int, info_keys: int) -> Found:
             events=events,
             events_in_all=events_in_all,
             info=list(info.values()),
-            all_episodes=count <= games,
             evaluations=last_rows(file, "evaluations", ("mean_return",), 1)[0],
             rewards=scalars["value"][scalars["name"] == b"reward_per_step"][-1:].tolist(),
         )
@@ -124,6 +133,24 @@ def past(folder: Path, rank: int, segment: int) -> Iterator[tuple[Rows, Rows, in
 def _before(head: dict[str, Any], counter: str) -> float:
     """Seconds of training, or agent steps of the rank, before this start."""
     return float(head["resumed"][counter]) if head["resumed"] else 0.0
+
+
+def _time_limit_s(head: dict[str, Any]) -> float:
+    match head["config"]:
+        case {"run": {"time_limit_s": int() | float() as limit_s}}:
+            return limit_s
+    return math.inf
+
+
+def _last_episodes(file: h5py.File, simulators: int, share: int) -> tuple[Rows, int]:
+    """Enough of the last episodes to hold each simulator's `share`, and the table's length."""
+    wanted = SPARE * simulators * share
+    while True:
+        rows, count = last_rows(file, "episodes", (*WHEN, "env_index", "episode_return"), wanted)
+        each = np.bincount(_written(rows)["env_index"] % simulators, minlength=simulators)
+        if each.min() >= share or wanted >= min(count, MOST_EPISODES):
+            return rows, count
+        wanted = min(SPARE * wanted, MOST_EPISODES)
 
 
 def _tail(file: h5py.File, name: str, columns: Sequence[str], count: int) -> Rows:

@@ -71,7 +71,7 @@ HELP = f"""[b]Keys[/b]
   [{CYAN}]starting[/]    has no file yet
   [{RED}]unreadable[/]  its file is damaged
 
-  return      mean of its last 20 episodes
+  return      mean of its simulators' latest episodes
   staleness   updates since it mixed a message
   distance    of its parameters from the mean of all ranks
 

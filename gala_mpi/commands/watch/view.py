@@ -74,6 +74,8 @@ class View:
     metrics: tuple[tuple[str, float, str], ...] = ()
     """Names, recent means and coverage of the user's own metrics."""
     provisional: bool = False
+    until_s: float = math.inf
+    """The training time at which the time limit ends this start."""
 
     @property
     def episodes_text(self) -> str:
@@ -92,8 +94,9 @@ class View:
 
     @property
     def left_s(self) -> float:
-        """Seconds until all steps are taken, at this speed."""
-        return max(self.total_steps - self.steps, 0) / self.steps_per_s if self.steps_per_s > 0 else math.inf
+        """Seconds until all steps are taken, at this speed, or until the time limit."""
+        needed_s = (self.total_steps - self.steps) / self.steps_per_s if self.steps_per_s > 0 else math.inf
+        return max(min(needed_s, self.until_s - self.time_s), 0)
 
 
 def speed(steps_per_s: float) -> str:

@@ -32,11 +32,18 @@ class SimulatedRun:
 
     tick_s = 0.02
 
-    def __init__(self, folder: Path, size: int, total_steps: int = 10_000_000, log_info: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        size: int,
+        total_steps: int = 10_000_000,
+        log_info: tuple[str, ...] = (),
+        simulators: int = 1,
+    ) -> None:
         record = RecordConfig(out=folder, sketch_dimension=2)
         self.config = TrainConfig(
             RunConfig(total_steps=total_steps),
-            EnvironmentConfig("ALE/Pong-v5", simulators=1, log_info=log_info),
+            EnvironmentConfig("ALE/Pong-v5", simulators=simulators, log_info=log_info),
             record=record,
         )
         self.folder, self.size = folder, size
@@ -59,12 +66,12 @@ class SimulatedRun:
             }
             self.files[rank] = Recorder(path, {**attributes, **about}, self.config.record, seed=1)
 
-    def resume(self, time_s: float) -> None:
+    def resume(self, time_s: float, **about: object) -> None:
         """Begin another start, which goes on from an instant of training."""
         self.end(75)
         self.info = reopen_run(replace(self.config, run=replace(self.config.run, resume=self.folder)), ALONE)
         steps = round(time_s * UPDATES_PER_S * STEPS_OF_AN_UPDATE)
-        self._open({"resumed": {"time_s": time_s, "agent_steps": steps, "updates": []}})
+        self._open({"resumed": {"time_s": time_s, "agent_steps": steps, "updates": []}, **about})
 
     def tell(self, time_s: float, kind: str, *ranks: int, text: str = "") -> None:
         """An event that happens to some ranks, as rank 0 sees it; `write` flushes it."""

@@ -231,3 +231,37 @@ def test_a_moment_without_the_folder_ends_nothing(tmp_path: Path) -> None:
     run.write(30, 40)
     assert eyes.look(math.inf).time_s > before.time_s
     run.end(0)
+
+
+@pytest.mark.parametrize(("most", "expected"), [(20_000, (252.5, 100, False)), (1000, (5, 50, True))])
+def test_a_simulator_in_a_long_episode_stays_in_the_mean_or_makes_it_provisional(most, expected, tmp_path, monkeypatch):
+    monkeypatch.setattr("gala_mpi.commands.watch.rank_file.MOST_EPISODES", most)
+    run = SimulatedRun(tmp_path / "run", 1, simulators=2, log_info=("drag",))
+    for number, (simulator, value) in enumerate([(1, 500)] * 50 + [(0, 5)] * 2000):
+        run.append(0, "episodes", {"update": 1, "env_index": simulator, "episode_return": value})
+        run.append(0, "episode_info", {"update": 1, "episode": number, "name": "drag", "value": -value})
+    run.end()
+    view = Observer(run.folder).look(math.inf)
+    assert (view.mean_return, view.games, view.provisional) == expected
+    assert view.metrics == (("drag", -view.mean_return, ""),)
+
+
+def test_the_time_left_ends_at_the_time_limit_of_this_start(tmp_path):
+    run = SimulatedRun(tmp_path / "run", 1, total_steps=800_000)
+    run.write(0, 100)
+    assert Observer(run.folder).look(math.inf).left_s == 900
+    run.resume(100, config={"run": {"time_limit_s": 60}})
+    run.write(100, 120)
+    assert Observer(run.folder).look(math.inf).left_s == 40
+    run.end()
+
+
+def test_the_last_line_in_a_pipe_covers_all_ranks(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(observer, "FIRST_S", 0)
+    monkeypatch.setattr(command, "SHARE", 0)
+    run = SimulatedRun(tmp_path / "run", 4)
+    run.write(0, 100)
+    run.end()
+    command.run([str(run.folder)])
+    last = capsys.readouterr().out.splitlines()[-1]
+    assert "296,000 of" in last and "over 20 episodes" in last
