@@ -16,10 +16,10 @@ from typing import Literal
 from gala_mpi.config import arguments
 from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
-from gala_mpi.exit_codes import EXIT_HELD, EXIT_STOPPED, MEANING
+from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_HELD, EXIT_LOST, EXIT_OK, EXIT_STOPPED, MEANING
 from gala_mpi.storage.lease import End, HeldError, LeaseError, how_it_ended
 from gala_mpi.storage.outcome import ENDED, checkpointed_steps, completed, recorded_steps
-from gala_mpi.storage.run_folder import run_id_of, saved_config, segments
+from gala_mpi.storage.run_folder import RUN_FILE, run_id_of, saved_config, segments
 
 DESCRIPTION = """Show whether runs are running, or how they ended: gala-mpi status runs/pong
 
@@ -79,6 +79,8 @@ def help_text(_args: list[str]) -> str:
 def status_of(folder: Path) -> Status:
     """How the run in a folder stands. Takes some seconds if it has noted no end. Raises UsageError."""
     with reaching(RUN, folder):
+        if not (folder / RUN_FILE).exists() and any(folder.glob(f"*/{RUN_FILE}")):
+            raise ConfigError.because(RUN, f"{folder} is a folder of runs; name them: {shlex.quote(str(folder))}/*/")
         run_id_of(folder, RUN)
         last = max(segments(folder), default=0)
     config = saved_config(folder, RUN)
@@ -116,12 +118,21 @@ def _line(one: Status | UsageError, options: StatusOptions) -> str:
     if options.json:
         return json.dumps(dataclasses.asdict(one))
     starts = "1 start" if one.segment == 0 else f"{one.segment + 1:,} starts"
-    onward = "; running: see gala-mpi watch" if one.code == EXIT_HELD else ""
-    if one.code == EXIT_STOPPED:
-        # A module is imported only if the command line names it.
-        config = saved_config(Path(one.run), RUN)
-        named = "" if config is None else "".join(f" {option} {shlex.quote(value)}" for option, value in config.code)
-        onward = f"; continue with --resume {shlex.quote(one.run)}{named}"
-    return (
-        f"{one.run}: {one.state}, {one.steps:,} of {one.total_steps:,} steps, {starts} (exit code {one.code}){onward}"
-    )
+    steps = f"{one.steps:,} of {one.total_steps:,} steps"
+    return f"{one.run}: {one.state}, {steps}, {starts} (exit code {one.code}){_onward(one)}"
+
+
+def _onward(one: Status) -> str:
+    """What to do next, if anything."""
+    if one.code == EXIT_HELD:
+        return "; running: see gala-mpi watch"
+    early = one.code in (EXIT_OK, EXIT_LOST, EXIT_DIVERGED) and one.steps < one.total_steps
+    if not early and one.code != EXIT_STOPPED:
+        return ""
+    config = saved_config(Path(one.run), RUN)
+    unspent = "; the budget is not spent" * early
+    if early and config is not None and config.run.stop_at_return is not None:
+        return f"{unspent}, and the run has --stop-at-return"
+    # A module is imported only if the command line names it.
+    named = "" if config is None else "".join(f" {option} {shlex.quote(value)}" for option, value in config.code)
+    return f"{unspent}; continue with --resume {shlex.quote(one.run)}{named}"

@@ -125,3 +125,19 @@ def test_runs_must_be_named(run: Path) -> None:
     with pytest.raises(UsageError, match="--only"):
         report([str(run), "--only", "nothing"])
     assert StatusOptions((run,)).run == (run,)
+
+
+def test_a_run_that_ended_before_its_budget_is_told_how_to_continue_unless_it_had_a_target(run):
+    write_lease(run, run_id_of(run), 0, End(ended=True, code=0, steps=320))
+    said, code = report([str(run)])
+    assert code == 0 and said.endswith(f"--resume {run}")
+    config = run / "config.toml"
+    config.write_text(config.read_text().replace("total_steps = 640", "total_steps = 640\nstop_at_return = 10"))
+    said, code = report([str(run)])
+    assert code == 0 and "--stop-at-return" in said and "--resume" not in said
+
+
+def test_the_folder_of_an_array_is_refused_with_the_pattern_for_its_runs(run):
+    with pytest.raises(UsageError) as refused:
+        report([str(run.parent)])
+    assert str(refused.value).endswith(f"{run.parent}/*/")
