@@ -64,6 +64,14 @@ def as_bytes(picture: npt.NDArray[Any]) -> Picture:
     return found
 
 
+def resized(picture: Picture, size: tuple[int, ...]) -> Picture:
+    """The picture with this (height, width), by the nearest pixels."""
+    if picture.shape[:2] == size:
+        return picture
+    rows, columns = (np.arange(new) * old // new for new, old in zip(size, picture.shape[:2], strict=True))
+    return picture[np.ix_(rows, columns)]
+
+
 class _Twin(VectorWrapper[Any, Any, Any, Any, Any]):
     """Emulators whose frames are prepared for a policy, beside one in colour that plays the first one's game.
 

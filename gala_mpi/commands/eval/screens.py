@@ -7,23 +7,16 @@ import logging
 import os
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Generator
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
+from gala_mpi.commands.eval.encoder import Encoder
 from gala_mpi.commands.eval.pictures import Picture
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
 
 INSTALL = "pip install 'gala-mpi[video]'"
-# What ffmpeg is told for each kind of file. A palette for each picture: one for all would need all of them at once.
-PALETTES = "split[a][b];[a]palettegen=stats_mode=single[p];[b][p]paletteuse=new=1"
-KINDS: dict[str, dict[str, Any]] = {
-    ".mp4": {"codec": "libx264"},
-    ".gif": {"codec": "gif", "pix_fmt_out": "pal8", "output_params": ["-vf", PALETTES]},
-}
 # Pixels of the shorter side: smaller pictures are enlarged by a whole number.
 LEAST_SIDE = 400
 log = logging.getLogger(__name__)
@@ -70,22 +63,18 @@ class Film(Screen):
             import imageio_ffmpeg
         except ImportError as error:
             raise ConfigError.because("video", f"requires an encoder: {INSTALL}") from error
-        self._encode, self._path, self._per_second = imageio_ffmpeg.write_frames, path, per_second
+        self._program, self._path, self._per_second = imageio_ffmpeg.get_ffmpeg_exe(), path, per_second
         self._scratch = path.with_name(f"{path.stem}.{uuid.uuid4().hex[:12]}.tmp{path.suffix}")
-        self._file: Generator[None, Any, None] | None = None
+        self._file: Encoder | None = None
 
     def show(self, picture: Picture) -> None:
         """Write the next picture."""
         if self.broken:
             return
         picture = enlarged(picture)
-        if self._file is None:
-            size = picture.shape[1], picture.shape[0]
-            kind = KINDS[self._path.suffix.lower()]
-            self._file = self._encode(str(self._scratch), size, fps=self._per_second, macro_block_size=2, **kind)
-            self._file.send(None)
         try:
-            self._file.send(picture)
+            self._file = self._file or Encoder(self._program, self._scratch, picture.shape[:2], self._per_second)
+            self._file.write(picture)
         except OSError as error:
             self._give_up(error)
 
@@ -93,19 +82,24 @@ class Film(Screen):
         """Give the file its name, or remove it."""
         if self._file is None or self.broken:
             return
-        self._file.close()
         try:
             if whole:
+                self._file.finish()
                 self._scratch.replace(self._path)
             else:
-                self._scratch.unlink(missing_ok=True)
+                self._discard()
         except OSError as error:
             self._give_up(error)
 
     def _give_up(self, error: OSError) -> None:
         """No reason to end an evaluation, in which other ranks play."""
         self.broken = True
-        log.warning("%s cannot be written (%s)", self._path, first_line(error))
+        log.warning("%s cannot be written (%s); check the free disk space", self._path, first_line(error))
+        self._discard()
+
+    def _discard(self) -> None:
+        if self._file is not None:
+            self._file.kill()
         with contextlib.suppress(OSError):
             self._scratch.unlink(missing_ok=True)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 from gala_mpi.commands.eval.options import EvalOptions
-from gala_mpi.commands.eval.pictures import Shown
+from gala_mpi.commands.eval.pictures import Shown, resized
 from gala_mpi.commands.eval.screens import Film, Screen, Window
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import EndedProgramError, SimulatorError
@@ -19,6 +19,7 @@ class Showing:
     def __init__(self, options: EvalOptions, env: str, shown: Shown) -> None:
         self._options, self._env, self._shown, self._black = options, env, shown, True
         self._screens: list[Screen] = []
+        self._size: tuple[int, ...] = ()
 
     def _open(self) -> None:
         options, env, shown = self._options, self._env, self._shown
@@ -45,6 +46,9 @@ class Showing:
         if not self._screens:
             self._open()
         picture = self._shown.look()
+        # A plot that is cropped to its contents changes size from frame to frame.
+        self._size = self._size or picture.shape[:2]
+        picture = resized(picture, self._size)
         self._black = self._black and not picture.any()
         for screen in self._screens:
             screen.show(picture)
