@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from gala_mpi.files import first_line
 from gala_mpi.storage.reader import UNREADABLE
 from gala_mpi.storage.transitions import FOLDER, Stored, examine, transition_files
 
+log = logging.getLogger(__name__)
+
 
 def joined(parts: Iterable[Array], spaces: Spaces) -> Array:
     """All rows in one array."""
@@ -24,8 +27,13 @@ def joined(parts: Iterable[Array], spaces: Spaces) -> Array:
 def newest(files: Sequence[Stored], share: float, spaces: Spaces, *, bounds: bool = True) -> Iterator[Array]:
     """This `share` of each file's rows, from its end. Raises ValueError if they are not of these `spaces`."""
     for file in files:
-        columns = spaces.columns_in(Spaces.read(file.about), bounds=bounds)
-        yield from (spaces.adopt(rows, columns) for rows in file.chunks(int(file.count * (1 - share))))
+        try:
+            stored = Spaces.read(file.about)
+        except ValueError as error:
+            log.warning("%s is left out: %s; restore or delete it", file.path, first_line(error))
+            continue
+        columns = spaces.columns_in(stored, bounds=bounds)
+        yield from (spaces.adopt(rows, columns) for rows in file.chunks(file.before(share)))
 
 
 def load(source: Path, spaces: Spaces, most: int) -> tuple[Array, int]:

@@ -89,6 +89,10 @@ class Stored:
     count: int
     skipped: int
 
+    def before(self, share: float) -> int:
+        """The number of rows before the newest `share` of them."""
+        return int(self.count * (1 - share))
+
     def chunks(self, first: int = 0) -> Iterator[Rows]:
         """The sound rows from `first` on, with their checksums. Damaged ones get a warning."""
         missing = self.count - first

@@ -1,5 +1,6 @@
 """Whole SAC jobs: they learn, use earlier data, and lose no step that a solver has computed."""
 
+import json
 import math
 import os
 import signal
@@ -143,6 +144,33 @@ def test_a_signal_loses_no_step_and_a_kill_no_stored_one(mpich, once, tmp_path):
     assert done.returncode == 0 and f"from {kept:,} steps" in done.stdout, done
     assert scalars(run / "segment-2" / "rank-00002.h5")["replay_transitions"] > kept
     assert_all_ended(run)
+
+
+def test_independent_ranks_keep_the_replay_of_the_rank_that_they_continue(one_mpi, tmp_path):
+    given = (*SAC, "--exchange", "none", "--budget", "per-rank", "--learning-starts", "999", "--total-steps")
+    for ranks, steps, place in (1, 64, "--out"), (2, 96, "--resume"), (3, 120, "--resume"):
+        done = one_mpi.run(ranks, *given, str(steps), place, str(tmp_path))
+        assert done.returncode == 0, done.stderr
+    assert "from 96 stored" in done.stdout and stored(tmp_path) == 120
+    assert [scalars(path)["replay_transitions"] for path in tmp_path.glob("segment-2/*.h5")] == [64 + 16 + 8] * 3
+
+
+@pytest.mark.parametrize(("damage", "sound"), [("rows", 10), ("spaces", 0)])
+def test_damaged_transitions_count_for_the_budget_but_not_as_experience(damage, sound, one_mpi, tmp_path):
+    assert one_mpi.run(1, *SAC, "--total-steps", "120", "--out", str(tmp_path)).returncode == 0
+    (path,) = transition_files(tmp_path).values()
+    with h5py.File(path, "r+") as file:
+        if damage == "rows":
+            rows = file["transitions"][:]
+            rows["reward"][sound:] += 1
+            file["transitions"][:] = rows
+        else:
+            file.attrs["about"] = json.dumps(json.loads(file.attrs["about"]) | {"spaces": {}})
+    done = one_mpi.run(1, *SAC, "--total-steps", "160", "--resume", str(tmp_path))
+    assert done.returncode == 0 and path.name in done.stderr and f"from {sound} stored" in done.stdout, done
+    found = scalars(tmp_path / "segment-1" / "rank-00000.h5")
+    # Learning starts at 128.
+    assert (found["replay_transitions"], found["replay_ratio"]) == (sound + 40, 0)
 
 
 def test_transitions_that_stay_unwritten_are_told_by_the_exit_code(one_mpi, tmp_path):

@@ -104,7 +104,8 @@ class Saved:
 class Earlier(NamedTuple):
     """Transitions from disk: those of each source of --replay-from, and this rank's part of the run's `own`.
 
-    The job has paid for so many `steps`, and for the `unlearned` ones since its checkpoints. All ranks get the same.
+    The run's sound data stands for so many `steps`, of which the `unlearned` ones came after its checkpoints. Ranks
+    that exchange get the same numbers.
     """
 
     prior: list[Array]

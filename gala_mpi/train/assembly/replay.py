@@ -1,4 +1,4 @@
-"""Assembly of a replay from disk: the run's own transitions, and those of --replay-from. Each file has one reader."""
+"""Assembly of a replay from disk: the run's own transitions, and those of --replay-from."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import logging
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -20,7 +21,7 @@ from gala_mpi.learning.algorithms.sac.replay import capacity
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.resume import Resumption
-from gala_mpi.storage.transitions import CHECKSUM, examine, transition_files
+from gala_mpi.storage.transitions import CHECKSUM, Stored, examine, transition_files
 from gala_mpi.train.rank import Setup
 from gala_mpi.units import in_units
 
@@ -29,6 +30,17 @@ STRETCH = 32
 # MPI counts the bytes of a message in an int.
 MOST_LOADED_MB = 2000
 log = logging.getLogger(__name__)
+
+
+class _Own(NamedTuple):
+    """A rank's rows of the run's transitions, from the oldest on, and the steps of experience that they stand for."""
+
+    rows: Array
+    steps: int = 0
+    sound: int = 0
+    """The rows of the whole job, less those found damaged."""
+    paid: int = 0
+    """The steps that all files cost."""
 
 
 def load_replay(
@@ -43,10 +55,8 @@ def load_replay(
         on_all_ranks(comm, lambda: load_prior(config, spaces, room // 2) if comm.rank == 0 else None)
     )
     pinned = sum(map(len, prior))
-    own, stored, all_paid = (
-        _own(config, setup, spaces, room - pinned) if setup.info.segment else (joined([], spaces), 0, 0)
-    )
-    paid = max(all_paid - (sum(resumption.agent_steps) if resumption else 0), 0)
+    own = _own(config, setup, spaces, room - pinned) if setup.info.segment else _Own(joined([], spaces))
+    paid = max(own.paid - (sum(resumption.agent_steps) if resumption else 0), 0)
     if resumption:
         each, rest = divmod(paid, comm.size)
         # Ranks in step must have the same count.
@@ -54,11 +64,11 @@ def load_replay(
         steps = [count + each + (rank < rest) for rank, count in enumerate(resumption.agent_steps)]
         resumption = replace(resumption, agent_steps=steps)
         lines.append(
-            f"replay: refilled from {stored:,} stored transitions"
+            f"replay: refilled from {own.sound:,} stored transitions"
             + f"; {paid:,} steps are newer than the checkpoints" * bool(paid)
         )
     jobs = comm.size if config.exchange.exchange == "none" else 1
-    return Earlier(prior, own, all_paid // jobs, paid // jobs), resumption, lines
+    return Earlier(prior, own.rows, own.steps, paid // jobs), resumption, lines
 
 
 def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Array], list[str]]:
@@ -76,38 +86,52 @@ def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Arr
     return found, lines
 
 
-def _own(config: TrainConfig, setup: Setup, spaces: Spaces, room: int) -> tuple[Array, int, int]:
-    """This rank's rows, from the oldest on; the number in all files; and the steps that they cost. Collective."""
+def _own(config: TrainConfig, setup: Setup, spaces: Spaces, room: int) -> _Own:
+    """One rank reads and counts each file. Independent ranks share no rows, so also read their lineage. Collective."""
     comm, exchange, folder = setup.comm, config.exchange.exchange, setup.info.folder
     paths = comm.bcast(on_all_ranks(comm, lambda: transition_files(folder) if comm.rank == 0 else None))
-    mine = [(segment, path) for (segment, rank), path in paths.items() if rank % comm.size == comm.rank]
-    files = on_all_ranks(comm, lambda: [(segment, file) for segment, path in mine if (file := examine(path))])
+    mine = {(segment, rank) for segment, rank in paths if rank % comm.size == comm.rank}
+    wanted = sorted(mine | _lineage(paths, comm.rank) if exchange == "none" else mine)
+    files = on_all_ranks(comm, lambda: {key: file for key in wanted if (file := examine(paths[key]))})
     counts = np.zeros(setup.info.segment, np.int64)
-    for segment, file in files:
+    for (segment, _), file in files.items():
         counts[segment] += file.count
-    of_job, skipped = comm.allreduce(counts), comm.allreduce(sum(file.skipped for _, file in files))
-    counts, stored = counts if exchange == "none" else of_job, int(of_job.sum())
+    if exchange != "none":
+        counts = comm.allreduce(counts)
     # Of each segment, what the later ones leave room for.
     shares = np.clip((room - (counts.sum() - counts.cumsum())) / np.maximum(counts, 1), 0, 1)
-    if comm.rank == 0 and any(file.about.get("environment") != environment_of(config.as_dict()) for _, file in files):
+    environment = environment_of(config.as_dict())
+    if comm.rank == 0 and any(file.about.get("environment") != environment for file in files.values()):
         remedy = "if its dynamics or rewards have changed, start a new run with --init-from instead"
         log.warning("the replay keeps transitions from other settings of the environment; %s", remedy)
-
-    def read() -> Array:
-        try:
-            return joined(
-                (rows for segment, file in files for rows in newest([file], shares[segment], spaces, bounds=False)),
-                spaces,
-            )
-        except ValueError as error:
-            raise ConfigError.because("resume", f"the transitions of {folder} do not fit: {error}") from error
-
-    rows = on_all_ranks(comm, read)
+    read = on_all_ranks(comm, lambda: {key: _read(file, shares[key[0]], spaces) for key, file in files.items()})
+    steps = sum(count + files[key].skipped for key, (_, count) in read.items())
+    sound = comm.allreduce(sum(count for key, (_, count) in read.items() if key in mine))
+    paid = comm.allreduce(sum(file.count + file.skipped for key, file in files.items() if key in mine))
+    rows = joined((read.pop(key)[0] for key in files), spaces)
     if exchange != "none":
-        rows = joined(comm.allgather(rows), spaces)
+        rows, steps = joined(comm.allgather(rows), spaces), comm.allreduce(steps)
     if exchange == "allreduce":
         rows = rows[(rows["trajectory"] + rows["step"] // STRETCH) % comm.size == comm.rank]
-    return rows[np.lexsort((rows["step"], rows["trajectory"] >> AGENT_BITS))], stored, stored + skipped
+    return _Own(rows[np.lexsort((rows["step"], rows["trajectory"] >> AGENT_BITS))], steps, sound, paid)
+
+
+def _lineage(paths: dict[tuple[int, int], Path], rank: int) -> set[tuple[int, int]]:
+    """The keys of the files whose writers this rank continues: each resume takes its number modulo the old size."""
+    sizes, found = {segment: writer + 1 for segment, writer in sorted(paths)}, set()
+    for segment, size in reversed(sizes.items()):
+        rank %= size
+        found.add((segment, rank))
+    return found & paths.keys()
+
+
+def _read(file: Stored, share: float, spaces: Spaces) -> tuple[Array, int]:
+    """The newest `share` of a file's rows, and how many it has, less those found damaged. Raises ConfigError."""
+    try:
+        rows = joined(newest([file], share, spaces, bounds=False), spaces)
+    except ValueError as error:
+        raise ConfigError.because("resume", f"the transitions of {file.path} do not fit: {error}") from error
+    return rows, file.before(share) + len(rows)
 
 
 def disk_lines(config: TrainConfig, spaces: Spaces, folder: Path, done: int) -> list[str]:
