@@ -33,6 +33,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi import _native
+from gala_mpi.gossip.buffers import warn_of_unequal_buffers
 from gala_mpi.gossip.connections import Connections
 from gala_mpi.gossip.consensus import (
     DivergedError,
@@ -142,6 +143,7 @@ class Gossip(ClosedTogether):
         self._update = self._agent_steps = 0
         if broadcast:
             share_parameters(self._flat, self._comm)
+            warn_of_unequal_buffers(model, self._comm)
             self._comm.Bcast(moments, root=0)
         nbytes = self._flat.size * _native.WIRE_ITEMSIZE[wire] + moments.nbytes
         self._connections = made = Connections(
