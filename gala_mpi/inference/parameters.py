@@ -33,7 +33,7 @@ from gala_mpi.storage.checkpoint import (
     read,
     read_facts,
 )
-from gala_mpi.storage.comparable import task_of
+from gala_mpi.storage.comparable import evaluates, task_of
 from gala_mpi.storage.outcome import is_final
 from gala_mpi.storage.run_folder import run_id_of
 from gala_mpi.units import spans
@@ -126,7 +126,7 @@ def _mean(run: Path) -> Learned:
 def _best(run: Path) -> Learned:
     """The policy of the best mean return while it was trained, over all ranks."""
     # A run may have gone on with another task, in which some rank is not the best yet.
-    task = task_of(max(_members(run), key=lambda one: one.segment).config)
+    task = task_of(config := max(_members(run), key=lambda one: one.segment).config)
     found: list[tuple[float, Path]] = []
     for rank in ranks_with_checkpoints(run):
         path = CheckpointFolder(run, rank).path / BEST
@@ -141,7 +141,8 @@ def _best(run: Path) -> Learned:
     for _, path in sorted(found, reverse=True):
         if (checkpoint := _usable(run, path)) is not None:
             return _learned(f"best (rank {checkpoint.facts.rank})", checkpoint)
-    reason = f"no rank has finished enough episodes to have a best checkpoint; use {MEAN} or the number of a rank"
+    needed = "an evaluation" if evaluates(config) else "enough episodes"
+    reason = f"no rank has finished {needed} to have a best checkpoint; use {MEAN} or the number of a rank"
     raise ConfigError.because("policy", reason)
 
 

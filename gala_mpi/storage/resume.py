@@ -33,6 +33,7 @@ from gala_mpi.storage.checkpoint import (
     read,
     read_facts,
 )
+from gala_mpi.storage.comparable import task_of
 from gala_mpi.storage.outcome import is_final
 from gala_mpi.storage.run_folder import LEFT_OUT
 
@@ -137,13 +138,14 @@ def find_checkpoints(
     *,
     synchronous: bool,
     outdated_s: float,
+    per_rank: bool = False,
 ) -> Resumption | None:
     """What this rank goes on from, or None if no rank has left a checkpoint. Collective.
 
     `check` raises CheckpointError for what does not fit. Rank r takes the checkpoint of rank r modulo their number
     then. One that cannot be used is named by `warn`, and the one before it taken; raises UsageError, on all ranks, if
     no rank left any that can. One that is more than `outdated_s` of training behind the newest counts as none,
-    unless its rank had merely finished sooner.
+    unless its rank had merely finished sooner. `per_rank`: whether each rank now has a budget of its own.
     """
     before: list[int] = comm.bcast(on_all_ranks(comm, lambda: _ranks_before(run) if comm.rank == 0 else []))
 
@@ -191,11 +193,13 @@ def find_checkpoints(
 
     checkpoint, learner = on_all_ranks(comm, load)
     current = {rank: one for rank, one in found.items() if one.segment == last.segment}
+    # What a shared budget has left is divided equally, however unevenly the rest was spent.
+    alike = synchronous or (per_rank and comm.bcast(_shared_its_budget(checkpoint)))
     if synchronous and _was_synchronous(learner):
         steps = [learner.facts.agent_steps * last.size // comm.size] * comm.size
         current = dict.fromkeys(range(last.size), found[leader])
     else:
-        steps = _shares(current, max(one.total_steps for one in current.values()), last.size, comm.size, synchronous)
+        steps = _shares(current, max(one.total_steps for one in current.values()), last.size, comm.size, alike)
     return Resumption(
         checkpoint=checkpoint,
         learner=learner,
@@ -232,6 +236,11 @@ def _is_final(run: Path, path: Path) -> bool:
 def _was_synchronous(checkpoint: Checkpoint) -> bool:
     exchange = checkpoint.facts.config.get("exchange")
     return isinstance(exchange, dict) and exchange.get("exchange") == "allreduce"
+
+
+def _shared_its_budget(checkpoint: Checkpoint) -> bool:
+    run = checkpoint.facts.config.get("run")
+    return isinstance(run, dict) and run.get("budget") == "shared"
 
 
 def _ranks_before(run: Path) -> list[int]:
@@ -308,4 +317,6 @@ def check_changes(before: TrainConfig, now: TrainConfig, run: Path) -> list[str]
                 raise _fixed(name, value, new[name], run)
             meaning = MEANING.get(name, OTHER_TASK if section == "environment" else "applies from now on")
             lines.append(f"changed: --{name.replace('_', '-')} from {value} to {new[name]}: {meaning}")
+    if task_of(before.as_dict()) != task_of(now.as_dict()) and lines:
+        lines.append("returns are now scored differently, so the best checkpoint is chosen anew and will be replaced")
     return lines

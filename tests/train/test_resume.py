@@ -24,10 +24,11 @@ from test_cli import start_long_run
 from gala_analysis.learning_curves import curve, seams
 from gala_analysis.runs import read_run
 from gala_mpi.commands.status import status_of
+from gala_mpi.config import RunConfig, TrainConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.storage import lease, run_folder
 from gala_mpi.storage.checkpoint import Checkpoint, CheckpointFolder, encode, ranks_with_checkpoints, read
-from gala_mpi.storage.resume import _Found, _shares
+from gala_mpi.storage.resume import _Found, _shares, check_changes
 from gala_mpi.storage.run_folder import _reopen, saved_config
 
 TRAIN = ("-m", "gala_mpi", "train")
@@ -565,6 +566,22 @@ def test_a_rank_that_was_lost_long_before_the_others_takes_another_ranks(one_mpi
     said = resume(one_mpi, run, 2, "--total-steps", "12_800")
     assert "rank 1 left no checkpoint of the last 10 minutes: rank 1 resumes from that of rank 0" in said
     assert len(read_run(run).table("updates")) > rows
+
+
+def test_budgets_per_rank_divide_what_a_shared_one_has_left(one_mpi, run):
+    for rank, steps in enumerate((6080, 320)):
+        last = newest(run, rank)
+        last.path.write_bytes(encode(last.tensors, dataclasses.replace(last.facts, agent_steps=steps)))
+    resume(one_mpi, run, 2, "--budget", "per-rank", "--total-steps", "7680")
+    assert [newest(run, rank).facts.agent_steps for rank in range(2)] == [3840, 3840]
+
+
+@pytest.mark.parametrize(
+    ("change", "replaced"), [({"eval_every": None}, True), ({"eval_greedy": True}, True), ({"eval_every": 50}, False)]
+)
+def test_another_way_of_scoring_announces_a_new_best_checkpoint(change, replaced):
+    before, now = (TrainConfig(RunConfig(**{"eval_every": 100} | given)) for given in ({}, change))
+    assert any("best checkpoint" in line for line in check_changes(before, now, Path("run"))) == replaced
 
 
 def test_lost_training_does_not_count() -> None:

@@ -69,6 +69,7 @@ def find_resumption(
         largest_bytes(flat),
         log.warning,
         synchronous=exchange.synchronous,
+        per_rank=config.run.budget == "per-rank",
         # Who shares with nobody spoils nobody.
         outdated_s=max(OUTDATED_S, 2 * config.record.checkpoint_every_s) if exchange.topology else math.inf,
     )

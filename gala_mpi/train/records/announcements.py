@@ -72,7 +72,9 @@ def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[floa
         lines += [table, f"gradients by {rank.parts.algorithm.engine}"]
     if scores := result.evaluations:
         best = max(scores, key=lambda score: score.mean_return)
-        lines += [f"best evaluation: mean return {best.mean_return:.2f} at {best.total_steps:,} steps"]
+        scope = f", of rank {rank.setup.comm.rank}" * (config.exchange.exchange == "none")
+        scope += ", since the resume" * bool(rank.setup.info.segment)
+        lines += [f"best evaluation: mean return {best.mean_return:.2f} at {best.total_steps:,} steps{scope}"]
     spent = result.total_steps >= config.run.total_steps and not rank.parts.board.interrupted
     in_time = config.run.time_limit_s is None or spent
     ended = "finished" if in_time else "time limit reached"
