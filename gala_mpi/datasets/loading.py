@@ -24,15 +24,20 @@ def joined(parts: Iterable[Array], spaces: Spaces) -> Array:
     return np.concatenate([np.zeros(0, spaces.row), *parts])
 
 
+def has_spaces(file: Stored) -> bool:
+    """Whether the file's spaces can be read. Warns if not."""
+    try:
+        Spaces.read(file.about)
+    except ValueError as error:
+        log.warning("%s is left out: %s; restore or delete it", file.path, first_line(error))
+        return False
+    return True
+
+
 def newest(files: Sequence[Stored], share: float, spaces: Spaces, *, bounds: bool = True) -> Iterator[Array]:
     """This `share` of each file's rows, from its end. Raises ValueError if they are not of these `spaces`."""
     for file in files:
-        try:
-            stored = Spaces.read(file.about)
-        except ValueError as error:
-            log.warning("%s is left out: %s; restore or delete it", file.path, first_line(error))
-            continue
-        columns = spaces.columns_in(stored, bounds=bounds)
+        columns = spaces.columns_in(Spaces.read(file.about), bounds=bounds)
         yield from (spaces.adopt(rows, columns) for rows in file.chunks(file.before(share)))
 
 
@@ -44,7 +49,7 @@ def load(source: Path, spaces: Spaces, most: int) -> tuple[Array, int]:
             count, columns = dataset.count, spaces.columns_in(dataset.spaces)
             rows = joined((spaces.adopt(one, columns) for one in dataset.episodes(most / max(count, most))), spaces)
         else:
-            files = list(filter(None, map(examine, _files(source))))
+            files = [file for file in map(examine, _files(source)) if file and has_spaces(file)]
             count = sum(file.count for file in files)
             rows = joined(newest(files, most / max(count, most), spaces), spaces)
     except ImportError as error:

@@ -153,10 +153,14 @@ def test_independent_ranks_keep_the_replay_of_the_rank_that_they_continue(one_mp
         assert done.returncode == 0, done.stderr
     assert "from 96 stored" in done.stdout and stored(tmp_path) == 120
     assert [scalars(path)["replay_transitions"] for path in tmp_path.glob("segment-2/*.h5")] == [64 + 16 + 8] * 3
+    # A rank whose file is gone does not get that of another.
+    transition_files(tmp_path)[2, 2].unlink()
+    assert one_mpi.run(3, *given, "144", "--resume", str(tmp_path)).returncode == 0
+    assert [scalars(path)["replay_transitions"] for path in sorted(tmp_path.glob("segment-3/*.h5"))] == [96, 96, 88]
 
 
-@pytest.mark.parametrize(("damage", "sound"), [("rows", 10), ("spaces", 0)])
-def test_damaged_transitions_count_for_the_budget_but_not_as_experience(damage, sound, one_mpi, tmp_path):
+@pytest.mark.parametrize(("damage", "sound", "paid"), [("rows", 10, 120), ("spaces", 0, 24_000)])
+def test_damaged_transitions_count_for_the_budget_but_not_as_experience(damage, sound, paid, one_mpi, tmp_path):
     assert one_mpi.run(1, *SAC, "--total-steps", "120", "--out", str(tmp_path)).returncode == 0
     (path,) = transition_files(tmp_path).values()
     with h5py.File(path, "r+") as file:
@@ -165,8 +169,10 @@ def test_damaged_transitions_count_for_the_budget_but_not_as_experience(damage, 
             rows["reward"][sound:] += 1
             file["transitions"][:] = rows
         else:
+            # More than the replay has room for.
+            file["transitions"].resize((paid,))
             file.attrs["about"] = json.dumps(json.loads(file.attrs["about"]) | {"spaces": {}})
-    done = one_mpi.run(1, *SAC, "--total-steps", "160", "--resume", str(tmp_path))
+    done = one_mpi.run(1, *SAC, "--total-steps", str(paid + 40), "--replay-mb", "1", "--resume", str(tmp_path))
     assert done.returncode == 0 and path.name in done.stderr and f"from {sound} stored" in done.stdout, done
     found = scalars(tmp_path / "segment-1" / "rank-00000.h5")
     # Learning starts at 128.

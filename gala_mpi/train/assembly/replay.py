@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from gala_mpi.config import TrainConfig
-from gala_mpi.datasets.loading import joined, load, newest
+from gala_mpi.datasets.loading import has_spaces, joined, load, newest
 from gala_mpi.datasets.recording import AGENT_BITS
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.spaces import Array
@@ -21,6 +21,7 @@ from gala_mpi.learning.algorithms.sac.replay import capacity
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.resume import Resumption
+from gala_mpi.storage.run_folder import ranks_with_metrics
 from gala_mpi.storage.transitions import CHECKSUM, Stored, examine, transition_files
 from gala_mpi.train.rank import Setup
 from gala_mpi.units import in_units
@@ -89,10 +90,12 @@ def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Arr
 def _own(config: TrainConfig, setup: Setup, spaces: Spaces, room: int) -> _Own:
     """One rank reads and counts each file. Independent ranks share no rows, so also read their lineage. Collective."""
     comm, exchange, folder = setup.comm, config.exchange.exchange, setup.info.folder
-    paths = comm.bcast(on_all_ranks(comm, lambda: transition_files(folder) if comm.rank == 0 else None))
+    paths, sizes = comm.bcast(on_all_ranks(comm, lambda: _listing(folder) if comm.rank == 0 else None))
     mine = {(segment, rank) for segment, rank in paths if rank % comm.size == comm.rank}
-    wanted = sorted(mine | _lineage(paths, comm.rank) if exchange == "none" else mine)
-    files = on_all_ranks(comm, lambda: {key: file for key in wanted if (file := examine(paths[key]))})
+    wanted = sorted(mine | (_lineage(sizes, comm.rank) & paths.keys()) if exchange == "none" else mine)
+    found = on_all_ranks(comm, lambda: {key: file for key in wanted if (file := examine(paths[key]))})
+    paid = comm.allreduce(sum(file.count + file.skipped for key, file in found.items() if key in mine))
+    files = on_all_ranks(comm, lambda: {key: file for key, file in found.items() if has_spaces(file)})
     counts = np.zeros(setup.info.segment, np.int64)
     for (segment, _), file in files.items():
         counts[segment] += file.count
@@ -107,22 +110,31 @@ def _own(config: TrainConfig, setup: Setup, spaces: Spaces, room: int) -> _Own:
     read = on_all_ranks(comm, lambda: {key: _read(file, shares[key[0]], spaces) for key, file in files.items()})
     steps = sum(count + files[key].skipped for key, (_, count) in read.items())
     sound = comm.allreduce(sum(count for key, (_, count) in read.items() if key in mine))
-    paid = comm.allreduce(sum(file.count + file.skipped for key, file in files.items() if key in mine))
     rows = joined((read.pop(key)[0] for key in files), spaces)
     if exchange != "none":
         rows, steps = joined(comm.allgather(rows), spaces), comm.allreduce(steps)
+    if not len(rows):
+        # Older rows may be sound, but nothing can be learned from an empty replay.
+        steps = 0
     if exchange == "allreduce":
         rows = rows[(rows["trajectory"] + rows["step"] // STRETCH) % comm.size == comm.rank]
     return _Own(rows[np.lexsort((rows["step"], rows["trajectory"] >> AGENT_BITS))], steps, sound, paid)
 
 
-def _lineage(paths: dict[tuple[int, int], Path], rank: int) -> set[tuple[int, int]]:
-    """The keys of the files whose writers this rank continues: each resume takes its number modulo the old size."""
-    sizes, found = {segment: writer + 1 for segment, writer in sorted(paths)}, set()
+def _listing(folder: Path) -> tuple[dict[tuple[int, int], Path], dict[int, int]]:
+    """The files by segment and rank, and each segment's ranks. The metrics tell of one whose file was deleted."""
+    paths = transition_files(folder)
+    highest = dict(paths.keys())
+    return paths, {segment: 1 + max([rank, *ranks_with_metrics(folder, segment)]) for segment, rank in highest.items()}
+
+
+def _lineage(sizes: dict[int, int], rank: int) -> set[tuple[int, int]]:
+    """The segments and ranks that this rank continues: each resume takes its number modulo the old size."""
+    found = set()
     for segment, size in reversed(sizes.items()):
         rank %= size
         found.add((segment, rank))
-    return found & paths.keys()
+    return found
 
 
 def _read(file: Stored, share: float, spaces: Spaces) -> tuple[Array, int]:
