@@ -66,6 +66,11 @@ def completed(end: End, folder: Path, total_steps: int) -> End:
     return End(ended=True, code=EXIT_OK if finished else None, steps=steps)
 
 
+def shares_budget(facts: Facts) -> bool:
+    """Whether this checkpoint was written under --budget shared."""
+    return isinstance(run := facts.config.get("run"), dict) and run.get("budget") == "shared"
+
+
 def is_final(folder: Path, facts: Facts) -> bool:
     """Whether a rank ended with the policy of this checkpoint because the whole job was ending.
 
@@ -76,7 +81,7 @@ def is_final(folder: Path, facts: Facts) -> bool:
     from gala_mpi.storage.reader import RunError, last_rows, read_file
 
     # With budgets of their own, slower ranks may have learned for most of the run since.
-    shared = isinstance(run := facts.config.get("run"), dict) and run.get("budget") == "shared"
+    shared = shares_budget(facts)
     path = stored_rank_file(folder, facts.rank, facts.segment)
     with contextlib.suppress(OSError, RunError):
         if shared and path.is_file() and not left_open(path):

@@ -34,7 +34,7 @@ from gala_mpi.storage.checkpoint import (
     read_facts,
 )
 from gala_mpi.storage.comparable import task_of
-from gala_mpi.storage.outcome import is_final
+from gala_mpi.storage.outcome import is_final, shares_budget
 from gala_mpi.storage.run_folder import LEFT_OUT
 
 if TYPE_CHECKING:
@@ -194,7 +194,7 @@ def find_checkpoints(
     checkpoint, learner = on_all_ranks(comm, load)
     current = {rank: one for rank, one in found.items() if one.segment == last.segment}
     # What a shared budget has left is divided equally, however unevenly the rest was spent.
-    alike = synchronous or (per_rank and comm.bcast(_shared_its_budget(checkpoint)))
+    alike = synchronous or (per_rank and comm.bcast(shares_budget(checkpoint.facts)))
     if synchronous and _was_synchronous(learner):
         steps = [learner.facts.agent_steps * last.size // comm.size] * comm.size
         current = dict.fromkeys(range(last.size), found[leader])
@@ -236,11 +236,6 @@ def _is_final(run: Path, path: Path) -> bool:
 def _was_synchronous(checkpoint: Checkpoint) -> bool:
     exchange = checkpoint.facts.config.get("exchange")
     return isinstance(exchange, dict) and exchange.get("exchange") == "allreduce"
-
-
-def _shared_its_budget(checkpoint: Checkpoint) -> bool:
-    run = checkpoint.facts.config.get("run")
-    return isinstance(run, dict) and run.get("budget") == "shared"
 
 
 def _ranks_before(run: Path) -> list[int]:
