@@ -174,6 +174,7 @@ def _end_of_process(code: int) -> NoReturn:
             output.complain("error: a thread of the user's code has ended the program by os._exit(0); it was here:")
             output.complain("".join(traceback.format_stack()))
             code = 1
+        _native.exit_rank(code % 256)
     END_OF_PROCESS(code)
 
 

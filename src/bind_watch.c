@@ -126,6 +126,19 @@ static PyObject *py_end_within(PyObject *Py_UNUSED(module), PyObject *object)
     Py_RETURN_NONE;
 }
 
+PyDoc_STRVAR(exit_rank_doc,
+"exit_rank(code)\n--\n\n"
+"os._exit for a rank that ends without MPI_Finalize, so that its launcher notices. No Python thread runs meanwhile.\n\n"
+"Raises ValueError if code is not from 0 to 255. Local.");
+
+static PyObject *py_exit_rank(PyObject *Py_UNUSED(module), PyObject *object)
+{
+    long long code;
+    if (take_integer(object, "code", 0, 255, &code) < 0)
+        return NULL;
+    exit_rank((int)code);
+}
+
 PyDoc_STRVAR(touch_if_late_doc,
 "touch_if_late(path)\n--\n\n"
 "Unless called again within one to two seconds, touch the file every second until the next call. b'' touches none.\n\n"
@@ -152,6 +165,7 @@ static PyMethodDef methods[] = {
     {"keep_handler", py_keep_handler, METH_O, keep_handler_doc},
     {"restore_handler", py_restore_handler, METH_O, restore_handler_doc},
     {"end_within", py_end_within, METH_O, end_within_doc},
+    {"exit_rank", py_exit_rank, METH_O, exit_rank_doc},
     {"touch_if_late", py_touch_if_late, METH_VARARGS, touch_if_late_doc},
     {NULL, NULL, 0, NULL},
 };

@@ -2,12 +2,15 @@
 
 #include "watch.h"
 
+#include <errno.h>
+#include <fcntl.h>
 #include <pthread.h>
 #include <signal.h>
 #include <stdatomic.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/resource.h>
+#include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -57,6 +60,39 @@ void end_within(unsigned seconds)
     alarm(seconds);
 }
 
+/* Hydra opens a few descriptors per rank of a node, and leaves each rank copies of its pipes among them. */
+enum { LAUNCHER_DESCRIPTORS = 8192 };
+
+/* If `output` is a pipe, put `null` in place of all its descriptors. Other threads could reuse a closed one. */
+static void close_pipe(int output, int null)
+{
+    struct stat wanted, found;
+    if (fstat(output, &wanted) < 0 || !S_ISFIFO(wanted.st_mode))
+        return;
+    /* Only inherited ones are looked at: a file that Python opened may lie on a file system that hangs. */
+    for (int fd = 0; fd < LAUNCHER_DESCRIPTORS; fd++)
+        if ((fcntl(fd, F_GETFD) & FD_CLOEXEC) == 0 && fstat(fd, &found) == 0 && found.st_dev == wanted.st_dev &&
+            found.st_ino == wanted.st_ino)
+            dup2(null, fd);
+}
+
+_Noreturn void exit_rank(int code)
+{
+    /* MPICH's launcher, Hydra, kills the other ranks only if it sees this one's PMI socket close before it reaps the
+     * process, and it reaps after every event. So the output ends first, and the socket is the exit's only event. */
+    if (getenv("PMI_FD") != NULL) {
+        atomic_store(&left, 0);
+        end_within(WATCH_SPEAK_SECONDS);
+        const int null = open("/dev/null", O_WRONLY);
+        struct timespec pause = {0, 100000000};
+        close_pipe(STDOUT_FILENO, null);
+        close_pipe(STDERR_FILENO, null);
+        while (nanosleep(&pause, &pause) < 0 && errno == EINTR) {
+        }
+    }
+    _exit(code);
+}
+
 /* Whether an exit is one that nobody has asked for: set and read by the main thread. */
 static volatile sig_atomic_t guarded;
 static pid_t guarded_in;
@@ -73,7 +109,7 @@ static void exit_in_order(void)
     /* A handler prints the stack, and returns; without one the process would end by the signal. */
     if (handler_of(GUARD_SIGNAL))
         raise(GUARD_SIGNAL);
-    _exit(1);
+    exit_rank(1);
 }
 
 int guard_exit(int on)
@@ -100,7 +136,7 @@ static void end(void)
         /* There is nobody to tell. */
     }
     if (exit_code >= 0)
-        _exit(exit_code);
+        exit_rank(exit_code);
     abort();
 }
 

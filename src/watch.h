@@ -28,6 +28,9 @@ int guard_exit(int on);
 /* End the process by SIGALRM unless it has ended by then: before words that nobody may read, in a pipe that is full. */
 void end_within(unsigned seconds);
 
+/* _exit for a rank that ends without MPI_Finalize, so that its launcher notices. */
+_Noreturn void exit_rank(int code);
+
 /* Note what a signal does now, and make it do that again. -1 if there is no such signal. */
 int keep_handler(int signal);
 int restore_handler(int signal);

@@ -9,6 +9,7 @@ import _signal
 import _socket
 import marshal
 import os
+import stat
 import struct
 import sys
 
@@ -38,6 +39,11 @@ def ask(address: str, args: list[str]) -> int:
     rights = _socket.SOL_SOCKET, _socket.SCM_RIGHTS, struct.pack(f"{len(inherited)}i", *inherited)
     connection.sendmsg([marshal.dumps(request)], [rights])
     (pid,) = NUMBER.unpack(connection.recv(NUMBER.size))
+    if "PMI_FD" in os.environ:
+        # Hydra must see the output end when the fork ends it (`exit_rank` in src/watch.c).
+        for fd in inherited:
+            if stat.S_ISFIFO(os.fstat(fd).st_mode):
+                os.close(fd)
     with open("/proc/self/comm", "w") as name:
         name.write(f"{FORK}{pid}")
     for number in set(PASSED_ON) - set(ignored):

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gala_mpi import output
+from gala_mpi import _native, output
 from gala_mpi.exit_codes import EXIT_ERROR
 from gala_mpi.mpi.waiting import wait_until
 
@@ -56,7 +56,7 @@ class Watch:
         # Rank 0 speaks first, however long the start took.
         time.sleep(self._grace_s)
         output.complain(f"{self._name}: error: {late}")
-        os._exit(EXIT_ERROR)
+        _native.exit_rank(EXIT_ERROR)
 
 
 class Peers:

@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Protocol
 
 from gala_mpi import _native, output
-from gala_mpi.user_code import END_OF_PROCESS, PROGRESS
+from gala_mpi.user_code import PROGRESS
 
 YIELD_FOR_S = 0.002
 LONGEST_SLEEP_S = 0.001
@@ -171,4 +171,4 @@ class Watchdog:
             output.complain(f"{self.name} error: {complaint}; every thread's stack trace:")
             faulthandler.dump_traceback(STDERR, all_threads=True)
         finally:
-            END_OF_PROCESS(1)
+            _native.exit_rank(1)

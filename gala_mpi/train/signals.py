@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from gala_mpi import _native
-from gala_mpi.user_code import END_OF_PROCESS
 
 # Launchers may send the same signal twice.
 TWICE_WITHIN_S = 1.0
@@ -60,7 +59,7 @@ def heard_by(stop: StopRequest, *, interactive: bool = False) -> Iterator[None]:
         while found := os.read(heard, 64):
             numbers_found = set(found) & set(numbers)
             if asked and (fatal := numbers_found - ({signal.SIGINT} if interactive else set())):
-                END_OF_PROCESS(128 + min(fatal))
+                _native.exit_rank(128 + min(fatal))
             if numbers_found:
                 asked = True
                 stop(signal.Signals(min(numbers_found)).name)
