@@ -24,7 +24,7 @@ from gala_mpi import _native, output
 from gala_mpi.errors import ConfigError
 
 END_OF_PROCESS = os._exit
-"""The real one, for our own watchdogs: a user's code finds another in its place, see `user_code`."""
+"""The real one: a user's code finds another in its place, see `user_code`."""
 PROVIDED: dict[str, Callable[..., Any]] = {}
 PROGRESS: Any = types.SimpleNamespace(calls=0)
 """`calls` grows with each call of a simulator, and while we wait for one under a deadline of its own."""
@@ -170,7 +170,7 @@ def _end_of_process(code: int) -> NoReturn:
     if os.getpid() == _watched_process:
         if _inside and threading.current_thread() is threading.main_thread():
             raise SystemExit(code)
-        if code == 0:
+        if code % 256 == 0:
             output.complain("error: a thread of the user's code has ended the program by os._exit(0); it was here:")
             output.complain("".join(traceback.format_stack()))
             code = 1

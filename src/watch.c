@@ -1,4 +1,4 @@
-#define _POSIX_C_SOURCE 200809L
+#define _GNU_SOURCE
 
 #include "watch.h"
 
@@ -67,11 +67,11 @@ enum { LAUNCHER_DESCRIPTORS = 8192 };
 static void close_pipe(int output, int null)
 {
     struct stat wanted, found;
-    if (fstat(output, &wanted) < 0 || !S_ISFIFO(wanted.st_mode))
+    if (fcntl(output, F_GETPIPE_SZ) < 0 || fstat(output, &wanted) < 0)
         return;
-    /* Only inherited ones are looked at: a file that Python opened may lie on a file system that hangs. */
+    /* fstat is for pipes alone: a file may lie on a file system that hangs. */
     for (int fd = 0; fd < LAUNCHER_DESCRIPTORS; fd++)
-        if ((fcntl(fd, F_GETFD) & FD_CLOEXEC) == 0 && fstat(fd, &found) == 0 && found.st_dev == wanted.st_dev &&
+        if (fcntl(fd, F_GETPIPE_SZ) >= 0 && fstat(fd, &found) == 0 && found.st_dev == wanted.st_dev &&
             found.st_ino == wanted.st_ino)
             dup2(null, fd);
 }

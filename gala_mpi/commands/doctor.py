@@ -91,6 +91,8 @@ def _deadline_s(args: Sequence[str]) -> float:
 
 def run(args: list[str], comm: Intracomm, watch: Watch) -> int:
     """Examine the job and report on rank 0; returns the exit code, the same on all ranks. All ranks call it."""
+    # First of all: a watch that has expired counts its grace from here, where MPI's start has left the ranks in step.
+    watch.doing = "checking the options"
     options = parse(args)
     launched = libraries.launch(os.environ)
     if comm.size == 1 and launched.size > 1 and launched.rank:

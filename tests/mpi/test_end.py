@@ -32,6 +32,10 @@ def test_a_rank_that_never_comes_to_the_end_holds_nobody(mpi: Mpi) -> None:
     assert done.stderr.count(line) == 1, done.stderr
 
 
+# Like every command, it opens its pipes a second time.
+ENDS = "import time; from gala_mpi import _native, output; output.guard(); input(); {}; time.sleep(60)"
+
+
 @pytest.mark.parametrize(
     ("ending", "code"),
     [
@@ -51,7 +55,7 @@ def test_a_rank_ends_its_output_before_its_socket_to_the_launcher(ending, code):
             events.register(end, select.EPOLLHUP)
         with low[1], high[1], os.fdopen(write, "w"):
             rank = subprocess.Popen(
-                [sys.executable, "-c", f"import time; from gala_mpi import _native; input(); {ending}; time.sleep(60)"],
+                [sys.executable, "-c", ENDS.format(ending)],
                 stdin=subprocess.PIPE,
                 stdout=write,
                 stderr=subprocess.DEVNULL,
