@@ -296,8 +296,8 @@ DESCRIBES = {
     "troubleshooting.md": ("jobs/*.sh",),
     "using-a-policy.md": ("gala_mpi/commands/eval/*.py", "gala_mpi/commands/export/*.py", "gala_mpi/inference/*.py"),
 }
-# Names that Gymnasium, Linux, the schedulers and EasyBuild define.
-FOREIGN = {"render_mode", "rgb_array", "reward_threshold", "slurm_job_id", "cray_shasta", "pbs_tmrsh", "exts_list"}
+# Names that Gymnasium, Linux and the schedulers define.
+FOREIGN = {"render_mode", "rgb_array", "reward_threshold", "slurm_job_id", "cray_shasta", "pbs_tmrsh"}
 FOREIGN |= {"is_success", "possible_agents"}
 
 

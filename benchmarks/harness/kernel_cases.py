@@ -1,4 +1,4 @@
-"""Calls of the C kernels at the sizes of training, by which builds are compared for speed and for equal bits."""
+"""Calls of the C kernels at the sizes of training, by which builds are compared for equal bits."""
 
 from __future__ import annotations
 
