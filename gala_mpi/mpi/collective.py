@@ -10,9 +10,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NoReturn, Self, TypeVar
 
+from gala_mpi import _native
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.units import spans
-from gala_mpi.user_code import END_OF_PROCESS, kind_and_text, summary
+from gala_mpi.user_code import kind_and_text, summary
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -124,11 +125,11 @@ def leave(code: int, *, speaks: bool) -> NoReturn:
     # One rank ends the job, lost processes that still exist too; a launcher may drop what it has not forwarded yet.
     time.sleep(GRACE_S if speaks else 10 * GRACE_S)
     # Should the library not return, for what a dead rank left locked, the process still ends.
-    ending = threading.Timer(10 * GRACE_S, END_OF_PROCESS, (code,))
+    ending = threading.Timer(10 * GRACE_S, _native.exit_rank, (code,))
     ending.daemon = True
     ending.start()
     abort(code)
-    END_OF_PROCESS(code)
+    _native.exit_rank(code)
 
 
 class ClosedTogether(ABC):

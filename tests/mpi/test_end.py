@@ -34,6 +34,12 @@ def test_a_rank_that_never_comes_to_the_end_holds_nobody(mpi: Mpi) -> None:
 
 # Like every command, it opens its pipes a second time.
 ENDS = "import time; from gala_mpi import _native, output; output.guard(); input(); {}; time.sleep(60)"
+# MPI_Abort takes so many seconds, and ends nothing.
+LEAVES = (
+    "import sys, types; from gala_mpi.mpi import collective; collective.GRACE_S = 0.01; "
+    "sys.modules['gala_mpi.mpi.window'] = types.SimpleNamespace(abort=lambda code: time.sleep({})); "
+    "collective.leave(3, speaks=True)"
+)
 
 
 @pytest.mark.parametrize(
@@ -43,8 +49,10 @@ ENDS = "import time; from gala_mpi import _native, output; output.guard(); input
         ("_native.watch(0.25, '', 75)", 75),
         ("import ctypes; _native.guard_exit(True); ctypes.CDLL(None).exit(0)", 1),
         ("from gala_mpi.doctor.peers import Watch; Watch('doctor', 0.001, 0).doing = 'nothing'", 1),
+        (LEAVES.format(0), 3),
+        (LEAVES.format(600), 3),
     ],
-    ids=["at once", "watchdog", "exit in C", "doctor"],
+    ids=["at once", "watchdog", "exit in C", "doctor", "abort returns", "abort hangs"],
 )
 def test_a_rank_ends_its_output_before_its_socket_to_the_launcher(ending, code):
     """Otherwise Hydra may reap the rank first, and then spares the others."""

@@ -57,14 +57,15 @@ def test_the_end_of_a_process_is_an_error_within_and_its_own_without() -> None:
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 5
 
 
-def test_a_watchdog_ends_a_process_that_is_within() -> None:
+@pytest.mark.parametrize(("given", "exit_code"), [(9, 9), (-1, 255), (0, 1), (256, 1)])
+def test_a_watchdog_ends_a_process_that_is_within(given: int, exit_code: int) -> None:
     code = (
         "import threading, time; from gala_mpi.user_code import user_code; import os\n"
         "with user_code(lambda: 'x'):\n"
-        "    threading.Thread(target=lambda: os._exit(9)).start()\n"
+        f"    threading.Thread(target=lambda: os._exit({given})).start()\n"
         "    time.sleep(60)\n"
     )
-    assert subprocess.run([sys.executable, "-c", code], check=False, timeout=200).returncode == 9
+    assert subprocess.run([sys.executable, "-c", code], check=False, timeout=200).returncode == exit_code
 
 
 def test_an_error_whose_text_cannot_be_had_is_told(capsys: pytest.CaptureFixture[str]) -> None:
