@@ -84,7 +84,9 @@ def test_agents_learn_from_messages_that_stay_on_a_device(one_mpi: Mpi, tmp_path
 def test_who_diverges_in_the_last_update_is_told(one_mpi: Mpi, tmp_path: Path) -> None:
     """A device's exchange finds it an update later, and there is none."""
     agent = ("-m", "gala_mpi", "train", "--preset", "cartpole", "--delivery", "device", "--learning-rate", "1e38")
-    done = one_mpi.run(2, "-m", "mpi4py", ON_DEVICE, *agent, "--total-steps", "1", "--out", str(tmp_path / "run"))
+    # Of a shared budget, a late rank would get nothing.
+    one_update = ("--budget", "per-rank", "--total-steps", "1")
+    done = one_mpi.run(2, "-m", "mpi4py", ON_DEVICE, *agent, *one_update, "--out", str(tmp_path / "run"))
     assert done.returncode == 4, done.stderr
     assert "ranks that diverged: 0, 1" in done.stdout and "without a new checkpoint" in done.stderr
 
