@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import select
 import subprocess
 from pathlib import Path
 
@@ -16,7 +18,7 @@ KINDS = {
 }
 # A GIF counts in hundredths of a second, so frames beyond this rate are dropped.
 MOST_GIF_FPS = 50
-FINISH_S = 600
+TIMEOUT_S = 600
 
 
 class Encoder:
@@ -31,18 +33,25 @@ class Encoder:
         # Absolute, as ffmpeg takes `a:b.mp4` for a protocol. In a group of its own, where Ctrl-C does not reach it.
         command = [program, "-y", "-v", "error", "-xerror", *source, *options, str(path.absolute())]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0)
+        assert self._process.stdin is not None
+        self._pipe, self._writable = self._process.stdin.fileno(), select.poll()
+        os.set_blocking(self._pipe, False)
+        self._writable.register(self._pipe, select.POLLOUT)
 
     def write(self, picture: Picture) -> None:
-        """Encode the next frame. Raises OSError."""
-        assert self._process.stdin is not None
-        self._process.stdin.write(picture.tobytes())
+        """Encode the next frame. Raises OSError, also if ffmpeg reads nothing for TIMEOUT_S."""
+        rest = memoryview(picture.tobytes())
+        while rest:
+            if not self._writable.poll(1000 * TIMEOUT_S):
+                raise OSError(f"ffmpeg has read nothing for {TIMEOUT_S} s")
+            rest = rest[os.write(self._pipe, rest) :]
 
     def finish(self) -> None:
         """Complete the file. Raises OSError if it is not whole."""
         try:
-            self._process.communicate(timeout=FINISH_S)
+            self._process.communicate(timeout=TIMEOUT_S)
         except subprocess.TimeoutExpired as error:
-            raise OSError(f"ffmpeg has not finished within {FINISH_S} s") from error
+            raise OSError(f"ffmpeg has not finished within {TIMEOUT_S} s") from error
         if code := self._process.returncode:
             raise OSError(f"ffmpeg ended with code {code}")
 

@@ -28,6 +28,17 @@ def test_a_full_disk_keeps_the_earlier_video(name, whole, tmp_path, monkeypatch)
     assert film.broken == whole and path.read_text() == "earlier" and set(tmp_path.iterdir()) == {limited, path}
 
 
+@pytest.mark.parametrize("program", ["exec sleep 3600", "exit 1"], ids=["hangs", "dies"])
+def test_an_encoder_that_takes_no_frame_is_given_up(program, tmp_path, monkeypatch):
+    (ffmpeg := tmp_path / "ffmpeg").write_text(f"#!/bin/sh\n{program}\n")
+    ffmpeg.chmod(0o755)
+    monkeypatch.setenv("IMAGEIO_FFMPEG_EXE", str(ffmpeg))
+    monkeypatch.setattr("gala_mpi.commands.eval.encoder.TIMEOUT_S", 0.5)
+    film = Film(tmp_path / "game.mp4", 30)
+    film.show(np.zeros((1000, 1000, 3), np.uint8))
+    assert film.broken and list(tmp_path.iterdir()) == [ffmpeg]
+
+
 def test_frames_of_changing_size_are_scaled_to_the_first(tmp_path):
     options = SimpleNamespace(video=tmp_path / "game.mp4", watch=False)
     showing = Showing(options, "plot", Shown(None, lambda: picture, lambda: 30))
