@@ -1,9 +1,11 @@
 """The suite's scores mean what they say, and its command trains all sides once."""
 
 import pkgutil
+import re
 import subprocess
 import sys
 from dataclasses import replace
+from statistics import median
 
 import pytest
 from conftest import ROOT
@@ -46,10 +48,33 @@ def test_tables_keep_held_out_tasks_apart_and_hide_no_failure_or_gap():
 @pytest.mark.parametrize(("name", "page"), [("suite", "suite"), ("suite-ranks", "suite"), ("suite-sac-long", "sac")])
 def test_the_pages_have_the_scores_of_the_raw_files(name, page):
     lines = (ROOT / "docs" / "results" / f"{page}.md").read_text("utf-8").splitlines()
-    runs = [run for run in read(ROOT / "benchmarks" / "results" / f"{name}.jsonl") if run.label != "0.2.0"]
+    runs = read(ROOT / "benchmarks" / "results" / f"{name}.jsonl")
     rows = [row for table in tables(runs) for row in table.splitlines()[2:]]
     scores = [row for row in rows if not row.startswith(("| runs", "| processor"))]
     assert scores and [row for row in scores if row not in lines] == []
+
+
+def held_out_scores(name, label, ranks=1, without="frozenlake"):
+    """Each task's seeds, by default of the continuous tasks."""
+    runs = read(ROOT / "benchmarks" / "results" / f"{name}.jsonl")
+    tasks = [task for task in TASKS if TASKS[task].held_out and task != without]
+    return [[run.score for run in runs if (run.task, run.label, run.ranks) == (task, label, ranks)] for task in tasks]
+
+
+def test_the_readme_has_the_scores_of_the_raw_files():
+    readme = (ROOT / "README.md").read_text("utf-8")
+    ours, ppo = [("suite", "default", 1), ("suite", "default", 8)], ("suite", PEER)
+    sac = ("suite-sac-long", f"{PEER} SAC")
+    better = zip(map(median, held_out_scores(*ppo)), map(median, held_out_scores(*sac)), strict=True)
+    lines = [
+        [held_out_scores(*side, without=None) for side in (*ours, ppo)],
+        [held_out_scores(*side) for side in (*ours, sac)],
+        [held_out_scores("suite-sac", "default SAC", 8), held_out_scores("suite-sac", f"{PEER} SAC")],
+        [[[max(pair)] for pair in better]],
+    ]
+    found = [re.findall(r"\d\.\d\d", line) for line in readme.splitlines()]
+    for line in lines:
+        assert [aggregate(scores).split()[0] for scores in line] in found
 
 
 @pytest.mark.parametrize(("words", "named"), [("--ranks 1", "--label"), ('--settings {"seed":1}', "--settings")])

@@ -5,7 +5,6 @@ A change to a task or to the evaluation voids its stored results.
 
 from __future__ import annotations
 
-import importlib.util
 import pkgutil
 import shlex
 from collections.abc import Callable
@@ -17,6 +16,8 @@ from typing import Any
 import gymnasium
 import numpy as np
 
+from gala_mpi.envs.solvers.solver_env import SolverEnv
+from gala_mpi.envs.solvers.solver_process import SolverProcess
 from suite.plants import Array
 
 FIRST_SEED = 10_000
@@ -79,11 +80,8 @@ TASKS = {
 
 
 def solver(words: list[str]) -> gymnasium.Env[Any, Any]:
-    """A solver's process as an environment. The second package is that of version 0.2.0, which the suite runs too."""
-    package = "gala_mpi.envs.solvers" if importlib.util.find_spec("gala_mpi.envs") else "gala_mpi.learning.envs"
-    module = importlib.import_module(f"{package}.solver_env")
-    env: gymnasium.Env[Any, Any] = module.SolverEnv(module.SolverProcess(words, 600), 0, 0, b".")
-    return env
+    """A solver's process as an environment."""
+    return SolverEnv(SolverProcess(words, 600), 0, 0, b".")
 
 
 def evaluate(task: Task, built: Path, act: Callable[[Array], Any]) -> float:
