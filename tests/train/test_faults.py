@@ -64,6 +64,8 @@ def faulty(self, *args):
     calls.append(1)
     if fault == "everywhere":
         shutdown.SAME_ERROR_WITHIN_S = 60
+        # A late rank would hear of the error before its first step, and stop without one of its own.
+        MPI.COMM_WORLD.Barrier()
         raise RuntimeError("no simulator works")
     if MPI.COMM_WORLD.rank == MPI.COMM_WORLD.size - 1 and len(calls) == 400:
         if fault == "raise":
