@@ -11,6 +11,7 @@ from conftest import Mpi
 from several import train_all
 
 SHORT = ("--preset", "cartpole", "--simulators", "4", "--total-steps", "600", "--max-episode-steps", "20")
+SHORT += ("--budget", "per-rank")
 
 
 def test_box2d_mujoco_and_minatar_are_trained(one_mpi: Mpi, tmp_path: Path) -> None:

@@ -36,13 +36,30 @@ TRAIN = ("-m", "gala_mpi", "train")
 CARTPOLE = (*TRAIN, "--preset", "cartpole", "--learning-rate-decay", "none", "--record-every", "1")
 
 
+# Each rank makes at least 45 updates of a shared budget, however late it starts.
+IN_STEP = """
+import sys
+from gala_mpi.commands import cli
+from functools import partial
+from mpi4py import MPI
+from gala_mpi import Callback
+from gala_mpi.commands import train as command
+class InStep(Callback):
+    def on_update(self, state):
+        if state.update in (1, 15, 30, 45):
+            MPI.COMM_WORLD.Barrier()
+command.run = partial(command.run, callbacks=[InStep()])
+sys.exit(cli.train(sys.argv[1:]))
+"""
+
+
 @pytest.fixture
 def run(once: Once, tmp_path: Path) -> Path:
     """A copy of a finished run of 2 ranks with several checkpoints each."""
 
     def make(folder: Path) -> None:
-        args = (*CARTPOLE, "--total-steps", "6_400", "--checkpoint-every-s", "0.02", "--out", str(folder / "run"))
-        assert next(iter(MPIS.values())).run(2, *args).returncode == 0
+        args = (*CARTPOLE[3:], "--total-steps", "6_400", "--checkpoint-every-s", "0.02", "--out", str(folder / "run"))
+        assert next(iter(MPIS.values())).run(2, "-c", IN_STEP, *args).returncode == 0
 
     return Path(shutil.copytree(once("finished", make) / "run", tmp_path / "run"))
 
@@ -702,7 +719,7 @@ def test_what_has_changed_is_told_and_what_must_not_is_refused(one_mpi: Mpi, tmp
 def test_returns_of_another_task_count_no_more(one_mpi: Mpi, run: Path) -> None:
     best = CheckpointFolder(run, 0).path / "best.safetensors"
     assert read(best, 10**8).facts.best_return > 5
-    resume(one_mpi, run, 2, "--max-episode-steps", "5", "--total-steps", "12_800")
+    resume(one_mpi, run, 2, "--max-episode-steps", "5", "--total-steps", "12_800", "--budget", "per-rank")
     facts = read(best, 10**8).facts
     assert facts.best_return <= 5 and facts.config["environment"]["max_episode_steps"] == 5
     assert max(episode_return for _, episode_return in newest(run, 0).facts.recent) <= 5
