@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import mpi4py
+from gymnasium.spaces import Box
 
 from gala_mpi import output
 from gala_mpi.commands.train_options import DryRunOptions, TrainOptions
@@ -18,6 +19,7 @@ from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.doctor.libraries import launch
 from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
+from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
@@ -26,11 +28,13 @@ from gala_mpi.gossip.topology.teams import team_of
 from gala_mpi.learning.algorithms.sac.replay import capacity
 from gala_mpi.storage.outcome import checkpointed_steps
 from gala_mpi.train.settings.checks import read_settings
-from gala_mpi.train.settings.defaults import SET_SIMULATORS, for_spaces
+from gala_mpi.train.settings.defaults import FEW_INPUTS, SET_SIMULATORS, for_spaces
 from gala_mpi.train.settings.resolve import Resolution
 from gala_mpi.train.settings.scaling import budget_warning, describe, for_ranks, ranks_that_count
 from gala_mpi.train.settings.surprises import warn_of_format
 from gala_mpi.user_code import SimulatorError
+
+UNDECIDED = ", until the spaces choose"
 
 
 def report(args: list[str]) -> str:
@@ -53,10 +57,10 @@ def report(args: list[str]) -> str:
         # The fault may be this node's alone, and the settings are still of use.
         output.say("\n".join(_table(found)))
         raise UsageError(str(error)) from error
+    if now.config.learner.from_spaces:
+        _assume_spaces(found)
     config = now.config
     lines = [*_table(found), *_described(config, ranks, agents), *found.notes]
-    if config.learner.from_spaces:
-        lines.append(f"no simulator was started, so the spaces may yet change {', '.join(config.learner.from_spaces)}")
     if done:
         lines.append(f"resume: {done:,} of {config.run.total_steps:,} steps are done, by the newest checkpoint")
     if done >= config.run.total_steps:
@@ -108,12 +112,23 @@ def _read_spaces(found: Resolution, ranks: int, done: int) -> int:
         return one.agents
 
 
+def _assume_spaces(found: Resolution) -> None:
+    """Derive what depends on the spaces from those of a small solver. A preset's own values fit no solver."""
+    now, undecided, vector = found.settings, found.settings.config.learner.from_spaces, Box(-1, 1, (FEW_INPUTS,))
+    now.derive(for_spaces(now.config, Observations.of(vector), Actions.of(vector)), "assumed")
+    now.sources |= {name: now.sources[name] + UNDECIDED for name in undecided}
+    found.notes.append(
+        f"no simulator was started: this assumes one agent, up to {FEW_INPUTS} observed numbers and continuous "
+        f"actions; other spaces may change {', '.join(undecided)}"
+    )
+
+
 def _table(found: Resolution) -> list[str]:
     config, lines = found.settings.config, []
     for title, section in vars(config).items():
         lines.append(f"[{title}]")
         for name, value in settings.values(section).items():
-            source = found.settings.sources[name] + ", until the spaces choose" * (name in config.learner.from_spaces)
+            source = found.settings.sources[name] + UNDECIDED * (name in config.learner.from_spaces)
             lines.append(f"{name:24}  {settings.as_text(value) or '-':20}  {source}")
         lines.append("")
     return lines

@@ -179,6 +179,17 @@ def test_a_dry_run_names_the_source(args, name, source):
     assert rows(dry_run.report([*args.split(), "--dry-run"]))[name][1] == source
 
 
+@pytest.mark.parametrize("more", ["", "--algorithm sac", "--hidden 256 256", "--lr 0.02 --epochs 3"])
+@pytest.mark.parametrize("solver", ["--env-command false", "--env solver"])
+def test_a_dry_run_gives_a_solver_the_learner_of_a_small_continuous_task(solver, more):
+    assumed, known = (
+        dry_run.report(f"{task} {more} --dry-run --ranks 32".split()) for task in (solver, "--env Pendulum-v1")
+    )
+    (learner,) = re.findall(r"(?m)^learner: .*", known)
+    assert learner in assumed.splitlines()
+    assert rows(assumed)["normalise_observations"][0] == "on"
+
+
 @pytest.mark.parametrize("args", ["--ranks 0", "--topology hypercube --ranks 3", "--out 58a1182", "--env-kwargs no=1"])
 def test_a_dry_run_refuses_what_the_run_would(args):
     with pytest.raises(UsageError, match=f"^{args.split()[0].removesuffix('-kwargs')}: "):
