@@ -339,7 +339,7 @@ def test_the_reference_has_every_public_name_and_no_other() -> None:
 
 def test_the_job_of_the_guide_is_checked_as_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = (ROOT / "docs" / "choosing.md").read_text("utf-8")
-    (checked,) = re.findall(r"(?m)^    gala-mpi train (.*)", text)
+    checked, trial = re.findall(r"(?m)^    gala-mpi train (.*)", text)
     (submitted,) = re.findall(r"jobs/train.sbatch (.*)", text)
     assert checked == f"{submitted} --dry-run --ranks 32"
     # A dry run takes its process for its own.
@@ -352,3 +352,4 @@ def test_the_job_of_the_guide_is_checked_as_it_says(tmp_path: Path, monkeypatch:
     printed = dry_run.report(checked.split())
     assert batch in printed and "warning:" not in printed
     assert "warning:" in dry_run.report(checked.replace("10k", "2k").split())
+    assert "warning:" not in dry_run.report([*trial.split(), "--dry-run"])

@@ -46,7 +46,7 @@ COMMON = {
     },
     "learning": {
         "--preset": 'A built-in preset, or your own TOML file, which may begin with extends = "ppo".',
-        "--algorithm": "sac suits slow simulators with continuous actions.",
+        "--algorithm": "sac suits small budgets with continuous actions.",
         "--learning-rate": "Base learning rate.",
         "--gamma": "Discount factor.",
         "--hidden": "Widths of the hidden layers.",
