@@ -9,17 +9,19 @@ from dataclasses import replace
 from pathlib import Path
 
 import mpi4py
+import numpy as np
 from gymnasium.spaces import Box
 
 from gala_mpi import output
 from gala_mpi.commands.train_options import DryRunOptions, TrainOptions
 from gala_mpi.config import TrainConfig, arguments, settings
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.config.policy import MLP, NETWORKS
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.doctor.libraries import launch
 from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
-from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.envs.spaces import Actions, Observations, Space
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
@@ -33,8 +35,6 @@ from gala_mpi.train.settings.resolve import Resolution
 from gala_mpi.train.settings.scaling import budget_warning, describe, for_ranks, ranks_that_count
 from gala_mpi.train.settings.surprises import warn_of_format
 from gala_mpi.user_code import SimulatorError
-
-UNDECIDED = ", until the spaces choose"
 
 
 def report(args: list[str]) -> str:
@@ -113,13 +113,18 @@ def _read_spaces(found: Resolution, ranks: int, done: int) -> int:
 
 
 def _assume_spaces(found: Resolution) -> None:
-    """Derive what depends on the spaces from those of a small solver. A preset's own values fit no solver."""
-    now, undecided, vector = found.settings, found.settings.config.learner.from_spaces, Box(-1, 1, (FEW_INPUTS,))
-    now.derive(for_spaces(now.config, Observations.of(vector), Actions.of(vector)), "assumed")
-    now.sources |= {name: now.sources[name] + UNDECIDED for name in undecided}
+    """Derive what depends on the spaces from likely ones. A preset's own values fit no solver."""
+    config, vector = found.settings.config, Box(-1, 1, (FEW_INPUTS,))
+    observed: Space = vector
+    described = f"up to {FEW_INPUTS} observed numbers"
+    if config.policy.network in set(NETWORKS) - {"auto", MLP}:
+        observed, described = Box(0, 255, (84, 84, 3), np.uint8), "images"
+    learner = for_spaces(config, Observations.of(observed), Actions.of(vector)).learner
+    undecided = config.learner.from_spaces
+    found.settings.derive(replace(config, learner=replace(learner, from_spaces=undecided)), "assumed")
     found.notes.append(
-        f"no simulator was started: this assumes one agent, up to {FEW_INPUTS} observed numbers and continuous "
-        f"actions; other spaces may change {', '.join(undecided)}"
+        f"no simulator was started: this assumes one agent, {described} and continuous actions; "
+        f"other spaces may change {', '.join(undecided)}"
     )
 
 
@@ -128,7 +133,7 @@ def _table(found: Resolution) -> list[str]:
     for title, section in vars(config).items():
         lines.append(f"[{title}]")
         for name, value in settings.values(section).items():
-            source = found.settings.sources[name] + UNDECIDED * (name in config.learner.from_spaces)
+            source = found.settings.sources[name] + ", until the spaces choose" * (name in config.learner.from_spaces)
             lines.append(f"{name:24}  {settings.as_text(value) or '-':20}  {source}")
         lines.append("")
     return lines

@@ -190,6 +190,15 @@ def test_a_dry_run_gives_a_solver_the_learner_of_a_small_continuous_task(solver,
     assert rows(assumed)["normalise_observations"][0] == "on"
 
 
+def test_a_dry_run_assumes_images_for_a_convolutional_network():
+    assumed, known = (
+        rows(dry_run.report(f"{task} --preset ppo --network nature-cnn --dry-run --ranks 32".split()))
+        for task in ("--env builtins:dict --ranks-per-simulator 2", "--env ALE/Pong-v5")
+    )
+    for name in ("learning_rate", "epochs", "minibatches", "relay_gradients", "normalise_observations"):
+        assert assumed[name][0] == known[name][0]
+
+
 @pytest.mark.parametrize("args", ["--ranks 0", "--topology hypercube --ranks 3", "--out 58a1182", "--env-kwargs no=1"])
 def test_a_dry_run_refuses_what_the_run_would(args):
     with pytest.raises(UsageError, match=f"^{args.split()[0].removesuffix('-kwargs')}: "):
