@@ -14,7 +14,7 @@ from harness.launch import clean_environment
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "benchmarks" / "learning")
     from suite.results import PEER, Run, aggregate, append, read, tables
-    from suite.tasks import TASKS, baseline, evaluate
+    from suite.tasks import DISCRETE, TASKS, baseline, evaluate
 
 RUN = Run("default", 1, "gossip", 1.0, "gantry", 1, {}, "earlier", processor_s=2)
 
@@ -54,10 +54,10 @@ def test_the_pages_have_the_scores_of_the_raw_files(name, page):
     assert scores and [row for row in scores if row not in lines] == []
 
 
-def held_out_scores(name, label, ranks=1, without="frozenlake"):
+def held_out_scores(name, label, ranks=1, without=DISCRETE):
     """Each task's seeds, by default of the continuous tasks."""
     runs = read(ROOT / "benchmarks" / "results" / f"{name}.jsonl")
-    tasks = [task for task in TASKS if TASKS[task].held_out and task != without]
+    tasks = [task for task in TASKS if TASKS[task].held_out and task not in without]
     return [[run.score for run in runs if (run.task, run.label, run.ranks) == (task, label, ranks)] for task in tasks]
 
 
@@ -67,7 +67,7 @@ def test_the_readme_has_the_scores_of_the_raw_files():
     sac = ("suite-sac-long", f"{PEER} SAC")
     better = zip(map(median, held_out_scores(*ppo)), map(median, held_out_scores(*sac)), strict=True)
     lines = [
-        [held_out_scores(*side, without=None) for side in (*ours, ppo)],
+        [held_out_scores(*side, without=()) for side in (*ours, ppo)],
         [held_out_scores(*side) for side in (*ours, sac)],
         [held_out_scores("suite-sac", "default SAC", 8), held_out_scores("suite-sac", f"{PEER} SAC")],
         [[[max(pair)] for pair in better]],
