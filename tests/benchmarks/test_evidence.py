@@ -333,31 +333,6 @@ def test_a_table_leaves_out_only_settings_that_follow_from_those_it_shows(tmp_pa
         assert done.returncode == 2 and said in done.stderr and done.stderr.count("\n") == 1 and not done.stdout
 
 
-def test_a_level_at_which_a_run_ends_makes_it_another_run() -> None:
-    levels = ({"level": 1}, {"until_level": 1}, {"until_level": 2})
-    assert len({Cell(CARTPOLE | level).name for level in levels}) == 3
-
-
-@pytest.mark.job
-@pytest.mark.parametrize("how", [CARTPOLE, {"method": grids.PEER, "env": "CartPole-v1", "seed": 1}])
-def test_a_run_ends_at_its_level_and_is_not_begun_again(
-    how: dict[str, object], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(gather, "LOOK_EVERY_S", 1)
-    # Random play gets 22.
-    cell, gatherer = Cell(how | {"total_steps": 2_000_000, "until_level": 30}), gather.Gatherer(tmp_path)
-    gatherer.gather(cell, gather.Table(tmp_path / "why.csv"))
-    log = (path := Path(f"{tmp_path / cell.name}.log")).read_text()
-    assert not gatherer.failed, log
-    (row,) = pd.read_csv(tmp_path / "why.csv").itertuples()
-    # The table has four digits of a measure.
-    assert 3000 <= row.steps_to_level <= 1.001 * row.steps < 2_000_000
-    path.unlink()
-    gatherer.gather(cell, other := gather.Table(tmp_path / "other.csv"))
-    assert other.runs == {cell.name} and not path.exists()
-    assert not measures.has_reached(tmp_path / cell.name, 501)
-
-
 @pytest.mark.job
 def test_a_run_that_was_stopped_goes_on_and_gets_one_row(tmp_path: Path) -> None:
     more = {"total_steps": 30_000, "sketch_every_s": 0.05, "sketch_gradients": True, "level": 10}

@@ -41,14 +41,14 @@ ROOT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT / "benchmarks"))
 
 import peer  # noqa: E402
-from grids import PEER, RANKS, UNTIL, Cell, cells, questions  # noqa: E402
+from grids import PEER, RANKS, Cell, cells, questions  # noqa: E402
 from harness.host import launcher, machine  # noqa: E402
-from measures import has_reached, measure, measure_peer  # noqa: E402
+from measures import measure, measure_peer  # noqa: E402
 
 from gala_analysis.evidence import FACTS, NUMBERS, WHERE_HELP  # noqa: E402
 from gala_mpi.commands.status import Status, status_of  # noqa: E402
 from gala_mpi.errors import UsageError  # noqa: E402
-from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_HELD, EXIT_LOST, EXIT_OK  # noqa: E402
+from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_LOST, EXIT_OK  # noqa: E402
 from gala_mpi.files import write_file  # noqa: E402
 from gala_mpi.output import complain, say  # noqa: E402
 
@@ -56,13 +56,6 @@ RESULTS = ROOT / "benchmarks" / "results" / "evidence"
 RUNS = ROOT / "runs" / "evidence"
 ENDED = (EXIT_OK, EXIT_LOST, EXIT_DIVERGED)
 TABLE_TIMEOUT_S = 300
-# Between two looks at a run that is to end at a level.
-LOOK_EVERY_S = 15.0
-# The grids compare exchanges at a fixed batch per rank. These options go before a cell's own, if it has that preset.
-PINNED = {
-    "atari": "--simulators 16 --probability-floor 0 --no-warmup-from-zero "
-    "--learning-rate-max 0.01 --learning-rate-decay cooldown --max-grad-norm 0.5"
-}
 
 
 class Table:
@@ -149,8 +142,7 @@ class Gatherer:
             ranks = str(cell.settings[RANKS])
             shown = f"mpirun -n {ranks} gala-mpi train"
             # The options of a run that was killed before it had noted its settings must be given again.
-            pinned = PINNED.get(cell.settings.get("preset", ""), "").split()
-            options = [*pinned, *cell.options, "--out" if _status(folder) is None else "--resume", str(folder)]
+            options = [*cell.options, "--out" if _status(folder) is None else "--resume", str(folder)]
             command = [launcher(), "-n", ranks, sys.executable, "-m", "gala_mpi", "train", *options]
         say(f"{cell.name}: {shown} {' '.join(cell.options)}")
         with Path(f"{folder}.log").open("ab") as log:
@@ -159,22 +151,8 @@ class Gatherer:
             # It may have been told meanwhile.
             if self._stopped.is_set():
                 process.terminate()
-            # Leaving this waits for the process, also after an error.
-            with process:
-                if UNTIL in cell.settings and not cell.is_peer:
-                    self._stop_at_level(process, folder, cell.settings[UNTIL])
+            process.wait()
             self._under_way.discard(process)
-
-    def _stop_at_level(self, process: subprocess.Popen[bytes], folder: Path, level: float) -> None:
-        """Return when a run of ours has ended, or has come to the level and is told to stop."""
-        try:
-            while process.poll() is None and not has_reached(folder, level):
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    process.wait(LOOK_EVERY_S)
-        finally:
-            # A second signal would end the run before it has written its checkpoints.
-            if not self._stopped.is_set():
-                process.terminate()
 
     def stop(self) -> None:
         """End the runs that are under way, and begin no more."""
@@ -185,15 +163,9 @@ class Gatherer:
 
 def _end_of(cell: Cell, folder: Path) -> dict[str, int] | None:
     """How a run has ended; None if it has not."""
-    level = cell.settings.get(UNTIL, math.inf)
     if cell.is_peer:
-        if not (folder / peer.GAMES).exists():
-            return None
-        steps = measure_peer(folder, level)["steps_to_level"]
-        return {"exit_code": EXIT_OK, "steps": cell.settings["total_steps"] if math.isnan(steps) else int(steps)}
-    if (status := _status(folder)) is None or status.code == EXIT_HELD:
-        return None
-    if status.code not in ENDED and not (UNTIL in cell.settings and has_reached(folder, level)):
+        return {"exit_code": EXIT_OK, "steps": cell.settings["total_steps"]} if (folder / peer.GAMES).exists() else None
+    if (status := _status(folder)) is None or status.code not in ENDED:
         return None
     return {"exit_code": status.code, "starts": status.segment + 1, "steps": status.steps}
 

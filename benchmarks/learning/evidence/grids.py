@@ -12,8 +12,6 @@ Three names are labels, which change nothing in a run: `method` and `all_simulat
 mean return to which steps and seconds are counted. The method stable-baselines3 is no label: that program makes the
 run, with `env`, `seed` and `total_steps` alone. Questions that have the same run share it.
 
-`until_level` is a level at which the run also ends, whichever program makes it. `total_steps` is then its limit.
-
 A run that names no preset has gala-atari, whatever the default of its task is.
 
 A topology may be an edge list in the folder `graphs` beside this file: "graphs/ring-0.05.txt".
@@ -35,9 +33,8 @@ from typing import Any
 HERE = Path(__file__).resolve().parent
 # Of `gala-mpi train` none is called so: it is the launcher's.
 RANKS = "ranks"
-UNTIL = "until_level"
 LABELS = ("method", "all_simulators", "level")
-PEER, OF_PEER = "stable-baselines3", ("env", "seed", "total_steps", UNTIL)
+PEER, OF_PEER = "stable-baselines3", ("env", "seed", "total_steps")
 
 
 @dataclass(frozen=True)
@@ -59,7 +56,7 @@ class Cell:
     @property
     def level(self) -> float | None:
         """The mean return to which steps and seconds are counted, if there is one."""
-        return self.settings.get(UNTIL, self.settings.get("level"))
+        return self.settings.get("level")
 
     @property
     def _effective(self) -> dict[str, Any]:
@@ -71,7 +68,6 @@ class Cell:
         given = {name: value for name, value in self._effective.items() if name != RANKS}
         if not self.is_peer:
             given.setdefault("preset", "gala-atari")
-            given.pop(UNTIL, None)
         if str(given.get("topology")).startswith("graphs/"):
             given["topology"] = HERE / given["topology"]
         return [text for name, value in given.items() for text in _option(name.replace("_", "-"), value)]

@@ -42,12 +42,10 @@ import numpy as np
 import pandas as pd
 import peer
 import torch
-from peer import EPISODES
 from torch import nn
 
 from gala_analysis import ball, consensus, gradients
 from gala_analysis.learning_curves import curve
-from gala_analysis.rank_file import RunError
 from gala_analysis.runs import Run, read_run
 from gala_mpi.commands.graphs.measures import gap_of
 from gala_mpi.envs.environments import Simulators
@@ -59,6 +57,8 @@ from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.player import GAMES, Player
 from gala_mpi.storage.checkpoint import ranks_with_checkpoints
 
+# A mean return is that of so many episodes.
+EPISODES = 100
 LAST = 0.1
 # In which a unit must show that it lives, in each of GAMES games.
 STEPS = 250
@@ -93,17 +93,6 @@ def measure_peer(folder: Path, level: float | None = None) -> dict[str, float]:
 def whole_curve(run: Run) -> pd.DataFrame:
     """The mean return after each episode, from the first full window on."""
     return curve(run, EPISODES, points=sys.maxsize)[EPISODES - 1 :]
-
-
-def has_reached(folder: Path, level: float) -> bool:
-    """Whether the files of a run show that it has come to a level. The run may go on, or have no files yet."""
-    try:
-        run = read_run(folder)
-        # Ranks write at different moments. A later mean lacks the episodes of some, and may still change.
-        known_s = run.table("updates", ["time_s", "update"], most=1).groupby("rank")["time_s"].max()
-        return len(known_s) == run.size and bool(to_level(whole_curve(run), level)["seconds_to_level"] < known_s.min())
-    except RunError:
-        return False
 
 
 def to_level(points: pd.DataFrame, level: float) -> dict[str, float]:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import io
-import math
 import sys
 import time
 from pathlib import Path
@@ -23,14 +22,12 @@ from zoo import make_a2c
 from gala_mpi.files import write_file
 
 GAMES, SAVED = "games.csv", "saved.pt"
-# A mean return is that of so many games.
-EPISODES = 100
 # Of an environment that is normalised.
 STATISTICS = ("obs_rms", "ret_rms")
 
 
-def train(folder: Path, env: str, seed: int, total_steps: int, until_level: float, save_every_s: float) -> None:
-    """Go on with the run in `folder` until it has `total_steps`, or a mean return of `until_level`."""
+def train(folder: Path, env: str, seed: int, total_steps: int, save_every_s: float) -> None:
+    """Go on with the run in `folder` until it has `total_steps`."""
     import torch
 
     folder.mkdir(exist_ok=True)
@@ -50,10 +47,7 @@ def train(folder: Path, env: str, seed: int, total_steps: int, until_level: floa
     def after_step(seen: dict[str, Any], _globals: object) -> bool:
         nonlocal saved_s
         time_s, steps = time.monotonic() - zero_s, model.num_timesteps
-        for game in (info["episode"] for info in seen["infos"] if "episode" in info):
-            games.append((time_s, steps, float(game["r"])))
-            if len(games) >= EPISODES and sum(score for *_, score in games[-EPISODES:]) / EPISODES >= until_level:
-                return False
+        games.extend((time_s, steps, float(info["episode"]["r"])) for info in seen["infos"] if "episode" in info)
         if time_s - saved_s >= save_every_s:
             state = {"time_s": time_s, "steps": steps, "games": games, "parameters": model.get_parameters()}
             state["statistics"] = {name: getattr(normalised, name) for name in STATISTICS if normalised}
@@ -73,6 +67,5 @@ if __name__ == "__main__":
     parser.add_argument("--env", required=True)
     parser.add_argument("--seed", type=int, required=True)
     parser.add_argument("--total-steps", type=int, required=True)
-    parser.add_argument("--until-level", type=float, default=math.inf, help="end at this mean return of 100 games")
     parser.add_argument("--save-every-s", type=float, default=120.0)
     train(**vars(parser.parse_args()))
