@@ -716,7 +716,11 @@ def test_what_has_changed_is_told_and_what_must_not_is_refused(one_mpi: Mpi, tmp
     assert sorted(path.name for path in run.glob("config*.toml")) == ["config.1.toml", "config.2.toml", "config.toml"]
 
 
-def test_returns_of_another_task_count_no_more(one_mpi: Mpi, run: Path) -> None:
+def test_returns_of_another_task_count_no_more(one_mpi: Mpi, tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    # Episodes last 8 to 16 steps, so whatever is learned, enough of them end for a best checkpoint and none is overdue.
+    args = ("--max-episode-steps", "16", "--total-steps", "6_400", "--budget", "per-rank", "--out", str(run))
+    assert one_mpi.run(2, *CARTPOLE, *args).returncode == 0
     best = CheckpointFolder(run, 0).path / "best.safetensors"
     assert read(best, 10**8).facts.best_return > 5
     resume(one_mpi, run, 2, "--max-episode-steps", "5", "--total-steps", "12_800", "--budget", "per-rank")
