@@ -13,8 +13,8 @@ OTHER_A2C: dict[str, dict[str, Any]] = {"CartPole-v1": {"n_envs": 8, "ent_coef":
 
 
 def a2c_settings(env_id: str) -> dict[str, Any]:
-    """The zoo's settings for a game of Atari or MinAtar, or for an environment of OTHER_A2C."""
-    return ATARI_A2C if env_id.startswith(("ALE/", "MinAtar/")) else OTHER_A2C[env_id]
+    """The zoo's settings for a game of MinAtar, or for an environment of OTHER_A2C."""
+    return ATARI_A2C if env_id.startswith("MinAtar/") else OTHER_A2C[env_id]
 
 
 def atari_simulators(game: str, count: int, **how: Any) -> Any:
@@ -38,7 +38,6 @@ def make_a2c(env_id: str, seed: int) -> Any:
     from stable_baselines3.common.sb2_compat.rmsprop_tf_like import RMSpropTFLike
 
     from gala_mpi.config import EnvironmentConfig
-    from gala_mpi.envs.atari.emulators import is_atari
     from gala_mpi.envs.tasks import check_environment, make_one
 
     torch.set_num_threads(1)
@@ -47,12 +46,9 @@ def make_a2c(env_id: str, seed: int) -> Any:
     torch.distributions.Distribution.set_default_validate_args(False)
     config, settings = EnvironmentConfig(env=env_id), dict(a2c_settings(env_id))
     check_environment(config)
-    if is_atari(env_id):
-        env = atari_simulators(env_id, settings.pop("n_envs"), seed=seed)
-    else:
-        env = make_vec_env(lambda: make_one(config), settings.pop("n_envs"), seed)
+    env = make_vec_env(lambda: make_one(config), settings.pop("n_envs"), seed)
     settings["policy_kwargs"] = {
         name: RMSpropTFLike if value == "rmsprop-tf" else value
         for name, value in settings.get("policy_kwargs", {}).items()
     }
-    return A2C("CnnPolicy" if is_atari(env_id) else "MlpPolicy", env, seed=seed, device="cpu", **settings)
+    return A2C("MlpPolicy", env, seed=seed, device="cpu", **settings)

@@ -22,8 +22,6 @@ from zoo import make_a2c
 from gala_mpi.files import write_file
 
 GAMES, SAVED = "games.csv", "saved.pt"
-# Of an environment that is normalised.
-STATISTICS = ("obs_rms", "ret_rms")
 
 
 def train(folder: Path, env: str, seed: int, total_steps: int, save_every_s: float) -> None:
@@ -35,12 +33,9 @@ def train(folder: Path, env: str, seed: int, total_steps: int, save_every_s: flo
     saved: dict[str, Any] = torch.load(folder / SAVED, weights_only=False) if (folder / SAVED).exists() else {}
     steps, games = saved.get("steps", 0), saved.get("games", [])
     model = make_a2c(env, seed + steps)
-    normalised = model.get_vec_normalize_env()
     if saved:
         model.set_parameters(saved["parameters"])
         model.num_timesteps = steps
-        for name, statistics in saved["statistics"].items():
-            setattr(normalised, name, statistics)
     saved_s = saved.get("time_s", 0.0)
     zero_s = time.monotonic() - saved_s
 
@@ -50,7 +45,6 @@ def train(folder: Path, env: str, seed: int, total_steps: int, save_every_s: flo
         games.extend((time_s, steps, float(info["episode"]["r"])) for info in seen["infos"] if "episode" in info)
         if time_s - saved_s >= save_every_s:
             state = {"time_s": time_s, "steps": steps, "games": games, "parameters": model.get_parameters()}
-            state["statistics"] = {name: getattr(normalised, name) for name in STATISTICS if normalised}
             torch.save(state, data := io.BytesIO())
             write_file(folder / SAVED, data.getvalue())
             saved_s = time_s
