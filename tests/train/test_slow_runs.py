@@ -14,7 +14,7 @@ PROGRAM = str(Path(__file__).with_name("programs") / "chains.py")
     ("size", "checks"),
     [
         (2, "paid lost time_limit alive no_extra_rollout forecast"),
-        (1, "exact paid lost time_limit"),
+        (1, "exact paid lost time_limit forecast_without_start_up"),
         (2, "exact stale"),
         (2, "without_one records"),
     ],

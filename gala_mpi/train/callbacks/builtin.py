@@ -26,8 +26,11 @@ if TYPE_CHECKING:
 
 # For each transition. From here on SAC's gradient steps cost less than the steps that they save.
 SLOW_STEP_S = 0.005
-# A forecast comes after so many steps of each simulator and so many seconds, if the budget needs more than that again.
-FORECAST_STEPS, FORECAST_S, LONG_RUN_S = 3, 5.0, 600.0
+# A forecast measures at least so many steps of each simulator and so many seconds. It begins at the first step that
+# ends after START_UP_S, which leaves out the ranks' first checkpoints and whatever a simulator does only once.
+FORECAST_STEPS, FORECAST_S, START_UP_S = 2, 20.0, 10.0
+# Shorter runs and updates are not worth a mention.
+LONG_RUN_S, LONG_UPDATE_S = 600.0, 5.0
 
 
 def builtin_callbacks(rank: Rank, *, verbose: bool) -> Iterator[Callback]:
@@ -118,9 +121,10 @@ class Forecast(_OfRank):
     """Rank 0 says once how long the budget will take."""
 
     _done, _steps = False, 0
+    _since: tuple[float, int] | None = None
 
     def on_start(self, state: TrainingState) -> None:
-        """Checkpoints of the start follow, and count as a part of the first step."""
+        """Note where this start begins."""
         self._begin_s, self._steps = state.time_s, self._rank.position.paid_steps
 
     def on_poll(self, state: TrainingState) -> None:
@@ -128,15 +132,18 @@ class Forecast(_OfRank):
         rank, before = self._rank, self._steps
         if self._done or state.rank or (steps := rank.position.paid_steps) == before:
             return
-        self._steps, elapsed_s = steps, state.time_s - self._begin_s
-        taken = steps - rank.origin.agent_steps - rank.origin.under_way
-        if taken < FORECAST_STEPS * rank.simulators.count or elapsed_s < FORECAST_S:
+        self._steps, now_s = steps, state.time_s
+        if now_s - self._begin_s < START_UP_S:
             return
-        self._done, speed = True, taken * state.size / elapsed_s
-        left_s = (state.config.run.total_steps - rank.origin.total_steps) / speed - elapsed_s
+        self._since = since_s, since_steps = self._since or (now_s, steps)
+        if steps - since_steps < FORECAST_STEPS * rank.simulators.count or now_s - since_s < FORECAST_S:
+            return
+        self._done, speed = True, (steps - since_steps) * state.size / (now_s - since_s)
+        taken = (steps - rank.origin.agent_steps - rank.origin.under_way) * state.size
+        left_s = (state.config.run.total_steps - rank.origin.total_steps - taken) / speed
         rollout_s = rank.simulators.count * state.config.learner.rollout_steps * state.size / speed
         if left_s > LONG_RUN_S:
-            each = f", and each update {duration(rollout_s)}" if rollout_s > FORECAST_S else ""
+            each = f", and each update {duration(rollout_s)}" if rollout_s > LONG_UPDATE_S else ""
             output.say(f"forecast: at {per_second(speed)} the rest of the budget takes {duration(left_s)}{each}")
 
 

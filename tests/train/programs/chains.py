@@ -7,6 +7,7 @@ import signal
 import sys
 import time
 from functools import partial
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -24,6 +25,8 @@ from gala_mpi.storage.checkpoint import CheckpointFolder, read
 from gala_mpi.train import trainer
 from gala_mpi.train.callbacks import builtin, state
 from gala_mpi.train.control import heartbeat
+from gala_mpi.train.records.monitor import per_second
+from gala_mpi.units import duration
 
 WORLD = MPI.COMM_WORLD
 # Every update counts as long.
@@ -232,7 +235,7 @@ def no_extra_rollout():
 
 def forecast():
     """It comes once, with the speed of all ranks."""
-    builtin.FORECAST_S, builtin.LONG_RUN_S, said = 0.0, 0.0, []
+    said = []
     builtin.output = SimpleNamespace(say=said.append)
 
     class Clock(gala_mpi.Callback):
@@ -246,6 +249,33 @@ def forecast():
     lines = [line for line in said if line.startswith("forecast:")]
     assert WORLD.rank or (len(lines) == 1 and f"{2 * WORLD.size} steps/s" in lines[0] and "hours" in lines[0]), said
     assert WORLD.rank or abs(float(re.search(r"([0-9.]+) hours", lines[0])[1]) - 10) < 0.5, said
+
+
+def forecast_without_start_up():
+    """Its speed is the true one, however long the start took, also after a resume."""
+    for case in product((0.125, 4, 300), (0, 4, 900), (1, 4)):
+        check_forecast(*case)
+
+
+def check_forecast(step_s, start_up_s, groups):
+    said, ranks, simulators, resumed_at = [], 32, 8, 1000
+    some, builtin.output = SimpleNamespace, SimpleNamespace(say=said.append)
+    origin = some(agent_steps=resumed_at, under_way=0, total_steps=ranks * resumed_at)
+    position, true_speed = some(paid_steps=resumed_at), ranks * simulators / step_s
+    config = some(run=some(total_steps=origin.total_steps + 7200 * true_speed), learner=some(rollout_steps=5))
+    state = some(rank=0, size=ranks, time_s=50, config=config)
+    rank = some(origin=origin, position=position, simulators=some(count=simulators), parts=some(board=None))
+    forecast = builtin.Forecast(rank)
+    forecast.on_start(state)
+    state.time_s += start_up_s
+    forecast.on_poll(state)
+    for _ in range(steps := max(3, int(32 / step_s))):
+        state.time_s += step_s
+        for _ in range(groups):
+            position.paid_steps += simulators // groups
+            forecast.on_poll(state)
+    [line] = said
+    assert f" {per_second(true_speed)} " in line and f" {duration(7200 - steps * step_s)}" in line, line
 
 
 def time_limit():
