@@ -53,12 +53,12 @@ def test_settings_that_go_together_are_not_combined_with_each_other(
 ) -> None:
     monkeypatch.setattr(grids, "HERE", tmp_path)
     text = "[common]\ntopology = 'ring'\n[[grid]]\nseed = [1, 2]\n"
-    (tmp_path / "why.toml").write_text(f"{text}size = [{{ranks = 2}}, {{ranks = 4, topology = 'graphs/a.txt'}}]\n")
+    (tmp_path / "why.toml").write_text(f"{text}size = [{{ranks = 2}}, {{ranks = 4, topology = 'star'}}]\n")
     found = grids.cells("why", quick=False)
     assert len(found) == 4 and found[0].settings == {"topology": "ring", "seed": 1, "ranks": 2}
     assert [cell.settings["seed"] for cell in found if cell.has(["seed=1", "ranks=4", "seed=2"])] == [1, 2]
     (cell,) = (cell for cell in found if cell.has(["ranks=4", "seed=2"]))
-    assert cell.options == ["--topology", str(tmp_path / "graphs" / "a.txt"), "--seed", "2", "--preset", "gala-atari"]
+    assert cell.options == ["--topology", "star", "--seed", "2", "--preset", "gala-atari"]
 
 
 def test_labels_make_no_other_run_and_the_peer_has_its_own_settings(

@@ -14,8 +14,6 @@ run, with `env`, `seed` and `total_steps` alone. Questions that have the same ru
 
 A run that names no preset has gala-atari, whatever the default of its task is.
 
-A topology may be an edge list in the folder `graphs` beside this file: "graphs/ring-0.05.txt".
-
 Runs come in the order of the file, and within a grid the first list changes slowest: put `seed` first, and a question
 that is interrupted has whole seeds.
 """
@@ -68,8 +66,6 @@ class Cell:
         given = {name: value for name, value in self._effective.items() if name != RANKS}
         if not self.is_peer:
             given.setdefault("preset", "gala-atari")
-        if str(given.get("topology")).startswith("graphs/"):
-            given["topology"] = HERE / given["topology"]
         return [text for name, value in given.items() for text in _option(name.replace("_", "-"), value)]
 
     def has(self, conditions: list[str]) -> bool:
