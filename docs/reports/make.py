@@ -1,11 +1,9 @@
-"""The reports of the documentation, and the figures of their first run:  python docs/reports/make.py
+"""The example report of the documentation, and the plots of its page on analysis:  python docs/reports/make.py
 
-Takes 45 minutes, on a machine that does nothing else. Writes cartpole.html and pong.html beside itself, and to
-docs/figures what the commands in FIGURES draw. Needs MPICH and the extra `analysis`:
+Takes six minutes, on two cores that do nothing else. Writes cartpole.html beside itself, and the plots to
+docs/figures. Needs MPICH and the extra `analysis`:
 
     pip install -c constraints.txt -e '.[mpich,analysis]'
-
-With the argument `cartpole` it leaves Pong out, and takes two minutes.
 """
 
 from __future__ import annotations
@@ -26,7 +24,6 @@ CARTPOLE = (
     "--preset cartpole --time-limit-s 60 --total-steps 100_000_000 --neighbour-timeout-s 5 --sketch-every-s 0.5 "
     "--out runs/cartpole"
 )
-PONG = "--preset gala-atari --time-limit-s 2400 --out runs/pong"
 # Rank 1 is stopped for half of its time, and rank 3 is killed after a while.
 STOPPED_S, GOES_ON_S, KILLED_AFTER_S = 0.03, 0.03, 40.0
 
@@ -51,9 +48,17 @@ def cartpole() -> None:
                 killed = 0
 
 
-def analyse(command: str, run: str, out: Path) -> None:
-    """Run a command of the analysis."""
-    subprocess.run(["gala-mpi-analysis", command, f"runs/{run}", "--out", out], check=True)
+def train(ranks: int, name: str, settings: str) -> str:
+    """An undisturbed run on CartPole; returns its folder."""
+    options = f"--preset cartpole {settings} --out runs/{name}".split()
+    subprocess.run(["mpirun", "-n", str(ranks), "gala-mpi", "train", *options], check=True)
+    return f"runs/{name}"
+
+
+def draw(command: str, *arguments: str) -> None:
+    """Copy the plot of an analysis command to the figures. Its tables stay behind."""
+    subprocess.run(["gala-mpi-analysis", command, *arguments, "--out", f"{command}.svg"], check=True)
+    shutil.copy(f"{command}.svg", DOCS / "figures")
 
 
 def main() -> None:
@@ -61,15 +66,21 @@ def main() -> None:
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         cartpole()
-        analyse("report", "cartpole", DOCS / "reports" / "cartpole.html")
-        for name in FIGURES:
-            # Its tables stay behind.
-            analyse(name, "cartpole", Path(f"{name}.svg"))
-            shutil.copy(f"{name}.svg", DOCS / "figures")
-        if sys.argv[1:] == ["cartpole"]:
-            return
-        subprocess.run(["mpirun", "-n", "2", "gala-mpi", "train", *PONG.split()], check=True)
-        analyse("report", "pong", DOCS / "reports" / "pong.html")
+        report = DOCS / "reports" / "cartpole.html"
+        subprocess.run(["gala-mpi-analysis", "report", "runs/cartpole", "--out", report], check=True)
+        for command in FIGURES:
+            draw(command, "runs/cartpole")
+        seeds = [
+            train(4, f"{exchange}-{seed}", f"--exchange {exchange} --seed {seed} --total-steps 150k")
+            for exchange in ("gossip", "none")
+            for seed in range(1, 6)
+        ]
+        for command in ("learning-curves", "compare"):
+            draw(command, *seeds, "--by", "exchange")
+        brief = "--time-limit-s 10 --total-steps 100M"
+        sketched = f"{brief} --sketch-gradients --sketch-every-s 0.1"
+        draw("gradients", *(train(4, f"{n}-simulators", f"{sketched} --simulators {n}") for n in (2, 32)))
+        draw("efficiency", *(train(ranks, f"on-{ranks}", brief) for ranks in (1, 2, 8)))
 
 
 if __name__ == "__main__":
