@@ -5,6 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 
+def legible(value: float, decimals: int = 0, *, commas: bool = True) -> str:
+    """A number with so many decimals, or with two significant digits if it is too small for those: "1,250", "0.2"."""
+    if 0 < abs(value) < 10 ** (1 - decimals):
+        return f"{value:.2g}"
+    return f"{value:{',' * commas}.{decimals}f}"
+
+
 def in_units(nbytes: float) -> str:
     """A number of bytes for people: "64 MB", "1.2 TB"."""
     size, units = float(nbytes), ["bytes", "kB", "MB", "GB", "TB", "PB"]

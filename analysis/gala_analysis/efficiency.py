@@ -29,6 +29,7 @@ from gala_analysis.runs import Run
 from gala_analysis.step_counts import step_counts
 from gala_analysis.style import GREY, drawing, look, plain
 from gala_analysis.tasks import warn_of_mixed_tasks
+from gala_mpi.units import legible
 
 OF_DEVICES = (
     "devices",
@@ -161,7 +162,7 @@ def main(arguments: Sequence[str]) -> None:
             say(f"{given}: no record of an update yet")
             continue
         say(
-            f"{given}: {row.frames_per_s:,.0f} frames/s on {given.run.sizes}, efficiency {row.efficiency:.0%}; "
+            f"{given}: {legible(row.frames_per_s)} frames/s on {given.run.sizes}, efficiency {row.efficiency:.0%}; "
             f"{rounded(row.node_hours)} node hours, {row.frames_per_node_hour:,.0f} frames in each"
         )
         if row.devices > 0:

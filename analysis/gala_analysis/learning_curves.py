@@ -37,6 +37,7 @@ from gala_analysis.runs import Run
 from gala_analysis.step_counts import within_updates
 from gala_analysis.style import clock, drawing, look, plain, scale
 from gala_analysis.tasks import warn_of_mixed_tasks
+from gala_mpi.units import legible
 
 # Of a long run: the rows of its table, and those of each rank from which steps are interpolated.
 POINTS = 2000
@@ -260,9 +261,10 @@ def main(arguments: Sequence[str]) -> None:
             say(f"{given}: no episode has ended yet")
             continue
         last, full = data.iloc[-1], trusted(data)
+        final, best = (legible(one, 2, commas=False) for one in (last["mean_return"], full["mean_return"].max()))
         say(
             f"{given}: {last['episodes']:,.0f} episodes, {last['agent_steps']:,.0f} agent steps in "
-            f"{last['time_s']:,.0f} s to the last of them; mean return {last['mean_return']:.2f} at the end, "
-            f"{full['mean_return'].max():.2f} at best{' (provisional)' * bool(last['provisional'])}"
+            f"{last['time_s']:,.0f} s to the last of them; mean return {final} at the end, "
+            f"{best} at best{' (provisional)' * bool(last['provisional'])}"
         )
     say(*results)

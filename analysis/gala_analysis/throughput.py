@@ -27,6 +27,7 @@ from gala_analysis.command_line import Given, count, options, outputs, read_runs
 from gala_analysis.runs import Run
 from gala_analysis.step_counts import step_counts
 from gala_analysis.style import BLUE, COLOURS, GREY, ORANGE, clock, drawing, fill, plain
+from gala_mpi.units import legible
 
 # Columns of the table `profile`, as the drawing has them together.
 PARTS = {
@@ -205,7 +206,7 @@ def draw(tables: dict[Given, pd.DataFrame], path: Path) -> None:
         ):
             panel.set_ylabel(label)
             panel.set_ylim(bottom=0)
-            panel.yaxis.set_major_formatter("{x:,.0f}")
+            panel.yaxis.set_major_formatter("{x:,.10g}")
         figure.legend(*axes[2, 0].get_legend_handles_labels(), loc="outside lower center", ncols=len(PARTS))
 
 
@@ -222,7 +223,7 @@ def main(arguments: Sequence[str]) -> None:
         if data.empty:
             say(f"{given}: no update has been recorded yet")
             continue
-        say(f"{given}: {speed(data):,.0f} steps/s on {given.run.sizes}")
+        say(f"{given}: {legible(speed(data))} steps/s on {given.run.sizes}")
         for rank, why in stragglers(data).items():
             say(f"  rank {rank} is slow: {why}")
     say(picture, table)

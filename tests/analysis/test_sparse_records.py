@@ -11,8 +11,9 @@ import pandas as pd
 import pytest
 from harness.stories import Story, make
 from made_runs import CONFIG, episode, row, write_rank
+from matplotlib.figure import Figure
 
-from gala_analysis import compare, convert, curves, learning_curves, replay
+from gala_analysis import compare, convert, curves, efficiency, learning_curves, replay, throughput
 from gala_analysis.consensus import distances
 from gala_analysis.csv_cells import as_text
 from gala_analysis.events import events
@@ -127,3 +128,20 @@ def test_no_cell_of_a_csv_is_a_formula(tmp_path: Path) -> None:
         assert {cell for cells in rows for cell in cells if "1+1" in cell} == {"'=1+1"}
     texts = {"@a": "'@a", "-1+1": "'-1+1", "\n": "\n", " +a": "' +a", "a;=b": "a;'=b", "-0.5": "-0.5", "a-b": "a-b"}
     assert as_text(pd.DataFrame({"run": list(texts)}))["run"].to_list() == list(texts.values())
+
+
+def test_a_slow_run_with_small_returns_is_not_shown_as_zero(tmp_path, capsys, monkeypatch):
+    train(tmp_path, 0, 20, range(1, 21), seconds=10_000)
+    recorder = write_rank(tmp_path, 1, size=3, config=SETTINGS)
+    episode(recorder, 1.0, 0, -0.00031, update=0)
+    recorder.close()
+    figures = []
+    monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: figures.append(figure))
+    for command in (throughput, efficiency, learning_curves):
+        command.main([str(tmp_path)])
+    said = capsys.readouterr().out
+    assert " 0.2 steps/s" in said and " 0.2 frames/s" in said and said.count(" -0.00031 ") == 2
+    assert dict(glance([find(read_run(tmp_path), "run")]))["agent steps per second"] == ["0.2"]
+    for panel in figures[0].axes:
+        shown = [float(label.get_text().replace(",", "")) for label in panel.get_yticklabels()]
+        assert shown == pytest.approx(panel.get_yticks())

@@ -27,6 +27,7 @@ from gala_analysis.throughput import STRAGGLES, speed
 from gala_analysis.user_metrics import MEANINGS, PANELS
 from gala_mpi.episode_means import coverage
 from gala_mpi.storage.reader import RunError
+from gala_mpi.units import legible
 
 HERE = files(__package__)
 LIBRARIES = ("d3.min.js", "plot.umd.min.js")
@@ -110,7 +111,7 @@ def _measures(found: Findings) -> Iterator[tuple[str, str]]:
     yield "time", verdicts.lasting(found.last_s)
     if len(found.speed):
         yield "agent steps", f"{found.cost['frames'] / frames_per_step(run) + unseen(run):,.0f}"
-        yield "agent steps per second", f"{speed(found.speed):,.0f}"
+        yield "agent steps per second", legible(speed(found.speed))
     for name, measure in (("node hours", "node_hours"), ("joules per million frames", "joules_per_million_frames")):
         if found.cost[measure] > 0:
             yield name, rounded(found.cost[measure])

@@ -16,6 +16,7 @@ from gala_analysis.report.findings import WINDOW, Findings
 from gala_analysis.throughput import OWN, PARTS, profiled, speed, stragglers, where
 from gala_mpi.episode_means import ENOUGH_EPISODES
 from gala_mpi.storage.reader import RunError
+from gala_mpi.units import legible
 
 # With fewer updates, and over half of its budget left, a run that shows no gain may still learn.
 FEWEST_UPDATES = 25
@@ -172,7 +173,7 @@ def dropped(found: Findings) -> Verdict:
     if found.speed.empty:
         return Verdict("unknown", TOO_EARLY, "No update has been recorded yet.")
     whole, mean = _before_the_ends(found), speed(found.speed)
-    overall = f"All ranks together made {mean:{'.2g' if mean < 10 else ',.0f'}} steps/s."
+    overall = f"All ranks together made {legible(mean)} steps/s."
     # Intervals between two records of a rank: nothing is known of changes within them.
     apart = found.alive["usual_s"].median() / (found.speed["end_s"] - found.speed["begin_s"]).iat[0]
     if len(whole) < 10 or not len(whole) >= FEWEST_RECORDS * apart:

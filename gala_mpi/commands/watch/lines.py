@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from gala_mpi.commands.watch.view import RUNNING, Event, Rank, View, clock, number, speed
+from gala_mpi.commands.watch.view import RUNNING, Event, Rank, View, clock, number
+from gala_mpi.units import legible
 
 NAMES = ("rank", "state", "steps/s", "return", "staleness", "distance", "node")
 
@@ -14,7 +15,7 @@ def cells(rank: Rank) -> tuple[str, ...]:
     return (
         str(rank.rank),
         rank.state,
-        speed(rank.steps_per_s),
+        number(rank.steps_per_s),
         number(rank.mean_return, 2),
         number(rank.staleness),
         number(rank.distance, 3),
@@ -24,14 +25,13 @@ def cells(rank: Rank) -> tuple[str, ...]:
 
 def summary(view: View) -> str:
     """How the run stands, in one line."""
-    games = (
-        f"mean return {view.mean_return:.2f} over {view.episodes_text}" if view.games else "no episode since this start"
-    )
+    mean = legible(view.mean_return, 2, commas=False)
+    games = f"mean return {mean} over {view.episodes_text}" if view.games else "no episode since this start"
     parts = [
         clock(view.time_s),
         view.state,
         f"{view.steps:,} of {view.total_steps:,} steps",
-        *([] if view.over else [f"{speed(view.steps_per_s)} steps/s", f"{clock(view.left_s)} left"]),
+        *([] if view.over else [f"{number(view.steps_per_s)} steps/s", f"{clock(view.left_s)} left"]),
         games,
         *([view.metrics_text] if view.metrics else []),
         *([] if view.over else [f"{sum(rank.state == RUNNING for rank in view.ranks)} of {len(view.ranks)} ranks run"]),

@@ -32,7 +32,6 @@ from gala_mpi.commands.watch.view import (
     View,
     clock,
     number,
-    speed,
 )
 
 GREEN, YELLOW, RED, BLUE, CYAN, VIOLET = "#5fc98a", "#e5c454", "#ee6a73", "#74a9f2", "#55c2d6", "#c792ea"
@@ -142,12 +141,14 @@ class Curve(Widget):
         """The area, with its least and greatest value on the left."""
         if self._points is None or not len(self._points) or self.size.height < 1:
             return Text("nothing yet", "dim")
-        # No mean takes more room than the least and the greatest point.
-        ends = self._points[:, 1].min(), self._points[:, 1].max()
-        margin, height = max(len(number(end, self._digits)) for end in ends) + 1, self.size.height
-        found = means(self._points, max(self.size.width - margin, 1))
-        high, low = max(found), 0.0 if self._from_zero else min(found)
-        labels = [number(value, self._digits) for value in (high, low)]
+        margin, needed, height = 0, 1, self.size.height
+        # The labels narrow the area, which changes its means, and so the labels.
+        while margin < needed:
+            margin = needed
+            found = means(self._points, max(self.size.width - margin, 1))
+            high, low = max(found), 0.0 if self._from_zero else min(found)
+            labels = [number(value, self._digits) for value in (high, low)]
+            needed = max(map(len, labels)) + 1
         text = Text(no_wrap=True)
         for index, line in enumerate(area(found, height, low, high)):
             label = labels[0] if index == 0 else labels[1] if index == height - 1 else ""
@@ -250,7 +251,7 @@ class Ranks(DataTable[Text]):
 def cells(rank: Rank) -> list[Text]:
     """A rank's line."""
     colour = COLOURS[rank.state]
-    numbers = [speed(rank.steps_per_s), number(rank.mean_return, 2), number(rank.staleness), number(rank.distance, 3)]
+    numbers = [number(rank.steps_per_s), number(rank.mean_return, 2), number(rank.staleness), number(rank.distance, 3)]
     return [
         Text(str(rank.rank), justify="right"),
         Text(rank.state, colour),
@@ -346,7 +347,7 @@ class WatchApp(App[None]):
             f"{number(view.mean_return, 2)} over {view.episodes_text}" if view.games else "no episode since this start"
         )
         self._returns.show(view.returns, games)
-        self._speeds.show(view.speeds, f"{speed(view.steps_per_s)} now" if view.steps_per_s > 0 else "")
+        self._speeds.show(view.speeds, f"{number(view.steps_per_s)} now" if view.steps_per_s > 0 else "")
         self._metrics.display = bool(view.metrics)
         if view.metrics:
             self._metrics.update(Text(view.metrics_text, CYAN))

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from gala_mpi.commands.watch.course import Numbers
-from gala_mpi.units import spans
+from gala_mpi.units import legible, spans
 
 # Of a rank.
 RUNNING, SILENT, LOST, ENDED = "running", "silent", "lost", "ended"
@@ -99,14 +99,9 @@ class View:
         return max(min(needed_s, self.until_s - self.time_s), 0)
 
 
-def speed(steps_per_s: float) -> str:
-    """With two digits at least, for slow simulators."""
-    return f"{steps_per_s:.2g}" if 0 < steps_per_s < 10 else number(steps_per_s)
-
-
 def number(value: float, digits: int = 0) -> str:
     """A number for people; a dash for what is not known."""
-    return f"{value:,.{digits}f}" if math.isfinite(value) else "-"
+    return legible(value, digits) if math.isfinite(value) else "-"
 
 
 def clock(seconds: float) -> str:

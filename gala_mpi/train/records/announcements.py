@@ -19,6 +19,7 @@ from gala_mpi.storage.run_folder import (
 from gala_mpi.train.rank import Rank
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.settings.scaling import budget_warning
+from gala_mpi.units import legible
 from gala_mpi.user_code import provided
 
 if TYPE_CHECKING:
@@ -74,7 +75,8 @@ def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[floa
         best = max(scores, key=lambda score: score.mean_return)
         scope = f", of rank {rank.setup.comm.rank}" * (config.exchange.exchange == "none")
         scope += ", since the resume" * bool(rank.setup.info.segment)
-        lines += [f"best evaluation: mean return {best.mean_return:.2f} at {best.total_steps:,} steps{scope}"]
+        mean = legible(best.mean_return, 2, commas=False)
+        lines += [f"best evaluation: mean return {mean} at {best.total_steps:,} steps{scope}"]
     spent = result.total_steps >= config.run.total_steps and not rank.parts.board.interrupted
     in_time = config.run.time_limit_s is None or spent
     ended = "finished" if in_time else "time limit reached"

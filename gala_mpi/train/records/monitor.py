@@ -16,6 +16,7 @@ from gala_mpi.config import RunConfig
 from gala_mpi.episode_means import coverage
 from gala_mpi.train.coordination.board import Overview
 from gala_mpi.train.records.pace import Pace
+from gala_mpi.units import legible
 
 LIVE_EVERY_S = 0.5
 
@@ -81,7 +82,7 @@ class Monitor:
 
 def per_second(speed: float) -> str:
     """A speed in steps, in words."""
-    return f"{speed:.2g} steps/s" if speed < 10 else f"{speed:,.0f} steps/s"
+    return f"{legible(speed)} steps/s"
 
 
 def _on_a_screen() -> bool:
@@ -102,4 +103,5 @@ def returns_line(overview: Overview) -> str:
         for key, value in overview.values.items()
     )
     caveat = " (provisional)" * overview.provisional
-    return f"mean return {overview.mean_return:.2f} over {overview.averaged} episodes{caveat}{values}"
+    mean = legible(overview.mean_return, 2, commas=False)
+    return f"mean return {mean} over {overview.averaged} episodes{caveat}{values}"

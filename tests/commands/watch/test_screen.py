@@ -11,9 +11,11 @@ import sys
 import time
 from pathlib import Path
 
+import numpy as np
 import pytest
 from conftest import Mpi, clean_environment, finish, kill
 from simulated_run import SimulatedRun
+from textual.geometry import Size
 from textual.widgets import Static
 
 from gala_mpi.commands.watch.observer import Observer
@@ -141,3 +143,11 @@ def test_a_run_is_watched_from_another_terminal_until_it_is_killed(one_mpi: Mpi,
             job.communicate()
         if terminal is not None:
             terminal.close()
+
+
+def test_a_curve_has_room_for_the_labels_of_small_means(monkeypatch):
+    monkeypatch.setattr(Curve, "size", Size(12, 3))
+    curve = Curve("mean return", "cyan", 1, from_zero=False)
+    curve.show(np.column_stack([np.arange(600.0), np.tile([-1.0, 0.9999], 300)]), "")
+    rows = curve.render().plain.splitlines()
+    assert [len(row) for row in rows] == [12] * 3 and float(rows[-1].split()[0]) < 0
