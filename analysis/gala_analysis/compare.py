@@ -164,6 +164,10 @@ def draw(tables: Sequence[pd.DataFrame], by: str, unit: str, path: Path) -> None
         bottom.set_xlabel("probability")
 
 
+def _interval(low: float, high: float, form: str) -> str:
+    return f"{low:{form}} to {high:{form}}" if np.isfinite(low) else "too few seeds for an interval"
+
+
 def main(arguments: Sequence[str]) -> None:
     """The command line."""
     parser = options("compare", __doc__, groups=True)
@@ -179,7 +183,8 @@ def main(arguments: Sequence[str]) -> None:
         write(path, [one])
     draw(tables, args.by, unit_of(table), picture)
     for row in tables[1].itertuples():
-        say(f"{args.by} {row.group}: {row.iqm:.4g} ({row.low:.4g} to {row.high:.4g}), {row.runs} runs")
+        runs = f"{row.runs} run{'s' * (row.runs != 1)}"
+        say(f"{args.by} {row.group}: {row.iqm:.4g} ({_interval(row.low, row.high, '.4g')}), {runs}")
     for row in tables[3].itertuples():
-        say(f"{row.group} beats {row.other} in {row.probability:.0%} of pairs ({row.low:.0%} to {row.high:.0%})")
+        say(f"{row.group} beats {row.other} in {row.probability:.0%} of pairs ({_interval(row.low, row.high, '.0%')})")
     say(picture, *paths)

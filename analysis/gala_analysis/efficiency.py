@@ -144,7 +144,10 @@ def draw(table: pd.DataFrame, by: str, path: Path) -> None:
             panel.set_ylim(bottom=0)
             if table[x].nunique() <= TICKS:
                 panel.set_xticks(sorted(table[x].dropna().unique()))
-            panel.yaxis.set_major_formatter(PercentFormatter(1) if y == "utilisation" else EngFormatter(sep=" "))
+            if y == "utilisation":
+                panel.yaxis.set_major_formatter(PercentFormatter(1))
+            elif table[y].max() >= 1000:
+                panel.yaxis.set_major_formatter(EngFormatter(sep=" "))
         figure.legend(*axes.flat[0].get_legend_handles_labels(), loc="outside lower center", ncols=4)
 
 

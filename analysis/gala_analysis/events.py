@@ -60,7 +60,7 @@ def joined(found: np.ndarray, apart_s: float) -> np.ndarray:
 def events(run: Run) -> tuple[pd.DataFrame, pd.DataFrame]:
     """All events in the order of their begin, with the columns of the module's docstring but for run and group.
 
-    And when each rank wrote its first and its last row of each segment: rank, segment, from, to.
+    And when each rank began each segment, and wrote its last row: rank, segment, from, to.
     """
     last_s = run.table("updates", ["time_s", "update"], void=True, most=1)["time_s"].max()
     apart_s = float(np.nan_to_num(last_s)) / MOMENTS
@@ -81,11 +81,11 @@ def of_updates(run: Run, apart_s: float) -> tuple[list[Event], pd.DataFrame]:
         every = run.number("record_every", segment)
         length = max(min(MOST_ROWS, int(BLIND_UPDATES / every)), FEWEST_ROWS)
         kinds: dict[str, list[np.ndarray]] = {kind: [] for kind in OF_UPDATES}
-        rows, regular, usual_s, from_s, seen = pd.DataFrame(), pd.DataFrame(), [], None, 0
+        rows, regular, usual_s, from_s, seen = pd.DataFrame(), pd.DataFrame(), [], begins_s[segment], 0
         for piece in pieces:
             old, rows = min(len(rows), 1), pd.concat([rows[-1:], piece])
             time_s, update = rows["time_s"].to_numpy(), rows["update"].to_numpy()
-            from_s, new_s = time_s[0] if from_s is None else from_s, time_s[old:]
+            new_s = time_s[old:]
             record, seen = seen + np.arange(len(piece)), seen + len(piece)
             # Rows are at most `every` updates apart; those recorded by time, and the last one, are closer.
             missing = (np.diff(update, prepend=update[0])[old:] - 1) // every
@@ -101,7 +101,7 @@ def of_updates(run: Run, apart_s: float) -> tuple[list[Event], pd.DataFrame]:
             regular = pd.concat([regular[1 - length :], piece[due]])
             for kind, stretch in collapses(regular, length, every):
                 kinds[kind].append(stretch)
-            usual_s.append(np.median(np.diff(time_s)) if len(time_s) > 1 else from_s - begins_s[segment])
+            usual_s.append(np.median(np.diff(time_s)) if len(time_s) > 1 else time_s[0] - from_s)
         alive.append((rank, segment, from_s, time_s[-1], pd.Series(usual_s).median()))
         for kind, parts in kinds.items():
             for _, _, begin_s, end_s, amount in joined(np.concatenate(parts), apart_s):

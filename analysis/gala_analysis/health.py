@@ -63,7 +63,7 @@ Line = tuple[float, float, str, str, str]
 
 
 def draw_run(axes: Axes, name: str, found: pd.DataFrame, alive: pd.DataFrame) -> None:
-    """The time line of a run: a grey line where a rank wrote rows, and its events on it."""
+    """The time line of a run: a grey line up to the last row of each rank and segment, and its events on it."""
     last_s = max(alive["to"].max() if len(alive) else 0.0, found["end_s"].max() if len(found) else 0.0)
     unit_s, label = clock(last_s)
     axes.hlines(alive["rank"], alive["from"] / unit_s, alive["to"] / unit_s, color=GREY, linewidth=1)

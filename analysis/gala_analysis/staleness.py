@@ -178,17 +178,17 @@ def oldest(table: pd.DataFrame) -> tuple[int, int]:
     return int(row["receiver"]), int(row["sender"])
 
 
-def tell(name: str, table: pd.DataFrame, messages: pd.DataFrame) -> None:
+def tell(name: str, table: pd.DataFrame, heard: pd.DataFrame, messages: pd.DataFrame) -> None:
     """The findings on one run in words."""
     if table.empty:
         say(f"{name}: no gossip messages were recorded")
         return
     receiver, sender = oldest(table)
-    age_ms = 1e3 * table["age_median_s"]
+    usual_ms, oldest_ms = 1e3 * heard["message_age_s"].median(), 1e3 * table["age_median_s"].max()
     came = max(messages[list(FATES)].to_numpy().sum(), 1)
     say(
-        f"{name}: {len(table)} edges; messages are {rounded(age_ms.median())} ms old (median), the oldest from rank "
-        f"{sender} to {receiver}: {rounded(age_ms.max())} ms; {messages['dropped'].sum() / came:.1%} dropped, "
+        f"{name}: {len(table)} edges; messages are {rounded(usual_ms)} ms old (median), the oldest from rank "
+        f"{sender} to {receiver}: {rounded(oldest_ms)} ms; {messages['dropped'].sum() / came:.1%} dropped, "
         f"{messages['rejected'].sum():,} rejected"
     )
     for row in table[table["lost"] > 0].itertuples():
@@ -203,6 +203,6 @@ def main(arguments: Sequence[str]) -> None:
     write(table, [given.mark(edges) for given, (edges, _, _) in found.items()])
     write(of_ranks, [given.mark(messages) for given, (_, _, messages) in found.items()])
     draw(found, picture)
-    for given, (edges, _, messages) in found.items():
-        tell(str(given), edges, messages)
+    for given, tables in found.items():
+        tell(str(given), *tables)
     say(picture, table, of_ranks)

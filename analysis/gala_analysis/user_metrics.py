@@ -22,7 +22,7 @@ MEANINGS = {
     "evaluations": "evaluation during training",
     "episode_info": "mean of the last {window} training episodes",
     "evaluation_info": "mean of an evaluation's episodes",
-    "scalars": "from a callback or the algorithm, mean of all ranks' values",
+    "scalars": "mean of all ranks' values",
 }
 COLUMNS = ["table", "name", "time_s", "total_steps", "value", "given", "episodes_in_window"]
 NAMED = ["time_s", "update", "name", "value"]

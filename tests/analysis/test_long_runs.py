@@ -108,7 +108,7 @@ def test_events_and_edges_are_the_same_in_pieces(tmp_path: Path) -> None:
             row(recorder, "neighbours", **when, rank=1 - rank, lost=lost, message_age_s=number / 1000)
         recorder.close()
     found, alive = events(read_run(tmp_path))
-    assert alive[["from", "to"]].to_numpy().tolist() == [[0.1, 100], [0.1, 100]]
+    assert alive[["from", "to"]].to_numpy().tolist() == [[0, 100], [0, 100]]
     told = [(kind, rank, round(begin_s, 3), round(end_s, 3)) for begin_s, end_s, rank, kind, _ in found.to_numpy()]
     assert told == [
         ("diverged", 0, 10.1, 12.0),

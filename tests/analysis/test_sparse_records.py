@@ -13,7 +13,7 @@ from harness.stories import Story, make
 from made_runs import CONFIG, episode, row, write_rank
 from matplotlib.figure import Figure
 
-from gala_analysis import compare, convert, curves, efficiency, learning_curves, replay, throughput
+from gala_analysis import compare, convert, curves, efficiency, learning_curves, replay, staleness, throughput
 from gala_analysis.consensus import distances
 from gala_analysis.csv_cells import as_text
 from gala_analysis.events import events
@@ -145,3 +145,44 @@ def test_a_slow_run_with_small_returns_is_not_shown_as_zero(tmp_path, capsys, mo
     for panel in figures[0].axes:
         shown = [float(label.get_text().replace(",", "")) for label in panel.get_yticklabels()]
         assert shown == pytest.approx(panel.get_yticks())
+
+
+@pytest.mark.parametrize(("gain", "tone"), [(4, "good"), (-4, "bad"), (0, "unknown")])
+def test_a_run_of_few_episodes_is_judged_by_its_first_and_last(gain, tone, tmp_path):
+    for seed in range(1, 6):
+        recorder = write_rank(tmp_path / str(seed), 0, size=1, config=CONFIG)
+        returns = np.random.default_rng(seed).normal(size=60) + gain * (np.arange(60) >= 42)
+        for number, value in enumerate(returns, start=1):
+            episode(recorder, number, 10 * number, value, update=number)
+        recorder.close()
+        assert verdicts.learned(find(read_run(tmp_path / str(seed)), "")).tone == tone
+
+
+def test_the_median_age_is_that_of_the_messages_of_all_edges(tmp_path, capsys):
+    for rank, ages_s in enumerate(([0.01, 0.02, 0.03, 0.04, 0.05], [0.9, 1.0])):
+        recorder = write_rank(tmp_path, rank, config=CONFIG)
+        for number, age_s in enumerate(ages_s, start=1):
+            when = {"time_s": number, "update": 10 * number}
+            row(recorder, "updates", **when, agent_steps=number)
+            row(recorder, "neighbours", **when, rank=1 - rank, message_age_s=age_s)
+        recorder.close()
+    staleness.main([str(tmp_path)])
+    assert " 40 ms " in capsys.readouterr().out
+    assert dict(glance([find(read_run(tmp_path), "")]))["age of mixed messages, median"] == ["40 ms"]
+
+
+def test_a_rank_is_alive_during_the_first_update_of_each_segment(tmp_path):
+    train(tmp_path, 0, 2, [1, 2], seconds=60)
+    resumed = {"time_s": 60.0, "update": 2, "agent_steps": 200, "updates": [2] * 3}
+    train(tmp_path, 0, 4, [3, 4], seconds=120, segment=1, resumed=resumed)
+    assert events(read_run(tmp_path))[1][["from", "to"]].to_numpy().tolist() == [[0, 60], [60, 120]]
+
+
+def test_a_comparison_of_single_seeds_says_that_it_has_no_interval(tmp_path, capsys):
+    for number, name in enumerate("ab"):
+        recorder = write_rank(tmp_path / name, 0, size=1, run_id=name, config={"run": {"preset": name}})
+        episode(recorder, 1.0, 10, number)
+        recorder.close()
+    compare.main([str(tmp_path / "a"), str(tmp_path / "b"), "--by", "preset"])
+    said = capsys.readouterr().out
+    assert said.count("few seeds") == 3 and "(nan" not in said

@@ -75,12 +75,14 @@ class Findings:
     """`staleness.fates`: one row a rank."""
     ages: pd.DataFrame
     """One row an interval: middle `time_s`, and `low`, `middle` and `high` of the messages' age in seconds."""
+    median_age_s: float
+    """Over the records of all edges; NaN without any."""
     signals: dict[str, dict[str, pd.DataFrame]]
     """By table and column, the same over the ranks, or the devices."""
     events: pd.DataFrame
     """`health.events`."""
     alive: pd.DataFrame
-    """When a rank wrote its first and its last row of a segment: rank, segment, from, to."""
+    """When a rank began a segment, and wrote its last row: rank, segment, from, to."""
     metrics: dict[tuple[str, str], pd.DataFrame]
     """`learning_curves.metric_curves`, by table and name."""
     comparisons: Sequence[Comparison] = ()
@@ -167,6 +169,7 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         edges=edges,
         fates=fates,
         ages=ages,
+        median_age_s=float(heard["message_age_s"].astype(float).median()),
         signals=learned,
         events=events,
         alive=alive,

@@ -127,9 +127,8 @@ def _measures(found: Findings) -> Iterator[tuple[str, str]]:
     yield from _user_measures(found)
     if len(found.consensus):
         yield "final consensus distance", f"{verdicts.late(found.consensus)['relative_distance'].max():.2%} of the norm"
-    age_ms = 1e3 * float(found.edges["age_median_s"].median()) if len(found.edges) else np.nan
-    if np.isfinite(age_ms):
-        yield "age of mixed messages, median", f"{rounded(age_ms)} ms"
+    if np.isfinite(found.median_age_s):
+        yield "age of mixed messages, median", f"{rounded(1e3 * found.median_age_s)} ms"
 
 
 def _user_measures(found: Findings) -> Iterator[tuple[str, str]]:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pandas as pd
 
+from gala_analysis import learning_curves
 from gala_analysis.command_line import rounded
 from gala_analysis.report.findings import WINDOW, Findings
 from gala_analysis.throughput import OWN, PARTS, profiled, speed, stragglers, where
@@ -57,6 +58,8 @@ def learned(found: Findings) -> Verdict:
     """Whether the return improved, and whether its mean reached the environment's reward threshold."""
     verdict, curve, threshold = _improved(found), found.curve, found.threshold
     if verdict.head == TOO_EARLY:
+        verdict = _by_fewer_episodes(found, verdict)
+    if verdict.head == TOO_EARLY:
         verdict = _by_rewards(found, verdict)
     if (scores := found.metrics.get(("evaluations", "mean_return"))) is not None:
         # The mean of training lags behind the policy.
@@ -76,6 +79,18 @@ def learned(found: Findings) -> Verdict:
         verdict = Verdict("good", "It meets the reward threshold", verdict.more)
     tone = "look" if verdict.tone == "good" and end < threshold else verdict.tone
     return Verdict(tone, verdict.head, f"{verdict.more} The reward threshold of {threshold:,g} was {how}.")
+
+
+def _by_fewer_episodes(found: Findings, early: Verdict) -> Verdict:
+    """Where the final mean still holds the first episodes: whether a mean of fewer, which does not, has moved."""
+    if not 2 * ENOUGH_EPISODES <= len(found.curve) < 2 * WINDOW:
+        return early
+    verdict = _improved(replace(found, curve=learning_curves.curve(found.run, ENOUGH_EPISODES)))
+    if verdict.head in (TOO_EARLY, NOT_LEARNED):
+        return early
+    return replace(
+        verdict, more=f"{verdict.more} In so short a run, these means cover about {ENOUGH_EPISODES} episodes."
+    )
 
 
 def _by_rewards(found: Findings, early: Verdict) -> Verdict:
