@@ -152,6 +152,9 @@ def draw(found: dict[Given, pd.DataFrame], path: Path) -> None:
         top.set_ylabel("correlation of the updates\nof different ranks")
         top.legend()
         middle.axhline(1, color="black", linewidth=0.8)
+        # Updates that nearly cancel give huge values, which would flatten the range up to 1.
+        middle.set_yscale("symlog", linthresh=1, linscale=2)
+        middle.yaxis.set_major_formatter("{x:g}")
         middle.set_ylim(bottom=0)
         middle.set_ylabel("gradient diversity")
         bottom.axhline(MOST_MIXED, color=GREY, linestyle=":", label="limit of the estimate")

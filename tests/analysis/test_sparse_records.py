@@ -186,3 +186,13 @@ def test_a_comparison_of_single_seeds_says_that_it_has_no_interval(tmp_path, cap
     compare.main([str(tmp_path / "a"), str(tmp_path / "b"), "--by", "preset"])
     said = capsys.readouterr().out
     assert said.count("few seeds") == 3 and "(nan" not in said
+
+
+def test_the_verdict_on_a_short_run_counts_the_episodes_of_all_simulators(tmp_path):
+    recorder = write_rank(tmp_path, 0, size=1, config={**CONFIG, "environment": {"simulators": 16}})
+    for number, value in enumerate(np.random.default_rng(1).normal(size=96) + 6 * (np.arange(96) >= 80)):
+        when = {"time_s": number + 1, "update": number + 1, "agent_steps": 10 * number}
+        row(recorder, "episodes", **when, env_index=number % 16, episode_return=value)
+    recorder.close()
+    verdict = verdicts.learned(find(read_run(tmp_path), ""))
+    assert verdict.tone != "unknown" and " 32 episodes" in verdict.more

@@ -82,15 +82,14 @@ def learned(found: Findings) -> Verdict:
 
 
 def _by_fewer_episodes(found: Findings, early: Verdict) -> Verdict:
-    """Where the final mean still holds the first episodes: whether a mean of fewer, which does not, has moved."""
+    """The final mean of a short run still holds its first episodes: whether a mean of fewer has moved."""
     if not 2 * ENOUGH_EPISODES <= len(found.curve) < 2 * WINDOW:
         return early
-    verdict = _improved(replace(found, curve=learning_curves.curve(found.run, ENOUGH_EPISODES)))
+    curve = learning_curves.curve(found.run, ENOUGH_EPISODES)
+    verdict, last = _improved(replace(found, curve=curve)), curve["episodes_in_window"].iat[-1]
     if verdict.head in (TOO_EARLY, NOT_LEARNED):
         return early
-    return replace(
-        verdict, more=f"{verdict.more} In so short a run, these means cover about {ENOUGH_EPISODES} episodes."
-    )
+    return replace(verdict, more=f"{verdict.more} In so short a run, the final mean here covers {last} episodes.")
 
 
 def _by_rewards(found: Findings, early: Verdict) -> Verdict:

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 # Between two looks at what is on its way. A quarter of it cost the learner 2 to 4 % of its time, and a message is some
 # 30 ms on its way at 1 Gbit/s.
 SLEEP_S = 0.002
-# The same for each peer that is pinged: a look at it, with its ping, takes some 20 us (benchmarks/speed/scaling.py).
+# The same for each peer that is pinged: a look at it, with its ping, takes some 30 us (benchmarks/speed/scaling.py).
 SLEEP_A_PING_S = 0.0004
 # The same where there is nobody to carry for, as in most ranks of `hierarchical`: until there is.
 IDLE_S = 0.05
