@@ -1,9 +1,11 @@
 """The queue of Atari runs goes on where it stopped, and gives the returns of whole runs."""
 
 import json
+import re
 
 import h5py
 import numpy as np
+import pandas as pd
 import pytest
 from conftest import ROOT
 
@@ -59,3 +61,12 @@ def test_a_return_is_the_mean_of_the_last_episodes_over_all_starts(atari, one_mp
     assert found["starts"] == 2 and len(returns[0]) > 3
     assert found["returns"][-1] == pytest.approx(np.concatenate(returns)[-last:].mean(), abs=0.051)
     assert found["returns"][atari.PARTS // 2 - 1] == pytest.approx(returns[0][-last:].mean(), abs=0.051)
+
+
+def test_the_page_has_the_curve_of_the_default_job():
+    page = (ROOT / "docs" / "results" / "atari.md").read_text("utf-8")
+    millions, shown = (re.search(rf"\| {name} \|(.*)\|", page)[1].split("|") for name in ("Million steps", "Return"))
+    curve = pd.read_csv(ROOT / "benchmarks" / "results" / "pong-atari-32.csv")
+    for steps, value in zip(millions, shown, strict=True):
+        before = curve[curve["agent_steps"] <= 1e6 * float(steps)]
+        assert len(before) < len(curve) and f"{before['mean_return'].iat[-1]:.1f}" == value.strip()
