@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from gala_mpi.commands.watch.view import speed
+from gala_mpi.commands.watch.view import number
 from gala_mpi.train.records.pace import Pace
 
 PROGRAM = str(Path(__file__).with_name("programs") / "chains.py")
@@ -35,4 +35,4 @@ def test_the_speed_is_true_between_steps_and_falls_when_they_cease(step_s):
 
 
 def test_watch_does_not_round_a_slow_speed_to_zero():
-    assert [speed(value) for value in (0.0042, 0.36, 9.14, 1234.4)] == ["0.0042", "0.36", "9.1", "1,234"]
+    assert [number(value) for value in (0.0042, 0.36, 9.14, 1234.4)] == ["0.0042", "0.36", "9.1", "1,234"]
