@@ -5,11 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 
-def legible(value: float, decimals: int = 0, *, commas: bool = True) -> str:
-    """A number with so many decimals, or with two significant digits if it is too small for those: "1,250", "0.2"."""
-    if 0 < abs(value) < 10 ** (1 - decimals):
-        return f"{value:.2g}"
+def legible(value: float, decimals: int = 0, *, digits: int = 2, commas: bool = True) -> str:
+    """A number with so many decimals, or so many significant `digits` if it is too small for those: "1,250", "0.2"."""
+    if 0 < abs(value) < 10 ** (digits - 1 - decimals):
+        return f"{value:.{digits}g}"
     return f"{value:{',' * commas}.{decimals}f}"
+
+
+def rounded(value: float, decimals: int = 0) -> str:
+    """A measurement, such as a return, with three significant digits at least: "12,345", "47.5", "0.00123"."""
+    return legible(value, decimals, digits=3)
 
 
 def in_units(nbytes: float) -> str:

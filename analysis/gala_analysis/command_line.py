@@ -143,11 +143,6 @@ def names(runs: Sequence[Run]) -> list[str]:
     return ["/".join(folder.parts[-depth:]) for folder in folders]
 
 
-def rounded(number: float) -> str:
-    """A number with three digits that count, and never as a power of ten."""
-    return f"{float(f'{number:.3g}'):,g}" if abs(number) < 1e6 else f"{number:,.0f}"
-
-
 def say(*lines: object) -> None:
     """Print lines, if anybody takes them: the results are in files."""
     stream = sys.stdout

@@ -32,10 +32,11 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from gala_analysis import ball, replay
-from gala_analysis.command_line import Given, looks, options, outputs, read_runs, rounded, say, write
+from gala_analysis.command_line import Given, looks, options, outputs, read_runs, say, write
 from gala_analysis.runs import Run
 from gala_analysis.sketches import Sketches, sketching
 from gala_analysis.style import BLUE, GREEN, GREY, ORANGE, SKY, clock, drawing, plain
+from gala_mpi.units import rounded
 
 COLUMNS = ["instant", "time_s", "ranks", "rank", "update", "distance_to_mean", "relative_distance", "mean_norm"]
 COLUMNS += ["moved"]

@@ -22,14 +22,14 @@ import numpy as np
 import pandas as pd
 from matplotlib.ticker import EngFormatter, PercentFormatter
 
-from gala_analysis.command_line import Given, options, outputs, read_runs, rounded, say, write
+from gala_analysis.command_line import Given, options, outputs, read_runs, say, write
 from gala_analysis.events import by_file
 from gala_analysis.learning_curves import total, unseen
 from gala_analysis.runs import Run
 from gala_analysis.step_counts import step_counts
 from gala_analysis.style import GREY, drawing, look, plain
 from gala_analysis.tasks import warn_of_mixed_tasks
-from gala_mpi.units import legible
+from gala_mpi.units import legible, rounded
 
 OF_DEVICES = (
     "devices",

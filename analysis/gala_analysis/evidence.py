@@ -29,6 +29,7 @@ from scipy import stats
 from gala_analysis.command_line import given_path, output, parser_of, say
 from gala_analysis.style import COLOURS, drawing, plain
 from gala_mpi.storage.reader import RunError
+from gala_mpi.units import rounded
 
 # All other columns are settings.
 FACTS = ["run", "commit", "machine", "exit_code", "starts", "steps"]
@@ -112,17 +113,13 @@ def _named(value: Any) -> str:
     return "" if pd.isna(value) else str(value)
 
 
-def _number(value: float) -> str:
-    return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
-
-
 def _spread(values: pd.Series) -> str:
     if (known := values.dropna()).empty:
         return ""
-    spread = f" ({_number(known.min())} to {_number(known.max())})" if len(known) > 1 else ""
+    spread = f" ({rounded(known.min())} to {rounded(known.max())})" if len(known) > 1 else ""
     # Such as steps to a level that some have not reached.
     some = f", in {len(known)} of {len(values)}" if len(known) < len(values) else ""
-    return f"{_number(known.median())}{spread}{some}"
+    return f"{rounded(known.median())}{spread}{some}"
 
 
 def slopes(data: pd.DataFrame, number: str, columns: list[str]) -> str:

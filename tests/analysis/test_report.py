@@ -23,7 +23,7 @@ from playwright.sync_api import Page, sync_playwright
 from warm import analyse
 
 from gala_analysis.learning_curves import curve
-from gala_analysis.report import findings, verdicts
+from gala_analysis.report import findings, learning, verdicts
 from gala_analysis.report.figures import figures
 from gala_analysis.report.findings import WINDOW, Findings, find
 from gala_analysis.report.page import page
@@ -134,7 +134,7 @@ def test_learning_is_told_by_returns(found: Callable[[str], Findings], returns: 
     assert verdicts.learned(replace(found("well"), curve=curve_of(returns))).head == head
 
 
-@pytest.mark.parametrize(("updates", "head"), [(1, verdicts.TOO_EARLY), (400, verdicts.NOT_LEARNED)])
+@pytest.mark.parametrize(("updates", "head"), [(1, verdicts.TOO_EARLY), (400, learning.NOT_LEARNED)])
 def test_many_episodes_before_the_first_updates_are_no_failure(
     found: Callable[[str], Findings], updates: int, head: str
 ) -> None:

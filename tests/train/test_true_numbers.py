@@ -10,7 +10,7 @@ from untidy import Follow, Lottery
 
 import gala_mpi
 from gala_analysis.curves import curves
-from gala_analysis.report import findings, verdicts
+from gala_analysis.report import findings, learning, verdicts
 from gala_analysis.runs import read_run
 from gala_mpi.commands.watch.observer import Observer
 from gala_mpi.envs.environments import Step
@@ -89,7 +89,7 @@ def test_all_agree_on_an_unbiased_mean(runs):
     assert [success["value"], view.metrics[0][1], won["value"]] == pytest.approx([rate, rate, 3])
     assert f"is_success {rate:.4g} (given by {won['given']:.0f} of 112" in (runs / "said").read_text()
     assert next(curves(found.run))[1]["episode_info/is_success"].mean() == pytest.approx(0.7, abs=0.2)
-    assert verdicts.learned(found).head == verdicts.NOT_LEARNED
+    assert verdicts.learned(found).head == learning.NOT_LEARNED
 
 
 def test_a_run_of_first_episodes_gets_no_verdict_and_no_best_checkpoint(runs):

@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from gala_analysis.command_line import rounded
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.series import numbers
-from gala_analysis.report.verdicts import QUESTIONS, Verdict
+from gala_analysis.report.verdicts import QUESTIONS
+from gala_analysis.report.wording import Verdict
 from gala_mpi.storage.comparisons import BETTER, UNDECIDED, WORSE, Comparison, outcome
+from gala_mpi.units import rounded
 
 AGAIN = "Run gala-mpi eval with --baseline"
 # The gravest outcome gives the verdict.

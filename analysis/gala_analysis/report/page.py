@@ -13,21 +13,21 @@ import jinja2
 import numpy as np
 from markupsafe import Markup
 
-from gala_analysis.command_line import rounded
 from gala_analysis.efficiency import frames_per_step
 from gala_analysis.events import RESTART
 from gala_analysis.health import foremost, told
 from gala_analysis.learning_curves import trusted, unseen
-from gala_analysis.report import baselines, verdicts
+from gala_analysis.report import baselines, learning, verdicts
 from gala_analysis.report.figures import figures, label, looks, metric_keys
 from gala_analysis.report.findings import INTERVALS, SIGNALS, WINDOW, Findings
 from gala_analysis.report.machines import machines
+from gala_analysis.report.wording import lasting
 from gala_analysis.style import clock
 from gala_analysis.throughput import STRAGGLES, speed
 from gala_analysis.user_metrics import MEANINGS, PANELS
 from gala_mpi.episode_means import coverage
 from gala_mpi.storage.reader import RunError
-from gala_mpi.units import legible
+from gala_mpi.units import legible, rounded
 
 HERE = files(__package__)
 LIBRARIES = ("d3.min.js", "plot.umd.min.js")
@@ -66,7 +66,7 @@ def page(all_found: Sequence[Findings]) -> str:
         machines=[machines(found.run) for found in all_found],
         told=[happened(found, unit_s) for found in all_found],
         unit=unit,
-        rules={**vars(verdicts), "WINDOW": WINDOW, "INTERVALS": INTERVALS, "STRAGGLES": STRAGGLES},
+        rules={**vars(verdicts), **vars(learning), "INTERVALS": INTERVALS, "STRAGGLES": STRAGGLES},
         style=Markup(_text("page.css")),
         licences=_text("vendor/LICENSES.txt"),
         libraries=[Markup(_text(f"vendor/{name}")) for name in LIBRARIES],
@@ -108,7 +108,7 @@ def _measures(found: Findings) -> Iterator[tuple[str, str]]:
     yield "ranks", run.sizes
     yield "exchange", " over ".join(filter(None, (verdicts.exchange(found), topology))) or UNKNOWN
     yield "started", begun(attribute(found, "started"))
-    yield "time", verdicts.lasting(found.last_s)
+    yield "time", lasting(found.last_s)
     if len(found.speed):
         yield "agent steps", f"{found.cost['frames'] / frames_per_step(run) + unseen(run):,.0f}"
         yield "agent steps per second", legible(speed(found.speed))

@@ -1,0 +1,130 @@
+"""The report's verdict on whether a run has learned. The constants are its rules, which the page states."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+
+from gala_analysis import learning_curves
+from gala_analysis.report.findings import WINDOW, Findings
+from gala_analysis.report.wording import BEGINS_LATE, TOO_EARLY, Verdict, clock_time
+from gala_mpi.episode_means import ENOUGH_EPISODES
+from gala_mpi.storage.reader import RunError
+from gala_mpi.units import rounded
+
+# With fewer updates, and over half of its budget left, a run that shows no gain may still learn.
+FEWEST_UPDATES = 25
+# By so many of its own standard errors a difference of returns is none of chance, and by so many standard deviations of
+# single episodes it is large.
+SURE, LARGE = 4.0, 1.0
+# Of what was gained at best: who keeps less has lost it again.
+KEPT = 0.7
+NOT_LEARNED = "It has not learned"
+
+
+def learned(found: Findings) -> Verdict:
+    """Whether the return improved, and whether its mean reached the environment's reward threshold."""
+    verdict, curve, threshold = _improved(found), found.curve, found.threshold
+    if verdict.head == TOO_EARLY:
+        verdict = _by_fewer_episodes(found, verdict)
+    if verdict.head == TOO_EARLY:
+        verdict = _by_rewards(found, verdict)
+    if (scores := found.metrics.get(("evaluations", "mean_return"))) is not None:
+        # The mean of training lags behind the policy.
+        last, kind = rounded(scores["value"].iat[-1]), found.evaluated_actions.split()[-1]
+        verdict = replace(verdict, more=f"{verdict.more} The last evaluation gave {last}, with {kind} actions.")
+    if threshold is None or (full := curve[curve["decisive"]]).empty:
+        return verdict
+    end, above = full["mean_return"].iloc[-1], full[full["mean_return"] >= threshold]
+    if above.empty:
+        best = full.loc[full["mean_return"].idxmax()]
+        how = f"not reached: the best mean of {best['episodes_in_window']:.0f} episodes is {best['mean_return']:,g}"
+    else:
+        first = above.iloc[0]
+        how = f"reached after {first['agent_steps']:,.0f} steps (mean of {first['episodes_in_window']:.0f} episodes)"
+        how += "" if end >= threshold else ", but the final mean is below it"
+    if end >= threshold and verdict.head in (NOT_LEARNED, TOO_EARLY):
+        verdict = Verdict("good", "It meets the reward threshold", verdict.more)
+    tone = "look" if verdict.tone == "good" and end < threshold else verdict.tone
+    return Verdict(tone, verdict.head, f"{verdict.more} The reward threshold of {threshold:,g} was {how}.")
+
+
+def _by_fewer_episodes(found: Findings, early: Verdict) -> Verdict:
+    """The final mean of a short run still holds its first episodes: whether a mean of fewer has moved."""
+    if not 2 * ENOUGH_EPISODES <= len(found.curve) < 2 * WINDOW:
+        return early
+    curve = learning_curves.curve(found.run, ENOUGH_EPISODES)
+    verdict, last = _improved(replace(found, curve=curve)), curve["episodes_in_window"].iat[-1]
+    if verdict.head in (TOO_EARLY, NOT_LEARNED):
+        return early
+    return replace(verdict, more=f"{verdict.more} In so short a run, the final mean here covers {last} episodes.")
+
+
+def _by_rewards(found: Findings, early: Verdict) -> Verdict:
+    """Without enough episodes: whether the reward per step has moved by more than it varies, if the run records it."""
+    rewards = found.metrics.get(("scalars", "reward_per_step"))
+    if rewards is None or len(rewards) < 4:
+        return early
+    first, *_, last = np.array_split(rewards["value"].to_numpy(), min(len(rewards) // 2, 4))
+    more = f"{early.more} The reward per step went from {first.mean():.4g} to {last.mean():.4g}."
+    if abs(gained := last.mean() - first.mean()) <= LARGE * (first.std(ddof=1) + last.std(ddof=1)):
+        return replace(early, more=more)
+    caveat = "It may also change in the course of an episode; gala-mpi eval plays whole ones."
+    return Verdict("look", f"Rewards are {'rising' if gained > 0 else 'falling'}", f"{more} {caveat}")
+
+
+def _improved(found: Findings) -> Verdict:
+    """Whether the last episodes are better than the first."""
+    curve = found.curve
+    if found.begins_late and len(curve):
+        return Verdict(
+            "unknown", BEGINS_LATE, f"The mean return is {rounded(curve['mean_return'].iloc[-1])} at the end."
+        )
+    returns = curve["episode_return"].to_numpy(float)
+    if len(returns) < ENOUGH_EPISODES:
+        return Verdict("unknown", TOO_EARLY, f"Episodes so far: {len(returns)} of {ENOUGH_EPISODES} needed.")
+    if (full := curve[curve["decisive"]]).empty:
+        return Verdict("unknown", TOO_EARLY, "Some simulators have finished too few episodes for a fair mean.")
+    closing, fair = full.iloc[-1], curve[~curve["provisional"]]
+    fewest = min(np.clip(len(returns) // 20, 10, WINDOW), closing["episodes_in_window"])
+    opening = fair[fair["episodes_in_window"] >= fewest].iloc[0]
+    begin, end = opening["mean_return"], closing["mean_return"]
+    # Of a long run the curve has but some of the episodes; but the means are of all.
+    first = returns[: max(curve.index.get_loc(opening.name) + 1, int(fewest))]
+    last = returns[-min(WINDOW, len(returns) // 2) :]
+    variances = np.array([first.var(ddof=1), last.var(ddof=1)])
+    error = np.sqrt(variances[0] / opening["episodes_in_window"] + variances[1] / closing["episodes_in_window"])
+    spread, gained = np.sqrt(variances.mean()), end - begin
+    peak = full.loc[full["mean_return"].idxmax()]
+    best = float(peak["mean_return"])
+    way = f"The mean return went from {rounded(begin)} to {rounded(end)}"
+    if best - begin > max(SURE * error, LARGE * spread) and gained < KEPT * (best - begin):
+        return Verdict(
+            "bad",
+            "It learned, then regressed",
+            f"The mean return rose from {rounded(begin)} to {rounded(best)} at {clock_time(peak['time_s'])}, and is "
+            f"{rounded(end)} at the end.",
+        )
+    if abs(gained) <= SURE * error:
+        # The final mean may still hold the first episodes.
+        early = _has_just_begun(found) or len(returns) - closing["episodes_in_window"] < len(first)
+        return Verdict(*(("unknown", TOO_EARLY) if early else ("bad", NOT_LEARNED)), f"{way}, which is within noise.")
+    if gained < 0:
+        return Verdict("bad", "It got worse", f"{way}.")
+    if gained < LARGE * spread:
+        return Verdict("look", "It has begun to learn", f"{way}, less than one standard deviation of the returns.")
+    still = "" if end > best - SURE * error else f" The best was {rounded(best)}."
+    after = full[(full["mean_return"] - begin >= KEPT * gained).cummax()]
+    if len(after) and (low := float(after["mean_return"].min())) - begin < gained / 2:
+        low_s = float(after["time_s"][after["mean_return"].idxmin()])
+        still += f" Meanwhile it fell back to {rounded(low)}, at {clock_time(low_s)}."
+    return Verdict("good", "It learned", f"{way}.{still}")
+
+
+def _has_just_begun(found: Findings) -> bool:
+    last = found.curve.iloc[-1]
+    try:
+        return 2 * last["agent_steps"] < found.run.number("total_steps") and last["updates"] < FEWEST_UPDATES
+    except RunError:
+        return False
