@@ -49,8 +49,8 @@ def info_means(episodes: Collection[Mapping[str, float]]) -> dict[str, Mean]:
 
 
 def coverage(given: int, episodes: int) -> str:
-    """What follows a mean in a text, if only some episodes gave a value."""
-    return f" (given by {given:,} of {episodes:,} episodes)" if given < episodes else ""
+    """What follows a mean in a text, if some episodes gave no value, or ended before a resume."""
+    return f" (known for {given:,} of {episodes:,} episodes)" if given < episodes else ""
 
 
 class RecentEpisodes:

@@ -5,8 +5,9 @@
 
 Writes a figure and efficiency.csv to --out (default: the first run's folder). The CSV has one row per run: run, group,
 ranks and nodes (since the last resume), seconds (training time of all segments whose files are present), frames (of all
-ranks in that time: --frame-skip per Atari step, otherwise one per step), frames_per_s, rank_hours, node_hours,
-frames_per_node_hour, efficiency (frames per second per rank, relative to the mean of the group's smallest runs).
+ranks in that time: --frame-skip per Atari step, otherwise one per step), frames_per_s, rank_hours (of training),
+node_hours (until the last rank's exit, so with the last evaluation), frames_per_node_hour, efficiency (frames per
+second per rank, relative to the mean of the group's smallest runs).
 
 These columns are empty unless devices were monitored: devices (GPUs) and ranks_per_device (both since the last resume),
 frames_per_s_per_device, utilisation (mean fraction of time that a GPU was busy), joules_per_million_frames (GPUs and
@@ -52,15 +53,18 @@ def frames_per_step(run: Run) -> float:
 def cost(run: Run) -> dict[str, float]:
     """What the run has done, and spent; names as in the module's docstring."""
     last = step_counts(run, 1)
-    ends, spans = last.groupby("segment")["time_s"].max(), {}
+    ends, spans, held = last.groupby("segment")["time_s"].max(), {}, {}
+    notes = run.table("events", ["time_s", "update", "kind"], void=True)
+    exits = notes[notes["kind"] == "ended"].groupby("segment")["time_s"].max()
     for segment in run.segments:
         begin_s = float(segment.resumed["time_s"]) if segment.resumed else 0.0
         spans[segment.number] = max(float(ends.get(segment.number, begin_s)) - begin_s, 0.0)
+        held[segment.number] = max(float(exits.get(segment.number, begin_s)) - begin_s, spans[segment.number])
     nodes = {segment.number: len(set(segment.nodes.values())) for segment in run.segments}
     final = [last[last["segment"] == run.segments[-1].number]]
     steps = float(total(run, "agent_steps", np.array([ends.max()]), more=final)[0]) - unseen(run) if len(last) else 0.0
     frames = frames_per_step(run) * steps
-    seconds, node_hours = sum(spans.values()), sum(nodes[number] * span for number, span in spans.items()) / 3600
+    seconds, node_hours = sum(spans.values()), sum(nodes[number] * span for number, span in held.items()) / 3600
     rank_hours = sum(segment.size * spans[segment.number] for segment in run.segments) / 3600
     return {
         "ranks": run.size,

@@ -235,8 +235,9 @@ def of_hosts(run: Run, apart_s: float) -> Iterator[Event]:
 
 
 def noted(notes: pd.DataFrame) -> Iterator[Event]:
-    """What the ranks themselves noted, each text of a rank once, but every restart of a simulator."""
+    """What the ranks themselves noted, each text of a rank once in a segment, but every restart of a simulator."""
     for row in notes[notes["kind"] == RESTART].itertuples():
         yield row.time_s, row.time_s, row.writer, RESTART, row.text
-    for (rank, kind, text), times in notes[notes["kind"].isin(NOTED)].groupby(["writer", "kind", "text"])["time_s"]:
+    alike = notes[notes["kind"].isin(NOTED)].groupby(["writer", "segment", "kind", "text"])
+    for (rank, _, kind, text), times in alike["time_s"]:
         yield times.min(), times.max(), rank, kind, text

@@ -95,7 +95,9 @@ def tell(name: str, found: pd.DataFrame) -> None:
     if found.empty:
         say(f"{name}: no problems found")
         return
-    say(f"{name}: {', '.join(f'{number} {kind}' for kind, number in found['kind'].value_counts().items())}")
+    # Every rank has a row for each resume.
+    kinds = found["kind"][(found["kind"] != "resumed") | ~found.duplicated(["kind", "what"])]
+    say(f"{name}: {', '.join(f'{number} {kind}' for kind, number in kinds.value_counts().items())}")
     lines = list(told(found))
     for begin_s, end_s, who, kind, what in foremost(lines):
         until = f" to {end_s:,.0f} s" if end_s > begin_s + SAME_S else " s"

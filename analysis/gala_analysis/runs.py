@@ -24,7 +24,7 @@ from gala_analysis.progress import Progress, warn
 from gala_analysis.rank_file import piece_of
 from gala_mpi.config.migration import upgrade_settings
 from gala_mpi.formats import OLD_METRICS
-from gala_mpi.storage.reader import DamagedError, RunError, lengths_of, read_file
+from gala_mpi.storage.reader import TYPES, DamagedError, RunError, lengths_of, read_file
 from gala_mpi.storage.segments import NAMED, Segment, segments_of
 
 # What the frames that a reader holds take together, and each of them at least.
@@ -100,7 +100,7 @@ class Run:
 
         `only` names the columns that are read, `update` among them. With `most`, no more than so many rows of each file
         are read, at even distances: enough for running sums. All rows of a long run may be more than memory holds: for
-        them there are `pieces` and `by_time`.
+        them there are `pieces` and `by_time`. Raises RunError for a table or column that the schema does not have.
         """
         frames = list(itertools.chain.from_iterable(self._streams(name, only, void, most)))
         # An empty one may not know its types.
@@ -151,6 +151,7 @@ class Run:
 
         Files that cannot be read are warned of; the error is raised if none can.
         """
+        _check_names(name, only)
         files = [(rank, index) for rank in self.ranks for index, one in enumerate(self.segments) if rank in one.files]
         piece_bytes, errors = max(HELD_BYTES // (len(files) if together else 1), LEAST_BYTES), list[DamagedError]()
         progress = Progress(f"{self.folder}: {name}", 0 if most else self.rows(name))
@@ -239,6 +240,16 @@ class Run:
             if found["units"]:
                 break
         return found
+
+
+def _check_names(table: str, columns: Sequence[str]) -> None:
+    """A misspelt table would pass for damage, and a misspelt column for one that an old file lacks."""
+    if table not in TYPES:
+        raise RunError(f"there is no table {table!r}; expected one of {', '.join(TYPES)}")
+    known = TYPES[table].names or ()
+    for column in columns:
+        if column not in known:
+            raise RunError(f"the table {table} has no column {column!r}; expected some of {', '.join(known)}")
 
 
 def _sections(config: dict[str, Any]) -> Iterator[Any]:

@@ -33,7 +33,7 @@ from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import FEW_INPUTS, SET_SIMULATORS, for_spaces
 from gala_mpi.train.settings.resolve import Resolution
 from gala_mpi.train.settings.scaling import budget_warning, describe, for_ranks, ranks_that_count
-from gala_mpi.train.settings.surprises import warn_of_format
+from gala_mpi.train.settings.surprises import ignored, warn_of_format
 from gala_mpi.user_code import SimulatorError
 
 
@@ -55,12 +55,12 @@ def report(args: list[str]) -> str:
         agents = 1 if now.config.environment.env == SOLVER or ranks != size else _read_spaces(found, ranks, done)
     except (UsageError, SimulatorError) as error:
         # The fault may be this node's alone, and the settings are still of use.
-        output.say("\n".join(_table(found)))
+        output.say("\n".join(_table(found, ranks)))
         raise UsageError(str(error)) from error
     if now.config.learner.from_spaces:
         _assume_spaces(found)
     config = now.config
-    lines = [*_table(found), *_described(config, ranks, agents), *found.notes]
+    lines = [*_table(found, ranks), *_described(config, ranks, agents), *found.notes]
     if done:
         lines.append(f"resume: {done:,} of {config.run.total_steps:,} steps are done, by the newest checkpoint")
     if done >= config.run.total_steps:
@@ -128,12 +128,15 @@ def _assume_spaces(found: Resolution) -> None:
     )
 
 
-def _table(found: Resolution) -> list[str]:
+def _table(found: Resolution, ranks: int) -> list[str]:
     config, lines = found.settings.config, []
+    idle = ignored(config, ranks)
     for title, section in vars(config).items():
         lines.append(f"[{title}]")
         for name, value in settings.values(section).items():
             source = found.settings.sources[name] + ", until the spaces choose" * (name in config.learner.from_spaces)
+            if name in idle and value not in (None, ()) and value is not False:
+                source += f"; ignored because {idle[name]}"
             lines.append(f"{name:24}  {settings.as_text(value) or '-':20}  {source}")
         lines.append("")
     return lines

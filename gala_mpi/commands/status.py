@@ -119,13 +119,13 @@ def _line(one: Status | UsageError, options: StatusOptions) -> str:
         return json.dumps(dataclasses.asdict(one))
     starts = "1 start" if one.segment == 0 else f"{one.segment + 1:,} starts"
     steps = f"{one.steps:,} of {one.total_steps:,} steps"
+    if one.code == EXIT_HELD:
+        return f"{one.run}: {one.state}, {steps}, {starts}; running: see gala-mpi watch"
     return f"{one.run}: {one.state}, {steps}, {starts} (exit code {one.code}){_onward(one)}"
 
 
 def _onward(one: Status) -> str:
     """What to do next, if anything."""
-    if one.code == EXIT_HELD:
-        return "; running: see gala-mpi watch"
     early = one.code in (EXIT_OK, EXIT_LOST, EXIT_DIVERGED) and one.steps < one.total_steps
     if not early and one.code != EXIT_STOPPED:
         return ""

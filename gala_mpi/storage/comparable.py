@@ -7,7 +7,10 @@ from typing import Any
 
 # Of the environment's settings those that returns depend on.
 TASK = ("env", "env_kwargs", "wrapper", "max_episode_steps", "env_command")
-ATARI_TASK = (*TASK, "frame_skip", "noop_max", "sticky_actions", "max_frames")
+ATARI_RULES = ("frame_skip", "noop_max", "sticky_actions", "max_frames")
+ATARI_TASK = (*TASK, *ATARI_RULES)
+# No other environment reads these.
+OF_ATARI = (*ATARI_RULES, "episodic_life", "clip_rewards", "normalise_frames")
 
 
 def task_settings(env: str) -> tuple[str, ...]:

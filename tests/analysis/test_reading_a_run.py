@@ -16,10 +16,14 @@ from warm import analyse
 
 from gala_analysis.command_line import options, read_runs
 from gala_analysis.compare import scores
+from gala_analysis.efficiency import cost
 from gala_analysis.events import events
+from gala_analysis.health import tell
+from gala_analysis.report.findings import find
 from gala_analysis.runs import read_run
 from gala_analysis.staleness import distribution, neighbours, oldest
 from gala_analysis.throughput import PARTS, phases, stragglers, where
+from gala_mpi.storage.reader import DamagedError, RunError
 from gala_mpi.storage.run_folder import rank_file
 
 
@@ -60,6 +64,50 @@ def test_speed_parts_and_stragglers_and_what_more_ranks_bring(tmp_path: Path) ->
     assert runs["efficiency"].to_dict() == pytest.approx({"four": 0.7, "one": 1.0})
     assert runs["node_hours"].to_dict() == pytest.approx({"four": 20 / 3600, "one": 20 / 3600})
     assert runs["devices"].isna().all()
+
+
+@pytest.fixture
+def twice_stopped(tmp_path):
+    """Two ranks train for 10 s in each of two starts, get a signal, and exit 8 s later."""
+    resumed = {"time_s": 10.0, "agent_steps": 80, "updates": [10, 10], "update": 10, "size": 2}
+    for segment, preset in enumerate(("ppo", None)):
+        config = CONFIG | {"run": CONFIG.get("run", {}) | {"preset": preset}}
+        config["environment"] = CONFIG.get("environment", {}) | {"clip_rewards": True, "workers": 0}
+        for rank in range(2):
+            about = {"resumed": resumed} if segment else {}
+            recorder = write_rank(tmp_path, rank, segment=segment, config=config, **about)
+            end = 10 * segment + 10
+            row(recorder, "updates", time_s=end, update=end, agent_steps=8 * end, explained_variance=0.5)
+            row(recorder, "events", time_s=end, update=end, kind="signal", text="SIGUSR1")
+            row(recorder, "events", time_s=end + 8, update=end, kind="ended", text="exit code 75")
+            recorder.close()
+    return read_run(tmp_path)
+
+
+def test_node_hours_last_until_the_exit_and_the_speed_is_that_of_training(twice_stopped):
+    found = cost(twice_stopped)
+    assert (found["seconds"], found["frames_per_s"], 3600 * found["node_hours"]) == pytest.approx((20, 16, 36))
+
+
+def test_each_start_has_its_own_signal_and_a_resume_counts_once(twice_stopped, capsys):
+    found, _ = events(twice_stopped)
+    spans = found[(found["kind"] == "signal") & (found["rank"] == 0)][["begin_s", "end_s"]]
+    assert spans.to_numpy().tolist() == [[10, 10], [20, 20]]
+    tell("run", found)
+    assert "1 resumed" in capsys.readouterr().out.splitlines()[0]
+
+
+def test_the_report_keeps_the_preset_and_shows_no_setting_of_atari_elsewhere(twice_stopped):
+    settings = find(twice_stopped, "run").settings
+    assert settings["run"]["preset"] == "ppo"
+    assert "workers" in settings["environment"] and "clip_rewards" not in settings["environment"]
+
+
+@pytest.mark.parametrize(("table", "only", "meant"), [("episode", [], "episodes"), ("episodes", ["return"], "length")])
+def test_a_misspelt_table_or_column_is_neither_damage_nor_empty(twice_stopped, table, only, meant):
+    with pytest.raises(RunError, match=meant) as caught:
+        twice_stopped.table(table, only)
+    assert not isinstance(caught.value, DamagedError)
 
 
 def test_ranks_of_a_slower_start_are_not_slow() -> None:

@@ -179,6 +179,25 @@ def test_a_dry_run_names_the_source(args, name, source):
     assert rows(dry_run.report([*args.split(), "--dry-run"]))[name][1] == source
 
 
+@pytest.mark.parametrize(
+    ("args", "ignored", "used"),
+    [
+        ("--env Pendulum-v1", {"clip_rewards", "episodic_life", "frame_skip", "tau"}, {"epochs", "gamma"}),
+        ("--env Pendulum-v1 --algorithm sac", {"epochs", "clip_range"}, {"tau", "replay_ratio"}),
+        ("--ranks 32", {"epochs", "learning_rate"}, {"clip_rewards", "frame_skip", "learning_rate_max"}),
+    ],
+)
+def test_a_dry_run_marks_the_settings_that_the_job_ignores(args, ignored, used):
+    found = rows(dry_run.report([*args.split(), "--dry-run"]))
+    assert {name for name in ignored | used if "ignored" in found[name][1]} == ignored
+
+
+@pytest.mark.parametrize("flag", ["--clip-rewards", "--episodic-life"])
+def test_a_switch_of_atari_is_not_ignored_in_silence(flag, caplog):
+    dry_run.report(["--env", "Pendulum-v1", flag, "--dry-run"])
+    assert [message.partition(":")[0] for message in caplog.messages] == [flag]
+
+
 @pytest.mark.parametrize("more", ["", "--algorithm sac", "--hidden 256 256", "--lr 0.02 --epochs 3"])
 @pytest.mark.parametrize("solver", ["--env-command false", "--env solver"])
 def test_a_dry_run_gives_a_solver_the_learner_of_a_small_continuous_task(solver, more):

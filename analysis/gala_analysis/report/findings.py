@@ -5,6 +5,7 @@ Tables of rows become some hundred intervals of time, whatever the run's length.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import numbers
@@ -24,9 +25,10 @@ from gala_analysis.runs import Run
 from gala_analysis.user_metrics import by_metric
 from gala_mpi.episode_means import WINDOW
 from gala_mpi.files import first_line
+from gala_mpi.storage.comparable import OF_ATARI
 from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, checkpoints_mark, read_comparisons
 from gala_mpi.storage.growing_file import left_open
-from gala_mpi.storage.reader import read_file
+from gala_mpi.storage.reader import RunError, read_file
 
 WHEN = ("time_s", "update")
 INTERVALS = 120
@@ -107,8 +109,15 @@ class Findings:
 
     @property
     def settings(self) -> dict[str, dict[str, Any]]:
-        """The configuration by its parts."""
-        return {part: values for part, values in self.run.config.items() if isinstance(values, dict)}
+        """The configuration by its parts, with the last preset that a start named, and Atari's only for a game."""
+        parts = {part: values for part, values in self.run.config.items() if isinstance(values, dict)}
+        unread = () if "ALE/" in self.run.env_id else OF_ATARI
+        parts = {part: {name: values[name] for name in values if name not in unread} for part, values in parts.items()}
+        # A resume without --preset stores none.
+        with contextlib.suppress(RunError):
+            if "run" in parts and (preset := self.run.setting("preset")) != "None":
+                parts["run"]["preset"] = preset
+        return parts
 
     @cached_property
     def whole(self) -> pd.DataFrame:

@@ -16,10 +16,10 @@ from gala_mpi.config.sourced import DEFAULT
 from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.learning.algorithms.schedule import is_limited
+from gala_mpi.storage.comparable import OF_ATARI
 from gala_mpi.train.settings.defaults import foreign_settings
 from gala_mpi.train.settings.resolve import Resolution
 
-OF_ATARI = ("frame_skip", "noop_max", "sticky_actions", "max_frames", "normalise_frames")
 OF_RMSPROP, OF_ADAM = ("rmsprop_alpha", "rmsprop_epsilon"), ("adam_beta1", "adam_beta2", "adam_epsilon")
 # Below this the absolute variance floor, 1e-8, is over a hundredth of an observation's variance.
 SMALL_OBSERVATION = 1e-3
@@ -34,6 +34,11 @@ def unused(given: Mapping[str, Any], config: TrainConfig, ranks: int) -> Iterato
     for names, why in _idle(config, ranks):
         if flags := [f"--{name.replace('_', '-')}" for name in names if left.pop(name, False) is not False]:
             yield f"{', '.join(flags)}: ignored because {why}"
+
+
+def ignored(config: TrainConfig, ranks: int) -> dict[str, str]:
+    """The settings that change nothing on so many learning ranks, each with the first reason."""
+    return {name: why for names, why in reversed([*_idle(config, ranks)]) for name in names}
 
 
 def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], str]]:
