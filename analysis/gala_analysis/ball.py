@@ -10,7 +10,9 @@ updates whose share is not the same everywhere: the newest. Their norms are reco
 Of a run that has recorded every update, `replay` finds the shares from the messages, and the bound is sure. Here they
 are estimated, for all other runs. Ranks are taken to mix in rounds. A round is the time in which the one that mixes
 most seldom has mixed what it would at one update in step, and a message is a round old, or older if ages say so.
-`docs/design.md` has the formula.
+
+With u_j(k) the update that rank j made k rounds ago, a_ij(k) the share of it that has reached rank i, and b_j(k) the
+mean of those shares over i, rank i's offset from the mean is the sum over k and j of (a_ij(k) - b_j(k)) u_j(k).
 """
 
 from __future__ import annotations
