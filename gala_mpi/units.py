@@ -12,9 +12,9 @@ def legible(value: float, decimals: int = 0, *, digits: int = 2, commas: bool = 
     return f"{value:{',' * commas}.{decimals}f}"
 
 
-def rounded(value: float, decimals: int = 0) -> str:
-    """A measurement, such as a return, with three significant digits at least: "12,345", "47.5", "0.00123"."""
-    return legible(value, decimals, digits=3)
+def rounded(value: float) -> str:
+    """A measurement to three significant digits, or to a whole number if that has more: "12,345", "47.5", "0.2"."""
+    return legible(value, digits=3)
 
 
 def in_units(nbytes: float) -> str:

@@ -184,12 +184,29 @@ def test_a_dry_run_names_the_source(args, name, source):
     [
         ("--env Pendulum-v1", {"clip_rewards", "episodic_life", "frame_skip", "tau"}, {"epochs", "gamma"}),
         ("--env Pendulum-v1 --algorithm sac", {"epochs", "clip_range"}, {"tau", "replay_ratio"}),
-        ("--ranks 32", {"epochs", "learning_rate"}, {"clip_rewards", "frame_skip", "learning_rate_max"}),
+        ("--env Pendulum-v1 --algorithm sac --optimiser rmsprop", {"adam_beta1"}, {"adam_beta2", "adam_epsilon"}),
+        ("--ranks 32", {"epochs"}, {"clip_rewards", "frame_skip", "learning_rate", "learning_rate_max"}),
     ],
 )
 def test_a_dry_run_marks_the_settings_that_the_job_ignores(args, ignored, used):
     found = rows(dry_run.report([*args.split(), "--dry-run"]))
     assert {name for name in ignored | used if "ignored" in found[name][1]} == ignored
+
+
+def test_hidden_layers_that_a_custom_network_lacks_leave_its_rate_alone():
+    job = "--env Pendulum-v1 --network n:Net"
+    rates = [for_spaces(resolved(job + more, 1), *SPACES).learner.learning_rate for more in ("", " --hidden 1024")]
+    assert rates == [0.00025] * 2
+
+
+@pytest.mark.parametrize(
+    ("more", "told"),
+    [("", False), ("--no-relay-gradients", True), ("--no-relay-gradients --critic-rate-factor 4", False)],
+)
+def test_a_rate_is_not_called_ignored_where_a_team_or_the_critic_goes_by_it(more, told, caplog):
+    capped = "--learning-rate 0.001 --learning-rate-scaling ranks --learning-rate-max 0.002"
+    dry_run.report(f"--env Pendulum-v1 {capped} {more} --dry-run --ranks 32".split())
+    assert any(message.startswith("--learning-rate:") for message in caplog.messages) == told
 
 
 @pytest.mark.parametrize("flag", ["--clip-rewards", "--episodic-life"])

@@ -30,7 +30,6 @@ def test_a_number_keeps_two_digits(value, decimals, text):
 
 def test_a_measurement_keeps_three_digits():
     assert [*map(rounded, (12345.6, 99.96, -47.54, 0.001234, 0))] == ["12,346", "100", "-47.5", "0.00123", "0"]
-    assert [rounded(value, 1) for value in (1250.44, 9.876)] == ["1,250.4", "9.88"]
 
 
 @pytest.mark.parametrize(("mean", "text"), [(-0.00031, "-0.00031"), (-1250.0, "-1250.00")])

@@ -19,7 +19,6 @@ from gala_mpi.inference.protocol import Job
 from gala_mpi.inference.results import Evaluation
 from gala_mpi.storage.comparisons import outcome
 from gala_mpi.storage.spreadsheets import as_cell
-from gala_mpi.units import rounded
 
 COLUMNS = ("policy", "game", "return", "length", "cut")
 GREEDY_HINT = "These actions are sampled, noise included. Add --greedy for the score of the policy that export writes."
@@ -109,7 +108,7 @@ def as_text(
         rows.append([one.policy, *map(_with_interval, one.estimates.values()), f"{longest:,}", update])
         info, given = one.info, one.info_episodes
         rows[-1] += [
-            rounded(info[key], 1) + coverage(given[key], len(one.episodes)) if key in info else "-" for key in keys
+            _number(info[key]) + coverage(given[key], len(one.episodes)) if key in info else "-" for key in keys
         ]
     lines += _table(rows)
     gains = [[*names, _with_interval(gain), outcome(gain.low, gain.high)] for *names, gain in _differences(found)]
@@ -150,5 +149,10 @@ def _games(count: int, kind: str = "") -> str:
 
 def _with_interval(one: Estimate) -> str:
     if one.low is None or one.high is None:
-        return rounded(one.value, 1)
-    return f"{rounded(one.value, 1)} ({rounded(one.low, 1)} to {rounded(one.high, 1)})"
+        return _number(one.value)
+    return f"{_number(one.value)} ({_number(one.low)} to {_number(one.high)})"
+
+
+def _number(value: float) -> str:
+    """Three digits at least, as `units.rounded`, but with trailing zeros: these stand in columns."""
+    return f"{value:,.1f}" if abs(value) >= 10 else f"{value:#.3g}"

@@ -47,9 +47,11 @@ def critic_factor(config: TrainConfig, rate: float) -> float:
 
 
 def is_limited(config: TrainConfig, ranks: int) -> bool:
-    """Whether a lower base rate would give the same scaled one. False where the topology decides that. Local."""
+    """Whether a lower base rate would give the same scaled ones. False where topology or teams decide that. Local."""
     learner = config.learner
-    if learner.learning_rate_scaling == "effective" or config.exchange.exchange == "none":
+    if learner.learning_rate_scaling == "effective" or config.exchange.exchange == "none" or config.relays(ranks):
+        return False
+    if "relay_gradients" in learner.from_spaces or critic_factor(config, learning_rate(config, ranks)) > 1:
         return False
     return learner.learning_rate < learning_rate(config, ranks) == learner.learning_rate_max
 

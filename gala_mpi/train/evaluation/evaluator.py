@@ -1,7 +1,8 @@
 """Where evaluations during training are played: in the rank itself, or in a child process. Local.
 
 A rank that paused to evaluate would hold up an all-reduce, and under gossip send an outdated policy afterwards. So only
-a rank alone does that, which keeps its run reproducible, and one whose simulators cannot leave its process.
+a rank alone does that, which keeps its run reproducible, and one whose simulators cannot leave its process. A thread
+would share the GIL and the global random generators with training.
 """
 
 from __future__ import annotations

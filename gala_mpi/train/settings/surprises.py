@@ -38,13 +38,18 @@ def unused(given: Mapping[str, Any], config: TrainConfig, ranks: int) -> Iterato
 
 def ignored(config: TrainConfig, ranks: int) -> dict[str, str]:
     """The settings that change nothing on so many learning ranks, each with the first reason."""
-    return {name: why for names, why in reversed([*_idle(config, ranks)]) for name in names}
+    found = {name: why for names, why in reversed([*_idle(config, ranks)]) for name in names}
+    # A cap hides the rate's present value, but a far lower or higher one would count.
+    found.pop("learning_rate", None)
+    return found
 
 
 def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], str]]:
     env, policy, learner = config.environment.env, config.policy, config.learner
     yield foreign_settings(learner.algorithm), f"--algorithm is {learner.algorithm}"
-    yield OF_RMSPROP if learner.optimiser == "adam" else OF_ADAM, f"--optimiser is {learner.optimiser}"
+    # SAC's temperature always has Adam, with a momentum of its own.
+    of_adam = ("adam_beta1",) if spec_for(learner.algorithm).replays else OF_ADAM
+    yield OF_RMSPROP if learner.optimiser == "adam" else of_adam, f"--optimiser is {learner.optimiser}"
     if learner.learning_rate_scaling == "none":
         yield ("learning_rate_max",), "--learning-rate-scaling is none"
     if is_limited(config, ranks):
