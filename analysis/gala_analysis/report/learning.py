@@ -7,9 +7,9 @@ from dataclasses import replace
 import numpy as np
 
 from gala_analysis import learning_curves
-from gala_analysis.report.findings import WINDOW, Findings
+from gala_analysis.report.findings import Findings
 from gala_analysis.report.wording import BEGINS_LATE, TOO_EARLY, Verdict, clock_time
-from gala_mpi.episode_means import ENOUGH_EPISODES
+from gala_mpi.episode_means import ENOUGH_EPISODES, WINDOW
 from gala_mpi.storage.reader import RunError
 from gala_mpi.units import rounded
 
@@ -125,6 +125,6 @@ def _improved(found: Findings) -> Verdict:
 def _has_just_begun(found: Findings) -> bool:
     last = found.curve.iloc[-1]
     try:
-        return 2 * last["agent_steps"] < found.run.number("total_steps") and last["updates"] < FEWEST_UPDATES
+        return bool(2 * last["agent_steps"] < found.run.number("total_steps") and last["updates"] < FEWEST_UPDATES)
     except RunError:
         return False
