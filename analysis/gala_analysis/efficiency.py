@@ -47,7 +47,7 @@ MEASURED = {"utilisation": "mean", "power_w": "mean", "energy_j": "max"}
 
 def frames_per_step(run: Run) -> float:
     """Emulator frames in an agent step; only Atari environments use --frame-skip."""
-    return run.number("frame_skip") if "ALE/" in run.env_id else 1
+    return run.number("frame_skip") if run.is_atari else 1
 
 
 def cost(run: Run) -> dict[str, float]:

@@ -52,6 +52,11 @@ class Run:
         return self.segments[0].env_id
 
     @property
+    def is_atari(self) -> bool:
+        """Whether the task is a game with Atari's preprocessing and settings."""
+        return "ALE/" in self.env_id
+
+    @property
     def config(self) -> dict[str, Any]:
         """The settings of the last segment: most may change when a run is resumed."""
         return self.segments[-1].config

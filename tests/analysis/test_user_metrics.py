@@ -1,7 +1,6 @@
 """Info keys, evaluations, scalars and restarts, from `Metrics` to each output, in a run that began with schema 1."""
 
 import math
-import re
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -98,8 +97,7 @@ def test_the_report_has_them_as_text_and_counts_every_restart(folder):
     shown = page([found])
     assert shown.count('data-spec="metric-') == 5 and "</script><i>" not in shown
     assert (
-        re.search(r"é, last training episodes</th><td>21 \(\D*20 of 40 episodes\)<", shown)
-        and "<td>a late warning" in shown
+        "é, last training episodes</th><td>21 (known for 20 of 40 episodes)<" in shown and "<td>a late warning" in shown
     )
     assert "evaluation return, best</th><td>\N{MINUS SIGN}15<" in shown
     for end_s, head in ((19.9, "It finished"), (30.0, "It finished early")):

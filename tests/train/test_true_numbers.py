@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 
 import numpy as np
 import pytest
@@ -88,7 +87,7 @@ def test_all_agree_on_an_unbiased_mean(runs):
     assert [found.curve["mean_return"].iloc[-1], view.mean_return] == pytest.approx([result["mean"]] * 2)
     success, won = (found.metrics["episode_info", key].iloc[-1] for key in ("is_success", "won"))
     assert [success["value"], view.metrics[0][1], won["value"]] == pytest.approx([rate, rate, 3])
-    assert re.search(rf"is_success {rate:.4g} \(\D*{won['given']:.0f} of 112", (runs / "said").read_text())
+    assert f"is_success {rate:.4g} (known for {won['given']:.0f} of 112" in (runs / "said").read_text()
     assert next(curves(found.run))[1]["episode_info/is_success"].mean() == pytest.approx(0.7, abs=0.2)
     assert verdicts.learned(found).head == learning.NOT_LEARNED
 

@@ -111,7 +111,7 @@ class Findings:
     def settings(self) -> dict[str, dict[str, Any]]:
         """The configuration by its parts, with the last preset that a start named, and Atari's only for a game."""
         parts = {part: values for part, values in self.run.config.items() if isinstance(values, dict)}
-        unread = () if "ALE/" in self.run.env_id else OF_ATARI
+        unread = () if self.run.is_atari else OF_ATARI
         parts = {part: {name: values[name] for name in values if name not in unread} for part, values in parts.items()}
         # A resume without --preset stores none.
         with contextlib.suppress(RunError):

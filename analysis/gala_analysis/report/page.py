@@ -66,7 +66,7 @@ def page(all_found: Sequence[Findings]) -> str:
         machines=[machines(found.run) for found in all_found],
         told=[happened(found, unit_s) for found in all_found],
         unit=unit,
-        rules={**vars(verdicts), **vars(learning), "INTERVALS": INTERVALS, "STRAGGLES": STRAGGLES},
+        rules={**vars(verdicts), **vars(learning), "WINDOW": WINDOW, "INTERVALS": INTERVALS, "STRAGGLES": STRAGGLES},
         style=Markup(_text("page.css")),
         licences=_text("vendor/LICENSES.txt"),
         libraries=[Markup(_text(f"vendor/{name}")) for name in LIBRARIES],

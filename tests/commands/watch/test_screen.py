@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import shlex
 import shutil
 import subprocess
@@ -65,7 +64,7 @@ def test_keys_sort_explain_and_quit(size: tuple[int, int], tmp_path: Path) -> No
             assert "steps/s↓" in str(ranks.ordered_columns[2].label)
             assert "running" in str(app.query_one(Head).render())
             assert all(curve.display and curve.region.height for curve in app.query(Curve)) == (size[1] > 20)
-            assert re.search(r"\[/b]drag 2\.5 \(\D*1 of", app.query_one("#metrics").render_line(0).text)
+            assert "[/b]drag 2.5 (known for 1 of" in app.query_one("#metrics").render_line(0).text
             assert "lost: rank 7" in str(app.query_one(Events).content)
             await pilot.press("question_mark")
             assert isinstance(app.screen, Help) and "running" in str(app.screen.query_one(Static).content)
