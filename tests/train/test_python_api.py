@@ -31,7 +31,9 @@ def test_on_one_rank(one_mpi, tmp_path, checks):
     passes(one_mpi, 1, tmp_path, PROGRAM, *checks.split())
 
 
-@pytest.mark.parametrize("check", ["evaluation_holds_nobody_up", "long_steps", "signal_within_a_step"])
+@pytest.mark.parametrize(
+    "check", ["evaluation_holds_nobody_up", "long_steps", "signal_within_a_step", "signal_after_an_overwritten_message"]
+)
 def test_on_two_ranks(one_mpi, tmp_path, check):
     assert "counts as lost" not in passes(one_mpi, 2, tmp_path, PROGRAM, check).stderr
 

@@ -3,6 +3,7 @@
 import ctypes
 import faulthandler
 import gc
+import itertools
 import logging
 import os
 import random
@@ -16,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import gymnasium
 import h5py
@@ -28,6 +30,7 @@ import gala_mpi
 from gala_mpi import Callback, ConfigError, TrainingError, TrainingInterrupted, UsageError, _native
 from gala_mpi.commands import train as command
 from gala_mpi.config import LearnerConfig, RunConfig, TrainConfig
+from gala_mpi.gossip.gossip import Gossip
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.storage.checkpoint import BEST, CheckpointFolder, read
 from gala_mpi.train.control import heartbeat
@@ -336,6 +339,34 @@ def signal_within_a_step():
         with raises(TrainingInterrupted) as stop:
             train(partial(Stepping, outlast), simulators=1, rollout_steps=8, total_steps=ENDLESS, out=run, **kind)
         assert stop.value.result.exit_code == 75 and newest(run, 1).facts.update == 2
+
+
+def signal_after_an_overwritten_message():
+    """Rank 1's second message replaces its first, so rank 0 waits for a third. It checkpoints within that wait."""
+    waits, wait = itertools.count(1), Gossip._wait_until
+
+    def until_waiting(rank, number):
+        assert wait_until(Path(f"wait-{rank}-{number}").exists, 60)
+
+    def announced(self, done):
+        Path(f"wait-{WORLD.rank}-{next(waits)}").touch()
+        # Rank 1 finds a message after its first update, so it first waits once it has sent two.
+        until_waiting(1, 1)
+        wait(self, done)
+
+    def outlast(step):
+        if WORLD.rank == 1 and step == 4:
+            until_waiting(0, 1)
+        elif WORLD.rank == 1 and step == 20:
+            until_waiting(0, 2)
+            signal.raise_signal(signal.SIGTERM)
+            assert wait_until(lambda: all(newest("run", rank).facts.update == 2 for rank in range(2)), 60)
+
+    settings = {"preset": "cartpole", "max_staleness": 0, "simulators": 1, "rollout_steps": 8, "record_every": 1}
+    with patch.object(Gossip, "_wait_until", announced), raises(TrainingInterrupted) as stop:
+        train(partial(Stepping, outlast), total_steps=ENDLESS, out="run", **settings)
+    assert stop.value.result.exit_code == 75
+    assert WORLD.rank == 1 or table(stop.value.result, "updates")["messages_dropped"][0] == 1
 
 
 for check in sys.argv[1:]:
