@@ -13,6 +13,7 @@ from gymnasium import spaces
 from several import train_all
 from test_determinism import ends, same
 
+from gala_mpi import evaluate
 from gala_mpi.commands.train import parse
 from gala_mpi.config.files import load_preset
 from gala_mpi.envs.spaces import Actions, Observations
@@ -246,6 +247,7 @@ def test_eight_ranks_learn_from_the_budget_of_two(one_mpi, tmp_path):
     train_all(one_mpi, 8, {"run": ("--preset", "pendulum", "--total-steps", "70k", "--seed", "77")}, tmp_path)
     episodes = np.sort(np.concatenate([table(tmp_path / "run", "episodes", rank) for rank in range(8)]), order="time_s")
     assert episodes["episode_return"][-50:].mean() > -500
+    assert evaluate(tmp_path / "run", greedy=True).mean_return > -250
     last = table(tmp_path / "run", "updates")[-1]
     assert last["wait_s"] == 0 and last["messages_sent"] > 32 * last["update"]
 
