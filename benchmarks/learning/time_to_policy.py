@@ -176,6 +176,8 @@ def main() -> None:
             **args.settings,
         }
         if run in done:
+            if COMM_WORLD.rank == 0:
+                print(*run.values(), f"is already in {args.out}; to repeat it, give another --out", flush=True)
             continue
         if program in PEERS:
             if (key := (program, task, seed)) not in trained:
