@@ -113,6 +113,8 @@ def _single(name: str, kinds: list[Any], word: str) -> object:
     if float in kinds:
         with contextlib.suppress(ValueError):
             return float(word)
+        if name.endswith("_s"):
+            raise ConfigError(name, word, "a number of seconds, without a unit")
     raise ConfigError(name, word, EXPECTED.get(kinds[0], f"one of {', '.join(map(repr, choices))}"))
 
 

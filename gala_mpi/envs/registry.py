@@ -7,6 +7,7 @@ import functools
 import importlib.util
 import inspect
 import re
+import shutil
 import sys
 from collections.abc import Collection
 from pathlib import PurePath
@@ -56,6 +57,8 @@ def _unknown(env: str, error: Exception) -> ConfigError:
     old = getattr(sys.modules.get("gym.envs.registration"), "registry", {})
     if name in getattr(old, "env_specs", old):
         return ConfigError.because("env", f"{name} is registered with gym, not with Gymnasium; {OLD_GYM}")
+    if shutil.which(env.partition(" ")[0], path="."):
+        return ConfigError.because("env", f"{env!r} is a program; give a solver as --env-command")
     if like := _like(name, _parallel_ids() if colon else ()):
         return ConfigError("env", env, like)
     if re.match(r"(pettingzoo|mpe2?)\b", env) or hasattr(sys.modules.get(module), "parallel_env"):

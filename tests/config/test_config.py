@@ -276,6 +276,7 @@ def test_every_setting_is_explained_in_the_help() -> None:
             "--simulators many",
             "--simulators: invalid value 'many'; expected a whole number such as 1000000, 1e6, 500k or 10M",
         ),
+        ("--time-limit-s 3h", "--time-limit-s: invalid value '3h'; expected a number of seconds, without a unit"),
         ("--clip-rewards maybe", "maybe: unexpected argument; no option before it takes this value"),
     ],
 )

@@ -14,7 +14,7 @@ from solver_programs import assert_all_ended, built_probe, noted, probe_of_the_n
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import Site, current_instance
 from gala_mpi.envs.solvers.solver_command import warn_of_operators
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.tasks import check_environment, make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import SimulatorError, provide, withdraw
 
@@ -207,3 +207,14 @@ def test_a_wrapper_acts_before_the_reset_of_its_solver(probe, tmp_path):
 def test_an_operator_of_a_shell_stays_an_argument_with_a_warning(caplog, words, operator):
     warn_of_operators(f"./solver {words}")
     assert [record.args[0] for record in caplog.records] == [operator] * bool(operator)
+
+
+@pytest.mark.parametrize("env", ["./flow", "flow", "./flow case.nml", "pendulum"])
+def test_a_program_that_is_given_as_env_is_sent_to_env_command(env, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for executable in (False, True):
+        if executable:
+            (tmp_path / env.split()[0]).touch(0o755)
+        with pytest.raises(ConfigError) as refused:
+            check_environment(EnvironmentConfig(env=env))
+        assert ("--env-command" in str(refused.value)) == executable

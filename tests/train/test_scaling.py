@@ -111,6 +111,19 @@ def test_a_batch_that_grows_with_the_ranks_gets_a_warning_that_its_remedies_end(
     assert budget_warning(configured(args, 64), 64) is None
 
 
+@pytest.mark.parametrize(
+    ("budget", "starts", "enough", "lowering_helps"),
+    [(10, 128, 2400, False), (10, 5000, 10_000, False), (2400, 5000, 10_000, True)],
+)
+def test_a_budget_that_ends_before_sac_learns_gets_the_remedies_that_suffice(budget, starts, enough, lowering_helps):
+    def warning(budget, starts):
+        return budget_warning(configured(f"--algorithm sac --total-steps {budget} --learning-starts {starts}", 24), 24)
+
+    assert str(enough) in warning(budget, starts)
+    assert warning(enough, starts) is None
+    assert ("--learning-starts" in warning(budget, starts)) == (warning(budget, 1) is None) == lowering_helps
+
+
 def test_a_preset_of_a_rank_is_not_warned_of_for_its_growing_batch():
     assert budget_warning(configured("--preset gala-atari --total-steps 1M", 32), 32) is None
 

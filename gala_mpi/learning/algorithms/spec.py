@@ -69,8 +69,8 @@ class Spec(ABC):
     def check_spaces(self, config: TrainConfig, observations: Observations, actions: Actions) -> None:  # noqa: B027
         """Raise ConfigError for spaces that it cannot serve."""
 
-    def budget_fault(self, config: TrainConfig) -> str | None:
-        """A warning, with its remedy, if a setting of its own wastes the budget."""
+    def budget_fault(self, config: TrainConfig, fewest_steps: int) -> str | None:
+        """A warning, with its remedy, if a setting of its own wastes the budget. The batch needs `fewest_steps`."""
         return None
 
     def fewest_simulators(self, config: TrainConfig) -> float:

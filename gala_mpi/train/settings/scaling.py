@@ -100,7 +100,7 @@ def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | No
     """What to change if the budget leaves too few updates to learn; None if it leaves enough."""
     spec, steps = spec_for(config.learner.algorithm), _job_steps(config, ranks, agents)
     updates = math.ceil(config.run.total_steps / steps)
-    if fault := spec.budget_fault(config):
+    if fault := spec.budget_fault(config, spec.fewest_updates * steps):
         return fault
     if updates < (fewest := spec.fewest_updates):
         fault = f"the budget ends after update {updates}, which may be too early to learn"

@@ -67,9 +67,12 @@ class SAC(Spec):
             if wrong:
                 raise ConfigError.because(name, f"SAC {why}, {INSTEAD}")
 
-    def budget_fault(self, config: TrainConfig) -> str | None:
+    def budget_fault(self, config: TrainConfig, fewest_steps: int) -> str | None:
         if 2 * (starts := config.learner.learning_starts) > config.run.total_steps and not config.run.replay_from:
-            return f"nothing is learned in the first {starts:,} steps: lower --learning-starts, or raise --total-steps"
+            remedy = f"raise --total-steps to at least {max(2 * starts, fewest_steps)}"
+            if config.run.total_steps >= fewest_steps:
+                remedy += ", or lower --learning-starts"
+            return f"nothing is learned in the first {starts:,} steps: {remedy}"
         return None
 
     def check_spaces(self, config: TrainConfig, observations: Observations, actions: Actions) -> None:
