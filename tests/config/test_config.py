@@ -276,7 +276,6 @@ def test_every_setting_is_explained_in_the_help() -> None:
             "--simulators many",
             "--simulators: invalid value 'many'; expected a whole number such as 1000000, 1e6, 500k or 10M",
         ),
-        ("--time-limit-s 3h", "--time-limit-s: invalid value '3h'; expected a number of seconds, without a unit"),
         ("--clip-rewards maybe", "maybe: unexpected argument; no option before it takes this value"),
     ],
 )
@@ -284,6 +283,12 @@ def test_what_the_command_line_does_not_know_is_told_in_a_line(args: str, said: 
     with pytest.raises(UsageError) as refused:
         train_command.parse(args.split())
     assert str(refused.value) == f"{said} (see gala-mpi train --help)"
+
+
+@pytest.mark.parametrize("flag", ["--time-limit-s", "--checkpoint-every-s"])
+def test_a_time_in_another_unit_is_refused_with_the_right_one(flag):
+    with pytest.raises(UsageError, match=rf"^{flag}: .*'3h'.*seconds"):
+        train_command.parse([flag, "3h"])
 
 
 def test_options_of_another_algorithm_are_told(caplog: pytest.LogCaptureFixture) -> None:
