@@ -70,3 +70,5 @@ def test_the_page_has_the_curve_of_the_default_job():
     for steps, value in zip(millions, shown, strict=True):
         before = curve[curve["agent_steps"] <= 1e6 * float(steps)]
         assert len(before) < len(curve) and f"{before['mean_return'].iat[-1]:.1f}" == value.strip()
+    last = curve.iloc[-1]
+    assert f"{round(last['agent_steps'] / 1e6, 2):g} M steps at {last['mean_return']:.1f}" in page
