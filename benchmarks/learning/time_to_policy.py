@@ -16,7 +16,6 @@ from __future__ import annotations
 import argparse
 import copy
 import json
-import pkgutil
 import sys
 import tempfile
 import time
@@ -32,6 +31,7 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.host import machine
 from slow_pendulum import MEAN_S, SIGMA, Slow
+from suite.peers import PEERS, make_peer
 from suite.plants import Array
 from suite.tasks import TASKS, evaluate
 from suite.trainers import meet
@@ -40,18 +40,6 @@ import gala_mpi
 from gala_mpi.learning.policies.normalisation import NormalisedInputs
 
 SIMULATORS, FIRST_EVALUATION, GROWTH = 32, 400, 1.1
-# Class, gradient steps per transition, and settings beside its defaults. The rate is the zoo's for Pendulum.
-PEERS: dict[str, tuple[str, int, dict[str, Any]]] = {
-    "sb3-sac": ("stable_baselines3:SAC", 1, {"learning_rate": 1e-3}),
-    "sbx-sac": ("sbx:SAC", 1, {"learning_rate": 1e-3}),
-    "sbx-tqc": ("sbx:TQC", 1, {"learning_rate": 1e-3}),
-    "sbx-crossq": ("sbx:CrossQ", 1, {}),
-    "sbx-droq": (
-        "sbx:SAC",
-        10,
-        {"qf_learning_rate": 1e-3, "policy_delay": 10, "policy_kwargs": {"dropout_rate": 0.01, "layer_norm": True}},
-    ),
-}
 
 
 @dataclass
@@ -126,11 +114,8 @@ def peer(program: str, task: str, seed: int, most_s: float) -> tuple[dict[str, A
     """The result, its processor seconds, and its wait for simulators with a mean step of 1 s. Local."""
     from stable_baselines3.common.vec_env import DummyVecEnv
 
-    (kind, ratio, more), judge, spent_s = PEERS[program], Judge(task), 0.0
-    envs = DummyVecEnv([lambda: TASKS[task].make(Path())] * SIMULATORS)
-    model = pkgutil.resolve_name(kind)(
-        "MlpPolicy", envs, gradient_steps=ratio * SIMULATORS, seed=seed, **copy.deepcopy(more)
-    )
+    judge, spent_s = Judge(task), 0.0
+    model = make_peer(program, DummyVecEnv([lambda: TASKS[task].make(Path())] * SIMULATORS), seed)
     durations, waits = np.random.default_rng(seed), list[float]()
     while not judge.reached and spent_s + sum(waits) < most_s:
         began_s = time.process_time()

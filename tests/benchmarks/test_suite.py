@@ -13,6 +13,7 @@ from harness.launch import clean_environment
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "benchmarks" / "learning")
+    from suite.peers import DROQ
     from suite.results import PEER, Run, aggregate, append, read, tables
     from suite.tasks import DISCRETE, TASKS, baseline, evaluate
 
@@ -45,7 +46,9 @@ def test_tables_keep_held_out_tasks_apart_and_hide_no_failure_or_gap():
     assert "hopper" not in tuning and "| **IQM** | 1.00 |" in held_out
 
 
-@pytest.mark.parametrize(("name", "page"), [("suite", "suite"), ("suite-ranks", "suite"), ("suite-sac-long", "sac")])
+@pytest.mark.parametrize(
+    ("name", "page"), [("suite", "suite"), ("suite-ranks", "suite"), ("suite-sac-long", "sac"), ("suite-droq", "sac")]
+)
 def test_the_pages_have_the_scores_of_the_raw_files(name, page):
     lines = (ROOT / "docs" / "results" / f"{page}.md").read_text("utf-8").splitlines()
     runs = read(ROOT / "benchmarks" / "results" / f"{name}.jsonl")
@@ -61,16 +64,28 @@ def held_out_scores(name, label, ranks=1, without=DISCRETE):
     return [[run.score for run in runs if (run.task, run.label, run.ranks) == (task, label, ranks)] for task in tasks]
 
 
+def best_of(*sides):
+    """For each task, the highest of their medians."""
+    return [[max(map(median, task))] for task in zip(*(held_out_scores(*side) for side in sides), strict=True)]
+
+
+def test_the_page_on_sac_has_the_best_peer_for_each_task():
+    page = (ROOT / "docs" / "results" / "sac.md").read_text("utf-8")
+    sides = [("suite", PEER), ("suite-sac-long", f"{PEER} SAC"), ("suite-droq", DROQ)]
+    for chosen in (sides[:2], sides):
+        assert f"is {aggregate(best_of(*chosen))}," in page
+    assert aggregate(held_out_scores("suite-sac", "default SAC", 8)).partition("(")[2].rstrip(")") in page
+
+
 def test_the_readme_has_the_scores_of_the_raw_files():
     readme = (ROOT / "README.md").read_text("utf-8")
     ours, ppo = [("suite", "default", 1), ("suite", "default", 8)], ("suite", PEER)
-    sac = ("suite-sac-long", f"{PEER} SAC")
-    better = zip(map(median, held_out_scores(*ppo)), map(median, held_out_scores(*sac)), strict=True)
+    sac, droq = ("suite-sac-long", f"{PEER} SAC"), ("suite-droq", DROQ)
     lines = [
         [held_out_scores(*side, without=()) for side in (*ours, ppo)],
         [held_out_scores(*side) for side in (*ours, sac)],
-        [held_out_scores("suite-sac", "default SAC", 8), held_out_scores("suite-sac", f"{PEER} SAC")],
-        [[[max(pair)] for pair in better]],
+        [held_out_scores("suite-sac", "default SAC", 8), held_out_scores(*droq)],
+        [best_of(ppo, sac, droq)],
     ]
     found = [re.findall(r"\d\.\d\d", line) for line in readme.splitlines()]
     for line in lines:
@@ -82,6 +97,19 @@ def test_results_of_other_settings_are_not_mixed(words, named, tmp_path):
     append(tmp_path / "out", RUN)
     done = suite(tmp_path / "out", *words.split())
     assert done.returncode == 2 and named in done.stderr and read(tmp_path / "out") == [RUN]
+
+
+@pytest.mark.parametrize(
+    ("words", "named"),
+    [
+        ("--peer sbx-droq", "--algorithm"),
+        ("--peer sbx-droq --algorithm sac", "PYTHONPATH"),
+        ("--label sbx-droq", "--peer"),
+    ],
+)
+def test_droq_is_refused_before_any_run_where_it_cannot_train(words, named, tmp_path):
+    done = suite(tmp_path / "out", *words.split())
+    assert done.returncode == 2 and named in done.stderr and not (tmp_path / "out").exists()
 
 
 @pytest.mark.extended

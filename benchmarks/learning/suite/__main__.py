@@ -23,6 +23,7 @@ import tempfile
 import tomllib
 import zlib
 from importlib import metadata, resources
+from importlib.util import find_spec
 from itertools import groupby, product
 from pathlib import Path
 
@@ -32,6 +33,7 @@ from harness.host import launcher
 from harness.launch import ROOT, for_any_launcher
 
 from gala_mpi import __version__
+from suite.peers import DROQ
 from suite.results import PEER, Run, append, read, tables
 from suite.tasks import DISCRETE, SOLVERS, TASKS
 
@@ -49,7 +51,7 @@ def options() -> argparse.ArgumentParser:
     parser.add_argument("--ranks", nargs="+", type=int, default=[], help="train gala-mpi on jobs of these sizes")
     parser.add_argument("--exchange", nargs="+", choices=["gossip", "allreduce"], default=["gossip"])
     parser.add_argument("--algorithm", choices=["ppo", "sac"], default="ppo", help="of both; sac skips discrete tasks")
-    parser.add_argument("--peer", action="store_true", help=f"train {PEER}")
+    parser.add_argument("--peer", nargs="?", const=PEER, choices=[PEER, DROQ], help=f"train {PEER}, or the one named")
     parser.add_argument("--tasks", nargs="+", choices=[*GROUPS, *TASKS], default=["tuning"])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--label", default="default", help="names gala-mpi's column; change it when the code changes")
@@ -71,8 +73,8 @@ def missing(args: argparse.Namespace, tasks: list[str]) -> list[Run]:
         raise ValueError("--ranks and --budget-factor must be above 0, and --seeds at least 0")
     if not isinstance(args.settings, dict) or FIXED & args.settings.keys():
         raise ValueError(f"--settings must be a JSON object without {', '.join(sorted(FIXED))}")
-    if args.label.startswith(PEER):
-        raise ValueError(f"--label {PEER} is reserved; use --peer")
+    if args.label.startswith((PEER, DROQ)):
+        raise ValueError(f"--label {args.label} is reserved; use --peer")
     suffix, chosen = (" SAC", {"algorithm": "sac"}) if args.algorithm == "sac" else ("", {})
     jobs = [
         (
@@ -84,7 +86,13 @@ def missing(args: argparse.Namespace, tasks: list[str]) -> list[Run]:
         )
         for ranks, exchange in product(args.ranks, args.exchange)
     ]
-    if args.peer:
+    if args.peer == DROQ:
+        if args.algorithm != "sac":
+            raise ValueError(f"{DROQ} is a variant of SAC; add --algorithm sac")
+        if not find_spec("sbx"):
+            raise ValueError(f"{DROQ} needs SBX in PYTHONPATH; docs/results/sac.md has the commands")
+        jobs.append((DROQ, 1, "none", chosen, metadata.version("sbx-rl")))
+    elif args.peer:
         jobs.append((PEER + suffix, 1, "none", chosen, metadata.version(PEER)))
     done, found = read(args.out), list[Run]()
     for (label, ranks, exchange, settings, version), seed, task in product(jobs, args.seeds, tasks):

@@ -19,6 +19,7 @@ import torch
 from harness.host import machine
 
 import gala_mpi
+from suite.peers import DROQ, make_peer
 from suite.results import PEER, Run, append, read
 from suite.tasks import TASKS, evaluate
 
@@ -66,7 +67,7 @@ def train_ours(run: Run, folder: Path) -> Run | None:
 
 
 def train_peer(run: Run, folder: Path) -> Run:
-    """The default PPO or SAC of stable-baselines3, on one environment behind `VecNormalize`. Local."""
+    """The default PPO or SAC of stable-baselines3, or SBX's DroQ, on one environment behind `VecNormalize`. Local."""
     from stable_baselines3 import PPO, SAC
     from stable_baselines3.common.vec_env import DummyVecEnv, VecNormalize
 
@@ -74,8 +75,12 @@ def train_peer(run: Run, folder: Path) -> Run:
     with closing(DummyVecEnv([lambda: task.make(folder)])) as plain:
         # It refuses to normalise a discrete observation.
         env = VecNormalize(plain, norm_obs=bool(plain.observation_space.shape))
-        kind = SAC if run.settings.get("algorithm") == "sac" else PPO
-        model = kind("MlpPolicy", env, seed=run.seed, device="cpu").learn(run.budget)
+        if run.label == DROQ:
+            model = make_peer(DROQ, env, run.seed)
+        else:
+            kind = SAC if run.settings.get("algorithm") == "sac" else PPO
+            model = kind("MlpPolicy", env, seed=run.seed, device="cpu")
+        model.learn(run.budget)
     run = replace(run, steps=model.num_timesteps, processor_s=processor_s() - began_s)
     found = evaluate(task, folder, lambda seen: model.predict(env.normalize_obs(seen), deterministic=True)[0])
     return replace(run, mean_return=found)
@@ -85,7 +90,7 @@ def main(folder: Path, results: Path) -> None:
     """Append each result as soon as it is known."""
     torch.set_num_threads(1)
     for planned in read(folder / "plan.jsonl"):
-        if run := (train_peer if planned.label.startswith(PEER) else train_ours)(planned, folder):
+        if run := (train_peer if planned.label.startswith((PEER, DROQ)) else train_ours)(planned, folder):
             found = run.mean_return if math.isfinite(run.score) else None
             append(results, replace(run, mean_return=found, processor_s=round(run.processor_s, 2), machine=machine()))
             print(f"{run.column}: {run.task}, seed {run.seed}: {run.score:.2f}", file=sys.stderr, flush=True)
