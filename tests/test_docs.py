@@ -52,6 +52,7 @@ OTHERS = {
         "mpi",
         "no-binary",
         "no-cache-dir",
+        "test-only",
     ),
     *("no-deps", "no-requeue", "ntasks-per-node", "nv", "output", "oversubscribe", "sdist", "sh", "shm-size", "signal"),
     *("nodes", "system-site-packages", "time", "version", "batch", "build", "multi-prog"),

@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 from dataclasses import replace
+from importlib.util import find_spec
 from statistics import median
 
 import pytest
@@ -83,7 +84,7 @@ def test_the_readme_has_the_scores_of_the_raw_files():
     sac, droq = ("suite-sac-long", f"{PEER} SAC"), ("suite-droq", DROQ)
     lines = [
         [held_out_scores(*side, without=()) for side in (*ours, ppo)],
-        [held_out_scores(*side) for side in (*ours, sac)],
+        [held_out_scores(*side) for side in (*ours, droq, sac)],
         [held_out_scores("suite-sac", "default SAC", 8), held_out_scores(*droq)],
         [best_of(ppo, sac, droq)],
     ]
@@ -103,7 +104,11 @@ def test_results_of_other_settings_are_not_mixed(words, named, tmp_path):
     ("words", "named"),
     [
         ("--peer sbx-droq", "--algorithm"),
-        ("--peer sbx-droq --algorithm sac", "PYTHONPATH"),
+        pytest.param(
+            "--peer sbx-droq --algorithm sac",
+            "PYTHONPATH",
+            marks=pytest.mark.skipif(bool(find_spec("sbx")), reason="SBX is installed"),
+        ),
         ("--label sbx-droq", "--peer"),
     ],
 )
