@@ -19,6 +19,8 @@ with pytest.MonkeyPatch.context() as patch:
     from suite.tasks import DISCRETE, TASKS, baseline, evaluate
 
 RUN = Run("default", 1, "gossip", 1.0, "gantry", 1, {}, "earlier", processor_s=2)
+# Raw file and label of the peers' PPO, SAC and DroQ.
+PEER_SIDES = [("suite", PEER), ("suite-sac-long", f"{PEER} SAC"), ("suite-droq", DROQ)]
 
 
 def suite(out, *words):
@@ -72,16 +74,15 @@ def best_of(*sides):
 
 def test_the_page_on_sac_has_the_best_peer_for_each_task():
     page = (ROOT / "docs" / "results" / "sac.md").read_text("utf-8")
-    sides = [("suite", PEER), ("suite-sac-long", f"{PEER} SAC"), ("suite-droq", DROQ)]
-    for chosen in (sides[:2], sides):
+    for chosen in (PEER_SIDES[:2], PEER_SIDES):
         assert f"is {aggregate(best_of(*chosen))}," in page
     assert aggregate(held_out_scores("suite-sac", "default SAC", 8)).partition("(")[2].rstrip(")") in page
 
 
 def test_the_readme_has_the_scores_of_the_raw_files():
     readme = (ROOT / "README.md").read_text("utf-8")
-    ours, ppo = [("suite", "default", 1), ("suite", "default", 8)], ("suite", PEER)
-    sac, droq = ("suite-sac-long", f"{PEER} SAC"), ("suite-droq", DROQ)
+    ours = [("suite", "default", 1), ("suite", "default", 8)]
+    ppo, sac, droq = PEER_SIDES
     lines = [
         [held_out_scores(*side, without=()) for side in (*ours, ppo)],
         [held_out_scores(*side) for side in (*ours, droq, sac)],

@@ -34,7 +34,7 @@ from harness.launch import ROOT, for_any_launcher
 
 from gala_mpi import __version__
 from suite.peers import DROQ
-from suite.results import PEER, Run, append, read, tables
+from suite.results import PEER, PEER_LABELS, Run, append, read, tables
 from suite.tasks import DISCRETE, SOLVERS, TASKS
 
 GROUPS = {
@@ -51,7 +51,7 @@ def options() -> argparse.ArgumentParser:
     parser.add_argument("--ranks", nargs="+", type=int, default=[], help="train gala-mpi on jobs of these sizes")
     parser.add_argument("--exchange", nargs="+", choices=["gossip", "allreduce"], default=["gossip"])
     parser.add_argument("--algorithm", choices=["ppo", "sac"], default="ppo", help="of both; sac skips discrete tasks")
-    parser.add_argument("--peer", nargs="?", const=PEER, choices=[PEER, DROQ], help=f"train {PEER}, or the one named")
+    parser.add_argument("--peer", nargs="?", const=PEER, choices=PEER_LABELS, help=f"train {PEER}, or the one named")
     parser.add_argument("--tasks", nargs="+", choices=[*GROUPS, *TASKS], default=["tuning"])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--label", default="default", help="names gala-mpi's column; change it when the code changes")
@@ -73,7 +73,7 @@ def missing(args: argparse.Namespace, tasks: list[str]) -> list[Run]:
         raise ValueError("--ranks and --budget-factor must be above 0, and --seeds at least 0")
     if not isinstance(args.settings, dict) or FIXED & args.settings.keys():
         raise ValueError(f"--settings must be a JSON object without {', '.join(sorted(FIXED))}")
-    if args.label.startswith((PEER, DROQ)):
+    if args.label.startswith(PEER_LABELS):
         raise ValueError(f"--label {args.label} is reserved; use --peer")
     suffix, chosen = (" SAC", {"algorithm": "sac"}) if args.algorithm == "sac" else ("", {})
     jobs = [

@@ -11,9 +11,12 @@ from typing import Any
 import numpy as np
 
 from gala_mpi.inference.estimates import PERCENTILES, RESAMPLES, interquartile_mean
+from suite.peers import DROQ
 from suite.tasks import TASKS
 
 PEER = "stable-baselines3"
+# A run is a peer's if its label starts with one of these.
+PEER_LABELS = (PEER, DROQ)
 # A run that has failed must not drop out of the mean.
 FAILED_SCORE = -1.0
 

@@ -20,7 +20,7 @@ from harness.host import machine
 
 import gala_mpi
 from suite.peers import DROQ, make_peer
-from suite.results import PEER, Run, append, read
+from suite.results import PEER_LABELS, Run, append, read
 from suite.tasks import TASKS, evaluate
 
 EVALUATION_WITHIN_S = 3600
@@ -90,7 +90,7 @@ def main(folder: Path, results: Path) -> None:
     """Append each result as soon as it is known."""
     torch.set_num_threads(1)
     for planned in read(folder / "plan.jsonl"):
-        if run := (train_peer if planned.label.startswith((PEER, DROQ)) else train_ours)(planned, folder):
+        if run := (train_peer if planned.label.startswith(PEER_LABELS) else train_ours)(planned, folder):
             found = run.mean_return if math.isfinite(run.score) else None
             append(results, replace(run, mean_return=found, processor_s=round(run.processor_s, 2), machine=machine()))
             print(f"{run.column}: {run.task}, seed {run.seed}: {run.score:.2f}", file=sys.stderr, flush=True)
