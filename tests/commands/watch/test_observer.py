@@ -81,6 +81,19 @@ def test_a_run_from_its_first_file_to_its_end_and_over_a_second_start(tmp_path: 
     assert states(view) == ["lost", "ended", "ended", "ended"]
 
 
+def test_an_edge_is_shown_once_the_files_of_both_its_ranks_are_there(tmp_path):
+    run = SimulatedRun(tmp_path / "run", 2)
+    run.write(0, 2, staleness=3)
+    file = tmp_path / "run" / "rank-00001.h5"
+    late = file.rename(tmp_path / "late")
+    eyes = Observer(tmp_path / "run")
+    view = eyes.look(math.inf)
+    assert (states(view), view.steps_per_s, view.stalest) == (["running", "starting"], 800, None)
+    late.rename(file)
+    view = eyes.look(math.inf)
+    assert (states(view), view.steps_per_s, view.stalest) == (["running", "running"], 1520, (1, 0, 3))
+
+
 def test_a_run_that_was_killed_is_told_from_one_whose_files_come_late(
     tmp_path: Path, quick: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -93,12 +93,19 @@ class Terminal:
     def press(self, key: str) -> None:
         self._tell("send-keys", key)
 
-    def wait_for(self, text: str) -> str:
+    def wait_for(self, *texts):
+        """Until one screen has them all, each on as many lines as it is given.
+
+        Ranks' files are read one after another, and a screen is drawn in parts, so no text vouches for another.
+        """
         until = time.monotonic() + PATIENCE_S
-        while text not in (shown := self._tell("capture-pane", "-p")):
-            assert time.monotonic() < until, f"no {text!r} in\n{shown}"
+        while True:
+            shown = self._tell("capture-pane", "-p")
+            missing = [text for text in texts if sum(text in line for line in shown.splitlines()) < texts.count(text)]
+            if not missing:
+                return
+            assert time.monotonic() < until, f"no {missing} in\n{shown}"
             time.sleep(0.2)
-        return shown
 
     def close(self) -> None:
         self._tell("kill-server")
@@ -126,15 +133,11 @@ def test_a_run_is_watched_from_another_terminal_until_it_is_killed(one_mpi: Mpi,
             assert time.monotonic() < until and job.poll() is None, finish(job, 1).stderr
             time.sleep(0.1)
         terminal = Terminal(tmp_path, sys.executable, "-m", "gala_mpi", "watch", str(folder))
-        terminal.wait_for("● running")
-        terminal.wait_for(" episodes ")
-        shown = terminal.wait_for(" now ")
-        assert "CartPole-v1, 2 ranks, gossip" in shown and "stalest edge " in shown
-        assert sum("  running  " in line for line in shown.splitlines()) >= 2, shown
+        head = "CartPole-v1, 2 ranks, gossip", "● running", "stalest edge "
+        terminal.wait_for(*head, " episodes ", " now ", *["  running  "] * 2)
         kill(job)
         job.communicate()
-        shown = terminal.wait_for("● killed")
-        assert sum("  silent  " in line for line in shown.splitlines()) >= 2, shown
+        terminal.wait_for("● killed", *["  silent  "] * 2)
         terminal.press("q")
         terminal.wait_for("code 0")
     finally:
