@@ -67,7 +67,9 @@ class Observer:
 
     def _begin(self, segment: int) -> None:
         """Begin with the files of a segment."""
-        self._segment, self._config = segment, saved_config(self._folder, RUN) or TrainConfig()
+        saved = saved_config(self._folder, RUN)
+        # A first start writes its configuration a moment after it takes the folder, and before any rank's file.
+        self._segment, self._config, self._configured = segment, saved or TrainConfig(), saved is not None
         self._ranks: dict[int, KnownRank] = {}
         self._turns: deque[int] = deque()
         self._past: deque[Iterator[tuple[Rows, Rows, int]]] = deque()
@@ -93,7 +95,7 @@ class Observer:
         """How the run stands, after `within_s` seconds of a core's work, or a file more; at first it may be FIRST_S."""
         # What cannot be read now may be there at the next look.
         with contextlib.suppress(ConfigError, OSError):
-            if (segment := self._last_segment(self._segment)) != self._segment:
+            if (segment := self._last_segment(self._segment)) != self._segment or not self._configured:
                 self._begin(segment)
         state, over = self._state()
         self._find_ranks()
@@ -222,14 +224,15 @@ class Observer:
         ranks = tuple(known.shown(rank, apart.get(rank, math.nan)) for rank, known in sorted(self._ranks.items()))
         there = f"{size:,} {'rank' if size == 1 else 'ranks'}" if size else "no rank has begun yet"
         starts = f", start {self._segment + 1}" if self._segment else ""
+        task = f"{config.environment.env}, {there}, {config.exchange.exchange}{starts}"
         return View(
             name=self._name,
-            task=f"{config.environment.env}, {there}, {config.exchange.exchange}{starts}",
+            task=task if self._configured else there,
             state=state,
             over=over,
             time_s=self._time_s,
             steps=self._steps or sum(known.steps for known in self._ranks.values()),
-            total_steps=config.run.total_steps,
+            total_steps=config.run.total_steps if self._configured else 0,
             steps_per_s=self._steps_per_s,
             mean_return=returns.value,
             games=returns.episodes,

@@ -11,15 +11,17 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from simulated_run import SimulatedRun
+from simulated_run import ALONE, SimulatedRun
 
 from gala_mpi.commands.watch import command, consensus, observer
 from gala_mpi.commands.watch.course import MOST_POINTS, Course
 from gala_mpi.commands.watch.observer import Observer
 from gala_mpi.commands.watch.view import View
+from gala_mpi.config import EnvironmentConfig, RecordConfig, RunConfig, TrainConfig
 from gala_mpi.errors import UsageError
 from gala_mpi.storage import lease
 from gala_mpi.storage.growing_file import growing_file
+from gala_mpi.storage.run_folder import create_run
 
 
 @pytest.fixture
@@ -79,6 +81,21 @@ def test_a_run_from_its_first_file_to_its_end_and_over_a_second_start(tmp_path: 
     view = eyes.look(math.inf)
     assert (view.state, view.over) == ("finished, but ranks diverged", True)
     assert states(view) == ["lost", "ended", "ended", "ended"]
+
+
+def test_settings_that_are_written_after_the_first_look_are_shown_and_none_before(tmp_path):
+    config = TrainConfig(
+        RunConfig(total_steps=300), EnvironmentConfig("CartPole-v1"), record=RecordConfig(out=tmp_path)
+    )
+    create_run(config, ALONE)
+    text = (tmp_path / "config.toml").read_text()
+    (tmp_path / "config.toml").unlink()
+    eyes = Observer(tmp_path)
+    view = eyes.look(math.inf)
+    assert (view.task, view.total_steps) == ("no rank has begun yet", 0)
+    (tmp_path / "config.toml").write_text(text)
+    view = eyes.look(math.inf)
+    assert (view.task, view.total_steps) == ("CartPole-v1, no rank has begun yet, gossip", 300)
 
 
 def test_an_edge_is_shown_once_the_files_of_both_its_ranks_are_there(tmp_path):

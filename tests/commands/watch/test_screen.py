@@ -129,7 +129,7 @@ def test_a_run_is_watched_from_another_terminal_until_it_is_killed(one_mpi: Mpi,
     terminal = None
     try:
         until = time.monotonic() + PATIENCE_S
-        while not (folder / "lease.json").exists():
+        while not (folder / "config.toml").exists():
             assert time.monotonic() < until and job.poll() is None, finish(job, 1).stderr
             time.sleep(0.1)
         terminal = Terminal(tmp_path, sys.executable, "-m", "gala_mpi", "watch", str(folder))
