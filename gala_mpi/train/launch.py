@@ -98,7 +98,7 @@ class Launch:
                 from gala_mpi.train.records import announcements
                 from gala_mpi.train.trainer import Trainer
 
-            assemble = partial(_set_up, config, comm, watchdog, make)
+            assemble = partial(_set_up, config, comm, watchdog, make, self.stop)
             trainer = Trainer(assemble, self.stop, self.callbacks, verbose=self.verbose)
         rank = trainer.rank
         try:
@@ -127,7 +127,9 @@ class Launch:
         return result.exit_code
 
 
-def _set_up(config: TrainConfig, comm: Intracomm, watchdog: Watchdog, make: MakeEnv, controls: Controls) -> Rank:
+def _set_up(
+    config: TrainConfig, comm: Intracomm, watchdog: Watchdog, make: MakeEnv, stop: StopRequest, controls: Controls
+) -> Rank:
     """Take the run's folder, and make this rank's parts. Collective."""
     from gala_mpi.train.assembly.assemble import assemble
 
@@ -136,7 +138,7 @@ def _set_up(config: TrainConfig, comm: Intracomm, watchdog: Watchdog, make: Make
     if comm.rank == 0:
         lease.hold()
     try:
-        return assemble(config, Setup(comm, info, lease, watchdog, make), controls)
+        rank = assemble(config, Setup(comm, info, lease, watchdog, make), controls)
     except BaseException as error:
         lease.let_go()
         if isinstance(error, UsageError | RankFailureError):
@@ -147,6 +149,10 @@ def _set_up(config: TrainConfig, comm: Intracomm, watchdog: Watchdog, make: Make
             lease.give_back(info.before)
             discard_run(info)
         raise
+    # Under gossip the others would otherwise train until the rank that was asked has written its first checkpoint.
+    if comm.allreduce(stop.reason is not None):
+        rank.parts.board.ask_all_to_stop()
+    return rank
 
 
 @contextmanager

@@ -327,31 +327,38 @@ def test_a_rank_that_is_done_speaks_for_the_others_and_hears_signals(one_mpi: Mp
     assert "stopped (SIGTERM)" in done.stdout
 
 
+SIGNALLED_EARLY = """
+import os, signal, sys, time
+from functools import partial
+from gala_mpi import Callback
+from gala_mpi.commands import cli
+under_mpi = cli._beside_solvers
+class Late(Callback):
+    def on_start(self, state):
+        time.sleep(2 * (state.rank == 1))
+def before_mpi(name, args, run, at_end):
+    if os.environ.get("PMI_RANK", os.environ.get("OMPI_COMM_WORLD_RANK")) == "1":
+        assert "mpi4py.MPI" not in sys.modules
+        os.kill(os.getpid(), signal.SIGINT)
+    def late(args, comm):
+        from gala_mpi.commands import train as command
+        command.run = partial(command.run, callbacks=[Late()])
+        return run(args, comm)
+    return under_mpi(name, args, late, at_end)
+cli._beside_solvers = before_mpi
+sys.exit(cli.train(sys.argv[1:]))
+"""
+
+
 def test_a_signal_before_mpi_has_begun_ends_all_before_their_first_update(mpi: Mpi, tmp_path: Path) -> None:
-    """An exception in one rank would leave the others in MPI's start."""
+    """An exception in one rank would leave the others in MPI's start. That rank is also the last to reach its loop."""
     run = tmp_path / "run"
-    process = mpi.start(3, *COMMAND, "--total-steps", "1_000_000_000", "--out", str(run), forked=True)
-    deadline = time.monotonic() + 240
-    rank = None
-    # Who has a fork run the rank listens too: what the second look found is the rank itself.
-    while rank is None or not listens(rank, signal.SIGUSR1) or rank != rank_process(process.pid, 1):
-        assert time.monotonic() < deadline and process.poll() is None
-        with contextlib.suppress(ProcessLookupError, pytest.fail.Exception):
-            rank = rank_process(process.pid, 1)
-    os.kill(rank, signal.SIGINT)
-    done = finish(process, 60)
+    options = ("--preset", "cartpole", "--total-steps", "1_000_000_000", "--out", str(run))
+    done = finish(mpi.start(3, "-c", SIGNALLED_EARLY, *options, forked=True), 300)
     assert done.returncode == 75, done.stderr
     assert "stopped" in done.stdout and "KeyboardInterrupt" not in done.stderr
     for number in range(3):
-        assert read(CheckpointFolder(run, number).newest_first()[0], 10**8).facts.update < 10
-
-
-def listens(pid: int, number: signal.Signals) -> bool:
-    """Whether a process has a handler of its own for a signal."""
-    with contextlib.suppress(OSError):
-        status = Path(f"/proc/{pid}/status").read_text()
-        return bool(int(status.partition("SigCgt:\t")[2].split()[0], 16) >> (number - 1) & 1)
-    return False
+        assert read(CheckpointFolder(run, number).newest_first()[0], 10**8).facts.update == 0
 
 
 STUCK = """
