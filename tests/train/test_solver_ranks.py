@@ -93,8 +93,11 @@ def test_a_solver_that_cannot_begin_on_one_rank_is_refused(mpi: Mpi, task: str, 
 def test_a_signal_to_all_ranks_ends_them_with_closed_files(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     process = start(one_mpi, run)
-    for rank in range(4):
-        os.kill(rank_process(process.pid, rank), signal.SIGTERM)
+    ranks = [rank_process(process.pid, rank) for rank in range(4)]
+    # One signal ends the job, so no rank may act before all have theirs.
+    for number in (signal.SIGSTOP, signal.SIGTERM, signal.SIGCONT):
+        for pid in ranks:
+            os.kill(pid, number)
     done = finish(process, 60)
     assert done.returncode == 75, done.stderr
     assert_closed(run, 2)
