@@ -83,7 +83,7 @@ class Launch:
             return learn(comm, make_one)
         from gala_mpi.train.solver_ranks import in_groups
 
-        return in_groups(comm, config.environment, watchdog, self.at_end, learn)
+        return in_groups(comm, config.environment, watchdog, self.stop, self.at_end, learn)
 
     def _learn(
         self, config: TrainConfig, found: Resolution, watchdog: Watchdog, nodes: int, comm: Intracomm, make: MakeEnv
@@ -98,7 +98,7 @@ class Launch:
                 from gala_mpi.train.records import announcements
                 from gala_mpi.train.trainer import Trainer
 
-            assemble = partial(_set_up, config, comm, watchdog, make, self.stop)
+            assemble = partial(_set_up, config, comm, watchdog, make)
             trainer = Trainer(assemble, self.stop, self.callbacks, verbose=self.verbose)
         rank = trainer.rank
         try:
@@ -127,9 +127,7 @@ class Launch:
         return result.exit_code
 
 
-def _set_up(
-    config: TrainConfig, comm: Intracomm, watchdog: Watchdog, make: MakeEnv, stop: StopRequest, controls: Controls
-) -> Rank:
+def _set_up(config: TrainConfig, comm: Intracomm, watchdog: Watchdog, make: MakeEnv, controls: Controls) -> Rank:
     """Take the run's folder, and make this rank's parts. Collective."""
     from gala_mpi.train.assembly.assemble import assemble
 
@@ -138,7 +136,7 @@ def _set_up(
     if comm.rank == 0:
         lease.hold()
     try:
-        rank = assemble(config, Setup(comm, info, lease, watchdog, make), controls)
+        return assemble(config, Setup(comm, info, lease, watchdog, make), controls)
     except BaseException as error:
         lease.let_go()
         if isinstance(error, UsageError | RankFailureError):
@@ -149,10 +147,6 @@ def _set_up(
             lease.give_back(info.before)
             discard_run(info)
         raise
-    # Under gossip the others would otherwise train until the rank that was asked has written its first checkpoint.
-    if comm.allreduce(stop.reason is not None):
-        rank.parts.board.ask_all_to_stop()
-    return rank
 
 
 @contextmanager

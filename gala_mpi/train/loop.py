@@ -19,7 +19,7 @@ def run_loop(trainer: Trainer) -> None:
     trainer.saver.save_in_turn()
     try:
         while (progress := stopping.progress()) < 1 or algorithm.behind:
-            if stopping.covered() or exchange.agree(stopping.wanted()):
+            if stopping.covered() or exchange.agree(stopping.wanted()) or stopping.before_training:
                 break
             for episode in _update(trainer, progress).episodes:
                 trainer.events.emit("on_episode", episode)

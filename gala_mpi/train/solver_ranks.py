@@ -10,6 +10,7 @@ collective call in a simulator's method finds all ranks of the group.
 | leader | None | it has had nothing to say for some seconds: it learns, and is not dead |
 | leader | the exit code | the run is over; once more when all ranks of all groups have come to this |
 | follower | a `Failure` | a call has raised there, and perhaps nowhere else; it makes no more of them |
+| follower | a text | it was asked to stop, for this reason; once. The leader hears of it with its next call |
 
 After a failure the solver may wait for that follower for ever, within MPI. So the leader makes its calls in a thread:
 the learner sees the failure meanwhile, and ends as by any error of its simulators.
@@ -43,7 +44,7 @@ from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.groups import part
 from gala_mpi.mpi.waiting import Watchdog, wait_until
 from gala_mpi.mpi.window import MpiError, library_version, may_call_from_threads
-from gala_mpi.train.signals import hear_again
+from gala_mpi.train.signals import StopRequest, hear_again
 from gala_mpi.user_code import SimulatorError, summary, user_code
 
 MAKE = "make"
@@ -111,8 +112,8 @@ class Copies:
 class Leader:
     """The simulators of a group, seen by its learner. Every method is local, and has the followers do their part."""
 
-    def __init__(self, comm: MPI.Intracomm, timeout_s: float) -> None:
-        self._comm, self._copies, self._timeout_s = comm, Copies(comm), timeout_s
+    def __init__(self, comm: MPI.Intracomm, timeout_s: float, stop: StopRequest) -> None:
+        self._comm, self._copies, self._timeout_s, self._stop = comm, Copies(comm), timeout_s, stop
         self._numbers: dict[tuple[bool, int], int] = {}
         self.in_step = True
         """Whether all ranks have made the same calls, as far as is known. After an error none is made any more."""
@@ -136,9 +137,9 @@ class Leader:
         answer = self._begin(call)
         try:
             while not wait([answer], LOOK_EVERY_S).done:
-                self._look_for_failures()
+                self._hear_followers()
             found = answer.result()
-            self._look_for_failures()
+            self._hear_followers()
         except MpiError as error:
             # Of the solver's communicator, not of the run's: the others can end in order.
             self.in_step = False
@@ -158,7 +159,7 @@ class Leader:
         def done() -> bool:
             try:
                 # One that fails may wait for this, too.
-                self._look_for_failures()
+                self._hear_followers()
             except SimulatorError as error:
                 if self.in_step:
                     log.warning("the simulators could not be closed (%s)", error)
@@ -171,12 +172,15 @@ class Leader:
         self._todo.put((todo, answer))
         return answer
 
-    def _look_for_failures(self) -> None:
-        if self._comm.Iprobe():
-            failure: Failure = self._comm.recv()
-            where = f"rank {failure.rank} of the {self._comm.size} that share it"
-            raise SimulatorError(f"{failure.call} has failed on {where} ({failure.error})") from StackOfAnotherRank(
-                f"\n{failure.stack}"
+    def _hear_followers(self) -> None:
+        while self._comm.Iprobe():
+            said: Failure | str = self._comm.recv()
+            if isinstance(said, str):
+                self._stop(said)
+                continue
+            where = f"rank {said.rank} of the {self._comm.size} that share it"
+            raise SimulatorError(f"{said.call} has failed on {where} ({said.error})") from StackOfAnotherRank(
+                f"\n{said.stack}"
             )
 
     def _work(self) -> None:
@@ -249,16 +253,19 @@ class TeamOnAllRanks(Team):
             self._call("close")
 
 
-def follow(comm: MPI.Intracomm, watchdog: Watchdog, timeout_s: float) -> int:
+def follow(comm: MPI.Intracomm, watchdog: Watchdog, timeout_s: float, stop: StopRequest) -> int:
     """Make the calls of this group's leader until the run is over; returns its exit code.
 
     `timeout_s` is the leader's limit for its simulators. The process ends by itself only if the leader is dead.
     """
-    copies, failed = Copies(comm), False
+    copies, failed, passed_on = Copies(comm), False, False
     code: int | None = None
     limit_s = SILENT_FOR_S + timeout_s
     while True:
         with watchdog.limit(limit_s, f"no call arrived or finished in {limit_s:g} s: this rank's leader is dead"):
+            if stop.reason and not passed_on and code is None:
+                comm.send(stop.reason, 0)
+                passed_on = True
             wait_until(comm.Iprobe, math.inf)
             told: Call | int | None = comm.recv()
             if isinstance(told, int):
@@ -291,6 +298,7 @@ def in_groups(
     comm: MPI.Intracomm,
     config: EnvironmentConfig,
     watchdog: Watchdog,
+    stop: StopRequest,
     at_end: list[Callable[[int], None]],
     learn: Callable[[MPI.Intracomm, MakeEnv], int],
 ) -> int:
@@ -304,8 +312,8 @@ def in_groups(
     with watchdog.limit(SILENT_FOR_S, f"the start of the run: a rank did not arrive within {SILENT_FOR_S:g} s"):
         group, leaders = part(comm, config.ranks_per_simulator)
     if group.rank > 0:
-        return follow(group, watchdog, config.simulator_timeout_s)
-    leader = Leader(group, config.simulator_timeout_s)
+        return follow(group, watchdog, config.simulator_timeout_s, stop)
+    leader = Leader(group, config.simulator_timeout_s, stop)
 
     def end(code: int) -> None:
         with watchdog.limit(SILENT_FOR_S + config.simulator_timeout_s, "the end: a rank did not arrive"):

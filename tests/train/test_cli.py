@@ -350,10 +350,11 @@ sys.exit(cli.train(sys.argv[1:]))
 """
 
 
-def test_a_signal_before_mpi_has_begun_ends_all_before_their_first_update(mpi: Mpi, tmp_path: Path) -> None:
+@pytest.mark.parametrize("exchange", ["gossip", "allreduce"])
+def test_a_signal_before_mpi_has_begun_ends_all_before_their_first_update(mpi: Mpi, exchange, tmp_path: Path) -> None:
     """An exception in one rank would leave the others in MPI's start. That rank is also the last to reach its loop."""
     run = tmp_path / "run"
-    options = ("--preset", "cartpole", "--total-steps", "1_000_000_000", "--out", str(run))
+    options = ("--preset", "cartpole", "--exchange", exchange, "--total-steps", "1_000_000_000", "--out", str(run))
     done = finish(mpi.start(3, "-c", SIGNALLED_EARLY, *options, forked=True), 300)
     assert done.returncode == 75, done.stderr
     assert "stopped" in done.stdout and "KeyboardInterrupt" not in done.stderr

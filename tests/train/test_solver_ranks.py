@@ -13,7 +13,7 @@ import pytest
 from conftest import ROOT, Mpi, finish, rank_process
 from hypothesis import given
 from hypothesis import strategies as st
-from test_cli import assert_closed, has_rows
+from test_cli import SIGNALLED_EARLY, assert_closed, has_rows
 
 from gala_mpi.commands.status import status_of
 from gala_mpi.commands.train import check
@@ -101,6 +101,21 @@ def test_a_signal_to_all_ranks_ends_them_with_closed_files(one_mpi: Mpi, tmp_pat
     done = finish(process, 60)
     assert done.returncode == 75, done.stderr
     assert_closed(run, 2)
+
+
+def test_a_signal_to_a_rank_that_does_not_learn_ends_all_with_closed_files(one_mpi, tmp_path):
+    process = start(one_mpi, tmp_path / "run")
+    os.kill(rank_process(process.pid, 1), signal.SIGTERM)
+    done = finish(process, 60)
+    assert done.returncode == 75 and "stopped (SIGTERM)" in done.stdout, done.stderr
+    assert_closed(tmp_path / "run", 2)
+
+
+def test_such_a_signal_during_start_up_lets_no_rank_take_a_step(one_mpi, tmp_path):
+    options = (*TRAIN[3:], *TWO, *LONG, "--out", str(tmp_path / "run"))
+    done = finish(one_mpi.start(4, "-c", SIGNALLED_EARLY, *options, env=doing(), forked=True), 120)
+    assert done.returncode == 75, done.stderr
+    assert status_of(tmp_path / "run").steps == 0
 
 
 @pytest.mark.parametrize("rank", [2, 3])

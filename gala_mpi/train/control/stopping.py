@@ -13,7 +13,7 @@ BY_ANOTHER = "another rank asked for it"
 
 
 class Stopping:
-    """Local: other ranks learn of a request with this rank's next heartbeat."""
+    """Making it is collective. All else is local: other ranks learn of a request with this rank's next heartbeat."""
 
     def __init__(self, rank: Rank, stop: StopRequest) -> None:
         self._rank, self._stop, self._board = rank, stop, rank.parts.board
@@ -22,6 +22,10 @@ class Stopping:
         self._counts_alone = self._run.budget == "per-rank" or rank.parts.exchange.synchronous or self._size == 1
         self._passed_on = False
         self._early: str | None = None
+        self.before_training = bool(rank.setup.comm.allreduce(stop.reason is not None))
+        """Whether some rank was asked to stop during start-up; the same on all ranks."""
+        if self.before_training:
+            self._board.ask_all_to_stop()
 
     def progress(self) -> float:
         """Share of the budget that is spent, without the update under way."""
