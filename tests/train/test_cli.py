@@ -18,7 +18,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from conftest import ROOT, Mpi, finish, rank_process
+from conftest import ROOT, Mpi, finish, rank_process, read_until
 from rights import without_rights
 
 from gala_mpi.commands import cli
@@ -340,6 +340,7 @@ def before_mpi(name, args, run, at_end):
     if os.environ.get("PMI_RANK", os.environ.get("OMPI_COMM_WORLD_RANK")) == "1":
         assert "mpi4py.MPI" not in sys.modules
         os.kill(os.getpid(), signal.SIGINT)
+        print("signalled", flush=True)
     def late(args, comm):
         from gala_mpi.commands import train as command
         command.run = partial(command.run, callbacks=[Late()])
@@ -355,9 +356,11 @@ def test_a_signal_before_mpi_has_begun_ends_all_before_their_first_update(mpi: M
     """An exception in one rank would leave the others in MPI's start. That rank is also the last to reach its loop."""
     run = tmp_path / "run"
     options = ("--preset", "cartpole", "--exchange", exchange, "--total-steps", "1_000_000_000", "--out", str(run))
-    done = finish(mpi.start(3, "-c", SIGNALLED_EARLY, *options, forked=True), 300)
+    process = mpi.start(3, "-c", SIGNALLED_EARLY, *options, forked=True)
+    said = read_until(process, process.stdout, lambda text: "signalled" in text)
+    done = finish(process, 60)
     assert done.returncode == 75, done.stderr
-    assert "stopped" in done.stdout and "KeyboardInterrupt" not in done.stderr
+    assert "stopped" in said + done.stdout and "KeyboardInterrupt" not in done.stderr
     for number in range(3):
         assert read(CheckpointFolder(run, number).newest_first()[0], 10**8).facts.update == 0
 
