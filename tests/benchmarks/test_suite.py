@@ -79,6 +79,12 @@ def test_the_page_on_sac_has_the_best_peer_for_each_task():
     assert aggregate(held_out_scores("suite-sac", "default SAC", 8)).partition("(")[2].rstrip(")") in page
 
 
+def test_the_page_on_sac_has_both_scores_with_a_tenth_of_the_steps():
+    page = (ROOT / "docs" / "results" / "sac.md").read_text("utf-8")
+    sides = held_out_scores("suite-sac", "default SAC", 8), held_out_scores("suite-sac", f"{PEER} SAC")
+    assert re.findall(r"; \*(-?\d\.\d\d)\* \|", page) == [aggregate(scores).split()[0] for scores in sides]
+
+
 def test_the_readme_has_the_scores_of_the_raw_files():
     readme = (ROOT / "README.md").read_text("utf-8")
     ours = [("suite", "default", 1), ("suite", "default", 8)]
