@@ -297,9 +297,9 @@ DESCRIBES = {
     "troubleshooting.md": ("jobs/*.sh",),
     "using-a-policy.md": ("gala_mpi/commands/eval/*.py", "gala_mpi/commands/export/*.py", "gala_mpi/inference/*.py"),
 }
-# Names that Gymnasium, Linux and the schedulers define.
+# Names that Gymnasium, Minari, Linux and the schedulers define.
 FOREIGN = {"render_mode", "rgb_array", "reward_threshold", "slurm_job_id", "cray_shasta", "pbs_tmrsh"}
-FOREIGN |= {"is_success", "possible_agents"}
+FOREIGN |= {"is_success", "possible_agents", "env_spec"}
 
 
 # The names in from-sb3.md are those of other libraries.

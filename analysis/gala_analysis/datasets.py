@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 
 from gala_mpi.errors import UsageError
@@ -11,8 +12,10 @@ from gala_mpi.storage.reader import RunError
 def to_minari(run: Path, folder: Path) -> list[str]:
     """Write it, and say how to open it. Raises RunError."""
     # It imports Gymnasium, which the rest of the analysis does without.
-    from gala_mpi.datasets.minari import DATA, write_dataset
+    from gala_mpi.datasets.minari import write_dataset
+    from gala_mpi.datasets.minari_reader import DATA
 
+    logging.basicConfig(format="warning: %(message)s")
     try:
         episodes, steps = write_dataset(run, folder)
     except (ValueError, UsageError) as error:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
 
-from gala_mpi.datasets.minari import Dataset, data_folder
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.datasets.minari_reader import Dataset, data_folder
+from gala_mpi.datasets.origin import Origin
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError, reaching
@@ -41,27 +44,48 @@ def newest(files: Sequence[Stored], share: float, spaces: Spaces, *, bounds: boo
         yield from (spaces.adopt(rows, columns) for rows in file.chunks(file.before(share)))
 
 
-def load(source: Path, spaces: Spaces, most: int) -> tuple[Array, int]:
-    """Up to `most` transitions of a run, an evaluation or a Minari dataset, and how many it has. Raises UsageError."""
+def load(source: Path, spaces: Spaces, most: int, environment: EnvironmentConfig | None = None) -> tuple[Array, int]:
+    """Up to `most` transitions of a run, an evaluation or a Minari dataset, and how many it has. Raises UsageError.
+
+    It warns of values outside the `spaces`, and of a source that names another `environment`.
+    """
     try:
         if folder := data_folder(source):
-            dataset = Dataset(folder)
+            dataset = Dataset(folder, spaces)
             count, columns = dataset.count, spaces.columns_in(dataset.spaces)
-            rows = joined((spaces.adopt(one, columns) for one in dataset.episodes(most / max(count, most))), spaces)
+            with closing(dataset.episodes(most)) as episodes:
+                rows = joined((spaces.adopt(one, columns) for one in episodes), spaces)
+            origins = dataset.origins
         else:
             files = [file for file in map(examine, _files(source)) if file and has_spaces(file)]
             count = sum(file.count for file in files)
             rows = joined(newest(files, most / max(count, most), spaces), spaces)
+            origins = [Origin.read(file.about.get("environment")) for file in files if file.count]
     except ImportError as error:
+        needed, extras = ("PyArrow", "minari,parquet") if "pyarrow" in str(error) else ("Minari", "minari")
         raise ConfigError.because(
-            "replay_from", f"{source} needs Minari: pip install 'gala-mpi[minari]' ({first_line(error)})"
+            "replay_from", f"{source} needs {needed}: pip install 'gala-mpi[{extras}]' ({first_line(error)})"
         ) from error
     except (*UNREADABLE, AssertionError) as error:
         reason = str(error) if type(error) is ValueError else f"it cannot be read ({first_line(error)}); restore it"
         raise ConfigError.because("replay_from", f"{source}: {reason}") from error
     if not len(rows):
         raise _empty(source)
+    for phrase in spaces.outside(rows):
+        clipped = ", and is clipped to them" if phrase.startswith("action") else ""
+        log.warning(
+            "--replay-from: in %s, %s%s; check that the data has the environment's units", source, phrase, clipped
+        )
+    if environment is not None:
+        _warn_of_origins(source, origins, Origin.of(environment))
     return rows[-most:], count
+
+
+def _warn_of_origins(source: Path, origins: Iterable[Origin | None], own: Origin) -> None:
+    differences = (difference for origin in origins if origin for difference in own.differences(origin))
+    if named := "; ".join(dict.fromkeys(differences)):
+        found = f"{source} has transitions from other settings of the environment ({named})"
+        log.warning("--replay-from: %s; if its dynamics or rewards differ, leave it out", found)
 
 
 def check_source(source: Path) -> None:

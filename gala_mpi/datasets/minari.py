@@ -1,85 +1,143 @@
-"""Minari datasets, read and written by the package of that name (the extra `minari`). Local."""
+"""Writes the transitions of a run as a Minari dataset. Local; it needs the extra `minari`."""
 
 from __future__ import annotations
 
+import logging
+import os
+import re
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import minari
 import numpy as np
-from gymnasium import spaces
+from gymnasium.envs.registration import EnvSpec
+from minari.data_collector import EpisodeBuffer
+from minari.dataset.minari_dataset import parse_dataset_id
+from minari.dataset.minari_storage import MinariStorage
 
+from gala_mpi.datasets.minari_layout import escaped_keys, nested, stored_key, with_stored_keys
+from gala_mpi.datasets.minari_reader import DATA, ENVIRONMENTS, FLATTENED, without_file_locks
+from gala_mpi.datasets.origin import Origin
 from gala_mpi.datasets.spaces import Spaces
-from gala_mpi.envs.spaces import Actions, Array, Observations, Space
-from gala_mpi.storage.transitions import examine, transition_files
+from gala_mpi.envs.spaces import Array, Observations, Space
+from gala_mpi.storage.transitions import Stored, examine, transition_files
 
-DATA, METADATA, AUTHOR = "data", "metadata.json", "gala-mpi"
-
-
-def data_folder(path: Path) -> Path | None:
-    """The folder with the files of the dataset at `path`, if that is one."""
-    return next((folder for folder in (path / DATA, path) if (folder / METADATA).is_file()), None)
+AUTHOR = "gala-mpi"
+# Integers below it are exact in float32.
+EXACT_INTEGERS = 2**24
+log = logging.getLogger(__name__)
 
 
-class Dataset:
-    """The dataset in a `data_folder`. Raises ValueError, ImportError, and what Minari makes of a damaged file."""
+def write_dataset(run: Path, folder: Path) -> tuple[int, int]:
+    """Write the transitions of a `run` as the dataset `folder`; returns its episodes and steps.
 
-    def __init__(self, folder: Path) -> None:
-        from minari.dataset.minari_storage import MinariStorage
-
-        # Without them Minari would make the environment that the file names.
-        if not {"observation_space", "action_space"} <= MinariStorage.read_raw_metadata(folder).keys():
-            raise ValueError("it stores no spaces; save it again with a current version of Minari")
-        self._storage = storage = MinariStorage.read(folder)
-        self.spaces = Spaces(Observations.of(storage.observation_space), Actions.of(storage.action_space))
-        self.count = int(storage.total_steps)
-
-    def episodes(self, share: float) -> Iterator[Array]:
-        """The transitions of this `share` of the episodes, which are evenly spaced."""
-        total = self._storage.total_episodes
-        for episode in self._storage.get_episodes(np.unique(np.arange(0, total, 1 / share).astype(int)).tolist()):
-            if count := len(episode["rewards"]):
-                seen, rows = (
-                    _flat(self.spaces.observations.space, episode["observations"]),
-                    np.zeros(count, self.spaces.row),
-                )
-                if len(seen) != count + 1:
-                    raise ValueError(
-                        f"episode {episode['id']} has {len(seen)} observations for {count} steps; repair it"
-                    )
-                rows["trajectory"], rows["step"] = episode["id"], np.arange(count)
-                rows["observation"], rows["next_observation"] = seen[:-1], seen[1:]
-                rows["action"], rows["reward"] = (
-                    np.reshape(episode["actions"], (count, -1)),
-                    np.ravel(episode["rewards"]),
-                )
-                rows["terminated"], rows["truncated"] = (
-                    np.ravel(episode["terminations"]),
-                    np.ravel(episode["truncations"]),
-                )
-                yield rows
-
-
-def _flat(space: Space, values: Any) -> Array:
-    """Rows (T, n) of a sequence of observations, in which each part is one array."""
-    if isinstance(space, spaces.Dict):
-        return np.hstack([_flat(part, values[key]) for key, part in space.items()])
-    if isinstance(space, spaces.Tuple):
-        return np.hstack([_flat(*pair) for pair in zip(space, values, strict=True)])
-    return np.reshape(
-        values if isinstance(space, spaces.Box) else [spaces.flatten(space, one) for one in values], (len(values), -1)
-    )
+    It replaces only a dataset that it has written itself. It warns of what the dataset cannot hold as the environment
+    gave it. Raises ValueError, UsageError and OSError.
+    """
+    if not (files := [one for one in map(examine, transition_files(run).values()) if one and one.count]):
+        raise ValueError(f"{run} has no transitions; train or evaluate with --record-transitions")
+    if (folder / DATA).exists() and MinariStorage.read_raw_metadata(folder / DATA).get("author") != [AUTHOR]:
+        raise ValueError(f"{folder} holds another dataset; choose another --out")
+    own = Spaces.read(files[-1].about)
+    observed = with_stored_keys(own.observations.space)
+    environments = list(dict.fromkeys(file.about.get("environment") for file in files))
+    metadata = {
+        "dataset_id": _dataset_id(folder),
+        "minari_version": minari.__version__,
+        "author": {AUTHOR},
+        ENVIRONMENTS: environments,
+        FLATTENED: own.flattened,
+    }
+    spec = _env_spec(environments, own)
+    folder.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=folder) as scratch, without_file_locks():
+        data = Path(scratch, DATA).absolute()
+        storage = MinariStorage.new(data, observed, own.actions.space, spec, jpeg_encoding=False)
+        storage.update_metadata(metadata)
+        storage.update_episodes(_buffer(observed, own.actions.space, rows) for rows in _checked_episodes(files, own))
+        if not storage.total_steps:
+            raise ValueError(f"all transitions of {run} are damaged; restore its files")
+        storage.update_episode_metadata(list(storage.apply(minari.EpisodeMetadataCallback())))
+        counts = storage.total_episodes, storage.total_steps
+        shutil.rmtree(folder / DATA, ignore_errors=True)
+        data.rename(folder / DATA)
+    if renamed := ", ".join(f"{key!r} is {stored_key(key)!r}" for key in escaped_keys(own.observations.space)):
+        log.warning("HDF5 cannot take all of the observation's keys, so in the dataset %s", renamed)
+    return counts
 
 
-def _nested(space: Space, rows: Array) -> Any:
-    """The inverse of `_flat`."""
-    if not isinstance(space, spaces.Dict | spaces.Tuple):
-        return np.array([spaces.unflatten(space, row) for row in rows], space.dtype)
-    inner: Sequence[Space] = list(space.values() if isinstance(space, spaces.Dict) else space)
-    parts = map(_nested, inner, np.split(rows, np.cumsum([spaces.flatdim(part) for part in inner]), axis=1))
-    return dict(zip(map(str, space), parts, strict=True)) if isinstance(space, spaces.Dict) else tuple(parts)
+def _dataset_id(folder: Path) -> str:
+    """Return a valid id. Under Minari's root it must be the folder's path there, or ValueError is raised."""
+    # Minari's own function for the root would create it.
+    root = Path(os.environ.get("MINARI_DATASETS_PATH", Path.home() / ".minari" / "datasets"))
+    name = re.sub(r"[^-\w]", "_", folder.resolve().name)
+    if not re.fullmatch(r".+-v\d+", name):
+        name += "-v0"
+    # Minari follows links within its root.
+    for spell in (os.path.abspath, os.path.realpath):
+        if (path := Path(spell(folder))).is_relative_to(spell(root)):
+            listed = path.relative_to(spell(root)).as_posix()
+            try:
+                parse_dataset_id(listed)
+            except (ValueError, TypeError) as error:
+                fault = f"{listed!r} is not a valid dataset id, so Minari could no longer list {root}"
+                remedy = f"use letters, digits, - and _, and end with a version, as in --out {root / name}"
+                raise ValueError(f"{fault}; {remedy}") from error
+            return listed
+    return name
+
+
+def _env_spec(environments: list[Any], own: Spaces) -> EnvSpec | None:
+    """Return the spec from which Minari can make the environment again. Warns if there is none."""
+    try:
+        origins = [Origin.read(environment) for environment in environments]
+        if (origin := origins[-1]) is None:
+            raise ValueError("the files do not name the environment")
+        for difference in (text for earlier in origins if earlier for text in origin.differences(earlier)):
+            raise ValueError(f"it mixes in transitions of earlier settings ({difference})")
+        with closing(origin.make()) as env:
+            if (env.observation_space, env.action_space) != (own.observations.space, own.actions.space):
+                raise ValueError(f"its spaces are not those of {origin.env}, as under a --base-controller")
+            assert env.spec is not None
+            # Not every spec can be stored, such as one whose entry point is a class.
+            env.spec.to_json()
+            return env.spec
+    except (ValueError, TypeError) as error:
+        log.warning("the dataset has no env_spec for recover_environment(): %s; make the environment yourself", error)
+        return None
+
+
+def _checked_episodes(files: list[Stored], own: Spaces) -> Iterator[Array]:
+    """Yield the episodes of all files. After the last, warn of values that are rounded or outside the spaces."""
+    largest = np.zeros(own.row["observation"].shape)
+    outside: list[str] = []
+    for file in files:
+        columns = own.columns_in(Spaces.read(file.about), bounds=False)
+        for rows in _episodes(own.adopt(one, columns) for one in file.chunks()):
+            for name in ("observation", "next_observation"):
+                ends = np.abs([rows[name].min(0), rows[name].max(0)], dtype=float)
+                largest = np.fmax(largest, np.where(np.isfinite(ends), ends, 0).max(0))
+            outside = outside or list(own.outside(rows))
+            yield rows
+    for phrase in outside:
+        log.warning("in an episode of the dataset, %s; declare the true bounds in the environment", phrase)
+    if rounded := ", ".join(_rounded_parts(own.observations, largest)):
+        remedy = "if that matters, subtract an offset in the environment, or observe one Box of float64"
+        log.warning("the run stored its observations as float32, so the dataset has rounded %s; %s", rounded, remedy)
+
+
+def _rounded_parts(observations: Observations, largest: Array) -> Iterator[str]:
+    """Name the parts that float32 may have rounded, given the `largest` magnitude (n,) of each column."""
+    if observations.plain:
+        return
+    for (name, box), part in zip(observations.boxes.items(), observations.parts, strict=True):
+        size = largest[part.start : part.start + part.size].max()
+        if size and (box.dtype == np.float64 or (box.dtype.kind in "iu" and size >= EXACT_INTEGERS)):
+            yield f"{name} ({box.dtype}) by up to {np.spacing(np.float32(size)) / 2:.2g}"
 
 
 def _episodes(chunks: Iterable[Array]) -> list[Array]:
@@ -93,43 +151,10 @@ def _episodes(chunks: Iterable[Array]) -> list[Array]:
     return np.split(rows, np.flatnonzero(rows["terminated"] | rows["truncated"])[:-1] + 1)
 
 
-def write_dataset(run: Path, folder: Path) -> tuple[int, int]:
-    """Write the transitions of a `run` as the dataset `folder`; returns its episodes and steps.
-
-    It replaces only a dataset that it has written itself. Raises ValueError, UsageError, OSError and ImportError.
-    """
-    import minari
-    from minari.dataset.minari_storage import MinariStorage
-
-    if not (files := [one for one in map(examine, transition_files(run).values()) if one and one.count]):
-        raise ValueError(f"{run} has no transitions; train or evaluate with --record-transitions")
-    if (folder / DATA).exists() and MinariStorage.read_raw_metadata(folder / DATA).get("author") != [AUTHOR]:
-        raise ValueError(f"{folder} holds another dataset; choose another --out")
-    own = Spaces.read(files[-1].about)
-    folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=folder) as scratch:
-        data = Path(scratch, DATA).absolute()
-        storage = MinariStorage.new(data, own.observations.space, own.actions.space, jpeg_encoding=False)
-        name = folder.resolve().name
-        name += "" if name.rpartition("-v")[2].isdigit() else "-v0"
-        storage.update_metadata({"dataset_id": name, "minari_version": minari.__version__, "author": {AUTHOR}})
-        for file in files:
-            columns = own.columns_in(Spaces.read(file.about), bounds=False)
-            storage.update_episodes(
-                _buffer(own, rows) for rows in _episodes(own.adopt(one, columns) for one in file.chunks())
-            )
-        counts = storage.total_episodes, storage.total_steps
-        shutil.rmtree(folder / DATA, ignore_errors=True)
-        data.rename(folder / DATA)
-    return counts
-
-
-def _buffer(own: Spaces, rows: Array) -> Any:
-    from minari.data_collector import EpisodeBuffer
-
+def _buffer(observed: Space, taken: Space, rows: Array) -> Any:
     return EpisodeBuffer(
-        observations=_nested(own.observations.space, np.vstack([rows["observation"], rows["next_observation"][-1:]])),
-        actions=list(rows["action"].reshape(len(rows), *(own.actions.space.shape or ()))),
+        observations=nested(observed, np.vstack([rows["observation"], rows["next_observation"][-1:]])),
+        actions=list(rows["action"].reshape(len(rows), *(taken.shape or ()))),
         rewards=rows["reward"].tolist(),
         terminations=rows["terminated"].tolist(),
         truncations=rows["truncated"].tolist(),
