@@ -34,7 +34,7 @@ class RankFailureError(Exception):
     """Some ranks have failed. Raised on all ranks; where it was, what has failed is the cause."""
 
     def __init__(self, ranks: list[int]) -> None:
-        super().__init__(f"failed: rank {', '.join(map(str, ranks))}")
+        super().__init__(f"failed: {spans(ranks)}")
 
 
 def on_all_ranks(comm: Intracomm, make: Callable[[], T]) -> T:

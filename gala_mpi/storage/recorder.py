@@ -121,6 +121,10 @@ class TableFile(ABC):
             self._failing = False
         return True
 
+    def unwritten_rows(self, table: str) -> int:
+        """The rows that are not in the file: those of `table` that wait, and all that were dropped."""
+        return len(self._rows[table]) + self.dropped_rows
+
     def _handle(self) -> int:
         """The descriptor by which HDF5 writes the file."""
         handle: int = self._file.id.get_vfd_handle()

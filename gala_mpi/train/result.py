@@ -7,6 +7,7 @@ from pathlib import Path
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.exit_codes import EXIT_ERROR
+from gala_mpi.units import spans
 
 
 @dataclass(frozen=True)
@@ -44,21 +45,27 @@ class TrainResult:
     diverged: tuple[int, ...]
     failed: tuple[int, ...]
     unwritten: tuple[int, ...]
-    """Ranks that could not write all metrics, or their last checkpoint."""
+    """Ranks that could not write all metrics or transitions, or their last checkpoint."""
     stuck: bool = False
     """Whether this rank's progress thread was stuck in MPI at the end. If so, those in `lost` may be healthy."""
+    unwritten_transitions: int = 0
+    """Transitions that never reached the disk: of all ranks, or only of this one if some were lost."""
 
     @property
     def faults(self) -> list[str]:
         """A line for each kind of fault that ranks had."""
+        unwritten = "some metrics or the last checkpoint"
+        if self.unwritten_transitions:
+            least = "at least " if self.lost else ""
+            plural = "s" if self.unwritten_transitions > 1 else ""
+            unwritten = f"{least}{self.unwritten_transitions:,} transition{plural}, and perhaps {unwritten}"
         kinds = {
-            "ranks out of reach of a stuck progress thread: {}" if self.stuck else "lost ranks: {}": self.lost,
-            "ranks that ended by an error: {}": self.failed,
-            "ranks that could not write all metrics, or their last checkpoint: {} (free disk space, or restore the "
-            "folder)": self.unwritten,
-            "ranks that diverged: {}": self.diverged,
+            "out of reach of a stuck progress thread: {}" if self.stuck else "lost: {}": self.lost,
+            "ended by an error: {}": self.failed,
+            f"{{}} could not write {unwritten} (free disk space, or restore the folder)": self.unwritten,
+            "diverged: {}": self.diverged,
         }
-        return [line.format(", ".join(map(str, ranks))) for line, ranks in kinds.items() if ranks]
+        return [line.format(spans(ranks)) for line, ranks in kinds.items() if ranks]
 
     def __fspath__(self) -> str:
         return str(self.folder)

@@ -18,6 +18,7 @@ import numpy as np
 
 from gala_mpi.exit_codes import code_of_run
 from gala_mpi.files import first_line
+from gala_mpi.formats import TRANSITIONS
 from gala_mpi.gossip.consensus import DivergedError
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import MpiError
@@ -174,6 +175,7 @@ class Shutdown:
             failed=tuple(board.failed),
             unwritten=tuple(board.unwritten),
             stuck=board.roster.stuck,
+            unwritten_transitions=self._unwritten_transitions(lost),
         )
         if not lost and board.early:
             # Only the rank that asked knows why.
@@ -184,6 +186,19 @@ class Shutdown:
             with self._too_late_to_fail():
                 callback.close()
         return result
+
+    def _unwritten_transitions(self, lost: list[int]) -> int:
+        """Those of all ranks. Collective, unless ranks are `lost`: then each rank logs and returns its own."""
+        file = self._rank.transitions
+        if file is None or not self._board.unwritten:
+            return 0
+        count = file.unwritten_rows(TRANSITIONS)
+        if lost:
+            if count:
+                log.warning("this rank could not write %d of its transitions", count)
+            return count
+        with self._rank.limit(STUCK):
+            return int(self._comm.allreduce(count))
 
     @contextlib.contextmanager
     def _too_late_to_fail(self) -> Iterator[None]:

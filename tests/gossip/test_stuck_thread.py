@@ -54,4 +54,4 @@ def test_a_rank_with_a_stuck_thread_says_so_and_blames_no_other(mpich, tmp_path)
     said = [line for line in done.stderr.splitlines() if line.startswith("[1/2]")]
     about_the_other = [line for line in said if "rank 0" in line]
     assert about_the_other and all(STUCK_THREAD in line for line in about_the_other), done.stderr
-    assert "lost ranks: 0" not in done.stdout
+    assert "lost: rank 0" not in done.stdout

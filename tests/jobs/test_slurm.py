@@ -203,7 +203,7 @@ def test_the_survivors_of_a_killed_rank_tell_the_jobs_code(site: Site, launcher:
     site.says(job, "steps/s")
     os.kill(site.ranks(job)[2], signal.SIGKILL)
     assert site.ends(job) == 3
-    assert "lost ranks: 2" in site.log(job)
+    assert "lost: rank 2" in site.log(job)
 
 
 def test_where_all_ranks_end_with_one_the_job_begins_them_again(site: Site, mpis: dict[str, Mpi]) -> None:

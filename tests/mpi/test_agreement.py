@@ -56,5 +56,5 @@ def test_what_all_ranks_refuse_is_said_once_and_what_differs_with_whose_it_is() 
 
 def test_of_ranks_that_fail_alike_the_first_alone_has_something_to_tell() -> None:
     found = errors(4, lambda rank: fail("empty" if rank != 2 else "full"))
-    assert [str(error) for error in found] == ["failed: rank 0, 1, 2, 3"] * 4
+    assert [str(error) for error in found] == ["failed: ranks 0-3"] * 4
     assert [str(error.__cause__) for error in found] == ["empty", "None", "full", "None"]

@@ -117,7 +117,7 @@ def check_that_all_end_with_checkpoints(mpi: Mpi, fault: str, said: str, run: Pa
     assert done.returncode == 1, done.stderr
     assert f"[2/3] RuntimeError: {said}" in done.stderr
     assert "[2/3] Traceback (most recent call last):" in done.stderr
-    assert "--resume continues" in done.stderr and "ranks that ended by an error: 2" in done.stdout
+    assert "--resume continues" in done.stderr and "ended by an error: rank 2" in done.stdout
     assert "stopped (rank 2 ended by an error, see above): " in done.stdout and "another rank" not in done.stdout
     assert_closed(run, 3, failed={2})
     for rank in range(2):
@@ -145,7 +145,7 @@ def test_a_gpu_that_fails_ends_all_ranks_with_checkpoints(one_mpi: Mpi, tmp_path
 
 def test_an_error_that_ends_all_ranks_is_told_once(one_mpi: Mpi, tmp_path: Path) -> None:
     done = run_faulty(one_mpi, "everywhere", 3, tmp_path / "run", *LONG)
-    assert done.returncode == 1 and "ranks that ended by an error: 0, 1, 2" in done.stdout
+    assert done.returncode == 1 and "ended by an error: ranks 0-2" in done.stdout
     assert done.stderr.count("RuntimeError: no simulator works") == 1 and done.stderr.count(" ERROR: ") == 1, (
         done.stderr
     )
@@ -189,7 +189,7 @@ def test_a_simulator_that_hangs_does_not_hold_others_up(mpi: Mpi, tmp_path: Path
     args = ("--total-steps", "60_000", "--neighbour-timeout-s", "2", "--simulator-timeout-s", "500")
     done = run_faulty(mpi, "hang", 3, tmp_path / "run", *args)
     assert done.returncode == 3, done.stderr
-    assert "lost ranks: 2" in done.stdout and status_of(tmp_path / "run").code == 3
+    assert "lost: rank 2" in done.stdout and status_of(tmp_path / "run").code == 3
 
 
 def test_a_clock_that_is_set_back_changes_nothing(one_mpi: Mpi, tmp_path: Path) -> None:
@@ -303,7 +303,7 @@ def test_a_disk_that_stays_full_costs_what_could_not_be_written(one_mpi: Mpi, en
         small_disk.with_name("up").touch()
     done = finish(process, 100)
     assert done.returncode == 5, done.stderr
-    assert "ranks that could not write all metrics, or their last checkpoint: 0, 1" in done.stdout
+    assert "ranks 0-1 could not write some metrics or the last checkpoint" in done.stdout
     for rank in range(2):
         table = updates(run, rank)
         assert len(table) > 0 and table["update"].tolist() == list(range(1, len(table) + 1))
@@ -500,6 +500,6 @@ def test_under_all_reduce_an_error_after_the_last_gradient_of_an_update_ends_all
     args += ("--simulators", "4", "--rollout-steps", "5", "--total-steps", str(10 * 2 * 4 * 5))
     done = one_mpi.run(2, "-c", program, *TRAIN[3:], *args, "--out", str(run))
     assert done.returncode == 1 and "a rank did not arrive" not in done.stderr, done.stderr
-    assert "ranks that ended by an error: 1" in done.stdout
+    assert "ended by an error: rank 1" in done.stdout
     assert_closed(run, 2, failed={1})
     assert read(CheckpointFolder(run, 0).newest_first()[0], 10**8).facts.update == 10

@@ -77,7 +77,7 @@ def test_an_error_on_one_rank_of_a_solver_ends_all_in_order(mpi: Mpi, tmp_path: 
     assert done.returncode == 1, done.stderr
     assert "[1/2] KeyError: 'the level'" in done.stderr
     assert "step of simulator 0 of this rank has failed on rank 1 of the 2 that share it (KeyError: 'the" in done.stderr
-    assert "ranks that ended by an error: 1" in done.stdout
+    assert "ended by an error: rank 1" in done.stdout
     assert_closed(run, 2, failed=[1])
 
 
@@ -126,7 +126,7 @@ def test_a_killed_rank_takes_its_solver_with_it_and_no_other(one_mpi: Mpi, rank:
     process = start(one_mpi.surviving(), run, *limits, "--wrapper", "slow:all_slow")
     os.kill(rank_process(process.pid, rank), signal.SIGKILL)
     done = finish(process, 90)
-    assert done.returncode != 0 and "lost ranks: 1" in done.stdout, done.stderr
+    assert done.returncode != 0 and "lost: rank 1" in done.stdout, done.stderr
     assert status_of(run).code == 3
 
 

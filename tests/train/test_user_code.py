@@ -94,7 +94,7 @@ def test_a_program_that_is_ended_in_a_step_can_be_gone_on_with(one_mpi: Mpi, tas
     done = one_mpi.run(1, *TRAIN, *SHORT, "--out", str(run), env=doing(task), timeout_s=90)
     assert done.returncode == 1, done.stderr
     assert "simulator 3 of this rank would have ended the program" in done.stderr
-    assert "in here" in done.stderr and "ranks that ended by an error: 0" in done.stdout
+    assert "in here" in done.stderr and "ended by an error: rank 0" in done.stdout
     assert "stopped (rank 0 ended by an error, see above): " in done.stdout
     again = one_mpi.run(1, *TRAIN[:3], "--env", TRAIN[4], "--resume", str(run), env=doing(""), timeout_s=90)
     assert again.returncode == 0, again.stderr
@@ -112,7 +112,7 @@ def test_one_rank_whose_task_ends_the_program_ends_all_in_order(mpi: Mpi, tmp_pa
     run = tmp_path / "run"
     done = mpi.run(3, *TRAIN, *LONG, "--out", str(run), env=doing("step:sys.exit", rank=1), timeout_s=90)
     assert done.returncode == 1, done.stderr
-    assert "[1/3] SystemExit: 0" in done.stderr and "ranks that ended by an error: 1" in done.stdout
+    assert "[1/3] SystemExit: 0" in done.stderr and "ended by an error: rank 1" in done.stdout
     for rank in (0, 2):
         assert read(CheckpointFolder(run, rank).newest_first()[0], 10**8).facts.update > 0
 

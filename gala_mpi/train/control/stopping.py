@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from gala_mpi.units import spans
+
 if TYPE_CHECKING:
     from gala_mpi.train.rank import Rank
     from gala_mpi.train.signals import StopRequest
@@ -77,7 +79,7 @@ class Stopping:
         """Why the run ended before its budget was spent; None if it did not, or by its time limit."""
         # Who ends by an error asks all others to stop: the error is the reason, on whichever rank this is said.
         if failed := self._board.failed:
-            return f"{'rank' if len(failed) == 1 else 'ranks'} {', '.join(map(str, failed))} ended by an error"
+            return f"{spans(failed)} ended by an error"
         # A signal may come while the last ones finish: there is nothing left to go on with.
         if self.complete:
             return None

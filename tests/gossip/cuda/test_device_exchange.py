@@ -88,7 +88,7 @@ def test_who_diverges_in_the_last_update_is_told(one_mpi: Mpi, tmp_path: Path) -
     one_update = ("--budget", "per-rank", "--total-steps", "1")
     done = one_mpi.run(2, "-m", "mpi4py", ON_DEVICE, *agent, *one_update, "--out", str(tmp_path / "run"))
     assert done.returncode == 4, done.stderr
-    assert "ranks that diverged: 0, 1" in done.stdout and "without a new checkpoint" in done.stderr
+    assert "diverged: ranks 0-1" in done.stdout and "without a new checkpoint" in done.stderr
 
 
 def survivors_go_on(mpi: Mpi, folder: Path, **env: str) -> None:

@@ -27,6 +27,7 @@ from test_training import rows
 
 from gala_mpi.commands.status import status_of
 from gala_mpi.storage.run_folder import rank_file
+from gala_mpi.units import spans
 
 PACED = str(ROOT / "tests" / "train" / "programs" / "paced.py")
 # 8 steps in 50 ms or more: some 8 s for three ranks, 12 s for two. Alone, the budget outlasts what happens to ranks.
@@ -70,8 +71,7 @@ def assert_survived(
 ) -> None:
     """The survivors spent the budget, closed their files, and named those that were lost."""
     assert done.returncode == EXIT_LOST, (done.returncode, done.stdout, done.stderr)
-    named = re.search(r"^lost ranks: ([\d, ]+)$", done.stdout, re.MULTILINE)
-    assert named is not None and set(map(int, named.group(1).split(", "))) == lost
+    assert f"lost: {spans(sorted(lost))}" in done.stdout.splitlines()
     said = re.search(r"finished: ([\d,]+) steps", done.stdout)
     assert said is not None and int(said.group(1).replace(",", "")) >= budget
     steps = 0
@@ -357,7 +357,7 @@ def test_a_rank_that_is_to_stop_on_divergence_ends_alone(mpi: Mpi, tmp_path: Pat
     args = ("--preset", "cartpole", "--record-every", "1", "--total-steps", "40_000", "--on-divergence", "stop")
     done = mpi.run(3, PACED, "0", *args, "--out", str(run), env={"NAN_AT": "1:30"})
     assert done.returncode == 4, done.stderr
-    assert "ranks that diverged: 1" in done.stdout and status_of(run).code == 4
+    assert "diverged: rank 1" in done.stdout and status_of(run).code == 4
     last = rows(run, 1, "updates")[-1]
     assert last["update"] == 30 and last["divergences"] == 1
     assert sum(int(rows(run, rank, "updates")["agent_steps"][-1]) for rank in (0, 2)) > 35_000
@@ -367,7 +367,7 @@ def test_a_rank_that_is_to_stop_on_divergence_ends_alone(mpi: Mpi, tmp_path: Pat
 
 
 @pytest.mark.parametrize(
-    ("exchange", "where", "diverged", "every"), [("none", "1", "1", 7), ("allreduce", "all", "0, 1, 2", 1)]
+    ("exchange", "where", "diverged", "every"), [("none", "1", "rank 1", 7), ("allreduce", "all", "ranks 0-2", 1)]
 )
 def test_a_rank_without_a_neighbour_to_adopt_from_ends(
     one_mpi: Mpi, exchange: str, where: str, diverged: str, every: int, tmp_path: Path
@@ -376,7 +376,7 @@ def test_a_rank_without_a_neighbour_to_adopt_from_ends(
     args = ("--preset", "cartpole", "--record-every", str(every), "--total-steps", "20_000", "--exchange", exchange)
     done = one_mpi.run(3, PACED, "0", *args, "--out", str(run), env={"NAN_AT": f"{where}:30"})
     assert done.returncode == 4, done.stderr
-    assert f"ranks that diverged: {diverged}\n" in done.stdout
+    assert f"diverged: {diverged}\n" in done.stdout
     last = rows(run, 1, "updates")[-1]
     assert last["update"] == 30 and last["divergences"] == 1 and np.isfinite(last["entropy"])
     # What was not measured at that update is not told as if it were zero.

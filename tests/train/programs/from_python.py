@@ -267,7 +267,7 @@ def halves():
     assert result.stopped == "met" and len(set(WORLD.allgather(repr(result)))) == 2
     assert result.total_steps == sum(paid_steps(newest(result, rank), simulators=2) for rank in range(2))
     failing = [At(2, lambda _: 1 / 0)] * half.rank
-    with raises(TrainingError, match="ended by an error: 1"):
+    with raises(TrainingError, match="ended by an error: rank 1"):
         small(env, comm=half, exchange=exchange, total_steps=ENDLESS, callbacks=failing)
     with raises(ConfigError, match="no such setting"):
         small(env, comm=half, **({"nonsense": 1} if half.rank else {}))
