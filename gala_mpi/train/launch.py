@@ -8,7 +8,7 @@ from __future__ import annotations
 import gc
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
@@ -24,12 +24,13 @@ from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.self_check import check_kernels
 from gala_mpi.storage.lease import End, Lease
 from gala_mpi.storage.run_folder import (
+    RunInfo,
     create_run,
     discard_run,
     reopen_run,
 )
 from gala_mpi.train.callbacks.base import Callback
-from gala_mpi.train.rank import STUCK_FILES, Rank, Setup
+from gala_mpi.train.rank import STUCK_FILES, Setup
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.settings.resolve import Resolution
 from gala_mpi.train.settings.surprises import warn_of_format
@@ -37,8 +38,6 @@ from gala_mpi.train.signals import StopRequest, settle
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
-
-    from gala_mpi.learning.algorithms.base import Controls
 
 # Between the first rank that starts and the last: loading torch from a busy network file system takes minutes.
 START_WITHIN_S = 900.0
@@ -91,15 +90,20 @@ class Launch:
         """Train on the ranks of `comm`, whose environments `make` makes. `nodes` is how many the whole job has."""
         slow_s = START_WITHIN_S + config.environment.simulator_timeout_s
         late = f"{LATE.format(slow_s)} (--simulator-timeout-s gives simulators longer)"
-        with watchdog.limit(slow_s, late, renewed=True):
+        with watchdog.limit(slow_s, late, renewed=True), ExitStack() as setting_up:
+            # A resume takes its folder before the imports, or `status` and `watch` would show the last start's end
+            # for so long. A new run takes it after them, and so leaves nothing if it is killed there.
+            held = setting_up.enter_context(_holding(config, comm)) if config.run.resume else None
             # Only now: torch takes seconds to import, and a bad setting should be told at once.
             with _for_good():
                 from gala_mpi.train import loop, shutdown
+                from gala_mpi.train.assembly.assemble import assemble
                 from gala_mpi.train.records import announcements
                 from gala_mpi.train.trainer import Trainer
 
-            assemble = partial(_set_up, config, comm, watchdog, make)
-            trainer = Trainer(assemble, self.stop, self.callbacks, verbose=self.verbose)
+            info, lease = held or setting_up.enter_context(_holding(config, comm))
+            make_rank = partial(assemble, config, Setup(comm, info, lease, watchdog, make))
+            trainer = Trainer(make_rank, self.stop, self.callbacks, verbose=self.verbose)
         rank = trainer.rank
         try:
             if comm.rank == 0:
@@ -127,16 +131,15 @@ class Launch:
         return result.exit_code
 
 
-def _set_up(config: TrainConfig, comm: Intracomm, watchdog: Watchdog, make: MakeEnv, controls: Controls) -> Rank:
-    """Take the run's folder, and make this rank's parts. Collective."""
-    from gala_mpi.train.assembly.assemble import assemble
-
+@contextmanager
+def _holding(config: TrainConfig, comm: Intracomm) -> Iterator[tuple[RunInfo, Lease]]:
+    """Take the run's folder, and give it back if the block fails. Collective."""
     info = reopen_run(config, comm) if config.run.resume else create_run(config, comm)
     lease = Lease(info.folder, info.run_id, info.segment)
     if comm.rank == 0:
         lease.hold()
     try:
-        return assemble(config, Setup(comm, info, lease, watchdog, make), controls)
+        yield info, lease
     except BaseException as error:
         lease.let_go()
         if isinstance(error, UsageError | RankFailureError):

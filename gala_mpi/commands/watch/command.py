@@ -17,16 +17,25 @@ from gala_mpi.config import arguments
 from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, UsageError, at_home
 from gala_mpi.exit_codes import EXIT_OK
+from gala_mpi.storage.run_folder import RUN_FILE, SCRATCH
+from gala_mpi.units import duration
 
 DESCRIPTION = """Monitor a run, from any machine that sees its folder: gala-mpi watch runs/pong
 
 On a terminal: curves, a table of all ranks, and events; ? shows help, q quits. In a log or a pipe: one line per
-refresh and per event, until the run ends. Watching does not affect the run."""
+refresh and per event, until the run ends. Watching does not affect the run.
+
+If the folder is missing or empty, as for a queued job, it waits up to a week for the run, except with --once."""
 ON_A_TERMINAL_S, ELSEWHERE_S = 2.0, 30.0
 # Of the time between refreshes, for reading: hundreds of ranks take their turns.
 SHARE = 0.1
 # Until it is known whether a run goes on.
 AGAIN_S = 0.2
+# How long a job may be queued, and how often its folder is looked for.
+QUEUED_S = 7 * 24 * 3600.0
+FOLDER_EVERY_S = 1.0
+# A resume that was launched together with this command has taken the folder by then, even that of a killed run.
+RESUME_WITHIN_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -54,6 +63,8 @@ def help_text(_args: list[str]) -> str:
 def run(args: list[str]) -> int:
     """Watch a run; returns the exit code. Raises UsageError for what is no run."""
     options = arguments.parse(WatchOptions, "watch", args)
+    if not options.once:
+        _wait_for_run(options.run)
     observer = Observer(options.run)
     if options.once:
         output.say("\n".join(lines.table(_known(observer, math.inf))))
@@ -62,6 +73,38 @@ def run(args: list[str]) -> int:
     else:
         _tell(observer, options.every_s or ELSEWHERE_S)
     return EXIT_OK
+
+
+def _wait_for_run(folder: Path) -> None:
+    """Wait until a run begins in a missing or empty folder. Raises ConfigError if none does within QUEUED_S."""
+    if not _is_unused(folder):
+        return
+    output.say(f"waiting for a run to begin in {folder.absolute()}; if no job is queued for it, press Ctrl-C")
+    deadline_s = time.monotonic() + QUEUED_S
+    while not os.path.lexists(folder / RUN_FILE):
+        if time.monotonic() >= deadline_s:
+            reason = f"no run has begun in {folder} within {duration(QUEUED_S)}; check the path, and the job's output"
+            raise ConfigError.because(RUN, reason)
+        time.sleep(FOLDER_EVERY_S)
+
+
+def _is_unused(folder: Path) -> bool:
+    """Whether a folder is missing, or has nothing but the temporary files of a run that is just beginning."""
+    try:
+        return all(SCRATCH.fullmatch(path.name) for path in folder.iterdir())
+    except FileNotFoundError:
+        return True
+    except (OSError, ValueError):
+        return False
+
+
+def _wait_for_resume(observer: Observer, within_s: float) -> None:
+    """If the run is over with steps left, give a resume that is just starting the time to take its folder."""
+    view = _known(observer, within_s)
+    deadline_s = time.monotonic() + RESUME_WITHIN_S
+    while view.over and view.steps < view.total_steps and time.monotonic() < deadline_s:
+        time.sleep(FOLDER_EVERY_S)
+        view = observer.look(within_s)
 
 
 def _known(observer: Observer, within_s: float) -> View:
@@ -73,6 +116,7 @@ def _known(observer: Observer, within_s: float) -> View:
 
 def _tell(observer: Observer, every_s: float) -> None:
     """Print a line at each look, after those of new events, until the run is over."""
+    _wait_for_resume(observer, SHARE * every_s)
     told: set[Event] = set()
     while True:
         view = _known(observer, SHARE * every_s)

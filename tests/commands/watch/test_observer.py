@@ -30,6 +30,11 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(observer, "KILLED_AFTER_S", 1.0)
 
 
+@pytest.fixture(autouse=True)
+def no_resume_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(command, "RESUME_WITHIN_S", 0)
+
+
 def states(view: View) -> list[str]:
     return [rank.state for rank in view.ranks]
 
@@ -238,7 +243,7 @@ def test_plain_text_for_logs_and_pipes(tmp_path: Path, capsys: pytest.CaptureFix
     ("args", "said"),
     [
         ([], r"^RUN: not given; usage: gala-mpi watch RUN \[OPTIONS\]"),
-        (["nowhere"], "^RUN: invalid value 'nowhere'; expected the folder of a run"),
+        (["nowhere", "--once"], "^RUN: invalid value 'nowhere'; expected the folder of a run"),
         (["run", "--every-s", "0"], r"^--every-s: invalid value 0\.0; expected at least 0\.1 seconds"),
     ],
 )
@@ -295,3 +300,52 @@ def test_the_last_line_in_a_pipe_covers_all_ranks(tmp_path, monkeypatch, capsys)
     command.run([str(run.folder)])
     last = capsys.readouterr().out.splitlines()[-1]
     assert "296,000 of" in last and "over 20 episodes" in last
+
+
+def while_it_sleeps(monkeypatch, *events):
+    """Let one of the `events` happen in place of each pause of the command."""
+    waiting = list(events)
+    monkeypatch.setattr(command, "time", SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: waiting.pop(0)()))
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_queued_job_is_waited_for(exists, tmp_path, monkeypatch, capsys):
+    folder = tmp_path / "runs" / "queued"
+    if exists:
+        folder.mkdir(parents=True)
+
+    def train():
+        run = SimulatedRun(folder, 1, total_steps=8000)
+        run.write(0, 10)
+        run.end(0)
+
+    while_it_sleeps(monkeypatch, lambda: None, train)
+    assert command.run([str(folder)]) == 0
+    first, last = capsys.readouterr().out.splitlines()
+    assert "waiting" in first and str(folder) in first and "finished  |  8,000 of 8,000" in last
+
+
+def test_the_wait_for_a_job_ends_and_other_paths_get_none(tmp_path, monkeypatch):
+    monkeypatch.setattr(command, "QUEUED_S", 0)
+    with pytest.raises(UsageError, match="no run has begun"):
+        command.run([str(tmp_path / "misspelt")])
+    (tmp_path / "notes").touch()
+    for path in (tmp_path, tmp_path / "notes", tmp_path / "notes" / "run"):
+        with pytest.raises(UsageError, match="expected the folder of a run"):
+            command.run([str(path)])
+
+
+def test_the_old_end_is_not_shown_for_a_resume_that_is_starting(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(command, "RESUME_WITHIN_S", 10)
+    run = SimulatedRun(tmp_path / "run", 1, total_steps=16_000)
+    run.write(0, 10)
+    run.end(75)
+
+    def finish():
+        run.write(10, 20)
+        run.end(0)
+
+    while_it_sleeps(monkeypatch, lambda: run.resume(10), finish)
+    assert command.run([str(run.folder)]) == 0
+    first, last = capsys.readouterr().out.splitlines()
+    assert "running  |  8,000 of" in first and "finished  |  16,000 of" in last
