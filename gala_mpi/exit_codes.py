@@ -36,3 +36,10 @@ MEANING = {
     EXIT_HELD: "goes on",
 }
 """How a run that has this code stands."""
+
+AT_TIME_LIMIT = {
+    EXIT_OK: "time limit reached",
+    EXIT_LOST: "time limit reached, and ranks were lost on the way",
+    EXIT_DIVERGED: "time limit reached, and ranks diverged",
+}
+"""What replaces `MEANING` for a run that its time limit has ended before its budget was spent."""

@@ -28,7 +28,7 @@ from gala_mpi.gossip.topology import make_topology
 from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.gossip.topology.teams import team_of
 from gala_mpi.learning.algorithms.sac.replay import capacity
-from gala_mpi.storage.outcome import checkpointed_steps
+from gala_mpi.storage.outcome import counted_steps
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import FEW_INPUTS, SET_SIMULATORS, for_spaces
 from gala_mpi.train.settings.resolve import Resolution
@@ -50,7 +50,7 @@ def report(args: list[str]) -> str:
     if single:
         now.sources["simulators"] = "default beside an MPI solver"
     found.notes += _check_folders(now.config)
-    done = checkpointed_steps(now.config.run.resume) if now.config.run.resume else 0
+    done = counted_steps(now.config.run.resume) if now.config.run.resume else 0
     try:
         agents = 1 if now.config.environment.env == SOLVER or ranks != size else _read_spaces(found, ranks, done)
     except (UsageError, SimulatorError) as error:
@@ -62,7 +62,7 @@ def report(args: list[str]) -> str:
     config = now.config
     lines = [*_table(found, ranks), *_described(config, ranks, agents), *found.notes]
     if done:
-        lines.append(f"resume: {done:,} of {config.run.total_steps:,} steps are done, by the newest checkpoint")
+        lines.append(f"resume: {done:,} of {config.run.total_steps:,} steps are done")
     if done >= config.run.total_steps:
         lines.append(f"warning: the budget includes the steps that are done; raise --total-steps above {done}")
     elif warning := budget_warning(config, ranks, agents):

@@ -16,9 +16,9 @@ from typing import Literal
 from gala_mpi.config import arguments
 from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
-from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_HELD, EXIT_LOST, EXIT_OK, EXIT_STOPPED, MEANING
+from gala_mpi.exit_codes import AT_TIME_LIMIT, EXIT_DIVERGED, EXIT_HELD, EXIT_LOST, EXIT_OK, EXIT_STOPPED
 from gala_mpi.storage.lease import End, HeldError, LeaseError, how_it_ended
-from gala_mpi.storage.outcome import ENDED, checkpointed_steps, completed, recorded_steps
+from gala_mpi.storage.outcome import completed, recorded_steps, state_at_end, steps_at_end
 from gala_mpi.storage.run_folder import RUN_FILE, run_id_of, saved_config, segments
 
 DESCRIPTION = """Show whether runs are running, or how they ended: gala-mpi status runs/pong
@@ -49,7 +49,7 @@ class StatusOptions:
 
 @dataclass(frozen=True)
 class Status:
-    """How a run stands. `steps` are agent steps of all ranks so far; of a killed run, at its last checkpoint."""
+    """How a run stands. `steps` are agent steps of all ranks so far; of a killed run, those that a resume counts."""
 
     run: str
     state: str
@@ -92,13 +92,9 @@ def status_of(folder: Path) -> Status:
     except LeaseError as error:
         raise ConfigError.because(RUN, f"{folder}: {error}") from error
     code = EXIT_STOPPED if end.code is None else end.code
-    if end.code is None:
-        state = ENDED if end.ended else KILLED
-    else:
-        state = MEANING.get(code, f"ended with exit code {code}")
-    steps = checkpointed_steps(folder) if end.steps is None else end.steps
-    if code == EXIT_HELD:
-        steps = recorded_steps(folder, last) or steps
+    state = state_at_end(end, folder, total_steps) if end.ended or end.code is not None else KILLED
+    steps = recorded_steps(folder, last) if code == EXIT_HELD else 0
+    steps = steps or steps_at_end(end, folder)
     return Status(str(folder), state, code, last, steps, total_steps)
 
 
@@ -131,7 +127,8 @@ def _onward(one: Status) -> str:
         return ""
     config = saved_config(Path(one.run), RUN)
     unspent = "; the budget is not spent" * early
-    if early and config is not None and config.run.stop_at_return is not None:
+    has_target = config is not None and config.run.stop_at_return is not None
+    if early and has_target and one.state not in AT_TIME_LIMIT.values():
         return f"{unspent}, and the run has --stop-at-return"
     # A module is imported only if the command line names it.
     named = "" if config is None else "".join(f" {option} {shlex.quote(value)}" for option, value in config.code)

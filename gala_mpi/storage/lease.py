@@ -52,6 +52,11 @@ class End:
     steps: int | None = None
     """Agent steps of all ranks together; None if they were not noted."""
 
+    @property
+    def unwritten(self) -> bool:
+        """Whether the segment exited, but could not write all its metrics, transitions or checkpoints."""
+        return self.code is not None and not self.ended
+
 
 GOES_ON = End()
 

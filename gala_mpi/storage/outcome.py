@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import json
+from collections.abc import Iterator
 from itertools import takewhile
 from pathlib import Path
 
-from gala_mpi.exit_codes import EXIT_OK
+from gala_mpi.config.algorithms import ALGORITHMS, spec_for
+from gala_mpi.exit_codes import AT_TIME_LIMIT, EXIT_ERROR, EXIT_OK, MEANING
 from gala_mpi.storage.checkpoint import (
     CheckpointError,
     CheckpointFolder,
@@ -28,10 +30,58 @@ LAST_EVENTS = 64
 
 def checkpointed_steps(folder: Path) -> int:
     """Steps of all ranks at the newest checkpoint of any rank; 0 without one."""
-    for path in _newest_of_each_rank(folder):
-        with contextlib.suppress(CheckpointError):
-            return read_facts(path).total_steps
-    return 0
+    return next((facts.total_steps for facts in _newest_facts(folder)), 0)
+
+
+def stored_steps_count(facts: Facts) -> bool:
+    """Whether this checkpoint's algorithm learns from stored transitions, so that their steps outlast a kill."""
+    learner = facts.config.get("learner")
+    name = learner.get("algorithm") if isinstance(learner, dict) else None
+    return isinstance(name, str) and name in ALGORITHMS and spec_for(name).replays
+
+
+def counted_steps(folder: Path) -> int:
+    """Steps of all ranks that a resume would count: those of the checkpoints, and any that are stored and count.
+
+    Raises UsageError for transitions of a newer format.
+    """
+    newest = next(_newest_facts(folder), None)
+    if newest is None:
+        return 0
+    if not stored_steps_count(newest):
+        return newest.total_steps
+    # h5py is slow to import.
+    from gala_mpi.storage.stored_steps import Listing, stored_progress
+
+    # A checkpoint's total may have steps of other ranks that those never stored.
+    saved = sum(facts.agent_steps for facts in _last_checkpoints(folder))
+    return max(saved, stored_progress(Listing.of(folder)).steps)
+
+
+def steps_at_end(end: End, folder: Path) -> int:
+    """The steps that count of a run that has ended, or was killed. Raises UsageError as `counted_steps` does."""
+    if end.steps is None:
+        return counted_steps(folder)
+    if end.code != EXIT_ERROR and not end.unwritten:
+        return end.steps
+    last = _last_checkpoints(folder)
+    if last and stored_steps_count(last[0]):
+        # After an error, steps under way are stored though the run has not counted them.
+        return counted_steps(folder)
+    if not end.unwritten:
+        return end.steps
+    return min(end.steps, max(sum(facts.agent_steps for facts in last), counted_steps(folder)))
+
+
+def state_at_end(end: End, folder: Path, total_steps: int) -> str:
+    """In words, how a run has ended that was not killed."""
+    if end.code is None:
+        return ENDED
+    if end.code in AT_TIME_LIMIT and end.steps is not None and end.steps < total_steps:
+        last = _last_checkpoints(folder)
+        if last and _reached_time_limit(folder, max(last, key=lambda facts: facts.time_s)):
+            return AT_TIME_LIMIT[end.code]
+    return MEANING.get(end.code, f"ended with exit code {end.code}")
 
 
 def recorded_steps(folder: Path, segment: int) -> int:
@@ -53,13 +103,9 @@ def completed(end: End, folder: Path, total_steps: int) -> End:
     """`end`, with what a clean exit left unrecorded: the steps, and exit code 0 if a limit was reached."""
     if not end.ended or end.code is not None:
         return end
-    found: list[Facts] = []
-    for path in _newest_of_each_rank(folder):
-        with contextlib.suppress(CheckpointError):
-            found.append(read_facts(path))
-    if not found:
+    last = _last_checkpoints(folder)
+    if not last:
         return end
-    last = [facts for facts in found if facts.segment == found[0].segment]
     # A rank's view of the others lags behind. But it alone has the steps of ranks that were lost.
     steps = max(sum(facts.agent_steps for facts in last), *(facts.total_steps for facts in last))
     finished = steps >= total_steps or _reached_time_limit(folder, max(last, key=lambda facts: facts.time_s))
@@ -89,6 +135,19 @@ def is_final(folder: Path, facts: Facts) -> bool:
             since = dict(takewhile(lambda row: row[0] != b"checkpoint", reversed(rows.tolist())))
             return since.get(b"ended") == facts.update and b"diverged" not in since
     return False
+
+
+def _newest_facts(folder: Path) -> Iterator[Facts]:
+    """The facts of each rank's newest checkpoint, if it can be read; newest first."""
+    for path in _newest_of_each_rank(folder):
+        with contextlib.suppress(CheckpointError):
+            yield read_facts(path)
+
+
+def _last_checkpoints(folder: Path) -> list[Facts]:
+    """Those of them that are of the last segment."""
+    found = list(_newest_facts(folder))
+    return [facts for facts in found if facts.segment == found[0].segment]
 
 
 def _newest_of_each_rank(folder: Path) -> list[Path]:

@@ -92,6 +92,10 @@ class Resumption:
     updates: list[int]
     time_s: float
     times_s: Sequence[float] = ()
+    segment: int = 0
+    """The last segment that left a checkpoint."""
+    beyond_checkpoints: bool = False
+    """Whether the counts include steps that were stored after the checkpoints."""
 
     @property
     def current(self) -> bool:
@@ -210,6 +214,7 @@ def find_checkpoints(
         updates=[current[rank].update if rank in current else LARGEST_COUNT for rank in range(last.size)],
         time_s=max(one.time_s for one in current.values()),
         times_s=[found[rank].time_s if rank in found else 0.0 for rank in range(last.size)],
+        segment=last.segment,
     )
 
 

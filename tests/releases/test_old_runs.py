@@ -134,7 +134,7 @@ def test_a_run_below_its_budget_has_finished_only_at_its_time_limit(more_s, code
     )
     last.path.write_bytes(checkpoint.encode(last.tensors, last.facts))
     assert status_of(first).code == code
-    assert (Observer(first).look(10).state == "finished") == (code == 0)
+    assert (Observer(first).look(10).state == "time limit reached") == (code == 0)
 
 
 def test_a_report_groups_runs_by_a_setting_that_one_of_them_lacks(first, tmp_path):

@@ -183,6 +183,11 @@ def test_transitions_that_stay_unwritten_are_told_by_the_exit_code(one_mpi, tmp_
     done = one_mpi.run(1, "-c", NO_ROOM, *SAC[3:], "--total-steps", "256", "--out", str(tmp_path))
     assert done.returncode == 5 and "No space left" in done.stderr and stored(tmp_path) < 256, done
     assert math.isfinite(gala_mpi.evaluate(tmp_path, episodes=1).mean_return)
+    missing = 256 - stored(tmp_path)
+    assert f"rank 0 could not write {missing} transitions" in done.stdout
+    # The last checkpoint was written, so the steps count.
+    done = one_mpi.run(1, *SAC, "--total-steps", "264", "--resume", str(tmp_path))
+    assert "from 256 steps" in done.stdout and f"lacks the transitions of {missing} steps" in done.stderr, done
 
 
 @pytest.mark.slow
@@ -193,7 +198,7 @@ def test_survivors_of_a_killed_rank_go_on_sharing(one_mpi, tmp_path):
     wait_while_running(job, lambda: stored(tmp_path) > 200, "stored transitions")
     os.kill(rank_process(job.pid, 1), signal.SIGKILL)
     done = finish(job, 180)
-    assert done.returncode == 3 and "lost ranks: 1" in done.stdout and stored(tmp_path) > 1150, done
+    assert done.returncode == 3 and "lost: rank 1" in done.stdout and stored(tmp_path) > 1150, done
     for survivor in (0, 2):
         # Its own are at most half of them.
         found = scalars(tmp_path / f"rank-{survivor:05d}.h5")

@@ -5,6 +5,7 @@ The constants are those rules. Each is tried on runs whose answer is known. `lea
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 
 import numpy as np
@@ -14,6 +15,8 @@ from gala_analysis.report.findings import Findings
 from gala_analysis.report.learning import learned
 from gala_analysis.report.wording import BEGINS_LATE, NAMED, TOO_EARLY, Verdict, clock_time, lasting, listed
 from gala_analysis.throughput import OWN, PARTS, profiled, speed, stragglers, where
+from gala_mpi.exit_codes import AT_TIME_LIMIT
+from gala_mpi.storage.growing_file import left_open
 from gala_mpi.storage.reader import RunError
 from gala_mpi.units import legible, rounded
 
@@ -172,7 +175,7 @@ ENDS = {
     1: ("bad", "It failed with an error"),
     3: ("look", "It finished, but ranks were lost on the way"),
     4: ("look", "It finished, but ranks diverged"),
-    5: ("look", "It ended, but some metrics or checkpoints could not be written"),
+    5: ("look", "It ended, but some metrics, transitions or checkpoints could not be written"),
     75: ("look", "It was stopped by a signal"),
 }
 
@@ -190,10 +193,38 @@ def ended(found: Findings) -> Verdict:
     # A stop that was resumed from lies before its checkpoint.
     if code == 0 and (stops["end_s"] > (resumed["time_s"] if resumed else 0)).any():
         return Verdict("good", "It finished early", f"A callback or --stop-at-return ended it. {last}")
+    if code in AT_TIME_LIMIT and _at_time_limit(found):
+        more = f"{last} The budget is not spent; --resume continues the run."
+        return Verdict(ENDS[code][0], AT_TIME_LIMIT[code].capitalize(), more + (f" Exit code {code}." if code else ""))
     tone, head = (
         ENDS.get(code, ("look", f"It ended with exit code {code}")) if code is not None else ("good", "It ended")
     )
     return Verdict(tone, head, f"{last}" + (f" Exit code {code}." if code else ""))
+
+
+def _at_time_limit(found: Findings) -> bool:
+    """Whether the last start had a time limit, and exited with steps left."""
+    steps = found.end.get("steps")
+    try:
+        found.run.number("time_limit_s")
+        return isinstance(steps, int) and steps < found.run.number("total_steps")
+    except RunError:
+        return False
+
+
+def _kills(found: Findings) -> list[str]:
+    """A sentence on the starts before the last in which no rank closed its file, if there are any."""
+    killed = [
+        (segment.number + 1, following.resumed["time_s"])
+        for segment, following in itertools.pairwise(found.run.segments)
+        if following.resumed and all(map(left_open, segment.files.values()))
+    ]
+    if not killed:
+        return []
+    number, time_s = killed[-1]
+    if len(killed) == 1:
+        return [f"Start {number} was killed, and the run resumed from {clock_time(time_s)}"]
+    return [f"The run was killed {len(killed):,} times, and last resumed from {clock_time(time_s)}"]
 
 
 # By kind of event, the gravest first: what is said of ranks, from an instant on.
@@ -223,10 +254,15 @@ def wrong(found: Findings) -> Verdict:
             verbs = {"have": "has", "were": "was"} if len(ranks) == 1 else {"have": "have", "were": "were"}
             verbs |= {"count": len(events), "s": "s"[: len(events) > 1]}
             said.append(text.format(listed(ranks), clock_time(events["begin_s"].min()), **verbs))
+    kills = _kills(found)
+    if not said and (end := ended(found)).tone in ("bad", "look") and found.end.get("code") != 75:
+        more = "".join(f" {text}." for text in kills)
+        return Verdict(end.tone, end.head, f"The metrics do not say why; see the job's output.{more}")
+    said += kills
+    warnings = found.events[found.events["kind"] == "warning"]
+    if said == kills and kills and len(warnings):
+        said.append(f"The first warning: {warnings['what'].iloc[0]}")
     if not said:
-        warnings = found.events[found.events["kind"] == "warning"]
-        if (end := ended(found)).tone in ("bad", "look") and found.end.get("code") != 75:
-            return Verdict(end.tone, end.head, "The metrics do not say why; see the job's output.")
         if warnings.empty:
             return Verdict("good", "No errors or warnings were recorded")
         count = f"{len(warnings)} warnings" if len(warnings) > 1 else "a warning"

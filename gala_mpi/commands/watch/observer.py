@@ -21,14 +21,14 @@ from gala_mpi.commands.watch.consensus import distances
 from gala_mpi.commands.watch.course import Course
 from gala_mpi.commands.watch.happenings import Happenings
 from gala_mpi.commands.watch.known_rank import KnownRank
-from gala_mpi.commands.watch.view import LOOKING, LOST, RUNNING, SILENT, UNREADABLE, View
+from gala_mpi.commands.watch.view import LOOKING, LOST, RUNNING, SILENT, STARTING, UNREADABLE, View
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.environment import info_keys
 from gala_mpi.episode_means import RecentEpisodes, coverage, pooled
-from gala_mpi.errors import ConfigError, reaching
-from gala_mpi.exit_codes import MEANING
+from gala_mpi.errors import ConfigError, UsageError, reaching
+from gala_mpi.storage.checkpoint import ranks_with_checkpoints
 from gala_mpi.storage.lease import LEASE_FILE, WAIT_S, End, LeaseError, Pulse
-from gala_mpi.storage.outcome import ENDED, completed
+from gala_mpi.storage.outcome import completed, counted_steps, state_at_end, steps_at_end
 from gala_mpi.storage.reader import Rows
 from gala_mpi.storage.run_folder import config_file, ranks_with_metrics, run_id_of, saved_config, stored_rank_file
 
@@ -74,10 +74,12 @@ class Observer:
         self._turns: deque[int] = deque()
         self._past: deque[Iterator[tuple[Rows, Rows, int]]] = deque()
         self._returns, self._speeds = Course(), Course()
-        # The file system's clock; and how many steps all ranks had taken at the end.
+        # The file system's clock.
         self._now_ns = 0
-        self._steps: int | None = None
-        self._inferred: End | None = None
+        # Once this start is over: how, in words, and the steps that count.
+        self._outcome: tuple[str, int | None] | None = None
+        self._end = End()
+        self._steps_before: int | None = None
 
     def _last_segment(self, known: int) -> int:
         last = known
@@ -113,6 +115,8 @@ class Observer:
             if spent():
                 break
         self._judge(over, killed=state == KILLED)
+        if state == RUNNING and not self._ranks:
+            state = STARTING
         if self._steps_per_s and all(known.visited for known in self._ranks.values()):
             self._speeds.add([(self._time_s, self._steps_per_s)])
         return self._view(state, over)
@@ -123,18 +127,41 @@ class Observer:
             end, silent_s = self._pulse.look(self._segment)
         except LeaseError as error:
             return f"unknown: {error}", False
-        if end.ended and end.code is None:
-            end = self._inferred = self._inferred or completed(end, self._folder, self._config.run.total_steps)
-        self._steps = end.steps
-        if end.code is not None:
-            return MEANING.get(end.code, f"ended with exit code {end.code}"), True
-        if end.ended:
-            return ENDED, True
-        if silent_s > (KILLED_AFTER_S if self._pulse.beats else WAIT_S):
-            return KILLED, True
+        killed = silent_s > (KILLED_AFTER_S if self._pulse.beats else WAIT_S)
+        if end.ended or end.code is not None or killed:
+            if self._outcome is None or end != self._end:
+                self._end = end
+                self._outcome = self._outcome_of(end)
+            return self._outcome[0], True
+        self._outcome = None
         if silent_s > WAIT_S:
             return f"silent for {silent_s:.0f} s", False
         return (RUNNING if self._pulse.beats else LOOKING), False
+
+    def _outcome_of(self, end: End) -> tuple[str, int | None]:
+        """The state and the steps that `status` gives for this end; no steps if only the metrics can tell them."""
+        budget = self._config.run.total_steps
+        state = KILLED
+        steps = None
+        if end.ended or end.code is not None:
+            end = completed(end, self._folder, budget)
+            state = state_at_end(end, self._folder, budget)
+        with contextlib.suppress(UsageError, OSError):
+            if end.steps is not None or ranks_with_checkpoints(self._folder):
+                steps = steps_at_end(end, self._folder)
+        return state, steps
+
+    def _steps(self) -> int:
+        """The steps of all ranks. Before a resume has written metrics, they are those that it will count."""
+        if self._outcome is not None and self._outcome[1] is not None:
+            return self._outcome[1]
+        if self._ranks or not self._segment:
+            return sum(known.steps for known in self._ranks.values())
+        if self._steps_before is None:
+            self._steps_before = 0
+            with contextlib.suppress(UsageError, OSError):
+                self._steps_before = counted_steps(self._folder)
+        return self._steps_before
 
     def _find_ranks(self) -> None:
         """Take up ranks that were not known. Any rank's file tells how many there are."""
@@ -231,7 +258,7 @@ class Observer:
             state=state,
             over=over,
             time_s=self._time_s,
-            steps=self._steps or sum(known.steps for known in self._ranks.values()),
+            steps=self._steps(),
             total_steps=config.run.total_steps if self._configured else 0,
             steps_per_s=self._steps_per_s,
             mean_return=returns.value,

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import shutil
-from dataclasses import replace
+from collections.abc import Callable
+from functools import cache, partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -21,10 +22,15 @@ from gala_mpi.learning.algorithms.sac.replay import capacity
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.resume import Resumption
-from gala_mpi.storage.run_folder import ranks_with_metrics
-from gala_mpi.storage.transitions import CHECKSUM, Stored, examine, transition_files
+from gala_mpi.storage.stored_steps import Listing, RankProgress, stored_progress
+from gala_mpi.storage.transitions import CHECKSUM, Stored, examine
+from gala_mpi.train.checkpoints.origin import NOT_WRITTEN
+from gala_mpi.train.checkpoints.since import count_stored_steps
 from gala_mpi.train.rank import Setup
 from gala_mpi.units import in_units
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
 
 # Under all-reduce each rank replays a part, which is dealt out in stretches of so many steps.
 STRETCH = 32
@@ -40,14 +46,12 @@ class _Own(NamedTuple):
     steps: int = 0
     sound: int = 0
     """The rows of the whole job, less those found damaged."""
-    paid: int = 0
-    """The steps that all files cost."""
 
 
 def load_replay(
     config: TrainConfig, setup: Setup, spaces: Spaces, resumption: Resumption | None
 ) -> tuple[Earlier, Resumption | None, list[str]]:
-    """What the replay starts with; the resumption with the steps paid since its checkpoints; and lines on both.
+    """What the replay starts with; the resumption with the steps stored since its checkpoints; and lines on both.
 
     Collective. Raises UsageError on all ranks.
     """
@@ -56,20 +60,32 @@ def load_replay(
         on_all_ranks(comm, lambda: load_prior(config, spaces, room // 2) if comm.rank == 0 else None)
     )
     pinned = sum(map(len, prior))
-    own = _own(config, setup, spaces, room - pinned) if setup.info.segment else _Own(joined([], spaces))
-    paid = max(own.paid - (sum(resumption.agent_steps) if resumption else 0), 0)
-    if resumption:
-        each, rest = divmod(paid, comm.size)
-        # Ranks in step must have the same count.
-        rest *= config.exchange.exchange != "allreduce"
-        steps = [count + each + (rank < rest) for rank, count in enumerate(resumption.agent_steps)]
-        resumption = replace(resumption, agent_steps=steps)
-        lines.append(
-            f"replay: refilled from {own.sound:,} stored transitions"
-            + f"; {paid:,} steps are newer than the checkpoints" * bool(paid)
-        )
+    if not setup.info.segment:
+        return Earlier(prior, joined([], spaces), 0, 0), resumption, lines
+    listing = comm.bcast(on_all_ranks(comm, lambda: Listing.of(setup.info.folder) if comm.rank == 0 else None))
+    # Each file is examined once, so that a damaged one gets one warning.
+    examine_once = cache(examine)
+    own = _own(config, setup, spaces, room - pinned, listing, examine_once)
+    if resumption is None:
+        return Earlier(prior, own.rows, own.steps, own.steps), None, lines
+    stored = stored_progress(listing, examine_once, partial(_shared_out, comm))
+    unsaved = stored.steps - sum(resumption.agent_steps)
+    line = f"replay: refilled from {own.sound:,} stored transitions"
+    if unsaved > 0:
+        line += f"; {unsaved:,} steps are newer than the checkpoints"
+    lines.append(line)
+    if unsaved < 0 and setup.info.before.unwritten and comm.rank == 0:
+        log.warning("the replay lacks the transitions of %s steps that count: %s", f"{-unsaved:,}", NOT_WRITTEN)
+    in_step = config.exchange.exchange == "allreduce"
+    resumption = count_stored_steps(resumption, stored, setup.info.folder, comm.rank, in_step=in_step)
     jobs = comm.size if config.exchange.exchange == "none" else 1
-    return Earlier(prior, own.rows, own.steps, paid // jobs), resumption, lines
+    return Earlier(prior, own.rows, own.steps, max(unsaved, 0) // jobs), resumption, lines
+
+
+def _shared_out(comm: Intracomm, read: Callable[[int], RankProgress], size: int) -> list[RankProgress]:
+    """What `read` gives for each of `size` earlier ranks, which this job's ranks divide among them. Collective."""
+    parts = comm.allgather(on_all_ranks(comm, lambda: [read(rank) for rank in range(comm.rank, size, comm.size)]))
+    return [parts[rank % comm.size][rank // comm.size] for rank in range(size)]
 
 
 def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Array], list[str]]:
@@ -87,14 +103,20 @@ def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Arr
     return found, lines
 
 
-def _own(config: TrainConfig, setup: Setup, spaces: Spaces, room: int) -> _Own:
+def _own(
+    config: TrainConfig,
+    setup: Setup,
+    spaces: Spaces,
+    room: int,
+    listing: Listing,
+    examine_file: Callable[[Path], Stored | None],
+) -> _Own:
     """One rank reads and counts each file. Independent ranks share no rows, so also read their lineage. Collective."""
-    comm, exchange, folder = setup.comm, config.exchange.exchange, setup.info.folder
-    paths, sizes = comm.bcast(on_all_ranks(comm, lambda: _listing(folder) if comm.rank == 0 else None))
+    comm, exchange = setup.comm, config.exchange.exchange
+    paths = listing.paths
     mine = {(segment, rank) for segment, rank in paths if rank % comm.size == comm.rank}
-    wanted = sorted(mine | (_lineage(sizes, comm.rank) & paths.keys()) if exchange == "none" else mine)
-    found = on_all_ranks(comm, lambda: {key: file for key in wanted if (file := examine(paths[key]))})
-    paid = comm.allreduce(sum(file.count + file.skipped for key, file in found.items() if key in mine))
+    wanted = sorted(mine | (_lineage(listing.sizes, comm.rank) & paths.keys()) if exchange == "none" else mine)
+    found = on_all_ranks(comm, lambda: {key: file for key in wanted if (file := examine_file(paths[key]))})
     files = on_all_ranks(comm, lambda: {key: file for key, file in found.items() if has_spaces(file)})
     counts = np.zeros(setup.info.segment, np.int64)
     for (segment, _), file in files.items():
@@ -118,14 +140,7 @@ def _own(config: TrainConfig, setup: Setup, spaces: Spaces, room: int) -> _Own:
         steps = 0
     if exchange == "allreduce":
         rows = rows[(rows["trajectory"] + rows["step"] // STRETCH) % comm.size == comm.rank]
-    return _Own(rows[np.lexsort((rows["step"], rows["trajectory"] >> AGENT_BITS))], steps, sound, paid)
-
-
-def _listing(folder: Path) -> tuple[dict[tuple[int, int], Path], dict[int, int]]:
-    """The files by segment and rank, and each segment's ranks. The metrics tell of one whose file was deleted."""
-    paths = transition_files(folder)
-    highest = dict(paths.keys())
-    return paths, {segment: 1 + max([rank, *ranks_with_metrics(folder, segment)]) for segment, rank in highest.items()}
+    return _Own(rows[np.lexsort((rows["step"], rows["trajectory"] >> AGENT_BITS))], steps, sound)
 
 
 def _lineage(sizes: dict[int, int], rank: int) -> set[tuple[int, int]]:

@@ -15,10 +15,12 @@ from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.base import Algorithm
 from gala_mpi.storage.checkpoint import LARGEST_COUNT
-from gala_mpi.storage.outcome import recorded_steps
+from gala_mpi.storage.lease import End
+from gala_mpi.storage.outcome import recorded_steps, stored_steps_count
 from gala_mpi.storage.resume import Resumption, find_checkpoints
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Parts, expect, largest_bytes
+from gala_mpi.units import spans
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -26,11 +28,7 @@ if TYPE_CHECKING:
 # Of training. A policy that is so far behind the others' would spoil them.
 OUTDATED_S = 600.0
 WARNING = "warning: "
-# By whether the last start has exited cleanly.
-WHY_LOST = {
-    False: "they are newer than its checkpoints; a shorter --checkpoint-every-s loses fewer",
-    True: "an unfinished rollout continues only with the same environment, ranks and batch, and if it is not too large",
-}
+NOT_WRITTEN = "the last start could not write to the run's folder; check that its disk or quota is no longer full"
 log = logging.getLogger(__name__)
 
 
@@ -98,17 +96,15 @@ def go_on(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer: 
     # Ranks in step must have the same count.
     agent_steps = resumption.steps_beside(0 if parts.exchange.synchronous else sum(kept))
     board.note_resumed(agent_steps, kept)
-    updates = [update for update in resumption.updates if update < LARGEST_COUNT]
-    between = f"updates {min(updates):,} to {max(updates):,}"
-    lines = [f"resumes from {board.total_steps:,} steps (checkpoints of {between})"]
+    lines = [f"resumes from {board.total_steps:,} steps ({_sources(resumption)})"]
     if any(kept):
         lines += [f"{sum(kept):,} of these steps are of unfinished rollouts, which continue"]
     paid = comm.bcast((info.before.steps or recorded_steps(info.folder, info.segment - 1)) if comm.rank == 0 else 0)
     # Fewer may come from dealing the steps out to the ranks.
     if (lost := paid - board.total_steps) >= comm.size:
-        lines += [f"{WARNING}{lost:,} steps of the last start are lost: {WHY_LOST[info.before.ended]}"]
+        lines += [f"{WARNING}{lost:,} steps of the last start are lost: {_why_lost(info.before, resumption)}"]
     if anew := [rank for rank, whether in enumerate(go_on) if not whether]:
-        which = "all ranks" if len(anew) == comm.size else f"rank {', '.join(map(str, anew))}"
+        which = "all ranks" if len(anew) == comm.size else spans(anew)
         lines += [f"simulators and their wrappers are reset on {which}"]
     return Origin(
         update=resumption.learner.facts.update,
@@ -119,3 +115,25 @@ def go_on(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer: 
         under_way=kept[comm.rank],
         kept=kept,
     )
+
+
+def _sources(resumption: Resumption) -> str:
+    """What the steps of a resume come from."""
+    updates = [update for update in resumption.updates if update < LARGEST_COUNT]
+    if resumption.beyond_checkpoints or not updates:
+        return "checkpoints, and the steps stored since"
+    return f"checkpoints of updates {min(updates):,} to {max(updates):,}"
+
+
+def _why_lost(before: End, resumption: Resumption) -> str:
+    """Why a resume counts fewer steps than the last start had taken, and what helps."""
+    if before.unwritten:
+        return NOT_WRITTEN
+    if stored_steps_count(resumption.learner.facts):
+        return "their transitions are not on disk; a shorter --flush-every-s loses fewer"
+    if before.ended:
+        return (
+            "an unfinished rollout continues only with the same environment, ranks and batch, "
+            "and if it is not too large"
+        )
+    return "they are newer than its checkpoints; a shorter --checkpoint-every-s loses fewer"

@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 from conftest import MPIS, Once
 
-from gala_mpi.commands import status as command
 from gala_mpi.commands.status import StatusOptions, report, status_of
 from gala_mpi.errors import UsageError
+from gala_mpi.exit_codes import MEANING
 from gala_mpi.storage import lease
-from gala_mpi.storage.checkpoint import CheckpointFolder, read
+from gala_mpi.storage.checkpoint import CheckpointFolder, encode, read
 from gala_mpi.storage.lease import End, write_lease
+from gala_mpi.storage.outcome import ENDED
 from gala_mpi.storage.run_folder import run_id_of
 
 KEYS = {"run", "state", "code", "segment", "steps", "total_steps"}
@@ -49,7 +50,7 @@ def test_a_finished_run_says_so(run: Path) -> None:
 def test_the_exit_code_is_that_of_the_run(code: int, run: Path) -> None:
     write_lease(run, run_id_of(run), 0, End(ended=code != 5, code=code, steps=320))
     found = status_of(run)
-    assert (found.code, found.steps, found.state) == (code, 320, command.MEANING[code])
+    assert (found.code, found.steps, found.state) == (code, 320, MEANING[code])
     said, greatest = report([str(run), str(run), "--only", "code", "steps"])
     assert (said, greatest) == (f"{code} 320\n{code} 320", code)
 
@@ -85,7 +86,7 @@ def test_a_run_of_an_older_version_has_ended(run: Path) -> None:
     config = run / "config.toml"
     config.write_text(config.read_text().replace("total_steps = 640", "total_steps = 641"))
     found = status_of(run)
-    assert (found.state, found.code, found.steps) == (command.ENDED, 75, 640)
+    assert (found.state, found.code, found.steps) == (ENDED, 75, 640)
 
 
 def test_damaged_checkpoints_have_no_steps(run: Path) -> None:
@@ -141,3 +142,21 @@ def test_the_folder_of_an_array_is_refused_with_the_pattern_for_its_runs(run):
     with pytest.raises(UsageError) as refused:
         report([str(run.parent)])
     assert str(refused.value).endswith(f"{run.parent}/*/")
+
+
+@pytest.mark.parametrize("code", [0, 3, 4])
+def test_a_run_at_its_time_limit_has_not_finished(code, run):
+    last = read(CheckpointFolder(run, 0).newest_first()[0], 10**8)
+    last.facts.config["run"]["time_limit_s"] = last.facts.time_s
+    last.path.write_bytes(encode(last.tensors, last.facts))
+    write_lease(run, run_id_of(run), 0, End(ended=True, code=code, steps=640))
+    assert status_of(run).state.startswith("finished")
+    config = run / "config.toml"
+    config.write_text(config.read_text().replace("total_steps = 640", "total_steps = 900\nstop_at_return = 500"))
+    said, exit_code = report([str(run)])
+    assert exit_code == code and "time limit reached" in said and "finished" not in said and "--resume" in said
+
+
+def test_steps_that_could_not_be_written_do_not_count(run):
+    write_lease(run, run_id_of(run), 0, End(ended=False, code=5, steps=900))
+    assert status_of(run).steps == 640
