@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class Background(Generic[T]):
-    """For so many `groups`. A worker dies with the thread that has started it, so close the groups first."""
+    """For so many `groups`."""
 
     def __init__(self, groups: int) -> None:
         self.pool = ThreadPoolExecutor(groups, "simulators")

@@ -6,6 +6,7 @@ and statistics of whole games. The learner sees rows that are valid or not, term
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -119,6 +120,8 @@ class Simulators:
         self.checks_flags, self._both_flags = False, 0
         """Whether truncations are still to be checked for a `terminated` beside them."""
         self.after_close: Callable[[], object] = lambda: None
+        self.marking: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
+        """The simulators' code runs within it, so that the programs that it starts end with the rank."""
         self.transcriber: Transcriber | None = None
         """Set it before the first reset."""
         self.resting: Bools | None = None
@@ -176,12 +179,13 @@ class Simulators:
         seed_globals(seed)
         # Each simulator has a seed of its own, whichever group it is in.
         each = self.background.pool.map if self.background else map
-        begun = list(
-            each(lambda group: self.groups[group].reset(seed=seed + self._first(group)), range(len(self.groups)))
-        )
-        for group, env in enumerate(self.groups):
-            if self.restarts.limit and isinstance(env, RowVectorEnv):
-                self.restarts.after_reset(env, self._first(group), *begun[group])
+        with self.marking:
+            begun = list(
+                each(lambda group: self.groups[group].reset(seed=seed + self._first(group)), range(len(self.groups)))
+            )
+            for group, env in enumerate(self.groups):
+                if self.restarts.limit and isinstance(env, RowVectorEnv):
+                    self.restarts.after_reset(env, self._first(group), *begun[group])
         observations = self.first = np.concatenate([shown for shown, _ in begun])
         self._check("observations", observations, self._numbers)
         if self.looks:
@@ -234,10 +238,11 @@ class Simulators:
         if self._fire_after_life and np.count_nonzero(fire_next := self._fire_next[self.rows(group)]):
             taken = np.where(fire_next, FIRE, taken)
         try:
-            # An environment may change its action in place.
-            stepped, broken = env.step(taken.copy() if self.transcriber or resting is not None else taken), []
-            if self.restarts.limit and isinstance(env, RowVectorEnv):
-                broken = self.restarts.after_step(env, self._first(group), stepped)
+            with self.marking:
+                # An environment may change its action in place.
+                stepped, broken = env.step(taken.copy() if self.transcriber or resting is not None else taken), []
+                if self.restarts.limit and isinstance(env, RowVectorEnv):
+                    broken = self.restarts.after_step(env, self._first(group), stepped)
             step = (
                 self._simple_step(stepped, group) if self._simple and not broken else self._step(stepped, group, broken)
             )

@@ -43,6 +43,7 @@ from gala_mpi.envs.solvers.solver_vector import SolverVectorEnv
 from gala_mpi.envs.spaces import SpaceError, masked_space
 from gala_mpi.envs.teams import Team, is_parallel
 from gala_mpi.envs.vector_env import SerialVectorEnv
+from gala_mpi.envs.workers.reaper import own_reaper
 from gala_mpi.envs.workers.vector import WorkerVectorEnv
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
@@ -56,6 +57,8 @@ MINATAR = "MinAtar/"
 MINATAR_STEPS = 10_000
 # MinAtar's own default of the probability that a game repeats the action before.
 MINATAR_STICKY = 0.1
+# Entry points of environments that start no programs.
+WITHOUT_PROGRAMS = ("gymnasium.envs.", "minatar.")
 ADVICE = "to rebuild simulators that fail now and then, pass --max-env-restarts N"
 log = logging.getLogger(__name__)
 
@@ -206,7 +209,9 @@ def make_simulators(
         )
     site, temporary = site or Site(), temporary_root()
     site = replace(site, root=(site.root or temporary).absolute())
-    remove = _remover(config, temporary)
+    cleanup = contextlib.ExitStack()
+    cleanup.callback(_remover(config, temporary))
+    marking = _reaped(config, cleanup)
     groups: list[VectorEnv[Any, Any, Any]] = []
     background: Background[Step] | None = None
     if apart and (config.workers or (config.env == SOLVER and not config.wrapper)):
@@ -215,7 +220,7 @@ def make_simulators(
     makers = [partial(_vectorised, config, numbers, make, stream, rendered, site) for numbers in config.groups]
     with refused(config.env):
         try:
-            with side_by_side(config, map(site.instance, range(0 if config.workers else config.simulators))):
+            with marking, side_by_side(config, map(site.instance, range(0 if config.workers else config.simulators))):
                 _make_groups(groups, makers, None if is_mpi_solver(config) else background)
             simulators = Simulators(
                 *groups,
@@ -228,12 +233,27 @@ def make_simulators(
             for made in groups:
                 with contextlib.suppress(Exception):
                     made.close()
-            remove()
+            cleanup.close()
             raise
     simulators.background = background
+    simulators.marking = marking
     simulators.checks_flags = not (site.first or site.evaluation)
-    simulators.after_close = weakref.finalize(simulators, remove)
+    simulators.after_close = weakref.finalize(simulators, cleanup.close)
     return simulators
+
+
+def _reaped(config: EnvironmentConfig, cleanup: contextlib.ExitStack) -> contextlib.AbstractContextManager[None]:
+    """Have the programs that these simulators start end with this process; returns the block to call them in."""
+    if not (config.workers or config.wrapper or config.env_command):
+        known = gymnasium.registry.get(config.env)
+        if is_mpi_solver(config) or (known and str(known.entry_point).startswith(WITHOUT_PROGRAMS)):
+            return contextlib.nullcontext()
+    reaper = own_reaper()
+    reaper.open()
+    cleanup.callback(reaper.close)
+    # Workers and solvers have the mark from their start.
+    in_children = config.workers or (config.env == SOLVER and not config.wrapper)
+    return contextlib.nullcontext() if in_children else reaper
 
 
 def _remover(config: EnvironmentConfig, folder: Path) -> Callable[[], object]:

@@ -39,6 +39,7 @@ from gala_mpi.envs.instance import current_instance, making
 from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.envs.tasks import MakeEnv, check_environment, make_one
 from gala_mpi.envs.teams import Team
+from gala_mpi.envs.workers.reaper import own_reaper
 from gala_mpi.errors import UsageError
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.groups import part
@@ -260,6 +261,7 @@ def follow(comm: MPI.Intracomm, watchdog: Watchdog, timeout_s: float, stop: Stop
     """
     copies, failed, passed_on = Copies(comm), False, False
     code: int | None = None
+    own_reaper().open()
     limit_s = SILENT_FOR_S + timeout_s
     while True:
         with watchdog.limit(limit_s, f"no call arrived or finished in {limit_s:g} s: this rank's leader is dead"):
@@ -271,6 +273,7 @@ def follow(comm: MPI.Intracomm, watchdog: Watchdog, timeout_s: float, stop: Stop
             if isinstance(told, int):
                 comm.Barrier()
                 if code is not None:
+                    own_reaper().close()
                     return code
                 code = told
             elif told is not None and not failed:
@@ -286,7 +289,7 @@ def _made(copies: Copies, call: Call, comm: MPI.Intracomm) -> bool:
             check_environment(*call.args)
         elif call.simulator == 0 and (seed := call.options.get("seed")) is not None:
             seed_globals(seed, comm.rank)
-        with user_code(lambda: str(call)):
+        with own_reaper(), user_code(lambda: str(call)):
             copies.make(call)
     except Exception as error:
         comm.send(Failure(call, comm.rank, summary(error), "".join(traceback.format_exception(error)).strip()), 0)

@@ -15,6 +15,7 @@ import pytest
 from test_tasks import ODD, assert_same, play
 
 from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.workers.descendants import descendants
 from gala_mpi.envs.workers.vector import WorkerVectorEnv
 from gala_mpi.user_code import SimulatorError
 
@@ -80,7 +81,8 @@ def test_simulators_that_were_stopped_with_their_rank_are_not_late() -> None:
     with start_rank("pause", "made.groups[0]._timeout_s = 3.0\ntest_tasks.play(made, 3)\nprint('went on')\n") as rank:
         assert os.WIFSTOPPED(os.waitpid(rank.pid, os.WUNTRACED)[1])
         time.sleep(4)
-        os.killpg(rank.pid, signal.SIGCONT)
+        for pid in (rank.pid, *descendants(rank.pid)):
+            os.kill(pid, signal.SIGCONT)
         assert rank.communicate(timeout=120)[0] == "went on\n" and rank.returncode == 0
 
 

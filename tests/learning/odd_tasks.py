@@ -58,6 +58,7 @@ class Odd(gymnasium.Env[dict[str, Any], np.ndarray]):
         if self._fault == "pause":
             # The rank too, which waits by now, and then looks again before there is an answer.
             time.sleep(0.5)
+            os.kill(os.getppid(), signal.SIGSTOP)
             os.kill(0, signal.SIGSTOP)
             time.sleep(0.5)
         if self._fault == "misfit":

@@ -1,24 +1,35 @@
-"""The log of a solver, in its instance's folder, and the end of it that an error quotes. Local.
+"""The log of a solver, in its instance's folder, its bound on disk, and what an error quotes of it. Local.
 
 Restarts and resumes append to the file. Each begins with a mark, so that no error quotes an earlier process.
+A solver writes straight into the file, so it never waits for us, and nothing that it has written is lost in a crash.
 """
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
-import re
 import tempfile
+import threading
+from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO
 
 from gala_mpi.envs.instance import is_temporary
+from gala_mpi.envs.solvers.crash_causes import cause_and_end
 from gala_mpi.envs.solvers.solver_protocol import SolverError, printable
 
 # gala_solver_mpi.c writes the same.
 MARK = b"--- gala-mpi: the solver starts ---\n"
-READ_BYTES, QUOTED_LINES, LONGEST_LINE = 2**16, 4, 160
-# gfortran and the sanitizers print the cause first, and then many of these.
-FRAME = re.compile(r"#\d+ 0x[0-9a-fA-F]+ |at \S+:\d+$")
+# Of a log, and of its older part.
+LARGEST_BYTES = 8_000_000
+LOOK_EVERY_S = 0.5
+END_WITHIN_S = 5.0
+# The unit of st_blocks.
+BLOCK_BYTES = 512
+# The stack traces of many ranks may follow the cause.
+READ_BYTES = 2**18
+LONGEST_LINE = 160
 
 
 def log_of(folder: Path, rank: int = 0) -> Path:
@@ -31,15 +42,72 @@ def open_log(path: Path) -> BinaryIO:
     if path.is_symlink():
         raise SolverError(f"the solver's log {path} is a link, which may lead out of the run; remove it")
     try:
-        with path.open("ab") as file:
+        with path.open("a+b") as file:
+            _rotate(path, file.fileno())
             file.write(MARK)
         return path.open("a+b", buffering=0)
     except OSError as error:
         raise SolverError(f"the solver's log {path} cannot be written ({error.strerror}); check that folder") from None
 
 
+class LogLimit:
+    """Until `close`, a thread empties each of these logs that is too large. `held` is the only one, if that is open."""
+
+    def __init__(self, paths: Sequence[Path], held: BinaryIO | None = None) -> None:
+        self._paths = paths
+        self._held = held
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="solver log", daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        for path in itertools.cycle(self._paths):
+            if self._closed.wait(LOOK_EVERY_S):
+                return
+            # ValueError: the file was closed without us.
+            with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as opened:
+                fd = os.dup(self._held.fileno()) if self._held else os.open(path, os.O_RDWR | os.O_NOFOLLOW)
+                opened.callback(os.close, fd)
+                _rotate(path, fd)
+
+    def close(self) -> None:
+        """End the thread."""
+        self._closed.set()
+        self._thread.join(END_WITHIN_S)
+
+
+def _older(path: Path) -> Path:
+    return path.with_name(f"{path.name}.1")
+
+
+def _rotate(path: Path, fd: int) -> None:
+    """If a log is too large, move its last part to the older file, and empty it. Its writer must append."""
+    status = os.fstat(fd)
+    # One that does not append leaves a hole.
+    if min(status.st_size, status.st_blocks * BLOCK_BYTES) <= LARGEST_BYTES:
+        return
+    begin = status.st_size - LARGEST_BYTES
+    # On a full disk, the newest lines matter more.
+    with contextlib.suppress(OSError):
+        _older(path).unlink(missing_ok=True)
+        with _older(path).open("xb") as older:
+            older.write(os.pread(fd, LARGEST_BYTES, begin))
+            older.flush()
+            # What the solver has written meanwhile. Only what comes between these two calls is lost.
+            meanwhile = _end_of(fd, since=status.st_size)
+            os.ftruncate(fd, 0)
+            older.write(meanwhile)
+            return
+    os.ftruncate(fd, 0)
+
+
+def _end_of(fd: int, since: int = 0) -> bytes:
+    # The position in the file is shared with the solver.
+    return os.pread(fd, READ_BYTES, max(os.fstat(fd).st_size - READ_BYTES, since))
+
+
 def quoted(path: Path, held: BinaryIO | None = None) -> str:
-    """The last lines of the latest start, as a clause to append to an error; empty if there are none.
+    """The cause of a crash in the latest start, or its last lines, as a clause to append to an error; may be empty.
 
     A file that is `held` open is read even if the solver has removed it.
     """
@@ -47,17 +115,23 @@ def quoted(path: Path, held: BinaryIO | None = None) -> str:
         if held is None:
             with path.open("rb") as file:
                 return quoted(path, file)
-        # The position in the file is shared with the solver.
-        end = os.pread(held.fileno(), READ_BYTES, max(os.fstat(held.fileno()).st_size - READ_BYTES, 0))
+        end = _end_of(held.fileno())
     except OSError:
         return ""
+    if MARK not in end and len(end) < READ_BYTES:
+        with contextlib.suppress(OSError), _older(path).open("rb") as older:
+            end = _end_of(older.fileno()) + end
     end = end.rpartition(MARK)[2]
-    lines = [" ".join(printable(line).split()) for line in end.splitlines()]
-    lines = [line for line in lines if line and not FRAME.match(line)][-QUOTED_LINES:]
-    if not lines:
-        return ""
-    shown = " | ".join(line if len(line) <= LONGEST_LINE else f"{line[:LONGEST_LINE]}..." for line in lines)
-    return f'; {_lasting(path, end)} ends with "{shown}"'
+    cause, last = cause_and_end([" ".join(printable(line).split()) for line in end.splitlines()])
+    parts = {"says": cause, "ends with": last}
+    clauses = [f'{verb} "{" | ".join(map(_shortened, lines))}"' for verb, lines in parts.items() if lines]
+    return f"; {_lasting(path, end)} {' and '.join(clauses)}" if clauses else ""
+
+
+def _shortened(line: str) -> str:
+    """An assertion's line has the condition at its end, after paths and a signature."""
+    half = LONGEST_LINE // 2
+    return line if len(line) <= LONGEST_LINE else f"{line[:half]}...{line[-half:]}"
 
 
 def _lasting(path: Path, end: bytes) -> str:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from mpi4py import MPI
 
-from gala_mpi.envs.solvers.solver_log import log_of, quoted
+from gala_mpi.envs.solvers.solver_log import LogLimit, log_of, quoted
 from gala_mpi.envs.solvers.solver_protocol import WELCOME, Answer, Kind, SolverError, answer_in, message, silence
 from gala_mpi.errors import ConfigError
 from gala_mpi.mpi.waiting import wait_until
@@ -171,6 +171,8 @@ class SolverRanks:
         """Tell the instance which it is, the first time."""
         if self._folder is None:
             self._folder, self._greeting = Path(os.fsdecode(folder)), True
+            logs = [log_of(self._folder, rank) for rank in range(len(self.ranks))]
+            self._pool.after_close.append(LogLimit(logs).close)
             identity = WELCOME.pack(index, seed, self._first, len(self.ranks))
             self.send(message(Kind.WELCOME, identity + folder))
 

@@ -6,7 +6,6 @@ The pair has no address, so no other program can connect to it.
 from __future__ import annotations
 
 import contextlib
-import os
 import select
 import signal
 import socket
@@ -14,7 +13,7 @@ import subprocess
 from pathlib import Path
 
 from gala_mpi import _native
-from gala_mpi.envs.solvers.solver_log import log_of, open_log, quoted
+from gala_mpi.envs.solvers.solver_log import LogLimit, log_of, open_log, quoted
 from gala_mpi.envs.solvers.solver_protocol import (
     HEADER,
     WELCOME,
@@ -26,8 +25,7 @@ from gala_mpi.envs.solvers.solver_protocol import (
     message,
     silence,
 )
-from gala_mpi.envs.workers.child_process import child_environment
-from gala_mpi.envs.workers.descendants import GroupKiller
+from gala_mpi.envs.workers.child_process import ProcessTree, child_environment
 from gala_mpi.envs.workers.vector import CLOSE_WITHIN_S
 
 SOCKET_VARIABLE = "GALA_MPI_SOLVER_FD"
@@ -51,20 +49,14 @@ class SolverProcess:
             with contextlib.ExitStack() as ours, contextlib.ExitStack() as theirs:
                 # Held open, as a solver may clear its folder.
                 self._log = ours.enter_context(open_log(log_of(folder))) if folder else None
+                if folder:
+                    ours.callback(LogLimit([log_of(folder)], self._log).close)
                 self._socket, other = socket.socketpair()
                 ours.enter_context(self._socket)
                 theirs.enter_context(other)
-                killer = ours.enter_context(contextlib.closing(GroupKiller()))
-                self._process = subprocess.Popen(
-                    words,
-                    pass_fds=(other.fileno(), killer.fd),
-                    stdin=subprocess.DEVNULL,
-                    stdout=self._log or STDERR,
-                    stderr=self._log,
-                    env=UNBUFFERED | child_environment() | {SOCKET_VARIABLE: str(other.fileno())},
-                    start_new_session=True,
-                )
-                killer.arm(self._process.pid)
+                variables = UNBUFFERED | child_environment() | {SOCKET_VARIABLE: str(other.fileno())}
+                self._tree = ProcessTree(words, [other.fileno()], variables, self._log or STDERR, self._log)
+                self._process = self._tree.process
                 self._open = ours.pop_all()
         except OSError as error:
             raise SolverError(f"the solver {self.name} cannot be started ({error.strerror})") from None
@@ -80,10 +72,12 @@ class SolverProcess:
     def declaration(self) -> Answer:
         """Its SPACES. Raises SolverError. The deadline begins now: until here it has shared the cores with others."""
         self._deadline_s = _native.running_s() + self._timeout_s
-        return self.receive(Kind.SPACES)
+        answer = self.receive(Kind.SPACES)
+        self._tree.note()
+        return answer
 
     def last_words(self) -> str:
-        """The end of its log, as a clause to append to an error."""
+        """What its log says of a failure, as a clause to append to an error."""
         return quoted(log_of(self._folder), self._log) if self._folder and self._log and not self._log.closed else ""
 
     def send(self, message: bytes) -> None:
@@ -152,14 +146,12 @@ class SolverProcess:
         return f"was killed by signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exited with code {code}"
 
     def close(self) -> None:
-        """Ask an idle solver to end, then kill what is left of its process group."""
+        """Ask an idle solver to end, then kill what is left of it and its programs."""
         if self._idle:
             self.send(message(Kind.CLOSE))
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(CLOSE_WITHIN_S)
-        if self._process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self._process.pid, signal.SIGKILL)
+        self._tree.kill()
         self._open.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(CLOSE_WITHIN_S)

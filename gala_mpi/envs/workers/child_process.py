@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-import ctypes
+import fcntl
 import os
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+import uuid
+import weakref
+from collections.abc import Mapping, Sequence
+from typing import IO
+
+from gala_mpi.envs.workers.descendants import OWNERS_VARIABLE, Processes, descendants, kill, running, start_time
+from gala_mpi.envs.workers.reaper import HEARD, own_reaper, signals_blocked
 
 # By these a program would take itself for a rank, should the user's code begin MPI in it.
 LAUNCHERS = ("PMI", "OMPI_", "PRTE_", "HYD", "I_MPI_PMI", "SLURM_STEP_ID", "SLURM_STEPID", "SLURM_STEP_NUM_TASKS")
-# Launchers and terminals send these to all processes: the rank alone ends a run in order, and its children with it.
-HEARD = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
-DIE_WITH_PARENT = 1
 
 
 def child_environment() -> dict[str, str]:
@@ -22,30 +25,77 @@ def child_environment() -> dict[str, str]:
     return {"OMP_NUM_THREADS": "1"} | inherited
 
 
-def start_python(program: str, fds: Sequence[int], killer_fd: int | None = None) -> subprocess.Popen[bytes]:
+class ProcessTree:
+    """A child `process` with all the programs that it starts. They die at `kill`, or when this process dies.
+
+    The child leads a process group, which the kernel kills by the signal of a pipe whose writing end closes. Unlike
+    PR_SET_PDEATHSIG that reaches the whole group, and unlike killpg it cannot hit another group that has got the
+    number of a dead one. Programs that have left the group are found by their mark, here or by the rank's reaper.
+
+    The child inherits `fds`, and gets these `variables`. Raises OSError.
+    """
+
+    def __init__(
+        self,
+        words: Sequence[str],
+        fds: Sequence[int],
+        variables: Mapping[str, str],
+        stdout: IO[bytes] | int | None = None,
+        stderr: IO[bytes] | None = None,
+    ) -> None:
+        self._mark = uuid.uuid4().hex
+        self._noted: Processes = {}
+        signalling, held = os.pipe()
+        # In this order: the signal needs an open reading end, and the leader's may be gone.
+        self._kill_group = weakref.finalize(self, _close_all, held, signalling)
+        self._kill_group.atexit = False
+        self.process = subprocess.Popen(
+            words,
+            pass_fds=(*fds, signalling),
+            stdin=subprocess.DEVNULL,
+            stdout=stdout,
+            stderr=stderr,
+            env={**variables, OWNERS_VARIABLE: f"{own_reaper().owners} {self._mark}"},
+            start_new_session=True,
+        )
+        fcntl.fcntl(signalling, fcntl.F_SETOWN, -self.process.pid)
+        fcntl.fcntl(signalling, fcntl.F_SETSIG, signal.SIGKILL)
+        fcntl.fcntl(signalling, fcntl.F_SETFL, os.O_ASYNC)
+        self._since = start_time(self.process.pid) or start_time(os.getpid()) or 0
+
+    def note(self) -> None:
+        """Remember the programs below the child, as some may have dropped the mark and left the group."""
+        if self.process.poll() is None:
+            self._noted = running(self._noted) | descendants(self.process.pid)
+
+    def kill(self) -> None:
+        """Kill all that is left of them. The caller waits for `process`."""
+        if not self._kill_group.alive:
+            return
+        self.note()
+        self._kill_group()
+        self.process.kill()
+        kill(self._mark, self._since, self._noted)
+
+
+def _close_all(*fds: int) -> None:
+    for fd in fds:
+        os.close(fd)
+
+
+def start_python(program: str, fds: Sequence[int]) -> ProcessTree:
     """Run `program` with the arguments `fds`, this process's id and `sys.path`. It must call `follow_parent`.
 
-    With the `killer_fd` of a GroupKiller it leads a process group. Raises OSError.
+    Raises OSError.
     """
-    # The child takes the mask over, and hears these signals once it knows what to do.
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, HEARD)
-    try:
-        return subprocess.Popen(
-            [sys.executable, "-c", program, *map(str, fds), str(os.getpid()), *sys.path],
-            pass_fds=fds if killer_fd is None else (*fds, killer_fd),
-            start_new_session=killer_fd is not None,
-            stdin=subprocess.DEVNULL,
-            env=child_environment(),
-        )
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    words = [sys.executable, "-c", program, *map(str, fds), str(os.getpid()), *sys.path]
+    # The child hears these signals once it knows what to do.
+    with signals_blocked():
+        return ProcessTree(words, fds, child_environment())
 
 
 def follow_parent(parent: int) -> bool:
-    """In such a child: leave signals to the rank, and die with it. False if it has died already."""
-    # The leader of a group dies by its GroupKiller, whose pipe it must hold open until then.
-    if os.getpgrp() != os.getpid():
-        ctypes.CDLL(None).prctl(DIE_WITH_PARENT, signal.SIGKILL)
+    """In such a child: leave signals to the rank. False if that has died already."""
     if os.getppid() != parent:
         return False
     for number in HEARD:

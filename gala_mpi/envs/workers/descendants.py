@@ -1,63 +1,142 @@
-"""The programs that a worker or a solver has started, which would outlive it if it is killed. Local."""
+"""Finds and kills the programs that simulators have started. Local.
+
+Once its parent is dead, nothing in the tree of processes leads to a program, and `mpirun` or `setsid` take it out of
+its process group too. So programs inherit a mark in a variable, and are noted while their parents live: either finds
+them later. A program escapes only if it drops the variable, and is orphaned before it has been noted.
+
+Run as a script, this file is a rank's reaper. It must import nothing but the standard library.
+"""
 
 from __future__ import annotations
 
 import contextlib
-import fcntl
+import io
 import os
+import select
 import signal
-import weakref
-from pathlib import Path
+import sys
+import time
+from collections.abc import Collection, Iterator
 
-# The field starttime of /proc/PID/stat, counted after the program's name: proc_pid_stat(5).
+# It holds the marks of all owners of a process, such as its rank and its worker.
+OWNERS_VARIABLE = "GALA_MPI_OWNERS"
+# A rank writes its reaper a line for each set of simulators. OPENED is followed by the ids of its earlier children.
+OPENED = b"opened"
+CLOSED = b"closed"
+NOTE_EVERY_S = 0.5
+# Between SIGTERM and SIGKILL, for a launcher to end its ranks on other nodes.
+GRACE_S = 1.0
+# A program may start another while it is being killed.
+MOST_SWEEPS = 10
+# Fields of /proc/PID/stat, counted after the program's name: proc_pid_stat(5).
+STATE = 0
 START_TIME = 19
 
+Processes = dict[int, int]
+"""Ids of processes, each with its start time: an id alone may be reused."""
 
-def _started(pid: int) -> bytes:
-    return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[START_TIME]
+
+def read_proc(pid: int, name: str) -> bytes:
+    """A file of /proc/PID; empty if the process is gone, or is another user's."""
+    try:
+        with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:  # noqa: PTH123
+            return file.readall()
+    except OSError:
+        return b""
 
 
-def descendants(pid: int) -> dict[int, bytes]:
-    """The processes below `pid`, each with its start time: a number alone may be reused."""
-    found: dict[int, bytes] = {}
-    with contextlib.suppress(OSError):
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            for child in map(int, (thread / "children").read_bytes().split()):
-                with contextlib.suppress(OSError):
-                    found |= {child: _started(child)} | descendants(child)
+def start_time(pid: int) -> int | None:
+    """When a process began, in ticks since the boot; None if it has ended."""
+    fields = read_proc(pid, "stat").rpartition(b")")[2].split()
+    return int(fields[START_TIME]) if fields and fields[STATE] != b"Z" else None
+
+
+def numbered(folder: str) -> list[int]:
+    """The processes or threads that a folder of /proc lists."""
+    try:
+        return [int(name) for name in os.listdir(folder) if name.isdecimal()]  # noqa: PTH208
+    except OSError:
+        return []
+
+
+def descendants(pid: int, spared: Collection[int] = ()) -> Processes:
+    """The processes below `pid`, without its `spared` children and theirs."""
+    found: Processes = {}
+    for thread in numbered(f"/proc/{pid}/task"):
+        for child in map(int, read_proc(pid, f"task/{thread}/children").split()):
+            if child not in spared and (started := start_time(child)) is not None:
+                found |= {child: started} | descendants(child)
     return found
 
 
-def kill(processes: dict[int, bytes]) -> None:
-    """Kill those of `descendants` that still run, and what they have started since."""
-    for pid, started in processes.items():
-        with contextlib.suppress(OSError):
-            if _started(pid) == started:
-                below = descendants(pid)
-                os.kill(pid, signal.SIGKILL)
-                kill(below)
+def running(processes: Processes) -> Processes:
+    """Those of them that have not ended."""
+    return {pid: started for pid, started in processes.items() if start_time(pid) == started}
 
 
-class GroupKiller:
-    """Has the kernel kill a process group at `close`, or when this process dies. Its leader must inherit `fd`.
+def _marked(mark: str, since: int) -> Iterator[tuple[int, int]]:
+    prefix = f"{OWNERS_VARIABLE}=".encode()
+    for pid in numbered("/proc"):
+        # Not the variables of older processes: reading them blocks if one hangs in a file system.
+        if (started := start_time(pid)) is not None and started >= since:
+            variables = read_proc(pid, "environ").split(b"\0")
+            if any(one.startswith(prefix) and mark.encode() in one for one in variables):
+                yield pid, started
 
-    The signal is that of a pipe whose writing end closes. Unlike PR_SET_PDEATHSIG it reaches the whole group, and
-    unlike killpg it cannot hit another group that has got the number of a dead one.
+
+def send(number: signal.Signals, mark: str, since: int, noted: Processes) -> Processes:
+    """Signal the `noted` processes, those with the `mark`, and all below them; returns which these were.
+
+    None with the mark began before the start time `since`.
     """
-
-    def __init__(self) -> None:
-        self.fd, held = os.pipe()
-        # In this order: the signal needs an open reading end, and the leader's may be gone.
-        self.close = weakref.finalize(self, _close_all, held, self.fd)
-        self.close.atexit = False
-
-    def arm(self, group: int) -> None:
-        """Name the group."""
-        fcntl.fcntl(self.fd, fcntl.F_SETOWN, -group)
-        fcntl.fcntl(self.fd, fcntl.F_SETSIG, signal.SIGKILL)
-        fcntl.fcntl(self.fd, fcntl.F_SETFL, os.O_ASYNC)
+    found = running(noted) | dict(_marked(mark, since))
+    for pid in list(found):
+        found |= descendants(pid)
+    for pid in found:
+        with contextlib.suppress(OSError):
+            os.kill(pid, number)
+    return found
 
 
-def _close_all(*fds: int) -> None:
-    for fd in fds:
-        os.close(fd)
+def kill(mark: str, since: int, noted: Processes) -> None:
+    """Send SIGKILL as `send` does, until no further process turns up."""
+    for _ in range(MOST_SWEEPS):
+        found = send(signal.SIGKILL, mark, since, noted)
+        if found.keys() <= noted.keys():
+            return
+        noted = noted | found
+
+
+def _await_end(rank: int) -> Processes:
+    """Returns once the rank is dead: what it has started while it had simulators, unless it has closed them all."""
+    # Unbuffered, as `select` cannot see into a buffer.
+    pipe = io.FileIO(sys.stdin.fileno())
+    spared: set[int] = set()
+    noted: Processes = {}
+    open_sets = 0
+    while True:
+        if select.select([pipe], [], [], NOTE_EVERY_S)[0]:
+            if not (line := pipe.readline()):
+                return noted
+            word, *children = line.split()
+            if not open_sets:
+                spared = {os.getpid(), *map(int, children)}
+            open_sets += 1 if word == OPENED else -1
+        # A child of fork may hold the pipe open.
+        elif os.getppid() != rank:
+            return noted
+        noted = running(noted) | descendants(rank, spared) if open_sets else {}
+
+
+def reap(rank: int, mark: str, since: int) -> None:
+    """Wait for the death of the parent `rank`, and end its simulators' programs."""
+    left = send(signal.SIGTERM, mark, since, _await_end(rank))
+    deadline_s = time.monotonic() + GRACE_S
+    while running(left) and time.monotonic() < deadline_s:
+        time.sleep(GRACE_S / 50)
+    if left:
+        kill(mark, since, left)
+
+
+if __name__ == "__main__":
+    reap(int(sys.argv[1]), sys.argv[2], int(sys.argv[3]))

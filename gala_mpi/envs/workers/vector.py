@@ -31,7 +31,6 @@ from gala_mpi import _native
 from gala_mpi.envs.rows import Failure, Info, RowVectorEnv, Stepped, successors
 from gala_mpi.envs.spaces import Array, Space
 from gala_mpi.envs.workers.child_process import start_python
-from gala_mpi.envs.workers.descendants import GroupKiller, descendants, kill
 from gala_mpi.envs.workers.worker import Made, Maker, Packed, Progress, row_of
 from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER
 from gala_mpi.user_code import SimulatorError, note_progress
@@ -58,29 +57,21 @@ def _unpacked(packed: Packed) -> SimulatorError:
 
 
 class Worker:
-    """A worker as the rank sees it: it steps the simulators `numbers`.
+    """A worker as the rank sees it: it steps the simulators `numbers`. The programs that they start end with it."""
 
-    A `replaceable` one leads a process group, which ends with it: the job goes on, so no launcher cleans up after it.
-    """
-
-    def __init__(
-        self, make: Maker, numbers: range, memory_fd: int, restarts: Sequence[int] = (), *, replaceable: bool = False
-    ) -> None:
-        self._killer = GroupKiller() if replaceable else None
+    def __init__(self, make: Maker, numbers: range, memory_fd: int, restarts: Sequence[int] = ()) -> None:
         self.numbers = numbers
         self.lost = False
-        self._started: dict[int, bytes] = {}
         self._pipe, theirs = Pipe()
         progress_fd = os.memfd_create("progress")
         self._progress = Progress.of(progress_fd)
         fds = (theirs.fileno(), memory_fd, progress_fd)
         try:
-            self._process = start_python(PROGRAM, fds, self._killer.fd if self._killer else None)
+            self.tree = start_python(PROGRAM, fds)
         finally:
             theirs.close()
             os.close(progress_fd)
-        if self._killer:
-            self._killer.arm(self._process.pid)
+        self._process = self.tree.process
         self.ask("make", make, numbers, restarts)
 
     @property
@@ -123,11 +114,6 @@ class Worker:
             raise _unpacked(error)
         return found
 
-    def note_descendants(self) -> None:
-        """Remember the programs that its simulators run: once the worker is dead they cannot be found."""
-        if self._process.poll() is None:
-            self._started = descendants(self._process.pid) or self._started
-
     def abandon(self) -> None:
         """End it now, with the programs that it has started."""
         self.lost = True
@@ -140,16 +126,10 @@ class Worker:
 
     def end(self, within_s: float = CLOSE_WITHIN_S) -> None:
         """Wait for its end, or bring it about."""
-        try:
+        with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(within_s)
-        except subprocess.TimeoutExpired:
-            self.note_descendants()
-            self._process.kill()
-            self._process.wait()
-        if self.lost or self._process.returncode:
-            kill(self._started)
-        if self._killer:
-            self._killer.close()
+        self.tree.kill()
+        self._process.wait()
 
 
 class WorkerVectorEnv(RowVectorEnv):
@@ -169,7 +149,7 @@ class WorkerVectorEnv(RowVectorEnv):
         self._workers: list[Worker] = []
         try:
             for first, following in itertools.pairwise(edges):
-                self._workers.append(Worker(make, range(first, following), self._memory_fd, replaceable=tolerant))
+                self._workers.append(Worker(make, range(first, following), self._memory_fd))
             self._take_spaces(self._answers())
             self.num_envs = len(numbers) * self.agents
             row, own = row_of(self.observations), self.rows_of(numbers)
@@ -191,7 +171,7 @@ class WorkerVectorEnv(RowVectorEnv):
         self.arrange(self.single_observation_space)
 
     def _compare(self, worker: Worker, made: Made) -> None:
-        worker.note_descendants()
+        worker.tree.note()
         if made[:2] != (self.single_observation_space, self.single_action_space):
             raise SimulatorError(f"{worker.name}: other spaces than simulator 0: {made[:2]}")
         if made[2] != self.agents:
@@ -242,7 +222,7 @@ class WorkerVectorEnv(RowVectorEnv):
             return list(self._request("rebuild", indices, restarts).get("failures", ()))
         try:
             own = restarts[indices.start : indices.stop]
-            worker = self._workers[place] = Worker(self._make, old.numbers, self._memory_fd, own, replaceable=True)
+            worker = self._workers[place] = Worker(self._make, old.numbers, self._memory_fd, own)
             self._compare(worker, worker.answer(self._timeout_s))
             worker.ask("arrange", self.single_observation_space)
             worker.answer(self._timeout_s)
@@ -273,7 +253,7 @@ class WorkerVectorEnv(RowVectorEnv):
                 asked.append(worker)
         info = self._gather(asked)
         for worker in asked:
-            worker.note_descendants()
+            worker.tree.note()
         return info
 
     def _gather(self, workers: list[Worker]) -> Info:
@@ -302,7 +282,7 @@ class WorkerVectorEnv(RowVectorEnv):
             info.setdefault("failures", []).append(Failure(own[index : index + 1], _unpacked(error), in_step))
         if self._tolerant and "ended" in told:
             # Many engines start a program for each episode.
-            worker.note_descendants()
+            worker.tree.note()
 
     def close_extras(self, **_: Any) -> None:
         """End all workers."""

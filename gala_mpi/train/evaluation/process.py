@@ -29,7 +29,6 @@ from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import Layout, adopt
 from gala_mpi.envs.tasks import MakeEnv, is_mpi_solver, make_one, make_simulators
 from gala_mpi.envs.workers.child_process import follow_parent, start_python
-from gala_mpi.envs.workers.descendants import descendants, kill
 from gala_mpi.envs.workers.vector import CLOSE_WITHIN_S, WorkerError
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.moments import NONE
@@ -98,7 +97,8 @@ class ChildEvaluator:
         self._timeout_s = GAMES * config.environment.simulator_timeout_s + 1
         self._pipe, theirs = Pipe()
         with theirs:
-            self._process = start_python(PROGRAM, [theirs.fileno()])
+            self._tree = start_python(PROGRAM, [theirs.fileno()])
+        self._process = self._tree.process
         self._next_look_s, self._deadline_s = 0.0, _native.running_s() + START_WITHIN_S + self._timeout_s
         try:
             self._pipe.send_bytes(request)
@@ -124,12 +124,14 @@ class ChildEvaluator:
         return episodes
 
     def _receive(self) -> list[Game] | None:
+        # A child of its own may hold the pipe open.
+        ended = self._process.poll() is not None
         while self._pipe.poll():
             try:
                 answer: list[Game] | tuple[str, str] | dict[str, str] | None = self._pipe.recv()
             except (EOFError, ConnectionError):
-                code = self._process.wait(CLOSE_WITHIN_S)
-                raise SimulatorError(f"evaluation: its process has ended with exit code {code}") from None
+                ended = True
+                break
             self._deadline_s = _native.running_s() + self._timeout_s
             if isinstance(answer, tuple):
                 raise SimulatorError(f"evaluation: {answer[0]}") from WorkerError(f"in its process\n{answer[1]}")
@@ -137,6 +139,9 @@ class ChildEvaluator:
                 log.warning("evaluation: %s", answer["text"], extra=event(answer["event"]))
             elif answer is not None:
                 return answer
+        if ended:
+            code = self._process.wait(CLOSE_WITHIN_S)
+            raise SimulatorError(f"evaluation: its process has ended with exit code {code}")
         if _native.running_s() > self._deadline_s:
             raise SimulatorError("evaluation: no answer in time (--simulator-timeout-s)")
         return None
@@ -144,13 +149,10 @@ class ChildEvaluator:
     def close(self) -> None:
         """End the child, which closes its simulators unless it is within a long step."""
         self._pipe.close()
-        try:
+        with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(CLOSE_WITHIN_S)
-        except subprocess.TimeoutExpired:
-            started = descendants(self._process.pid)
-            self._process.kill()
-            kill(started)
-            self._process.wait(CLOSE_WITHIN_S)
+        self._tree.kill()
+        self._process.wait(CLOSE_WITHIN_S)
 
 
 class _ToTheRank(logging.Handler):

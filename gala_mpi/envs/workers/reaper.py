@@ -1,0 +1,108 @@
+"""The reaper: a small process that outlives a rank, to end the programs that its simulators have started. Local.
+
+A process has at most one, in a session of its own, which a launcher's SIGKILL for the rank's group does not reach. It
+acts only when the process has ended, as a later call of `train` may still use a server that a simulator has started.
+Programs of callbacks have no mark, so they stay if the simulators were closed in order.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+import signal
+import subprocess
+import sys
+import uuid
+from collections.abc import Iterator
+
+from gala_mpi.envs.workers import descendants
+from gala_mpi.envs.workers.descendants import CLOSED, OPENED, OWNERS_VARIABLE, start_time
+
+# Launchers and terminals send these to all processes: the rank alone ends a run in order, and its children with it.
+HEARD = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
+log = logging.getLogger(__name__)
+
+
+@contextlib.contextmanager
+def signals_blocked() -> Iterator[None]:
+    """A child that starts within the block takes over a mask that holds these signals back."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, HEARD)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+class Reaper:
+    """The reaper of the process `pid`. Programs that start within `with reaper:` get its mark."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._mark = uuid.uuid4().hex
+        self._inherited = os.environ.get(OWNERS_VARIABLE, "")
+        self.owners = f"{self._inherited} {self._mark}".strip()
+        """The value of the variable for this process's children."""
+        self._pipe: int | None = None
+
+    def __enter__(self) -> None:
+        os.environ[OWNERS_VARIABLE] = self.owners
+
+    def __exit__(self, *error: object) -> None:
+        # It is not removed: that would move other variables under a thread that reads them.
+        os.environ[OWNERS_VARIABLE] = self._inherited
+
+    def open(self) -> None:
+        """Call this before a set of simulators is made. The first call starts the reaper."""
+        try:
+            if self._pipe is None:
+                self._pipe = self._start()
+        except OSError as error:
+            log.warning("programs that simulators start may outlive this rank: no process can be started (%s)", error)
+        self._tell(OPENED, *(b"%d" % pid for pid in descendants.descendants(self._pid)))
+
+    def close(self) -> None:
+        """Call this after that set has been closed."""
+        self._tell(CLOSED)
+        if os.environ.get(OWNERS_VARIABLE) == "":
+            del os.environ[OWNERS_VARIABLE]
+
+    def _start(self) -> int:
+        """Returns the pipe to the reaper, which stays open for the life of this process."""
+        arguments = [str(self._pid), self._mark, str(start_time(self._pid) or 0)]
+        theirs, ours = os.pipe()
+        try:
+            with signals_blocked():
+                # Without our output, whose end a launcher waits for.
+                process = subprocess.Popen(
+                    [sys.executable, "-I", "-S", descendants.__file__, *arguments],
+                    stdin=theirs,
+                    stdout=subprocess.DEVNULL,
+                    stderr=subprocess.DEVNULL,
+                    cwd="/",
+                    start_new_session=True,
+                )
+        except OSError:
+            os.close(ours)
+            raise
+        finally:
+            os.close(theirs)
+        # It is meant to outlive us, which Popen would warn of.
+        process.returncode = 0
+        return ours
+
+    def _tell(self, *words: bytes) -> None:
+        # A child of fork has a copy of this object.
+        if self._pipe is not None and os.getpid() == self._pid:
+            # An environment may have killed all children of its process.
+            with contextlib.suppress(BrokenPipeError):
+                os.write(self._pipe, b" ".join(words) + b"\n")
+
+
+_reaper_of = functools.cache(Reaper)
+
+
+def own_reaper() -> Reaper:
+    """The reaper of this process."""
+    return _reaper_of(os.getpid())
