@@ -18,6 +18,7 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 
 from gala_mpi.envs import simulator_state
 from gala_mpi.envs.background import Background
+from gala_mpi.envs.failed_resets import FailedResets
 from gala_mpi.envs.faint_signals import ShownSignals
 from gala_mpi.envs.finite import LARGEST_REWARD, flaws, surely_fit
 from gala_mpi.envs.instance import Site
@@ -115,6 +116,7 @@ class Simulators:
         self.count = len(groups) * one.num_envs
         self.agents = one.agents if isinstance(one, RowVectorEnv) else 1
         self.restarts, self._awaited, self._advice = restarts or Restarts(0, Site()), keys, advice
+        self._failed_resets = FailedResets()
         self.hints = False
         """Whether the next reset is to warn of action masks that are not used."""
         self.checks_flags, self._both_flags = False, 0
@@ -176,6 +178,7 @@ class Simulators:
 
     def reset(self, seed: int) -> npt.NDArray[Any]:
         """Seed the global generators and start an episode in every simulator; returns the observations (N, ...)."""
+        self._failed_resets.raise_error()
         seed_globals(seed)
         # Each simulator has a seed of its own, whichever group it is in.
         each = self.background.pool.map if self.background else map
@@ -238,11 +241,18 @@ class Simulators:
         if self._fire_after_life and np.count_nonzero(fire_next := self._fire_next[self.rows(group)]):
             taken = np.where(fire_next, FIRE, taken)
         try:
+            if self._failed_resets.errors:
+                # Groups that take turns finish their round, so that its steps are counted.
+                self._failed_resets.raise_error(group if group or self.background else None)
             with self.marking:
                 # An environment may change its action in place.
                 stepped, broken = env.step(taken.copy() if self.transcriber or resting is not None else taken), []
                 if self.restarts.limit and isinstance(env, RowVectorEnv):
                     broken = self.restarts.after_step(env, self._first(group), stepped)
+            if "ended" in stepped[4] and isinstance(env, RowVectorEnv) and not self._resets_next_step:
+                assert self.first is not None
+                lost = self._failed_resets.note(env, group, self._first(group), stepped, self.first[self.rows(group)])
+                broken = sorted(lost.union(broken))
             step = (
                 self._simple_step(stepped, group) if self._simple and not broken else self._step(stepped, group, broken)
             )
@@ -364,7 +374,7 @@ class Simulators:
 
     def state(self) -> dict[str, npt.NDArray[Any]] | None:
         """All that the next step depends on, by names, or None if the simulators cannot be saved."""
-        state = simulator_state.save(self.groups)
+        state = None if self._failed_resets.errors else simulator_state.save(self.groups)
         return None if state is None else state | {name: own.copy() for name, own in self._own_state().items()}
 
     def restore(self, state: Mapping[str, npt.NDArray[Any]]) -> None:
@@ -435,6 +445,7 @@ class Simulators:
         """Free the simulators. What goes wrong with that is a warning: all has been learned by then."""
         if self.background:
             self.background.settle()
+        self._failed_resets.warn()
         for env in self.groups:
             try:
                 env.close()

@@ -11,6 +11,7 @@ import logging
 import threading
 import time
 from collections import Counter
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from gala_mpi import output
@@ -44,34 +45,51 @@ class Restarts:
 
     def after_reset(self, env: RowVectorEnv, first: int, observations: Array, info: Info) -> None:
         """Rebuild the simulators of `env` that could not begin. The rank calls its first one `first`."""
-        self._rebuild(env, first, _with_flaws(env, first, observations, info), observations, info)
+        self._rebuild(env, first, with_flaws(env, first, observations, info), observations, info)
 
     def after_step(self, env: RowVectorEnv, first: int, stepped: Stepped) -> list[int]:
-        """Rebuild the simulators that failed in a step; the indices of those whose step is broken."""
+        """Rebuild the simulators that failed in a step; the indices of those whose step is broken.
+
+        If one cannot be rebuilt after an episode's sound last step, the failures stay in the info. Else that raises.
+        """
         observations, rewards, terminated, truncated, info = stepped
         wrong = list(flaws("rewards", rewards, env.observations))
         for row, final in enumerate(info.get("final_obs", ())):
             if final is not None and truncated[row] and not terminated[row]:
                 wrong += [(row, text) for _, text in flaws("final observations", final[None], env.observations)]
-        failures = _with_flaws(env, first, observations, info, wrong)
+        failures = with_flaws(env, first, observations, info, wrong)
         if not failures:
             return []
         broken = {row // env.agents for row, _ in wrong}
-        return sorted(broken | self._rebuild(env, first, failures, observations, info))
+        finished = info.get("ended", {}).keys() - broken
+        return sorted(broken | (self._rebuild(env, first, failures, observations, info, finished) - finished))
 
     def _rebuild(
-        self, env: RowVectorEnv, first: int, failures: list[Failure], observations: Array, info: Info
+        self,
+        env: RowVectorEnv,
+        first: int,
+        failures: list[Failure],
+        observations: Array,
+        info: Info,
+        finished: Collection[int] = (),
     ) -> set[int]:
-        broken: set[int] = set()
+        """Returns the indices of all simulators that have failed."""
+        failed: set[int] = set()
         attempts: Counter[int] = Counter()
         while failures:
             failure = failures.pop(0)
             indices = failure.indices
-            broken.update(indices if failure.in_step else ())
+            failed.update(indices)
             # A worker that is lost during a restart takes its other simulators along.
             failures = [other for other in failures if other.indices.start not in indices]
-            with self._lock:
-                self._count(failure, first, attempts[indices.start])
+            try:
+                with self._lock:
+                    self._count(failure, first, attempts[indices.start])
+            except Exception:
+                if not any(index in finished for index in indices):
+                    raise
+                info["failures"] = [failure, *failures]
+                return failed
             # The traceback holds the old simulator, and with it the sockets and files that it has not closed.
             failure.error.__traceback__ = failure.error.__cause__ = failure.error.__context__ = None
             if attempts[indices.start]:
@@ -79,7 +97,7 @@ class Restarts:
             self._pause(PAUSES_S[attempts[indices.start]])
             attempts[indices.start] += 1
             failures = self._attempt(env, first, indices, observations, info) + failures
-        return broken
+        return failed
 
     def _count(self, failure: Failure, first: int, attempts: int) -> None:
         """Raises the failure's error if there is to be no further restart."""
@@ -109,25 +127,24 @@ class Restarts:
         if "present" in begun:
             info["present"][rows] = begun["present"][rows]
         shown[: rows.start], shown[rows.stop :] = 0, 0
-        return _with_flaws(env, first, shown, begun)
+        return with_flaws(env, first, shown, begun)
 
 
-def _with_flaws(
-    env: RowVectorEnv, first: int, observations: Array, info: Info, of_step: list[tuple[int, str]] | None = None
+def with_flaws(
+    env: RowVectorEnv, first: int, observations: Array, info: Info, of_step: Sequence[tuple[int, str]] = ()
 ) -> list[Failure]:
     """The failures that `env` reports, and one for each other simulator with a value that is not finite.
 
-    `of_step` has the flaws of a step's rewards and final observations; it is None after a reset.
+    `of_step` has the flaws of a step's rewards and final observations.
     """
     failures: list[Failure] = info.pop("failures", [])
     for failure in failures:
         observations[env.rows_of(failure.indices)] = 0
-    for row, text in (*(of_step or ()), *flaws("observations", observations, env.observations)):
+    for row, text in (*of_step, *flaws("observations", observations, env.observations)):
         index = row // env.agents
         if not any(index in failure.indices for failure in failures):
             error = SimulatorError(f"simulator {first + index} of this rank {text}{env.last_words(index)}")
-            in_step = of_step is not None and index not in info.get("ended", ())
-            failures.append(Failure(range(index, index + 1), error, in_step))
+            failures.append(Failure(range(index, index + 1), error))
     return failures
 
 

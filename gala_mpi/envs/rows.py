@@ -44,12 +44,11 @@ class Playing(UserCode):
 class Failure:
     """Simulators of a vector that must be rebuilt: one, or all of a lost worker.
 
-    `in_step`: their step is broken. Otherwise it was sound, and the reset after it has failed.
+    The step of those that the info names as `ended` was sound, and the reset after it has failed.
     """
 
     indices: range
     error: Exception
-    in_step: bool = True
 
 
 class RowVectorEnv(VectorEnv[Any, Any, Any], ABC):
@@ -61,7 +60,7 @@ class RowVectorEnv(VectorEnv[Any, Any, Any], ABC):
     ended       the user's metrics, by the index of each simulator whose episode has ended
     masks       after a reset: True if the environment offers action masks
     present     of PettingZoo's environments: the rows whose agents act next
-    failures    the simulators that have failed, if that is tolerated; their rows hold anything
+    failures    the simulators that have failed, if that is tolerated or an episode has just ended; rows hold anything
     """
 
     observations: Observations

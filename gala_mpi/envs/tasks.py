@@ -307,7 +307,9 @@ def _vectorised(
     if config.ranks_per_simulator > 1 and not rendered:
         # Not tolerant: after an exception on one of its ranks the others may wait within MPI for ever.
         makers = [partial(make_shared, config)] * len(numbers)
-        return SerialVectorEnv(makers, numbers.start, site=site, keys=config.log_info)
+        shared = SerialVectorEnv(makers, numbers.start, site=site, keys=config.log_info)
+        shared.reports_failed_resets = config.simulators == 1
+        return shared
     if config.workers:
         make = partial(_in_worker, config, pack_provided([config.env, *config.wrapper]), stream, rendered, site)
         tolerant = config.max_env_restarts > 0
@@ -348,7 +350,9 @@ def _one_after_the_other(
         makers[0] = partial(make_one, config, render_mode="rgb_array")
     tolerant = config.max_env_restarts > 0 and not is_mpi_solver(config)
     kind = SolverVectorEnv if config.env == SOLVER else SerialVectorEnv
-    return kind(makers, numbers.start, site=site, keys=config.log_info, tolerant=tolerant, restarts=restarts)
+    made = kind(makers, numbers.start, site=site, keys=config.log_info, tolerant=tolerant, restarts=restarts)
+    made.reports_failed_resets = True
+    return made
 
 
 def _in_worker(

@@ -70,6 +70,10 @@ class SerialVectorEnv(RowVectorEnv):
         self._spaces: Sequence[Any] = []
         self.resting: set[int] | None = None
         """None until the first call of `rest`."""
+        self.reports_failed_resets = False
+        """Whether even an intolerant one reports a failed reset after an episode, and finishes the step."""
+        self.before_reset: Callable[[int, Stepped], None] | None = None
+        """Gets the index of a simulator whose episode has ended, and the step as far as it is known."""
         # The simulator whose code runs.
         self._index = 0
         self._playing = Playing(lambda: self._name(self._index))
@@ -119,11 +123,12 @@ class SerialVectorEnv(RowVectorEnv):
     def _name(self, index: int) -> str:
         return f"simulator {self._first + index} of this rank"
 
-    def _failure(self, index: int, error: Exception, *, in_step: bool = False) -> Failure:
+    def _failure(self, index: int, error: Exception, *, after_episode: bool = False) -> Failure:
         """Raises `error` unless it is tolerated. An interruption from outside is no failure of the simulator."""
-        if not self._tolerant or not isinstance(error.__cause__, Exception | SystemExit | None):
+        reported = self._tolerant or (after_episode and self.reports_failed_resets)
+        if not reported or not isinstance(error.__cause__, Exception | SystemExit | None):
             raise error
-        return Failure(range(index, index + 1), error, in_step)
+        return Failure(range(index, index + 1), error)
 
     def rebuild(self, indices: range, restarts: Sequence[int]) -> list[Failure]:
         """Close a simulator and make it anew."""
@@ -207,7 +212,7 @@ class SerialVectorEnv(RowVectorEnv):
                     self._fill_resting(observations)
                 return stepped
             except Exception as error:
-                failure = self._failure(self._index, error, in_step=self._index not in info.get("ended", ()))
+                failure = self._failure(self._index, error, after_episode=self._index in info.get("ended", ()))
                 info.setdefault("failures", []).append(failure)
 
     def _step_each(self, pending: Iterator[tuple[int, Any]], actions: Array, stepped: Stepped) -> None:
@@ -232,7 +237,7 @@ class SerialVectorEnv(RowVectorEnv):
                 terminated[index], truncated[index] = flags = flag("terminated", ended), flag("truncated", cut)
                 if any(flags):
                     self._keep_final(index, observations, info)
-                    self._end(index, observations, info)
+                    self._end(index, stepped)
 
     def _step_teams(self, pending: Iterator[tuple[int, Any]], actions: Array, stepped: Stepped) -> None:
         observations, rewards, terminated, truncated, info = stepped
@@ -250,7 +255,7 @@ class SerialVectorEnv(RowVectorEnv):
             if team.present:
                 self._seat(index, team, observations, info)
             else:
-                self._end(index, observations, info)
+                self._end(index, stepped)
 
     def _seat(self, index: int, team: Team, observations: Array, info: Info) -> None:
         """Mark who is present. The policy acts for the absent too, so they show a copy of a real observation."""
@@ -264,10 +269,13 @@ class SerialVectorEnv(RowVectorEnv):
             info["final_obs"] = np.empty(self.num_envs, object)
         info["final_obs"][row] = observations[row].copy()
 
-    def _end(self, index: int, observations: Array, info: Info) -> None:
+    def _end(self, index: int, stepped: Stepped) -> None:
+        observations, *_, info = stepped
         info.setdefault("ended", {})[index] = self._values.take(range(index * self.agents, (index + 1) * self.agents))
         if self.resting is not None:
             self.resting.add(index)
+        elif self.before_reset:
+            self.before_reset(index, stepped)
         self._begin(index, observations, info)
 
     def values_so_far(self) -> list[dict[str, float]]:

@@ -5,7 +5,7 @@ What the simulators give lies in memory that the rank shares with its workers, a
 | who | writes a simulator's row | reads it |
 | --- | --- | --- |
 | worker | between a request and its answer | never |
-| rank | never | between an answer and the next request |
+| rank | never | between an answer, or a failure, and the next request |
 
 The memory has no name, and is gone with the last process that has it: nothing is left behind.
 """
@@ -31,7 +31,7 @@ from gala_mpi import _native
 from gala_mpi.envs.rows import Failure, Info, RowVectorEnv, Stepped, successors
 from gala_mpi.envs.spaces import Array, Space
 from gala_mpi.envs.workers.child_process import start_python
-from gala_mpi.envs.workers.worker import Made, Maker, Packed, Progress, row_of
+from gala_mpi.envs.workers.worker import BeforeReset, Made, Maker, Packed, Progress, row_of
 from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER
 from gala_mpi.user_code import SimulatorError, note_progress
 
@@ -137,7 +137,8 @@ class WorkerVectorEnv(RowVectorEnv):
 
     It gives what a SerialVectorEnv of them all would give, to the bit. Raises SimulatorError as that does, and if a
     worker ends, or is late where a call may take `timeout_s`; SpaceError if there are no rows for what is shown.
-    Once it is made, a `tolerant` one reports these failures instead.
+    Once it is made, a `tolerant` one reports these failures instead. So does any, once the worker has
+    finished an episode in that step.
     """
 
     def __init__(self, numbers: range, workers: int, make: Maker, timeout_s: float, *, tolerant: bool = False) -> None:
@@ -260,14 +261,24 @@ class WorkerVectorEnv(RowVectorEnv):
         """The infos that these workers answer with, as one."""
         info: Info = {"present": np.zeros(self.num_envs, np.bool_)} if self.agents > 1 else {}
         for worker in workers:
+            ahead: BeforeReset | None = None
             try:
-                if told := worker.answer(self._timeout_s):
+                while isinstance(told := worker.answer(self._timeout_s), BeforeReset):
+                    ahead = told
+                if told:
                     self._join(info, worker, told)
             except SimulatorError as error:
-                if not self._tolerant:
+                failed = self._indices(worker)
+                if self._tolerant:
+                    worker.abandon()
+                elif ahead is None:
                     raise
-                worker.abandon()
-                info.setdefault("failures", []).append(Failure(self._indices(worker), error))
+                else:
+                    failed = failed[ahead.simulator :]
+                # First, as it takes the place of this worker's other failures.
+                info.setdefault("failures", []).append(Failure(failed, error))
+                if ahead is not None:
+                    self._join(info, worker, ahead.info)
         return info
 
     def _join(self, info: Info, worker: Worker, told: Info) -> None:
@@ -278,8 +289,8 @@ class WorkerVectorEnv(RowVectorEnv):
             info["masks"] = True
         for index, values in told.get("ended", {}).items():
             info.setdefault("ended", {})[own[index]] = values
-        for index, error, in_step in told.get("failures", ()):
-            info.setdefault("failures", []).append(Failure(own[index : index + 1], _unpacked(error), in_step))
+        for index, error in told.get("failures", ()):
+            info.setdefault("failures", []).append(Failure(own[index : index + 1], _unpacked(error)))
         if self._tolerant and "ended" in told:
             # Many engines start a program for each episode.
             worker.tree.note()

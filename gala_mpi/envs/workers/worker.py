@@ -17,12 +17,12 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from gala_mpi import user_code
-from gala_mpi.envs.rows import Info
+from gala_mpi.envs.rows import Info, Stepped
 from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.envs.spaces import Array, Observations, Space
 from gala_mpi.envs.vector_env import SerialVectorEnv
@@ -47,6 +47,13 @@ class Progress(ctypes.Structure):
         return cls.from_buffer(mmap.mmap(fd, ctypes.sizeof(cls)))
 
 
+class BeforeReset(NamedTuple):
+    """Sent ahead of a step's answer, as the worker may die in a reset: the rows are written up to `simulator`."""
+
+    simulator: int
+    info: Info
+
+
 def row_of(observations: Observations) -> np.dtype[Any]:
     """What a simulator gives in one step; `final` is the last observation of an episode that has ended."""
     shown = (observations.dtype, observations.shape)
@@ -60,7 +67,8 @@ def serve() -> None:
     if not follow_parent(parent):
         return
     faulthandler.register(signal.SIGRTMAX)
-    pipe, requests = Connection(pipe_fd), Requests(memory_fd)
+    pipe = Connection(pipe_fd)
+    requests = Requests(memory_fd, pipe)
     user_code.PROGRESS = Progress.of(progress_fd)
     with contextlib.suppress(EOFError, BrokenPipeError, ConnectionResetError):
         while True:
@@ -88,14 +96,18 @@ def _packed(error: Exception) -> Packed:
 class Requests:
     """What a rank may ask of its worker. What simulators give goes into their rows of the memory that both share."""
 
-    def __init__(self, memory_fd: int) -> None:
+    def __init__(self, memory_fd: int, pipe: Connection) -> None:
         self._memory_fd = memory_fd
+        self._pipe = pipe
+        # In the step under way, the rows before this one are written.
+        self._first_unwritten = 0
         self._env: SerialVectorEnv | None = None
 
     def make(self, make: Maker, numbers: range, restarts: Sequence[int]) -> Made:
         """Make the simulators of these numbers; their spaces, to see and to act, their agents and their wrappers."""
         env = self._env = make(numbers, restarts)
         self._numbers = numbers
+        env.before_reset = self._send_ahead
         return env.single_observation_space, env.single_action_space, env.agents, env.chain
 
     def arrange(self, space: Space) -> None:
@@ -137,9 +149,29 @@ class Requests:
     def step(self, actions: Array) -> Info:
         """Take `actions` (n, ...), and begin a new episode where one ends."""
         assert self._env is not None
-        rows = self._rows
-        rows["shown"], rows["reward"], rows["terminated"], rows["truncated"], info = self._env.step(actions)
-        for index, final in enumerate(info.pop("final_obs", ())):
+        self._first_unwritten = 0
+        return self._write(self._env.step(actions), len(self._rows))
+
+    def _send_ahead(self, index: int, stepped: Stepped) -> None:
+        assert self._env is not None
+        own = self._env.rows_of(range(index, index + 1))
+        info = self._write(stepped, own.stop)
+        # The reset changes this simulator's rows once more.
+        self._first_unwritten = own.start
+        # The rank's end shows when the answer is sent, and is no failure of the simulator.
+        with contextlib.suppress(ConnectionError):
+            self._pipe.send_bytes(pickle.dumps((BeforeReset(index, info), None)))
+
+    def _write(self, stepped: Stepped, stop: int) -> Info:
+        """Write the rows of a step up to `stop`; returns its info for the pipe."""
+        observations, rewards, terminated, truncated, info = stepped
+        part = slice(self._first_unwritten, stop)
+        rows = self._rows[part]
+        rows["shown"] = observations[part]
+        rows["reward"] = rewards[part]
+        rows["terminated"] = terminated[part]
+        rows["truncated"] = truncated[part]
+        for index, final in enumerate(info["final_obs"][part] if "final_obs" in info else ()):
             if final is not None:
                 rows["final"][index] = final
         return self._sent(info)
@@ -147,9 +179,10 @@ class Requests:
     @staticmethod
     def _sent(info: Info) -> Info:
         """The info for the pipe: a user's exception may not survive pickling."""
+        sent = {key: value for key, value in info.items() if key != "final_obs"}
         if "failures" in info:
-            info["failures"] = [(one.indices.start, _packed(one.error), one.in_step) for one in info["failures"]]
-        return info
+            sent["failures"] = [(one.indices.start, _packed(one.error)) for one in info["failures"]]
+        return sent
 
     def close(self) -> None:
         """Close the simulators, if they were made."""
