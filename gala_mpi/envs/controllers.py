@@ -1,14 +1,17 @@
 """A user's controller, such as a PID: code that maps observations to actions, in the environment's own terms. Local.
 
 A controller is a function `observation -> action`, or has state: a class that is instantiated without arguments, or a
-callable object that is deep-copied. Each row (a simulator, or one of its agents) has an instance of its own. At the
-start of each episode its `reset()` is called if it has one; otherwise it is made anew.
+callable object or closure that is copied. Each row (a simulator, or one of its agents) has an instance of its own. At
+the start of each episode its `reset()` is called if it has one; otherwise it is made anew.
+
+State in a global or a class attribute cannot be copied. To notice it, one more instance, the twin, gets the first
+observations of row 0 too: the two must answer alike.
 """
 
 from __future__ import annotations
 
 import contextlib
-import copy
+import logging
 import math
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -17,12 +20,17 @@ import numpy as np
 import numpy.typing as npt
 from gymnasium import spaces
 
+from gala_mpi.envs.closures import copy_with_state
+from gala_mpi.envs.seeding import save_globals
 from gala_mpi.envs.spaces import KINDS, Actions, Array, Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import EndedProgramError, import_named, provided, summary, user_code
 
 Controller = Callable[..., Any]
 ALL = slice(None)
+# Enough for a controller to leave a saturated start, or a start at its set point.
+TWIN_CALLS = 100
+log = logging.getLogger(__name__)
 
 
 def find_controller(setting: str, name: str) -> Controller:
@@ -36,6 +44,31 @@ def find_controller(setting: str, name: str) -> Controller:
     if not callable(found):
         raise ConfigError(setting, name, f"a function, class or callable object in {module}")
     return found
+
+
+def instantiate(setting: str, name: str, pattern: Controller) -> Controller:
+    """A new instance of what `find_controller` gave. Raises ConfigError."""
+    is_class = isinstance(pattern, type)
+    with _running(
+        setting, name, "cannot be made without arguments" if is_class else "cannot be copied; give its class"
+    ):
+        made: Controller = pattern() if is_class else copy_with_state(pattern)
+    if not callable(made):
+        raise ConfigError.because(setting, f"{name} cannot be called; add __call__(self, observation)")
+    return made
+
+
+@contextlib.contextmanager
+def _running(setting: str, name: str, fault: str) -> Iterator[None]:
+    """Around the controller's own code."""
+    try:
+        with user_code(lambda: f"the controller {name}"):
+            yield
+    except Exception as error:
+        cause = error.__cause__ if isinstance(error, EndedProgramError) and error.__cause__ else error
+        if isinstance(cause, KeyboardInterrupt):
+            raise
+        raise ConfigError.because(setting, f"{name} {fault} ({summary(cause)})") from cause
 
 
 def observation_of(observations: Observations, row: Array) -> Any:
@@ -86,6 +119,7 @@ class Controllers:
 
     Disjoint slices of rows may be used from different threads. Raises ConfigError if there is no such controller, or
     if it cannot be instantiated or copied. `found` is what `find_controller` gave, if the name may no longer hold.
+    If `checked`, a warning tells of state that the instances share.
     """
 
     def __init__(
@@ -96,12 +130,21 @@ class Controllers:
         actions: Actions,
         count: int,
         found: Controller | None = None,
+        *,
+        checked: bool = False,
     ) -> None:
         self.name, self._setting, self._observations, self._actions = name, setting, observations, actions
         self._pattern = find_controller(setting, name) if found is None else found
-        self._instances = [self._make() for _ in range(count)]
         self._rows = range(count)
-        self._begins, self._used = np.ones(count, np.bool_), np.zeros(count, np.bool_)
+        # The twin follows the rows. Only the thread of row 0 touches it.
+        self._twin = count
+        self._instances = [self._make() for _ in range(count + 1 if checked else count)]
+        self._twin_calls_left = TWIN_CALLS if checked else 0
+        if checked and count == 1 and hasattr(self._instances[0], "reset"):
+            # A lone row may keep its state anywhere, if its `reset` clears it. A later call would disturb that state.
+            self._twin_calls_left = 1
+        self._begins = np.ones(count, np.bool_)
+        self._used = np.zeros(len(self._instances), np.bool_)
         self._idle = np.clip(0, *action_bounds(actions))
 
     def act(self, observations: Array, rows: slice = ALL, where: npt.NDArray[np.bool_] | None = None) -> Array:
@@ -114,17 +157,40 @@ class Controllers:
         found = np.full((len(observations), *(space.shape or ())), self._idle, space.dtype)
         for place, (row, shown) in enumerate(zip(self._rows[rows], observations, strict=True)):
             if where is None or where[place]:
-                found[place] = self._ask(row, observation_of(self._observations, shown))
+                found[place] = self._action(row, shown)
         return found
 
     def forget(self, mask: npt.NDArray[np.bool_], rows: slice = ALL) -> None:
         """Note that an episode begins in those of the `rows` that are True in `mask` (n,)."""
         self._begins[rows] |= mask
 
-    def _ask(self, row: int, observation: Any) -> Array:
-        if self._begins[row]:
+    def _action(self, row: int, shown: Array) -> Array:
+        begins = bool(self._begins[row])
+        self._begins[row] = False
+        if row > 0 or not self._twin_calls_left:
+            return self._ask(row, shown, begins)
+        self._twin_calls_left -= 1
+        # Both get the same random numbers, and the twin uses none up.
+        restore = save_globals()
+        expected = self._ask(self._twin, shown, begins)
+        restore()
+        action = self._ask(row, shown, begins)
+        if not np.allclose(action, expected, rtol=1e-6, atol=0):
+            self._twin_calls_left = 0
+            log.warning(
+                "--%s %s: two instances answer the same observations differently. If it keeps state outside its "
+                "instance, as in a global, a class attribute or a closure's list, all episodes share that state and "
+                "their returns are wrong: give a class that sets its state in __init__. If it is random, seed it",
+                self._setting.replace("_", "-"),
+                self.name,
+            )
+        return action
+
+    def _ask(self, row: int, seen: Array, begins: bool) -> Array:
+        if begins:
             self._begin(row)
-        with self._running("failed"):
+        observation = observation_of(self._observations, seen)
+        with _running(self._setting, self.name, "failed"):
             given = self._instances[row](observation)
         try:
             return as_action(self._actions, given)
@@ -134,29 +200,11 @@ class Controllers:
 
     def _begin(self, row: int) -> None:
         if callable(reset := getattr(self._instances[row], "reset", None)):
-            with self._running("failed in reset()"):
+            with _running(self._setting, self.name, "failed in reset()"):
                 reset()
         elif self._used[row]:
             self._instances[row] = self._make()
-        self._begins[row], self._used[row] = False, True
+        self._used[row] = True
 
     def _make(self) -> Controller:
-        pattern = self._pattern
-        is_class = isinstance(pattern, type)
-        with self._running("cannot be made without arguments" if is_class else "cannot be copied; give its class"):
-            made: Controller = pattern() if is_class else copy.deepcopy(pattern)
-        if not callable(made):
-            raise ConfigError.because(self._setting, f"{self.name} cannot be called; add __call__(self, observation)")
-        return made
-
-    @contextlib.contextmanager
-    def _running(self, fault: str) -> Iterator[None]:
-        """Around the controller's own code."""
-        try:
-            with user_code(lambda: f"the controller {self.name}"):
-                yield
-        except Exception as error:
-            cause = error.__cause__ if isinstance(error, EndedProgramError) and error.__cause__ else error
-            if isinstance(cause, KeyboardInterrupt):
-                raise
-            raise ConfigError.because(self._setting, f"{self.name} {fault} ({summary(cause)})") from cause
+        return instantiate(self._setting, self.name, self._pattern)

@@ -6,6 +6,7 @@ simulator's. Its observations end with the controller's action, which shows the 
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, cast
 
@@ -35,6 +36,9 @@ class Correction:
         reach = np.asarray(config.max_correction * (box.high.astype(np.float64) - box.low), box.dtype)
         self._box, self._name, self._raw = box, str(config.base_controller), (observations, actions)
         self.observations = Observations.of(_with_action(observations.space, box))
+        if observations.plain and not any(part.sides for part in observations.parts):
+            # The rows of a Tuple are float32, which would round what a Box of several axes has in float64.
+            self.observations = replace(self.observations, dtype=np.result_type(observations.dtype, np.float32))
         self.actions = Actions.of(spaces.Box(np.asarray(-reach), reach, box.shape, box.dtype.type), scaled=True)
 
     @cached_property
@@ -42,9 +46,9 @@ class Correction:
         """The user's function, class or object. Asking for it imports its module."""
         return find_controller(SETTING, self._name)
 
-    def controllers(self, count: int) -> Controllers:
-        """New instances of it for so many rows."""
-        return Controllers(SETTING, self._name, *self._raw, count, self.controller)
+    def controllers(self, count: int, *, checked: bool = False) -> Controllers:
+        """New instances of it for so many rows. If `checked`, a warning tells of state that they share."""
+        return Controllers(SETTING, self._name, *self._raw, count, self.controller, checked=checked)
 
     def shown(self, observations: Array, base: Array) -> Array:
         """The policy's rows (n, m), of the environment's (n, ...) and of the controller's actions (n, ...)."""
@@ -89,7 +93,7 @@ class CorrectedSimulators:
     def __init__(self, config: EnvironmentConfig, simulators: Simulators) -> None:
         self._raw, self._correction = simulators, Correction(config, simulators.observations, simulators.actions)
         self.observations, self.actions = self._correction.observations, self._correction.actions
-        self._controllers = self._correction.controllers(simulators.count)
+        self._controllers = self._correction.controllers(simulators.count, checked=True)
         space = simulators.actions.space
         self._base = np.zeros((simulators.count, *(space.shape or ())), space.dtype)
         self.transcriber: Transcriber | None = None

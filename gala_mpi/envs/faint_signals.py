@@ -77,11 +77,17 @@ class GivenSignals(_Ranges):
 
 
 class ShownSignals(_Ranges):
-    """The rows that the policy gets, `normalised` or not. `of_solver`: they come from a solver without wrappers."""
+    """The rows that the policy gets, `normalised` or not. `of_solver`: they come from a solver without wrappers.
 
-    def __init__(self, observations: Observations, *, normalised: bool, of_solver: bool = False) -> None:
+    `rounded_by` names a wrapper that has rounded them to float32. Like an old solver, it leaves only a constant to see.
+    """
+
+    def __init__(
+        self, observations: Observations, *, normalised: bool, of_solver: bool = False, rounded_by: str = ""
+    ) -> None:
         super().__init__(observations)
         self._normalised, self._of_solver = normalised, of_solver
+        self._rounded_by = rounded_by
 
     def note(self, rows: Array) -> bool:
         """Take in the rows (N, ...) of a step; whether more are wanted."""
@@ -92,7 +98,10 @@ class ShownSignals(_Ranges):
     def _judge(self) -> None:
         if self._observations.dtype != np.float64:
             remedy = REBUILD if self._of_solver else AS_FLOAT64
-            if not self._warn(f"which float32 hardly resolves; if it matters, {remedy}") and self._of_solver:
+            if self._rounded_by:
+                remedy = f"keep float64 in the wrapper {self._rounded_by}, or subtract the offset before it"
+            rounded_earlier = self._of_solver or bool(self._rounded_by)
+            if not self._warn(f"which float32 hardly resolves; if it matters, {remedy}") and rounded_earlier:
                 offset, span = self._sizes()
                 for at in np.flatnonzero((offset >= LARGE_CONSTANT) & (span == 0))[:1]:
                     name = self._observations.element(self._columns[at])

@@ -44,6 +44,22 @@ def seed_at_start(*stream: int) -> None:
             seed()
 
 
+def save_globals() -> Callable[[], None]:
+    """A function that puts the global generators back into the state that they have now."""
+    python = random.getstate()
+    numpy = np.random.get_state()  # noqa: NPY002
+    torch = sys.modules.get("torch")
+    of_torch = torch.get_rng_state() if torch else None
+
+    def restore() -> None:
+        random.setstate(python)
+        np.random.set_state(numpy)  # noqa: NPY002
+        if torch:
+            torch.set_rng_state(of_torch)
+
+    return restore
+
+
 def seeds_of(stream: list[int]) -> tuple[int, int]:
     """Of a rank's first simulator, and of its actions."""
     simulators, actions = np.random.SeedSequence(stream).generate_state(2)

@@ -29,7 +29,7 @@ class Chain:
     `wrappers` may change observations or actions. `normalising` keep running statistics, and `suspected` look as if
     they did. `flattened` names the parts of Dict spaces that a wrapper joins into one array, in their order.
     `step_limit` is that of a TimeLimit, else 0. `unseeded`: a `reset` takes no seed. `metrics` are the info keys that
-    the environment declares.
+    the environment declares. `rounding` is a wrapper that turns observations of float64 into narrower floats.
     """
 
     wrappers: tuple[str, ...] = ()
@@ -39,6 +39,7 @@ class Chain:
     step_limit: int = 0
     unseeded: bool = False
     metrics: tuple[str, ...] = ()
+    rounding: str = ""
 
     @classmethod
     def of(cls, env: Any) -> Chain:
@@ -54,6 +55,7 @@ class Chain:
             min((layer._max_episode_steps for layer in layers if isinstance(layer, wrappers.TimeLimit)), default=0),
             is_unseeded(env),
             declared_keys(layers[0]),
+            next(iter(_names([layer for layer in layers[1:] if _rounds(layer)])), ""),
         )
 
     @property
@@ -90,6 +92,19 @@ def _names(layers: list[Any]) -> tuple[str, ...]:
 
 def _is_neutral(layer: object) -> bool:
     return type(layer) in NEUTRAL or type(layer).__module__.startswith("gala_mpi.")
+
+
+def _rounds(layer: Any) -> bool:
+    inner, outer = (_float_sizes(getattr(env, "observation_space", None)) for env in (layer.env, layer))
+    return 8 in inner and 0 < max(outer, default=0) < 8
+
+
+def _float_sizes(space: Space | None) -> set[int]:
+    """The bytes of each type of real numbers in the space."""
+    if isinstance(space, spaces.Dict | spaces.Tuple):
+        parts = space.values() if isinstance(space, spaces.Dict) else space
+        return {size for part in parts for size in _float_sizes(part)}
+    return {space.dtype.itemsize} if isinstance(space, spaces.Box) and space.dtype.kind == "f" else set()
 
 
 def _normalises(layer: object) -> bool:

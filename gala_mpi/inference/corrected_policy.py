@@ -13,17 +13,24 @@ from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.player import Player
 
 
-def deployed(config: EnvironmentConfig, policy: Policy, simulators: Simulators, *, greedy: bool) -> Policy | Baseline:
-    """What plays the policy's episodes on these simulators. Raises ConfigError if its controller cannot be made."""
-    return policy if config.base_controller is None else _Corrected(config, policy, simulators, greedy)
+def deployed(
+    config: EnvironmentConfig, policy: Policy, simulators: Simulators, *, greedy: bool, checked: bool = False
+) -> Policy | Baseline:
+    """What plays the policy's episodes on these simulators. Raises ConfigError if its controller cannot be made.
+
+    If `checked`, a warning tells of state that the controller's instances share.
+    """
+    return policy if config.base_controller is None else _Corrected(config, policy, simulators, greedy, checked)
 
 
 class _Corrected(Baseline):
     """Like a baseline it gives actions in the environment's units, so plots and stored transitions have those."""
 
-    def __init__(self, config: EnvironmentConfig, policy: Policy, simulators: Simulators, greedy: bool) -> None:
+    def __init__(
+        self, config: EnvironmentConfig, policy: Policy, simulators: Simulators, greedy: bool, checked: bool
+    ) -> None:
         self._correction = Correction(config, simulators.observations, simulators.actions)
-        self._controllers = self._correction.controllers(simulators.count)
+        self._controllers = self._correction.controllers(simulators.count, checked=checked)
         self._policy, self._greedy, self._agents = policy, greedy, simulators.agents
 
     def begin(self, seed: int, rows: range) -> None:

@@ -13,12 +13,18 @@ from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.tasks import refused
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.baselines import Baseline, make_baseline
+from gala_mpi.inference.controller_digests import check_unedited
 from gala_mpi.inference.corrected_policy import deployed
 from gala_mpi.inference.games import AroundStep
 from gala_mpi.inference.policy import as_trained, make_again
 from gala_mpi.inference.protocol import Job
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.user_code import kind_and_text
+
+
+def needs_own_process(job: Job) -> bool:
+    """Whether several players are to use a model of which each process holds just one instance."""
+    return len(job.players) > 1 and (job.options.simulators or job.config.environment.simulators) == 1
 
 
 def make_players(job: Job, simulators: Simulators, warn: Callable[[str], None]) -> list[Policy | Baseline]:
@@ -29,6 +35,8 @@ def make_players(job: Job, simulators: Simulators, warn: Callable[[str], None]) 
         warn(warning)
     seen, actions, count = simulators.observations, simulators.actions, simulators.count
     environment = job.config.environment
+    if job.options.run and environment.base_controller:
+        check_unedited(job.options.run, environment.base_controller, warn)
     policies = [make_again(job.config, seen, actions, one) for one in job.policies]
     shown = policy_spaces(environment, seen, actions)[0]
     try:
@@ -38,7 +46,9 @@ def make_players(job: Job, simulators: Simulators, warn: Callable[[str], None]) 
     except (ValueError, RuntimeError, IndexError) as error:
         reason = f"it fails on a batch of {count} ({kind_and_text(error)}); change --episodes or --simulators"
         raise ConfigError.because("network", reason) from error
-    players = [deployed(environment, policy, simulators, greedy=job.options.greedy) for policy in policies]
+    players = [
+        deployed(environment, policy, simulators, greedy=job.options.greedy, checked=True) for policy in policies
+    ]
     return [*players, *(make_baseline(name, seen, actions, count) for name in job.options.baseline)]
 
 

@@ -13,6 +13,7 @@ from gala_mpi.envs.masks import Masked
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.inference.batches import mask_rows, observation_rows, unbatched
 from gala_mpi.inference.calls import Code, Codes, call_from_python, one_policy
+from gala_mpi.inference.controller_digests import check_unedited
 from gala_mpi.inference.controller_state import BaseControl, ControllerState
 from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import Learned, find
@@ -176,5 +177,7 @@ def load_policy(
         made = make_again(config, observations, actions, learned)
         source = options.run, learned, network, base_controller
         control = BaseControl(config.environment, observations, actions) if base_controller else None
+        if config.environment.base_controller:
+            check_unedited(options.run, config.environment.base_controller)
         masked = config.environment.action_masks
         return TrainedPolicy(made, observations, actions, source, masked=masked, seed=seed, control=control)

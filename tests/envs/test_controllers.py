@@ -1,5 +1,6 @@
 """A controller sees what the environment gave, has state for each row and episode, and is refused in one line."""
 
+import random
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -18,10 +19,12 @@ LINE, PAIR = spaces.Box(-100, 100, (1,)), spaces.Box(-2, 4, (2,))
 ONES = np.ones((4, 1), np.float32)
 
 
-def made(code, seen=LINE, taken=LINE, count=4):
+def made(code, seen=LINE, taken=LINE, count=4, checked=False):
     name = provide(code)
     try:
-        return Controllers("base_controller", name, Observations.of(seen), Actions.of(taken, scaled=True), count)
+        return Controllers(
+            "base_controller", name, Observations.of(seen), Actions.of(taken, scaled=True), count, checked=checked
+        )
     finally:
         withdraw(name)
 
@@ -61,14 +64,95 @@ def test_it_cannot_change_the_rows():
     assert (rows == 1).all()
 
 
-@pytest.mark.parametrize("code", [Integral, Integral(), Integral().__call__], ids=["class", "object", "method"])
-def test_each_row_has_its_own_state_until_its_episode_ends(code):
-    controllers = made(code)
+def closure(resets=False):
+    total = 0
+    library = sys
+
+    def add(term):
+        nonlocal total
+        total += term
+
+    def control(observation):
+        add(observation[0])
+        return min(total, library.maxsize)
+
+    def reset():
+        nonlocal total
+        total = 0
+
+    if resets:
+        control.reset = reset
+    return control
+
+
+@pytest.mark.parametrize("checked", [False, True])
+@pytest.mark.parametrize(
+    "code",
+    [Integral, Integral(), Integral().__call__, closure(), closure(resets=True)],
+    ids=["class", "object", "method", "closure", "closure with reset"],
+)
+def test_each_row_has_its_own_state_until_its_episode_ends(code, checked, caplog):
+    controllers = made(code, checked=checked)
     assert controllers.act(ONES * [[1], [2], [3], [4]]).ravel().tolist() == [1, 2, 3, 4]
     controllers.forget(np.array([True, False]), slice(2, 4))
     assert controllers.act(ONES[:2], slice(2, 4)).ravel().tolist() == [1, 5]
     assert controllers.act(ONES, where=np.array([True, False, True, True])).ravel().tolist() == [2, 0, 2, 6]
     assert controllers.act(ONES).ravel().tolist() == [3, 3, 3, 7]
+    assert not caplog.messages
+
+
+TERMS = []
+
+
+def with_global(observation):
+    TERMS.append(observation[0])
+    return sum(TERMS)
+
+
+class WithAttribute:
+    terms = TERMS
+
+    def __call__(self, observation):
+        self.terms.append(observation[0])
+        return sum(self.terms)
+
+
+class Clearing(WithAttribute):
+    def reset(self):
+        self.terms.clear()
+
+
+def with_object():
+    integral = Integral()
+    return lambda observation: integral(observation) + 0
+
+
+@pytest.mark.parametrize(
+    ("code", "count"),
+    [(with_global, 1), (with_global, 4), (WithAttribute, 1), (WithAttribute(), 4), (Clearing, 4), (with_object(), 4)],
+)
+def test_state_that_instances_share_gets_one_warning(code, count, caplog):
+    TERMS.clear()
+    controllers = made(code, count=count, checked=True)
+    # It begins at its set point, where the state does not show.
+    for error in (0, 0, 1, 1):
+        controllers.act(error * ONES[:count])
+    (warning,) = caplog.messages
+    assert "--base-controller" in warning and "outside its instance" in warning
+
+
+def test_a_lone_controller_that_clears_its_state_is_left_alone(caplog):
+    controllers = made(Clearing, count=1, checked=True)
+    assert [controllers.act(ONES[:1]).item() for _ in range(3)] == [1, 2, 3] and not caplog.messages
+
+
+def test_the_check_neither_suspects_nor_changes_a_random_controller(caplog):
+    def played(checked):
+        random.seed(0)
+        controllers = made(lambda _: random.random(), checked=checked)
+        return [controllers.act(ONES).tolist() for _ in range(3)]
+
+    assert played(True) == played(False) and not caplog.messages
 
 
 def test_reset_is_called_at_each_start_in_place_of_a_new_instance():

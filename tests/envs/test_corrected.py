@@ -3,9 +3,10 @@
 import gymnasium
 import numpy as np
 import pytest
-from gymnasium.spaces import Box, Dict, Discrete
+from gymnasium.spaces import Box, Dict, Discrete, Tuple
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.corrected import Correction, corrected
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.spaces import Actions, Observations
@@ -68,6 +69,23 @@ def test_the_controllers_action_comes_last_in_any_space(seen):
     shown = correction.shown(row[None], np.float32([[12.5]]))
     assert shown.tolist() == [[*row.ravel().tolist(), 12.5]] and shown.shape[1:] == correction.observations.shape
     assert correction.observations.bounds[:, -1].tolist() == [0, 100]
+
+
+@pytest.mark.parametrize("shape", [(4,), (2, 2), (1, 2, 2)])
+@pytest.mark.parametrize(("kind", "value"), [(np.float64, 101325.002), (np.int64, 2**24 + 1)])
+def test_a_box_keeps_its_precision_in_any_shape(shape, kind, value):
+    correction = Correction(CONFIG, Observations.of(Box(0, 2**30, shape, kind)), Actions.of(VALVE))
+    assert correction.shown(np.full((1, *shape), value, kind), np.float32([[3]])).tolist() == [[value] * 4 + [3]]
+    assert transition_type(correction.observations, correction.actions)["observation"].base == np.float64
+
+
+def test_transitions_that_were_stored_in_float32_still_fit():
+    seen = Box(0, 9, (2, 2), np.float64)
+    correction = Correction(CONFIG, Observations.of(seen), Actions.of(VALVE))
+    now = Spaces(correction.observations, correction.actions)
+    before = Spaces(Observations.of(Tuple([seen, VALVE])), correction.actions)
+    rows = np.ones(2, before.row)
+    assert now.adopt(rows, now.columns_in(before))["observation"].tolist() == [[1] * 5] * 2
 
 
 @pytest.mark.parametrize("taken", [Discrete(2), Box(0, np.inf, (1,))])

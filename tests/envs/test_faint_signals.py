@@ -7,10 +7,11 @@ import numpy as np
 import pytest
 from gymnasium import spaces
 
-from gala_mpi.config import EnvironmentConfig
+from gala_mpi.config import EnvironmentConfig, LearnerConfig, TrainConfig
 from gala_mpi.envs.faint_signals import STEPS, ShownSignals
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.train.assembly.suitability import watch_signals
 from gala_mpi.user_code import provide, withdraw
 
 SINGLE, DOUBLE = (spaces.Box(-np.inf, np.inf, (2,), kind) for kind in (np.float32, np.float64))
@@ -57,6 +58,20 @@ def test_only_a_signal_that_is_lost_gets_a_warning(caplog, space, scale, given, 
             made.step(np.zeros((2, 1), np.int64))
     withdraw(name)
     assert len(caplog.messages) == bool(said) and all(words in caplog.text for words in said)
+
+
+@pytest.mark.filterwarnings("ignore:.*precision lowered")
+@pytest.mark.parametrize("kind", [np.float32, np.float64])
+def test_a_wrapper_that_rounds_is_named(caplog, kind):
+    name = provide(lambda: gymnasium.wrappers.DtypeObservation(Gauge(DOUBLE, 1e-3, np.float64), kind))
+    environment = EnvironmentConfig(name, simulators=2)
+    with contextlib.closing(make_simulators(environment, 1)) as made:
+        watch_signals(TrainConfig(environment=environment, learner=LearnerConfig(normalise_observations=True)), made)
+        made.reset(0)
+        for _ in range(STEPS):
+            made.step(np.zeros((2, 1), np.int64))
+    withdraw(name)
+    assert ["DtypeObservation" in text for text in caplog.messages] == [True] * (kind is np.float32)
 
 
 def test_a_large_constant_of_a_solver_that_rounds_by_itself_is_suspect(caplog):

@@ -44,6 +44,8 @@ from gala_mpi.train.assembly.replay import disk_lines, load_replay
 from gala_mpi.train.assembly.solvers import reserve_for_evaluation, solver_lines, with_metrics
 from gala_mpi.train.assembly.suitability import (
     action_warnings,
+    check_controller,
+    keep_controller,
     keep_layout,
     match_simulators,
     scale_warnings,
@@ -91,6 +93,7 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
         adopt_layout(config, setup, simulators)
         match_simulators(config, comm, setup.info, simulators)
         config = with_metrics(config, comm, setup.info, simulators)
+        digests = check_controller(config, comm, setup.info)
         acted_on = on_all_ranks(comm, lambda: corrected(config.environment, simulators))
         if config.learner.from_spaces:
             config = for_spaces(config, acted_on.observations, acted_on.actions)
@@ -110,6 +113,7 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
                 rank.journal.tell("env_restart", restart.reason)
             _warn_of_spaces(config, comm, simulators)
             keep_layout(config, comm, setup.info, simulators)
+            keep_controller(comm, setup.info, digests)
         except (UsageError, RankFailureError):
             # Freeing is collective, and only these are raised on all ranks.
             windows.close()

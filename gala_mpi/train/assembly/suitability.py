@@ -22,10 +22,12 @@ from gala_mpi.envs.space_json import describe_spaces
 from gala_mpi.envs.spaces import PLACEHOLDER, UNBOUNDED, Actions, Array, Observations
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.files import first_line
+from gala_mpi.inference.controller_digests import check_unedited
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.user_module import is_user_module
 from gala_mpi.mpi.collective import on_all_ranks
+from gala_mpi.storage.controller_file import write_digests
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.storage.spaces_file import SPACES_FILE, read_spaces, write_spaces
 
@@ -54,6 +56,17 @@ def match_simulators(config: TrainConfig, comm: Intracomm, info: RunInfo, simula
     warnings = comm.gather(on_all_ranks(comm, match)) or []
     for warning in dict.fromkeys(text for of_rank in warnings for text in of_rank if text):
         log.warning("%s", warning)
+
+
+def check_controller(config: TrainConfig, comm: Intracomm, info: RunInfo) -> dict[str, str] | None:
+    """Warn if the base controller was edited; gives rank 0 its digests. Collective. Raises UsageError."""
+    name = config.environment.base_controller
+    return on_all_ranks(comm, lambda: check_unedited(info.folder, name) if name and comm.rank == 0 else None)
+
+
+def keep_controller(comm: Intracomm, info: RunInfo, digests: dict[str, str] | None) -> None:
+    """Store what `check_controller` gave in the run's folder. Collective. Raises UsageError."""
+    on_all_ranks(comm, lambda: None if digests is None else write_digests(info.folder, digests))
 
 
 def keep_layout(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: Simulators) -> None:
@@ -86,7 +99,10 @@ def watch_signals(config: TrainConfig, simulators: Simulators) -> None:
     if has_numbers(observations):
         of_solver = environment.env == SOLVER and not environment.wrapper
         normalised = config.learner.normalise_observations
-        simulators.signals = ShownSignals(observations, normalised=normalised, of_solver=of_solver)
+        rounded_by = simulators.chain.rounding
+        simulators.signals = ShownSignals(
+            observations, normalised=normalised, of_solver=of_solver, rounded_by=rounded_by
+        )
 
 
 def action_warnings(config: TrainConfig, actions: Actions) -> Iterator[str]:

@@ -1,0 +1,126 @@
+"""An edit of a base controller's code or gains is noticed wherever a run loads it again, and no other edit is."""
+
+import linecache
+import sys
+
+import pytest
+
+import gala_mpi
+from gala_mpi.errors import UsageError
+from gala_mpi.inference.controller_digests import check_unedited, digests_of
+from gala_mpi.storage.controller_file import CONTROLLER_FILE, write_digests
+
+SOURCES = {
+    "edited_law.py": '''
+import functools, pathlib
+import numpy as np
+import edited_gains
+LIMIT = 1.5
+LOG = []
+def limited(value):
+    return np.clip(value, -LIMIT, LIMIT)
+class Base:
+    weights = np.array([1.0, 0.25, 0.0])
+class PI(Base):
+    def __init__(self, ki=0.125):
+        self.ki = ki
+        self.bias = float(pathlib.Path(__file__).with_name("bias.txt").read_text())
+    def __call__(self, observation):
+        """The law."""
+        LOG.append(1)
+        return limited(edited_gains.KP * self.weights @ observation + self.bias)  # a remark
+def unrelated():
+    return 17
+def make(gain):
+    return lambda observation: gain * observation[0]
+closure = make(0.75)
+bound = functools.partial(lambda gain, observation: gain, 0.375)
+tuned = PI(0.0625)
+''',
+    "edited_gains.py": "KP = 2.5\n",
+    "bias.txt": "0.03125",
+}
+CHANGED = "has changed"
+
+
+@pytest.fixture
+def edit(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+
+    def write(old="", new=""):
+        assert any(old in text for text in SOURCES.values())
+        for name, text in SOURCES.items():
+            (tmp_path / name).write_text(text.replace(old, new))
+            sys.modules.pop(name.removesuffix(".py"), None)
+        linecache.clearcache()
+
+    write()
+    yield write
+    write()
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new", "part"),
+    [
+        ("PI", "+ self.bias", "- self.bias", "__call__()"),
+        ("PI", "1.5", "1.25", "LIMIT"),
+        ("PI", "-LIMIT", "0", "limited()"),
+        ("PI", "0.25, 0.0", "0.25, 0.5", "Base.weights"),
+        ("PI", "0.125", "0.5", "self.ki"),
+        ("PI", "2.5", "2", "edited_gains.KP"),
+        ("PI", "0.03125", "0", "self.bias"),
+        ("tuned", "0.0625", "1", "self.ki"),
+        ("closure", "0.75", "1", "gain"),
+        ("closure", "observation[0]", "observation[1]", "<lambda>"),
+        ("bound", "0.375", "1", "the controller"),
+        ("PI", "a remark", "another\n\n", None),
+        ("PI", "The law.", "Proportional.", None),
+        ("PI", "return 17", "return 18", None),
+    ],
+)
+def test_only_an_edit_of_what_it_uses_is_named(edit, tmp_path, caplog, name, old, new, part):
+    write_digests(tmp_path, digests_of(f"edited_law:{name}"))
+    edit(old, new)
+    check_unedited(tmp_path, f"edited_law:{name}")
+    assert [part in text for text in caplog.messages] == [True] * (part is not None)
+
+
+def test_a_log_that_fills_is_no_edit(edit, tmp_path, caplog):
+    write_digests(tmp_path, digests_of("edited_law:PI"))
+    sys.modules["edited_law"].PI()([0, 0, 0])
+    check_unedited(tmp_path, "edited_law:PI")
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"format": 1}', '{"format": 2, "digests": {}}'])
+def test_a_damaged_or_newer_record_is_one_line(edit, tmp_path, text):
+    (tmp_path / CONTROLLER_FILE).write_text(text)
+    with pytest.raises(UsageError, match=rf"{CONTROLLER_FILE} cannot be read[^\n]+\Z"):
+        check_unedited(tmp_path, "edited_law:PI")
+
+
+def test_resume_eval_and_load_policy_notice_it(edit, one_mpi, tmp_path, caplog):
+    run, name = tmp_path / "run", "edited_law:PI"
+
+    def train(*args):
+        done = one_mpi.run(1, "-m", "gala_mpi", "train", "--base-controller", name, *args, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+        return done.stderr.count(CHANGED)
+
+    def load():
+        caplog.clear()
+        gala_mpi.load_policy(run, base_controller=name)
+        gala_mpi.evaluate(run, base_controller=name, episodes=1, max_episode_steps=2)
+        return caplog.text.count(CHANGED)
+
+    assert train("--env=Pendulum-v1", "--simulators=2", "--batch-steps=16", "--total-steps=16", "--out=run") == 0
+    assert load() == 0
+    edit("2.5", "3")
+    assert load() == 2
+    assert train("--resume=run", "--total-steps=32") == 1
+    assert load() == 0
+    # As a run of a version that kept no record.
+    (run / CONTROLLER_FILE).unlink()
+    edit("2.5", "4")
+    assert load() == 0
