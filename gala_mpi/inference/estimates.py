@@ -61,6 +61,9 @@ def difference(returns: Sequence[float], others: Sequence[float]) -> Estimate:
     mean, count = float(gains.mean()), len(gains)
     if count < 2:
         return Estimate(mean, None, None)
+    if (gains == gains[0]).all():
+        # Without the rounding errors of a mean, so that equal ends tell of it.
+        return Estimate(float(gains[0]), float(gains[0]), float(gains[0]))
     half = student_quantile(count - 1) * float(gains.std(ddof=1)) / math.sqrt(count)
     return Estimate(mean, mean - half, mean + half)
 

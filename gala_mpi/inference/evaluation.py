@@ -14,14 +14,14 @@ from typing import Any
 import gymnasium
 
 from gala_mpi.datasets.recording import check_unused, record_evaluation
-from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.calls import Code, Codes, baseline_name, call_from_python, one_policy, several
 from gala_mpi.inference.comparison import store_comparison
-from gala_mpi.inference.games import LONGEST_EPISODE, Game, Rules, blocks, laid_out, longest_episode, play
+from gala_mpi.inference.fresh_simulators import FreshSimulators
+from gala_mpi.inference.games import LONGEST_EPISODE, Game, Rules, laid_out, longest_episode, rounds
 from gala_mpi.inference.options import RUN
 from gala_mpi.inference.parameters import AUTO
-from gala_mpi.inference.players import make_players, refusing_first_reset
+from gala_mpi.inference.players import make_players, needs_own_process, refusing_first_reset
 from gala_mpi.inference.policy import site_of
 from gala_mpi.inference.protocol import Job, PlayOptions, prepare
 from gala_mpi.inference.results import Evaluation, caveats, summarise
@@ -68,7 +68,7 @@ def evaluate(
         run: The run's folder, a policy from `load_policy`, or a controller: a function from an observation to an
             action, or a class or callable object with state. Without any, the first baseline takes its place.
         env: A Gymnasium id, "module:name", a factory, or a Gymnasium environment, which is played as it is and
-            stays open. By default the run's id.
+            stays open. By default the run's id. Only the first three give each baseline new instances.
         policy: As for `load_policy`.
         baseline: One, or a list of them, to compare with on the same episodes: "random", "zero", a constant action as
             a number or an array, a controller, or its name as "module:name". A run keeps the result for its report.
@@ -128,19 +128,28 @@ def _play(job: Job, *, borrowed: bool) -> Evaluation:
     played = laid_out(config.environment, options.episodes, options.simulators)
     if borrowed:
         played = replace(played, simulators=1, workers=0, max_env_restarts=0)
-    threads = len(os.sched_getaffinity(0))
-    simulators = make_simulators(
-        played, threads, stream=(config.run.seed, 0), site=site_of(options.run, config, options.seed)
+    simulators = FreshSimulators(
+        played,
+        len(os.sched_getaffinity(0)),
+        stream=(config.run.seed, 0),
+        site=site_of(options.run, config, options.seed),
+        kept=borrowed,
+        own_process=needs_own_process(job),
     )
     with contextlib.closing(simulators), contextlib.ExitStack() as files:
-        rules = Rules(options.seed, options.greedy, options.max_episode_steps or longest_episode(played, simulators))
-        players, around_step = make_players(job, simulators, log.warning), refusing_first_reset(played.env)
+        first = simulators.current
+        rules = Rules(options.seed, options.greedy, options.max_episode_steps or longest_episode(played, first))
+        players, around_step = make_players(job, first, log.warning), refusing_first_reset(played.env)
         if options.record_transitions:
-            file = record_evaluation(config, simulators, options.record_transitions, 0)
+            file = record_evaluation(config, first, options.record_transitions, 0)
             files.callback(file.close)
         for player, own in zip(players, games, strict=True):
-            for block, count in enumerate(blocks(options.episodes)):
-                own.extend(play(player, simulators, rules, block, count, around_step))
+            simulators.renew()
+            for block, places in rounds(options.episodes, played.simulators):
+                own.extend(simulators.play(player, rules, block, places, around_step))
+        if len(players) > 1 and simulators.can_replay:
+            simulators.renew()
+            simulators.check_replay()
     if options.record_transitions and not file.close():
         raise ConfigError.because("record_transitions", "some could not be written; free disk space")
     found = summarise(job, games)

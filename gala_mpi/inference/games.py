@@ -7,6 +7,7 @@ long ones. Ranks share rounds, and any number of ranks and simulators plays the 
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,7 +29,10 @@ from gala_mpi.learning.policies.player import GAMES, Player
 
 # Agent steps of an episode without a known limit: half an hour of an Atari game.
 LONGEST_EPISODE = 27_000
+# Steps of a round that can be kept, to see whether they go the same way again.
+OPENING_STEPS = 3
 AroundStep = Callable[[int], AbstractContextManager[object]]
+Show = Callable[[], None]
 
 
 @dataclass(frozen=True)
@@ -38,7 +42,7 @@ class Game:
     `cut`: it was ended after the most steps that were allowed, and counts as it stood. `trace` is a digest of
     its actions and rewards under --greedy: games that repeat each other have the same. `values` are those of the
     logged info keys. Only the first game has a `trajectory`, and only if the rules ask for it. `start` is a digest of
-    its first observation.
+    its first observation, and `course` one of all its observations, actions and rewards.
     """
 
     number: int
@@ -49,6 +53,7 @@ class Game:
     values: Mapping[str, float] = field(default_factory=dict, hash=False)
     trajectory: Trajectory | None = field(default=None, compare=False, repr=False)
     start: bytes = field(default=b"", compare=False, repr=False)
+    course: bytes = field(default=b"", compare=False, repr=False)
 
 
 @dataclass(frozen=True)
@@ -116,17 +121,20 @@ def play(
     block: int,
     games: int,
     around_step: AroundStep = nullcontext,
-    show: Callable[[], None] | None = None,
+    show: Show | None = None,
     start: int = 0,
+    opening: list[Step] | None = None,
 ) -> list[Game]:
     """The first `games` games of a block, without those before place `start`.
 
     Each reset and step is taken within `around_step(steps until then)`. `show` is called before each step of the
-    block's first game. Raises ConfigError if a baseline's controller fails.
+    block's first game. `opening` gets the first OPENING_STEPS steps.
+    Raises ConfigError if a baseline's controller fails.
     """
     found: list[Game] = []
     for places in _split(start, games, simulators.count // simulators.agents):
-        found += _Round(policy, simulators, rules, block, places).play(around_step, None if places.start else show)
+        shown = None if places.start else show
+        found += _Round(policy, simulators, rules, block, places).play(around_step, shown, opening)
     return found
 
 
@@ -149,12 +157,13 @@ class _Round:
                 policy, count, noise_seed, greedy=rules.greedy, first=places.start, agents=self._agents
             )
         self._traces = [hashlib.blake2b(digest_size=8) for _ in places]
+        self._courses = [hashlib.blake2b(digest_size=8) for _ in places]
         self._trajectory = Trajectory.of(simulators) if rules.records and self._numbers[0] == 0 else None
         self._starts: list[bytes] = []
         self._found: dict[int, Game] = {}
         self._resting = np.arange(count) >= len(places)
 
-    def play(self, around_step: AroundStep, show: Callable[[], None] | None) -> list[Game]:
+    def play(self, around_step: AroundStep, show: Show | None, opening: list[Step] | None) -> list[Game]:
         simulators, longest = self._simulators, self._rules.max_steps
         self._rest()
         with around_step(0):
@@ -167,6 +176,8 @@ class _Round:
             with around_step(steps):
                 step = self._step(observations)
             observations, steps = step.observations, steps + 1
+            if opening is not None and len(opening) < OPENING_STEPS:
+                opening.append(copy.deepcopy(step))
             # An episode that a failure broke off has no return: the rebuilt simulator plays another in its place.
             for episode in step.episodes:
                 if not episode.broken:
@@ -189,6 +200,7 @@ class _Round:
         acting = ~self._resting.repeat(self._agents)
         if (present := simulators.present) is not None:
             acting &= present
+        self._note_course(observations)
         if isinstance(player, Baseline):
             step = simulators.take(actions := player.act(observations, acting))
         else:
@@ -196,10 +208,17 @@ class _Round:
         for index, trace in enumerate(self._traces if self._rules.greedy else ()):
             rows = slice(index * self._agents, (index + 1) * self._agents)
             trace.update(actions[rows].tobytes() + step.rewards[rows].tobytes())
+        self._note_course(actions)
+        self._note_course(step.rewards)
         player.forget(step.over)
         if self._trajectory and not self._resting[0]:
             self._trajectory.note(observations, acting, step)
         return step
+
+    def _note_course(self, values: Array) -> None:
+        for index, course in enumerate(self._courses):
+            if not self._resting[index]:
+                course.update(values[index * self._agents : (index + 1) * self._agents].tobytes())
 
     def _note(self, episode: Episode, *, cut: bool) -> None:
         # A vector that cannot rest plays on, and nobody looks.
@@ -210,4 +229,7 @@ class _Round:
                 del trajectory.steps[: -episode.length]
             totals = episode.episode_return, episode.length, cut
             trace, start = self._traces[index].digest(), self._starts[index]
-            self._found[index] = Game(self._numbers[index], *totals, trace, dict(episode.values), trajectory, start)
+            course = self._courses[index].digest()
+            self._found[index] = Game(
+                self._numbers[index], *totals, trace, dict(episode.values), trajectory, start, course
+            )

@@ -45,6 +45,11 @@ class Evaluation:
         return self.estimates["mean"].value
 
     @property
+    def deterministic(self) -> bool:
+        """Whether there are several episodes, and all had the same observations, actions and rewards."""
+        return len(self.episodes) > 1 and len({(game.course, game.episode_return) for game in self.episodes}) == 1
+
+    @property
     def info(self) -> dict[str, float]:
         """The mean of each `log_info` key over the episodes that gave it, and the share of all with `is_success`."""
         return {key: mean.value for key, mean in info_means([game.values for game in self.episodes]).items()}
@@ -102,7 +107,8 @@ def caveats(job: Job, one: Evaluation, ranks: int = 1) -> Iterator[str]:
     distinct = len({game.trace for game in one.episodes})
     if job.options.greedy and one.update is not None and distinct < len(one.episodes):
         sticky = ", or add --sticky-actions 0.25" if is_atari(job.config.environment.env) else ""
+        remedy = "the simulator is deterministic, so let reset vary it" if one.deterministic else "leave out --greedy"
         yield (
             f"{one.policy}: episodes repeat: only {distinct:,} of {len(one.episodes):,} differ in actions or rewards, "
-            f"so the intervals cover few situations; leave out --greedy{sticky}"
+            f"so the intervals cover few situations; {remedy}{sticky}"
         )

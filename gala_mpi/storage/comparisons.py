@@ -23,10 +23,13 @@ LARGEST_BYTES = 2**24
 # The oldest give way.
 MOST = 50
 BETTER, WORSE, UNDECIDED = "better", "worse", "undecided"
+EQUAL = "equal"
 
 
 def outcome(low: float | None, high: float | None) -> str:
     """What the confidence interval of a difference of returns says of the first of the two."""
+    if low == high == 0:
+        return EQUAL
     if low is None or high is None or low <= 0 <= high:
         return UNDECIDED
     return BETTER if low > 0 else WORSE
@@ -36,8 +39,9 @@ def outcome(low: float | None, high: float | None) -> str:
 class Comparison:
     """The mean returns of a policy and a baseline over the same episodes.
 
-    `low` and `high` bound their difference with 95 % confidence; one episode has no such interval. `checkpoints` is the
-    run's `checkpoints_mark` at the time. `changes` names what made the environment another than the run's.
+    `low` and `high` bound their difference with 95 % confidence; one episode has no such interval, and they are equal
+    if every episode gave the same difference. `checkpoints` is the run's `checkpoints_mark` at the time. `changes`
+    names what made the environment another than the run's.
     """
 
     baseline: str

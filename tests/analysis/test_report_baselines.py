@@ -53,6 +53,14 @@ def test_only_a_current_comparison_is_judged_and_drawn(plain, stored, tone, draw
     assert beats(found).tone == tone and levels(found) == [[-2.7, -2.7]] * drawn
 
 
+@pytest.mark.parametrize(("gain", "tone", "word"), [(0.0, "look", "equal"), (0.5, "good", "the policy is better")])
+def test_an_exact_difference_is_decided(plain, gain, tone, word):
+    found = replace(plain, comparisons=[replace(WON, policy_return=-2.7 + gain, low=gain, high=gain)])
+    verdict = beats(found)
+    assert verdict.tone == tone and "deterministic" in verdict.more and "More episodes" not in verdict.more
+    assert f"<td>{word}</td>" in page([found])
+
+
 def test_a_run_that_goes_on_has_outgrown_it(plain):
     assert beats(replace(plain, comparisons=[WON], end=plain.end | {"goes_on": True})).tone == "unknown"
 

@@ -14,7 +14,7 @@ from learned import Alone, Patient
 from torch import nn
 
 from gala_mpi.commands.eval import command as evaluation
-from gala_mpi.commands.eval.pictures import as_bytes, shown
+from gala_mpi.commands.eval.pictures import as_bytes, looking_at
 from gala_mpi.commands.export.command import report as export
 from gala_mpi.commands.train import flags, parse
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RunConfig, TrainConfig
@@ -120,7 +120,8 @@ def test_workers_agree_on_the_order_and_render(tmp_path):
     assert first == second
     with pytest.raises(ConfigError, match="flatten a Dict in different orders"):
         make_simulators(config_of("disagreeing", f"mark={tmp_path / 'b'}", workers=2, wrapper=FLATTEN), 2)
-    seen = shown(config_of("Probe", workers=1))
+    config = config_of("Probe", workers=1)
+    seen = looking_at(config, make_simulators(config, 1, rendered=True))
     assert seen.look().shape == (8, 8, 3)
     seen.simulators.close()
 

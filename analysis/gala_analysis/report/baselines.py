@@ -13,7 +13,7 @@ from gala_analysis.report.findings import Findings
 from gala_analysis.report.series import numbers
 from gala_analysis.report.verdicts import QUESTIONS
 from gala_analysis.report.wording import Verdict
-from gala_mpi.storage.comparisons import BETTER, UNDECIDED, WORSE, Comparison, outcome
+from gala_mpi.storage.comparisons import BETTER, EQUAL, UNDECIDED, WORSE, Comparison, outcome
 from gala_mpi.units import rounded
 
 AGAIN = "Run gala-mpi eval with --baseline"
@@ -21,6 +21,7 @@ AGAIN = "Run gala-mpi eval with --baseline"
 HEADS = {
     WORSE: ("bad", "It is worse than"),
     UNDECIDED: ("look", "It cannot be told apart from"),
+    EQUAL: ("look", "It earns exactly as much as"),
     BETTER: ("good", "It beats"),
 }
 
@@ -54,6 +55,8 @@ def beats(found: Findings) -> Verdict:
         f"With {_kind(hardest)} actions it gets {rounded(hardest.policy_return)} against "
         f"{rounded(hardest.baseline_return)} for {hardest.baseline}, a difference of {_difference(hardest)}."
     )
+    if _is_exact(hardest):
+        more += " The simulator is deterministic, or its randomness did not affect the difference."
     if kind != BETTER and judged[BETTER]:
         more += f" It beats {_listed(judged[BETTER])}."
     return Verdict(
@@ -70,7 +73,7 @@ def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[F
 
 def table(found: Findings) -> Iterator[tuple[str, ...]]:
     """A row for each stored comparison: baseline, its return, policy, its return, episodes, difference and outcome."""
-    words = {BETTER: "the policy is better", WORSE: "the policy is worse", UNDECIDED: "undecided"}
+    words = {BETTER: "the policy is better", WORSE: "the policy is worse", EQUAL: "equal", UNDECIDED: "undecided"}
     for one in sorted(found.comparisons, key=lambda one: bool(flaw(found, one))):
         why = flaw(found, one)
         yield (
@@ -101,7 +104,13 @@ def _kind(one: Comparison) -> str:
     return "greedy" if one.greedy else "sampled"
 
 
+def _is_exact(one: Comparison) -> bool:
+    return one.low is not None and one.low == one.high
+
+
 def _difference(one: Comparison) -> str:
+    if _is_exact(one):
+        return f"{rounded(one.policy_return - one.baseline_return)} (the same in every episode)"
     interval = "one episode" if one.low is None or one.high is None else f"{rounded(one.low)} to {rounded(one.high)}"
     return f"{rounded(one.policy_return - one.baseline_return)} ({interval})"
 

@@ -2,7 +2,7 @@
 
 options, configuration, parameters    read by rank 0, for all
 film, window                          rank 0: the first game of the first policy
-games                                 in rounds, dealt out over the ranks (see `games`)
+games                                 in rounds, dealt out over the ranks (see `games` and `fresh_simulators`)
 estimates, CSV, JSON, plot            rank 0
 """
 
@@ -33,8 +33,6 @@ if TYPE_CHECKING:
     from gala_mpi.inference.results import Evaluation
 
 HELP = "Measure the return of a run's policy, or of baselines, over whole episodes: gala-mpi eval runs/pong"
-# The environment's modules may come from a busy network file system.
-IMPORTS_WITHIN_S = 600.0
 log = logging.getLogger(__name__)
 
 
@@ -48,16 +46,14 @@ def run(args: list[str], comm: Intracomm) -> int:
     options, job = comm.bcast(on_all_ranks(comm, lambda: _prepare(args) if comm.rank == 0 else None))
     # Only now: torch takes seconds to import, and a bad option should be told at once.
     from gala_mpi.commands.eval import report
-    from gala_mpi.commands.eval.contest import Contest
+    from gala_mpi.commands.eval.contest import Contest, starting
     from gala_mpi.inference.comparison import store_comparison
     from gala_mpi.inference.results import caveats, summarise
 
     watchdog = Watchdog(f"[{comm.rank}/{comm.size}]")
 
     def start() -> Contest:
-        limit_s = IMPORTS_WITHIN_S + job.config.environment.simulator_timeout_s
-        complaint = f"a simulator has not started within {limit_s:g} s (the run's --simulator-timeout-s)"
-        with watchdog.limit(limit_s, complaint, renewed=True):
+        with starting(watchdog, job.config.environment.simulator_timeout_s):
             return Contest(options, job, comm.rank, comm.size, watchdog)
 
     contest = on_all_ranks(comm, start)

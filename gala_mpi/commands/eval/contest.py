@@ -10,21 +10,30 @@ from collections.abc import Iterator
 
 from gala_mpi import output
 from gala_mpi.commands.eval.options import EvalOptions
-from gala_mpi.commands.eval.pictures import shown
+from gala_mpi.commands.eval.pictures import looking_at
 from gala_mpi.commands.eval.screens import find_display
 from gala_mpi.commands.eval.showing import Showing
 from gala_mpi.datasets.recording import record_evaluation
-from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.inference.baselines import Baseline
-from gala_mpi.inference.games import Game, Rules, laid_out, longest_episode, play, rounds
-from gala_mpi.inference.players import make_players, refusing_first_reset
+from gala_mpi.inference.fresh_simulators import FreshSimulators
+from gala_mpi.inference.games import Game, Rules, laid_out, longest_episode, rounds
+from gala_mpi.inference.players import make_players, needs_own_process, refusing_first_reset
 from gala_mpi.inference.policy import site_of
 from gala_mpi.inference.protocol import Job
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.mpi.waiting import Watchdog
 
 PROGRESS_EVERY_S = 10.0
+# The environment's modules may come from a busy network file system.
+IMPORTS_WITHIN_S = 600.0
 log = logging.getLogger(__name__)
+
+
+def starting(watchdog: Watchdog, timeout_s: float) -> contextlib.AbstractContextManager[object]:
+    """The deadline for making simulators whose calls may take `timeout_s`."""
+    limit_s = IMPORTS_WITHIN_S + timeout_s
+    complaint = f"a simulator has not started within {limit_s:g} s (the run's --simulator-timeout-s)"
+    return watchdog.limit(limit_s, complaint, renewed=True)
 
 
 class Contest:
@@ -38,27 +47,29 @@ class Contest:
         threads = len(os.sched_getaffinity(0)) if size == 1 else 1
         # Constructors draw what they drew on rank 0 in training, whichever rank plays.
         played, stream = laid_out(environment, options.episodes, options.simulators), (job.config.run.seed, 0)
-        each = rounds(options.episodes, played.simulators)
-        work = [(number, *one) for number in range(len(job.players)) for one in each]
-        # Full rounds first, as they may alternate with short ones. The game that is shown stays the first of rank 0.
-        self._work = sorted(work, key=lambda one: -len(one[2]))[rank::size]
-        seen, site = None, site_of(options.run, job.config, options.seed, rank * played.simulators)
-        if self._speaks and (options.video or options.watch):
+        # All players play a round on the same rank, as instances may differ by their index, seed and history. Full
+        # rounds come first, as they may alternate with short ones. The game that is shown stays the first of rank 0.
+        self._rounds = sorted(rounds(options.episodes, played.simulators), key=lambda one: -len(one[1]))[rank::size]
+        shows = self._speaks and bool(options.video or options.watch)
+        if shows:
             find_display(needed=options.watch)
-            seen = shown(played, threads, stream, site)
-        self._simulators = seen.simulators if seen else make_simulators(played, threads, stream=stream, site=site)
-        longest = options.max_episode_steps or longest_episode(played, self._simulators)
+        site = site_of(options.run, job.config, options.seed, rank * played.simulators)
+        self._simulators = FreshSimulators(
+            played, threads, stream=stream, site=site, rendered=shows, own_process=needs_own_process(job)
+        )
+        first = self._simulators.current
+        longest = options.max_episode_steps or longest_episode(played, first)
         self.rules = Rules(options.seed, options.greedy, longest, records=bool(options.plot or options.trace))
-        self.continuous = not self._simulators.actions.choices
+        self.continuous = not first.actions.choices
         self._around_step = refusing_first_reset(environment.env, self._step)
         self.shown: Game | None = None
         """The first game of the first policy, once it has been shown whole."""
         self.all_stored = True
         try:
-            self._players = make_players(job, self._simulators, log.warning if self._speaks else log.debug)
-            self._showing = Showing(options, environment.env, seen) if seen else None
+            self._players = make_players(job, first, log.warning if self._speaks else log.debug)
+            self._showing = Showing(options, environment.env, looking_at(played, first)) if shows else None
             folder = options.record_transitions
-            self._file = record_evaluation(job.config, self._simulators, folder, rank) if folder else None
+            self._file = record_evaluation(job.config, first, folder, rank) if folder else None
         except BaseException:
             self._simulators.close()
             raise
@@ -66,18 +77,27 @@ class Contest:
     def play(self) -> list[tuple[int, Game]]:
         """This rank's games, each with the number of its player. Raises UsageError if one cannot play."""
         found = []
-        for number, block, places in self._work:
-            found += [(number, game) for game in self._round(self._players[number], block, places)]
-            self._played = len(found)
+        for number, player in enumerate(self._players):
+            self._renew()
+            for block, places in self._rounds:
+                found += [(number, game) for game in self._round(player, block, places)]
+                self._played = len(found)
+        if self._speaks and len(self._players) > 1 and self._simulators.can_replay:
+            self._renew()
+            self._simulators.check_replay(self._around_step)
         return found
+
+    def _renew(self) -> None:
+        with starting(self._watchdog, self._timeout_s):
+            self._simulators.renew()
 
     def _round(self, policy: Policy | Baseline, block: int, places: range) -> list[Game]:
         showing, self._showing = self._showing, None
         if showing is None:
-            return play(policy, self._simulators, self.rules, block, places.stop, self._around_step, start=places.start)
+            return self._simulators.play(policy, self.rules, block, places, self._around_step)
         played: list[Game] = []
         try:
-            played = play(policy, self._simulators, self.rules, block, places.stop, self._around_step, showing.show)
+            played = self._simulators.play(policy, self.rules, block, places, self._around_step, showing.show)
         finally:
             showing.close(whole=bool(played))
         self.shown = None if showing.broken else played[0]
@@ -88,7 +108,7 @@ class Contest:
         """Around each step: each simulator's call must end, and now and then there is a word on how far all is."""
         if self._speaks and time.monotonic() > self._next_s:
             self._next_s = time.monotonic() + PROGRESS_EVERY_S
-            all_games = sum(len(places) for _, _, places in self._work)
+            all_games = len(self._players) * sum(len(places) for _, places in self._rounds)
             output.complain(f"{self._played:,} of {all_games:,} episodes of rank 0; {steps:,} steps into the next")
         complaint = f"a simulator: no answer within {self._timeout_s:g} s (the run's --simulator-timeout-s)"
         with self._watchdog.limit(self._timeout_s, complaint, renewed=True):

@@ -13,9 +13,7 @@ from gymnasium.vector import VectorEnv, VectorWrapper
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.atari.emulators import is_atari, make_emulators
 from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.instance import Site
 from gala_mpi.envs.rows import RowVectorEnv
-from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.user_code import SimulatorError
 
 Picture = npt.NDArray[np.uint8]
@@ -41,9 +39,8 @@ class Shown:
         return self.rate()
 
 
-def shown(config: EnvironmentConfig, threads: int = 1, stream: tuple[int, ...] = (), site: Site | None = None) -> Shown:
-    """One group of simulators, as by `make_simulators`. `look` raises SimulatorError if there is no picture."""
-    simulators = make_simulators(config, threads, stream=stream, rendered=True, site=site or Site(evaluation=True))
+def looking_at(config: EnvironmentConfig, simulators: Simulators) -> Shown:
+    """A view of one group of `rendered` simulators. Its `look` raises SimulatorError if there is no picture."""
     if is_atari(config.env):
         return _atari(config, simulators)
     (group,) = simulators.groups

@@ -69,6 +69,7 @@ def as_json(job: Job, found: Sequence[Evaluation]) -> str:
             "update": one.update,
             "episodes": len(one.episodes),
             "cut": sum(game.cut for game in one.episodes),
+            "deterministic": one.deterministic,
             **{name: asdict(value) for name, value in one.estimates.items()},
             **({"info": one.info, "info_episodes": one.info_episodes} if one.info else {}),
         }
@@ -79,14 +80,38 @@ def as_json(job: Job, found: Sequence[Evaluation]) -> str:
     if job.options.baseline:
         about["baselines"] = players[count:]
         about["differences"] = [
-            {"policy": policy, "baseline": baseline, **asdict(gain), "outcome": outcome(gain.low, gain.high)}
-            for policy, baseline, gain in _differences(found)
+            {
+                "policy": policy,
+                "baseline": baseline,
+                **asdict(gain),
+                "outcome": outcome(gain.low, gain.high),
+                "deterministic": deterministic,
+            }
+            for policy, baseline, gain, deterministic in _differences(found)
         ]
     return json.dumps(about, indent=1)
 
 
-def _differences(found: Sequence[Evaluation]) -> Iterator[tuple[str, str, Estimate]]:
-    return ((one.policy, label(name), gain) for one in found for name, gain in one.differences.items())
+def _differences(found: Sequence[Evaluation]) -> Iterator[tuple[str, str, Estimate, bool]]:
+    """Of each comparison: the two names, the difference, and whether both players were deterministic."""
+    for one in found:
+        for name, gain in one.differences.items():
+            yield one.policy, label(name), gain, one.deterministic and one.baselines[name].deterministic
+
+
+def _verdict(gain: Estimate, deterministic: bool) -> str:
+    word = outcome(gain.low, gain.high)
+    return f"{word} (deterministic)" if deterministic else word
+
+
+def _on_determinism(found: Sequence[Evaluation], compares: bool) -> Iterator[str]:
+    if repeating := [one.policy for one in found if one.deterministic]:
+        yield (
+            f"The simulator is deterministic, or ignores the seed of reset: all episodes of "
+            f"{' and of '.join(repeating)} are the same, so they show just one situation."
+        )
+    elif compares and len(found[0].episodes) == 1:
+        yield "One episode gives no interval. If the simulator is deterministic, --episodes 2 shows that and decides."
 
 
 def as_text(
@@ -111,12 +136,16 @@ def as_text(
             _number(info[key]) + coverage(given[key], len(one.episodes)) if key in info else "-" for key in keys
         ]
     lines += _table(rows)
-    gains = [[*names, _with_interval(gain), outcome(gain.low, gain.high)] for *names, gain in _differences(found)]
+    gains = [
+        [policy, baseline, _with_interval(gain), _verdict(gain, deterministic)]
+        for policy, baseline, gain, deterministic in _differences(found)
+    ]
     if gains:
         lines += _table([["policy", "compared with", "difference of means", "outcome"], *gains])
     if len(found[0].episodes) > 1:
         paired = "; of a difference, Student's t over pairs with the same seed" if gains else ""
         lines.append(f"In brackets: 95 % confidence interval, by bootstrap over episodes{paired}.")
+    lines += _on_determinism(found, bool(gains))
     if continuous and job.policies and not job.options.greedy:
         lines.append(GREEDY_HINT)
     if cut:

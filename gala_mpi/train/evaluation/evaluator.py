@@ -21,7 +21,8 @@ from gala_mpi.envs.tasks import is_mpi_solver
 from gala_mpi.inference.games import Game
 from gala_mpi.learning.policies.player import GAMES
 from gala_mpi.storage.checkpoint import Tensors
-from gala_mpi.train.evaluation.process import Arena, ChildEvaluator
+from gala_mpi.train.evaluation.arena import Arena
+from gala_mpi.train.evaluation.process import ChildEvaluator
 from gala_mpi.train.process_state import kept_generators, take_process_back
 from gala_mpi.train.rank import Setup
 from gala_mpi.user_code import one_line
@@ -75,6 +76,12 @@ class InlineEvaluator:
         self._tensors: Tensors = {}
         with kept_generators():
             self._arena = Arena(config, site, layout, setup.make)
+        if reason := self._arena.simulators.no_worker:
+            log.warning(
+                "--eval-every puts a second simulator into this process, as a worker cannot hold it (%s); if the "
+                "model allows only one instance, leave --eval-every out and run gala-mpi eval instead",
+                reason,
+            )
 
     def submit(self, tensors: Tensors) -> None:
         """Keep them."""

@@ -272,15 +272,22 @@ def played_by_ranks(job, size):
 
 
 @pytest.mark.parametrize("env", ["Tank", "Pair", "Stubborn"])
-@pytest.mark.parametrize(("size", "warnings"), [(1, 1), (3, 2), (6, 1)], ids=["unpaired", "both", "repeated"])
-def test_a_simulator_that_ignores_its_seeds_is_warned_of(env, size, warnings):
-    job = prepare(EvalOptions(env=f"ledgers:{env}", episodes=3, simulators=1, baseline=("1", "2")))
+@pytest.mark.parametrize("size", [1, 3, 6])
+def test_a_simulator_that_ignores_its_seeds_is_paired_and_its_repeats_are_warned_of(env, size):
+    job = prepare(EvalOptions(env=f"ledgers:{env}", episodes=6, simulators=2, baseline=("1", "2")))
     played = [one for share in played_by_ranks(job, size) for one in share]
-    first, _ = summarise(job, [[game for own, game in played if own == player] for player in range(2)])
-    assert sum("seed" in text for text in caveats(job, first, size)) == warnings * (env == "Stubborn")
+    first, second = summarise(job, [[game for own, game in played if own == player] for player in range(2)])
+    assert [2 * value for value in first.returns] == second.returns
+    assert sum("seed" in text for text in caveats(job, first, size)) == (env == "Stubborn" and size > 1)
 
 
-@pytest.mark.parametrize(("simulators", "size", "most"), [(1, 32, 1), (1, 4, 5), (3, 8, 3), (8, 4, 8), (6, 3, 8)])
+def test_a_callers_instance_that_ignores_its_seeds_is_warned_of(caplog):
+    gala_mpi.evaluate(env=ledgers.Stubborn(), baseline=["1", "2"], episodes=3)
+    assert "began differently" in caplog.text
+
+
+# Both players play a round on the same rank, so `most` is twice the episodes of the rank with the most.
+@pytest.mark.parametrize(("simulators", "size", "most"), [(1, 32, 2), (1, 4, 6), (3, 8, 6), (8, 4, 16), (6, 3, 12)])
 def test_ranks_with_few_simulators_share_the_same_episodes_evenly(simulators, size, most, run):
     def shares(simulators, size):
         options = EvalOptions(run, episodes=10, simulators=simulators, baseline=("random",), max_episode_steps=30)
@@ -300,7 +307,7 @@ def test_ranks_share_the_baselines_and_the_failure_of_one(one_mpi, evaluate, tmp
     done = one_mpi.run(*start, *given, "--csv", "all.csv", "--trace", "steps.csv", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert rows_of("all.csv") == rows_of("alone.csv") and rows_of("steps.csv") == rows_of("alone-steps.csv")
-    # Only rank 1 plays the second.
+    # Only rank 0 has a round to play.
     failing = "--baseline", "zero", "--baseline", "ledgers:fails_at_price_one", "--episodes", "8"
     done = one_mpi.run(*start, *TANK, *failing, cwd=tmp_path)
     assert done.returncode == 2 and done.stderr.count("ZeroDivisionError") == 1 and "Traceback" not in done.stderr

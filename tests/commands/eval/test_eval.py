@@ -20,7 +20,7 @@ from learned import Alone, Patient, learned_run
 from policies import policy_for
 
 from gala_mpi.commands.eval import command
-from gala_mpi.commands.eval.pictures import shown
+from gala_mpi.commands.eval.pictures import looking_at
 from gala_mpi.commands.eval.screens import Film, Window
 from gala_mpi.commands.export.command import report as export
 from gala_mpi.config import EnvironmentConfig
@@ -153,7 +153,7 @@ def test_each_simulator_plays_one_game_however_long() -> None:
 def test_an_atari_game_is_the_same_where_it_is_seen_in_colour() -> None:
     """Sticky actions, no-ops and FIRE after a lost life included: else the twin emulators would part."""
     config = EnvironmentConfig(env="ALE/Breakout-v5", simulators=1, sticky_actions=0.25, clip_rewards=False)
-    plain, seen = make_simulators(config, 1), shown(config)
+    plain, seen = make_simulators(config, 1), looking_at(config, make_simulators(config, 1, rendered=True))
     assert np.array_equal(plain.reset(5), seen.simulators.reset(5))
     pictures = {seen.look().tobytes()}
     actions = np.random.default_rng(0).integers(0, 4, (400, 1, 1))
@@ -173,7 +173,7 @@ def test_an_atari_game_is_the_same_where_it_is_seen_in_colour() -> None:
 def test_pictures_of_real_numbers_are_seen() -> None:
     config = EnvironmentConfig(env="MinAtar/Breakout-v1", simulators=1)
     check_environment(config)
-    seen = shown(config)
+    seen = looking_at(config, make_simulators(config, 1, rendered=True))
     seen.simulators.reset(0)
     assert seen.look().shape == (10, 10, 3) and seen.look().max() > 100
     seen.simulators.close()

@@ -1,0 +1,198 @@
+"""New simulators for each policy or baseline that is compared, so that none inherits what another has left. Local.
+
+A `reset` often restores less than the whole state: a solver's time runs on, or a generator with a seed of its own.
+So each player gets new instances with the same indices and seeds, and plays the same rounds on them in the same order.
+The old ones close first: a process never holds more instances than it was told to.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+from collections.abc import Iterator
+from contextlib import nullcontext
+from dataclasses import replace
+
+import numpy as np
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.atari.emulators import is_atari
+from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.instance import Site
+from gala_mpi.envs.layout import adopt, layout_of
+from gala_mpi.envs.registry import spec_of
+from gala_mpi.envs.seeding import save_globals, seed_at_start
+from gala_mpi.envs.solvers.solver_protocol import SOLVER
+from gala_mpi.envs.spaces import Array
+from gala_mpi.envs.tasks import MakeEnv, check_environment, is_mpi_solver, make_one, make_simulators
+from gala_mpi.errors import UsageError
+from gala_mpi.files import first_line
+from gala_mpi.inference.baselines import Baseline, Bools
+from gala_mpi.inference.games import OPENING_STEPS, AroundStep, Game, Rules, Show, play
+from gala_mpi.learning.policies.networks import Policy
+
+# Sums in another order, as of a parallel solver, do not make another episode.
+RELATIVE_TOLERANCE = 1e-6
+ABSOLUTE_TOLERANCE = 1e-9
+log = logging.getLogger(__name__)
+
+
+class FreshSimulators:
+    """The simulators of an evaluation. The arguments are those of `make_simulators`, which raises ConfigError.
+
+    Args:
+        kept: The instances cannot be made again, as the caller's own environment cannot.
+        own_process: The model may allow only one instance in a process, so each gets a worker if that can be.
+
+    Attributes:
+        current: The simulators that play now.
+        no_worker: Why a model that was to have its own process is in this one; empty otherwise.
+    """
+
+    def __init__(
+        self,
+        config: EnvironmentConfig,
+        threads: int,
+        make: MakeEnv = make_one,
+        *,
+        stream: tuple[int, ...],
+        site: Site,
+        rendered: bool = False,
+        kept: bool = False,
+        own_process: bool = False,
+    ) -> None:
+        self._config = config
+        self._threads = threads
+        self._make_one = make
+        self._stream = stream
+        self._site = site
+        self._rendered = rendered
+        # An emulator's reset restores everything, and MPI cannot start a solver's ranks again.
+        self.kept = kept or is_atari(config.env) or is_mpi_solver(config)
+        self._used = False
+        self._opening: list[Step] = []
+        self._first_round: tuple[Rules, int, range] | None = None
+        seed_at_start(*stream)
+        check_environment(config)
+        # A module that seeds or draws does so only at its first import.
+        self._restore_generators = save_globals()
+        self.no_worker = ""
+        self.current = self._make_in_worker() if own_process and _may_have_global_state(config) else self._make()
+
+    def _make(self) -> Simulators:
+        seed_at_start(*self._stream)
+        self._restore_generators()
+        return make_simulators(
+            self._config, self._threads, self._make_one, stream=self._stream, rendered=self._rendered, site=self._site
+        )
+
+    def _make_in_worker(self) -> Simulators:
+        config = self._config
+        if self.kept or config.ranks_per_simulator > 1:
+            self.no_worker = "it cannot leave the process"
+        elif spec_of(config.env).vector_entry_point:
+            self.no_worker = "it has a vector implementation of its own"
+        else:
+            self._config = replace(config, workers=1)
+            try:
+                return self._make()
+            except UsageError as error:
+                # A factory that cannot be pickled, or an id that a script has registered.
+                self.no_worker = first_line(error)
+                self._config = config
+        return self._make()
+
+    def renew(self) -> None:
+        """Replace simulators that have played by new ones, unless they are `kept`. Raises ConfigError."""
+        if self.kept or not self._used:
+            return
+        old = self.current
+        layout = layout_of(old, self._config)
+        old.close()
+        # A model may free its port or licence only when it is collected.
+        gc.collect()
+        # The first ones have given the warnings on cores and spaces.
+        self._threads = max(self._threads, self._config.workers)
+        self.current = self._make()
+        self.current.looks = 0
+        self.current.restarts = old.restarts
+        self.current.transcriber = old.transcriber
+        adopt(self.current, self._config, layout, "its first instance")
+        self._used = False
+
+    def play(
+        self,
+        player: Policy | Baseline,
+        rules: Rules,
+        block: int,
+        places: range,
+        around_step: AroundStep = nullcontext,
+        show: Show | None = None,
+    ) -> list[Game]:
+        """The episodes of one of `games.rounds`. The other arguments and the errors are those of `games.play`."""
+        self._used = True
+        opening = None
+        if self._first_round is None:
+            self._first_round = rules, block, places
+            opening = self._opening
+        return play(player, self.current, rules, block, places.stop, around_step, show, places.start, opening)
+
+    @property
+    def can_replay(self) -> bool:
+        """Whether `check_replay` would tell something. A restart changes the seeds, and Atari needs no check."""
+        return bool(self._opening) and not self.current.restarts.events and not is_atari(self._config.env)
+
+    def check_replay(self, around_step: AroundStep = nullcontext) -> None:
+        """Take the very first steps again, with the same seeds and actions, and warn if they go another way.
+
+        Call it last, if `can_replay`, and after `renew`: the steps then meet what a further player would.
+        """
+        assert self._first_round is not None
+        rules, block, places = self._first_round
+        rules = replace(rules, max_steps=min(rules.max_steps, OPENING_STEPS), records=False)
+        again: list[Step] = []
+        self._used = True
+        self.current.transcriber = None
+        play(_Replay(self._opening), self.current, rules, block, places.stop, around_step, None, places.start, again)
+        if self.current.restarts.events or all(map(_alike, self._opening, again)):
+            return
+        state = "that its reset does not restore" if self.kept else "outside its instance"
+        log.warning(
+            "the episodes that are compared were not the same: equal seeds and actions gave other results later on. "
+            "The simulator keeps state %s, such as its time, or draws numbers that no seed fixes; "
+            "let reset restore all state and use its seed",
+            state,
+        )
+
+    def close(self) -> None:
+        """Free the simulators."""
+        self.current.close()
+
+
+def _may_have_global_state(config: EnvironmentConfig) -> bool:
+    """Whether a model of the user's would run in this very process."""
+    if config.workers or config.env == SOLVER or is_atari(config.env):
+        return False
+    return not str(spec_of(config.env).entry_point).startswith("gymnasium.envs.")
+
+
+class _Replay(Baseline):
+    """Takes the actions of some steps again, and then keeps to the last."""
+
+    def __init__(self, steps: list[Step]) -> None:
+        self._actions: Iterator[Array] = (step.taken for step in steps if step.taken is not None)
+        self._last: Array = np.zeros(0)
+
+    def act(self, observations: Array, where: Bools) -> Array:
+        self._last = next(self._actions, self._last)
+        return self._last
+
+
+def _alike(first: Step, second: Step) -> bool:
+    """Whether the rows that played got the same rewards and observations."""
+    going_on = first.valid & ~first.over
+    pairs = (
+        (first.rewards[first.valid], second.rewards[first.valid]),
+        (first.observations[going_on], second.observations[going_on]),
+    )
+    return all(np.allclose(one, other, RELATIVE_TOLERANCE, ABSOLUTE_TOLERANCE) for one, other in pairs)

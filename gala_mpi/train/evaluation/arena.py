@@ -1,0 +1,86 @@
+"""The episodes of an evaluation during training, in whichever process plays them. Local; no MPI."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+
+from gala_mpi.config import TrainConfig
+from gala_mpi.envs.instance import Site
+from gala_mpi.envs.layout import Layout, adopt
+from gala_mpi.envs.tasks import MakeEnv, is_mpi_solver, make_one
+from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.gossip.moments import NONE
+from gala_mpi.inference.corrected_policy import deployed
+from gala_mpi.inference.fresh_simulators import FreshSimulators
+from gala_mpi.inference.games import Game, Rules, laid_out, longest_episode, rounds
+from gala_mpi.inference.parameters import Learned
+from gala_mpi.inference.policy import make_again
+from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Tensors
+from gala_mpi.user_code import PROGRESS, SimulatorError
+
+
+class Arena:
+    """Plays the episodes of `gala-mpi eval --seed SEED --episodes N`. Raises ConfigError if it cannot be made.
+
+    Evaluations are compared with each other for the best checkpoint, so each gets new simulators.
+    """
+
+    def __init__(self, config: TrainConfig, site: Site, layout: Layout, make: MakeEnv = make_one) -> None:
+        self._config = config
+        self._evaluations = 0
+        environment = config.environment
+        played = laid_out(environment, config.run.eval_episodes, 1 if is_mpi_solver(environment) else None)
+        self._rounds = rounds(config.run.eval_episodes, played.simulators)
+        try:
+            self.simulators = FreshSimulators(
+                played,
+                max(played.workers, 1),
+                make,
+                stream=(config.run.seed, 0),
+                site=site,
+                # The other ranks of such a simulator make their parts only at the start.
+                kept=environment.ranks_per_simulator > 1,
+                own_process=environment.simulators == 1,
+            )
+        except UsageError as error:
+            raise ConfigError.because("eval_every", f"its simulators cannot be made ({error})") from error
+        first = self.simulators.current
+        self._rules = Rules(config.run.seed, config.run.eval_greedy, longest_episode(played, first))
+        adopt(first, played, layout, "training")
+        # The simulators of training give the warnings on spaces.
+        first.looks = 0
+
+    def play(self, tensors: Tensors, before_step: Callable[[], None]) -> list[Game]:
+        """All episodes, by the policy in the tensors of a checkpoint. Raises SimulatorError."""
+
+        def around_step(steps: int) -> AbstractContextManager[None]:
+            PROGRESS.calls += 1
+            before_step()
+            return contextlib.nullcontext()
+
+        self._renew()
+        if self._evaluations == 1 and self.simulators.can_replay:
+            self.simulators.check_replay(around_step)
+            self._renew()
+        self._evaluations += 1
+        named = {name.removeprefix(PARAMETERS): one for name, one in tensors.items() if name.startswith(PARAMETERS)}
+        learned = Learned("the policy", 0, named, tensors.get(MOMENTS, NONE))
+        current = self.simulators.current
+        policy = make_again(self._config, current.observations, current.actions, learned)
+        player = deployed(self._config.environment, policy, current, greedy=self._rules.greedy)
+        episodes = []
+        for block, places in self._rounds:
+            episodes += self.simulators.play(player, self._rules, block, places, around_step)
+        return episodes
+
+    def _renew(self) -> None:
+        try:
+            self.simulators.renew()
+        except UsageError as error:
+            raise SimulatorError(f"--eval-every: its simulators cannot be made again ({error})") from error
+
+    def close(self) -> None:
+        """Free the simulators."""
+        self.simulators.close()
