@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import gc
 import logging
-from collections.abc import Iterator
+import math
 from contextlib import nullcontext
 from dataclasses import replace
 
@@ -28,9 +28,10 @@ from gala_mpi.envs.tasks import MakeEnv, check_environment, is_mpi_solver, make_
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line
 from gala_mpi.inference.baselines import Baseline, Bools
-from gala_mpi.inference.games import OPENING_STEPS, AroundStep, Game, Rules, Show, play
+from gala_mpi.inference.games import AroundStep, Game, Rules, Show, play
 from gala_mpi.learning.policies.networks import Policy
 
+OPENING_STEPS = 3
 # Sums in another order, as of a parallel solver, do not make another episode.
 RELATIVE_TOLERANCE = 1e-6
 ABSOLUTE_TOLERANCE = 1e-9
@@ -70,7 +71,7 @@ class FreshSimulators:
         # An emulator's reset restores everything, and MPI cannot start a solver's ranks again.
         self.kept = kept or is_atari(config.env) or is_mpi_solver(config)
         self._used = False
-        self._opening: list[Step] = []
+        self._opening = _Recording(math.inf if self.kept else OPENING_STEPS)
         self._first_round: tuple[Rules, int, range] | None = None
         seed_at_start(*stream)
         check_environment(config)
@@ -131,30 +132,32 @@ class FreshSimulators:
     ) -> list[Game]:
         """The episodes of one of `games.rounds`. The other arguments and the errors are those of `games.play`."""
         self._used = True
-        opening = None
-        if self._first_round is None:
+        on_step = None
+        if self._first_round is None and not is_atari(self._config.env):
             self._first_round = rules, block, places
-            opening = self._opening
-        return play(player, self.current, rules, block, places.stop, around_step, show, places.start, opening)
+            on_step = self._opening.note
+        return play(player, self.current, rules, block, places.stop, around_step, show, places.start, on_step)
 
     @property
     def can_replay(self) -> bool:
         """Whether `check_replay` would tell something. A restart changes the seeds, and Atari needs no check."""
-        return bool(self._opening) and not self.current.restarts.events and not is_atari(self._config.env)
+        return bool(self._opening.actions) and not self.current.restarts.events
 
     def check_replay(self, around_step: AroundStep = nullcontext) -> None:
-        """Take the very first steps again, with the same seeds and actions, and warn if they go another way.
+        """Take the first steps again, with the same seeds and actions, and warn if they go another way.
 
-        Call it last, if `can_replay`, and after `renew`: the steps then meet what a further player would.
+        Call it if `can_replay`, after `renew`: the steps then meet what a further player would. Simulators that are
+        `kept` repeat their whole first episode, since nothing else guards their players.
         """
         assert self._first_round is not None
         rules, block, places = self._first_round
-        rules = replace(rules, max_steps=min(rules.max_steps, OPENING_STEPS), records=False)
-        again: list[Step] = []
+        rules = replace(rules, max_steps=min(rules.max_steps, len(self._opening.actions)), records=False)
+        again = _Recording(rules.max_steps)
         self._used = True
         self.current.transcriber = None
-        play(_Replay(self._opening), self.current, rules, block, places.stop, around_step, None, places.start, again)
-        if self.current.restarts.events or all(map(_alike, self._opening, again)):
+        player = _Replay(self._opening.actions)
+        play(player, self.current, rules, block, places.stop, around_step, None, places.start, again.note)
+        if self.current.restarts.events or again.is_like(self._opening):
             return
         state = "that its reset does not restore" if self.kept else "outside its instance"
         log.warning(
@@ -176,23 +179,36 @@ def _may_have_global_state(config: EnvironmentConfig) -> bool:
     return not str(spec_of(config.env).entry_point).startswith("gymnasium.envs.")
 
 
-class _Replay(Baseline):
-    """Takes the actions of some steps again, and then keeps to the last."""
+class _Recording:
+    """The actions and rewards of up to `most` steps, and the observations of the first few, of the rows that play."""
 
-    def __init__(self, steps: list[Step]) -> None:
-        self._actions: Iterator[Array] = (step.taken for step in steps if step.taken is not None)
-        self._last: Array = np.zeros(0)
+    def __init__(self, most: float) -> None:
+        self._most = most
+        self.actions: list[Array] = []
+        self.results: list[Array] = []
+
+    def note(self, step: Step) -> None:
+        if len(self.actions) >= self._most:
+            return
+        assert step.taken is not None
+        self.actions.append(step.taken.copy())
+        self.results.append(step.rewards[step.valid])
+        if len(self.actions) <= OPENING_STEPS:
+            self.results.append(step.observations[step.valid & ~step.over])
+
+    def is_like(self, other: _Recording) -> bool:
+        return len(self.results) == len(other.results) and all(
+            own.shape == theirs.shape and np.allclose(own, theirs, RELATIVE_TOLERANCE, ABSOLUTE_TOLERANCE)
+            for own, theirs in zip(self.results, other.results, strict=True)
+        )
+
+
+class _Replay(Baseline):
+    """Takes the actions of some steps again. It keeps to the last, should a restart prolong the episode."""
+
+    def __init__(self, actions: list[Array]) -> None:
+        self._actions = iter(actions)
+        self._last = actions[-1]
 
     def act(self, observations: Array, where: Bools) -> Array:
-        self._last = next(self._actions, self._last)
-        return self._last
-
-
-def _alike(first: Step, second: Step) -> bool:
-    """Whether the rows that played got the same rewards and observations."""
-    going_on = first.valid & ~first.over
-    pairs = (
-        (first.rewards[first.valid], second.rewards[first.valid]),
-        (first.observations[going_on], second.observations[going_on]),
-    )
-    return all(np.allclose(one, other, RELATIVE_TOLERANCE, ABSOLUTE_TOLERANCE) for one, other in pairs)
+        return next(self._actions, self._last)

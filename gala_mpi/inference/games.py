@@ -7,7 +7,6 @@ long ones. Ranks share rounds, and any number of ranks and simulators plays the 
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -29,8 +28,6 @@ from gala_mpi.learning.policies.player import GAMES, Player
 
 # Agent steps of an episode without a known limit: half an hour of an Atari game.
 LONGEST_EPISODE = 27_000
-# Steps of a round that can be kept, to see whether they go the same way again.
-OPENING_STEPS = 3
 AroundStep = Callable[[int], AbstractContextManager[object]]
 Show = Callable[[], None]
 
@@ -123,18 +120,17 @@ def play(
     around_step: AroundStep = nullcontext,
     show: Show | None = None,
     start: int = 0,
-    opening: list[Step] | None = None,
+    on_step: Callable[[Step], None] | None = None,
 ) -> list[Game]:
     """The first `games` games of a block, without those before place `start`.
 
     Each reset and step is taken within `around_step(steps until then)`. `show` is called before each step of the
-    block's first game. `opening` gets the first OPENING_STEPS steps.
-    Raises ConfigError if a baseline's controller fails.
+    block's first game. `on_step` gets every step. Raises ConfigError if a baseline's controller fails.
     """
     found: list[Game] = []
     for places in _split(start, games, simulators.count // simulators.agents):
         shown = None if places.start else show
-        found += _Round(policy, simulators, rules, block, places).play(around_step, shown, opening)
+        found += _Round(policy, simulators, rules, block, places).play(around_step, shown, on_step)
     return found
 
 
@@ -163,7 +159,7 @@ class _Round:
         self._found: dict[int, Game] = {}
         self._resting = np.arange(count) >= len(places)
 
-    def play(self, around_step: AroundStep, show: Show | None, opening: list[Step] | None) -> list[Game]:
+    def play(self, around_step: AroundStep, show: Show | None, on_step: Callable[[Step], None] | None) -> list[Game]:
         simulators, longest = self._simulators, self._rules.max_steps
         self._rest()
         with around_step(0):
@@ -176,8 +172,8 @@ class _Round:
             with around_step(steps):
                 step = self._step(observations)
             observations, steps = step.observations, steps + 1
-            if opening is not None and len(opening) < OPENING_STEPS:
-                opening.append(copy.deepcopy(step))
+            if on_step is not None:
+                on_step(step)
             # An episode that a failure broke off has no return: the rebuilt simulator plays another in its place.
             for episode in step.episodes:
                 if not episode.broken:
