@@ -98,13 +98,17 @@ def _is_unused(folder: Path) -> bool:
         return False
 
 
-def _wait_for_resume(observer: Observer, within_s: float) -> None:
-    """If the run is over with steps left, give a resume that is just starting the time to take its folder."""
-    view = _known(observer, within_s)
+def _wait_for_resume(observer: Observer, within_s: float) -> tuple[Event, ...]:
+    """If the run is over with steps left, give a resume that is just starting the time to take its folder.
+
+    Returns the events of the start before, if a resume has come.
+    """
+    view = before = _known(observer, within_s)
     deadline_s = time.monotonic() + RESUME_WITHIN_S
     while view.over and view.steps < view.total_steps and time.monotonic() < deadline_s:
         time.sleep(FOLDER_EVERY_S)
         view = observer.look(within_s)
+    return before.events if before.over and not view.over else ()
 
 
 def _known(observer: Observer, within_s: float) -> View:
@@ -116,8 +120,7 @@ def _known(observer: Observer, within_s: float) -> View:
 
 def _tell(observer: Observer, every_s: float) -> None:
     """Print a line at each look, after those of new events, until the run is over."""
-    _wait_for_resume(observer, SHARE * every_s)
-    told: set[Event] = set()
+    told = set(_wait_for_resume(observer, SHARE * every_s))
     while True:
         view = _known(observer, SHARE * every_s)
         if view.over:

@@ -338,6 +338,7 @@ def test_the_wait_for_a_job_ends_and_other_paths_get_none(tmp_path, monkeypatch)
 def test_the_old_end_is_not_shown_for_a_resume_that_is_starting(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(command, "RESUME_WITHIN_S", 10)
     run = SimulatedRun(tmp_path / "run", 1, total_steps=16_000)
+    run.tell(10, "ended", 0, text="exit code 75")
     run.write(0, 10)
     run.end(75)
 
