@@ -15,7 +15,6 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import Site, current_instance
 from gala_mpi.envs.solvers.solver_command import warn_of_operators
 from gala_mpi.envs.tasks import check_environment, make_simulators
-from gala_mpi.envs.workers.reaper import own_reaper
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import SimulatorError, provide, withdraw
 
@@ -110,9 +109,6 @@ def test_first_resets_overlap_behind_a_wrapper_without_a_reset_of_its_own(probe,
     ],
 )
 def test_a_fault_gives_one_line(probe, tmp_path, command, said):
-    # The pipe to the reaper is opened once, for good.
-    own_reaper().open()
-    own_reaper().close()
     open_files = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
     refusal = pytest.raises((SimulatorError, ConfigError), match=said)
     with refusal as caught, started(command.format(probe), tmp_path) as simulators:

@@ -16,7 +16,7 @@ import select
 import signal
 import sys
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 
 # It holds the marks of all owners of a process, such as its rank and its worker.
 OWNERS_VARIABLE = "GALA_MPI_OWNERS"
@@ -74,22 +74,22 @@ def running(processes: Processes) -> Processes:
     return {pid: started for pid, started in processes.items() if start_time(pid) == started}
 
 
-def _marked(mark: str, since: int) -> Iterator[tuple[int, int]]:
+def marked(mark: str, since: int) -> Processes:
+    """The processes with this mark. None began before the start time `since`."""
     prefix = f"{OWNERS_VARIABLE}=".encode()
+    found: Processes = {}
     for pid in numbered("/proc"):
         # Not the variables of older processes: reading them blocks if one hangs in a file system.
         if (started := start_time(pid)) is not None and started >= since:
             variables = read_proc(pid, "environ").split(b"\0")
             if any(one.startswith(prefix) and mark.encode() in one for one in variables):
-                yield pid, started
+                found[pid] = started
+    return found
 
 
 def send(number: signal.Signals, mark: str, since: int, noted: Processes) -> Processes:
-    """Signal the `noted` processes, those with the `mark`, and all below them; returns which these were.
-
-    None with the mark began before the start time `since`.
-    """
-    found = running(noted) | dict(_marked(mark, since))
+    """Signal the `noted` processes, the `marked` ones, and all below them; returns which these were."""
+    found = running(noted) | marked(mark, since)
     for pid in list(found):
         found |= descendants(pid)
     for pid in found:
@@ -99,12 +99,19 @@ def send(number: signal.Signals, mark: str, since: int, noted: Processes) -> Pro
 
 
 def kill(mark: str, since: int, noted: Processes) -> None:
-    """Send SIGKILL as `send` does, until no further process turns up."""
+    """Send SIGKILL as `send` does, until no further process turns up, and wait briefly for their end."""
     for _ in range(MOST_SWEEPS):
         found = send(signal.SIGKILL, mark, since, noted)
         if found.keys() <= noted.keys():
-            return
+            break
         noted = noted | found
+    _wait_for(noted)
+
+
+def _wait_for(processes: Processes) -> None:
+    deadline_s = time.monotonic() + GRACE_S
+    while running(processes) and time.monotonic() < deadline_s:
+        time.sleep(GRACE_S / 200)
 
 
 def _await_end(rank: int) -> Processes:
@@ -131,10 +138,8 @@ def _await_end(rank: int) -> Processes:
 def reap(rank: int, mark: str, since: int) -> None:
     """Wait for the death of the parent `rank`, and end its simulators' programs."""
     left = send(signal.SIGTERM, mark, since, _await_end(rank))
-    deadline_s = time.monotonic() + GRACE_S
-    while running(left) and time.monotonic() < deadline_s:
-        time.sleep(GRACE_S / 50)
     if left:
+        _wait_for(left)
         kill(mark, since, left)
 
 

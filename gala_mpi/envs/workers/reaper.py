@@ -18,7 +18,7 @@ import uuid
 from collections.abc import Iterator
 
 from gala_mpi.envs.workers import descendants
-from gala_mpi.envs.workers.descendants import CLOSED, OPENED, OWNERS_VARIABLE, start_time
+from gala_mpi.envs.workers.descendants import CLOSED, OPENED, OWNERS_VARIABLE, Processes, marked, running, start_time
 
 # Launchers and terminals send these to all processes: the rank alone ends a run in order, and its children with it.
 HEARD = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
@@ -44,7 +44,10 @@ class Reaper:
         self._inherited = os.environ.get(OWNERS_VARIABLE, "")
         self.owners = f"{self._inherited} {self._mark}".strip()
         """The value of the variable for this process's children."""
+        self._since = start_time(pid) or 0
         self._pipe: int | None = None
+        self._process: Processes = {}
+        self._open_sets = 0
 
     def __enter__(self) -> None:
         os.environ[OWNERS_VARIABLE] = self.owners
@@ -54,7 +57,8 @@ class Reaper:
         os.environ[OWNERS_VARIABLE] = self._inherited
 
     def open(self) -> None:
-        """Call this before a set of simulators is made. The first call starts the reaper."""
+        """Call this before a set of simulators is made. It starts the reaper if need be."""
+        self._open_sets += 1
         try:
             if self._pipe is None:
                 self._pipe = self._start()
@@ -63,14 +67,24 @@ class Reaper:
         self._tell(OPENED, *(b"%d" % pid for pid in descendants.descendants(self._pid)))
 
     def close(self) -> None:
-        """Call this after that set has been closed."""
+        """Call this after that set has been closed. It ends the reaper if that has nothing left to do."""
+        self._open_sets -= 1
         self._tell(CLOSED)
+        if self._open_sets or os.getpid() != self._pid:
+            return
+        if self._pipe is not None and not marked(self._mark, self._since):
+            for pid in running(self._process):
+                os.kill(pid, signal.SIGKILL)
+                with contextlib.suppress(ChildProcessError):
+                    os.waitpid(pid, 0)
+            os.close(self._pipe)
+            self._pipe = None
         if os.environ.get(OWNERS_VARIABLE) == "":
             del os.environ[OWNERS_VARIABLE]
 
     def _start(self) -> int:
-        """Returns the pipe to the reaper, which stays open for the life of this process."""
-        arguments = [str(self._pid), self._mark, str(start_time(self._pid) or 0)]
+        """Returns the pipe to the reaper."""
+        arguments = [str(self._pid), self._mark, str(self._since)]
         theirs, ours = os.pipe()
         try:
             with signals_blocked():
@@ -88,8 +102,9 @@ class Reaper:
             raise
         finally:
             os.close(theirs)
-        # It is meant to outlive us, which Popen would warn of.
+        # It may outlive us, which Popen would warn of.
         process.returncode = 0
+        self._process = {process.pid: start_time(process.pid) or 0}
         return ours
 
     def _tell(self, *words: bytes) -> None:
