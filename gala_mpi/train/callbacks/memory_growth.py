@@ -1,0 +1,156 @@
+"""Warns once if the memory of a rank, with that of its workers and solvers, keeps growing. Local.
+
+A thread of its own reads /proc, so the loop does nothing for it. It counts private memory, resident or swapped out:
+libraries and shared windows only seem to grow, as their pages are first touched.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import threading
+import time
+from array import array
+from collections.abc import Collection
+from pathlib import Path
+
+import numpy as np
+
+from gala_mpi.envs.instance import Site
+from gala_mpi.envs.tasks import is_mpi_solver
+from gala_mpi.envs.transitions import transition_type
+from gala_mpi.envs.workers.descendants import descendants, numbered, read_proc
+from gala_mpi.learning.algorithms.sac.replay import LINK_BYTES
+from gala_mpi.train.callbacks.base import Callback
+from gala_mpi.train.callbacks.state import TrainingState
+from gala_mpi.train.rank import Rank
+from gala_mpi.train.records.host import CGROUPS, memory_limit
+from gala_mpi.units import duration, in_units
+
+# Between two samples: a share of the time so far, within these bounds.
+INTERVAL_SHARE = 1 / 60
+SHORTEST_INTERVAL_S = 1.0
+LONGEST_INTERVAL_S = 10.0
+END_WITHIN_S = 2.0
+# The first steps compile code and fill caches.
+START_UP_SAMPLES = 4
+FEWEST_SAMPLES = 8
+PARTS = 4
+# Growth is worth a warning from so many bytes on, or from this share of the limit if that is less.
+GROWTH_BYTES = 500e6
+LIMIT_SHARE = 0.1
+log = logging.getLogger(__name__)
+
+
+def private_bytes(pid: int) -> int:
+    """The anonymous memory of a process; 0 if it has ended."""
+    lines = read_proc(pid, "status").splitlines()
+    return 1024 * sum(int(line.split()[1]) for line in lines if line.startswith((b"RssAnon:", b"VmSwap:")))
+
+
+def writers_in(folders: Collection[Path]) -> list[int]:
+    """The processes of this node whose output goes into one of these folders, as that of an MPI solver's ranks does."""
+    found = []
+    for pid in numbered("/proc"):
+        with contextlib.suppress(OSError):
+            if Path(f"/proc/{pid}/fd/1").readlink().parent in folders:
+                found.append(pid)
+    return found
+
+
+class Growth:
+    """Finds steady growth by at least `least_bytes` in samples of a rank's memory.
+
+    The latest 8, 16, 32, ... samples are divided into four parts. The least of each part must clearly exceed that of
+    the part before, which a single jump, a peak or memory that each episode gives back does not.
+    """
+
+    def __init__(self, least_bytes: float) -> None:
+        self._least_bytes = least_bytes
+        self._times_s = array("d")
+        self._own = array("d")
+        self._totals = array("d")
+
+    def add(self, now_s: float, own_bytes: float, children_bytes: float) -> str | None:
+        """Take a sample; says how the memory has grown, if it has."""
+        self._times_s.append(now_s)
+        self._own.append(own_bytes)
+        self._totals.append(own_bytes + children_bytes)
+        totals = np.array(self._totals[START_UP_SAMPLES:])
+        count = FEWEST_SAMPLES
+        while count <= len(totals):
+            rises = np.diff(totals[-count:].reshape(PARTS, -1).min(axis=1))
+            if rises.sum() >= self._least_bytes and rises.min() >= rises.mean() / 2:
+                return self._described(int(totals[-count:].argmin()) - count)
+            count *= 2
+        return None
+
+    def _described(self, first: int) -> str:
+        growth = self._totals[-1] - self._totals[first]
+        mostly_own = self._own[-1] - self._own[first] > growth / 2
+        where = "its own process" if mostly_own else "its workers, solvers or their programs"
+        return f"by {in_units(growth)} in {duration(self._times_s[-1] - self._times_s[first])}, mostly in {where}"
+
+
+class MemoryGrowthWarning(Callback):
+    """Samples only while the rank takes steps, and leaves out what a replay holds."""
+
+    def __init__(self, rank: Rank) -> None:
+        self._rank = rank
+        self._ending = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="memory growth", daemon=True)
+
+    def on_start(self, state: TrainingState) -> None:
+        """Begin to sample."""
+        self._thread.start()
+
+    def on_end(self, state: TrainingState) -> None:
+        """End the thread."""
+        self._ending.set()
+        if self._thread.is_alive():
+            self._thread.join(END_WITHIN_S)
+
+    def _run(self) -> None:
+        position = self._rank.position
+        limit = memory_limit(Path("/proc/self/cgroup"), CGROUPS)
+        growth = Growth(min(GROWTH_BYTES, LIMIT_SHARE * limit))
+        solver_ranks = self._solver_ranks()
+        steps = position.paid_steps
+        began_s = time.monotonic()
+        interval_s = SHORTEST_INTERVAL_S
+        while not self._ending.wait(interval_s):
+            now_s = time.monotonic()
+            interval_s = min(max(INTERVAL_SHARE * (now_s - began_s), SHORTEST_INTERVAL_S), LONGEST_INTERVAL_S)
+            if steps == position.paid_steps:
+                continue
+            steps = position.paid_steps
+            own = private_bytes(os.getpid())
+            children = sum(map(private_bytes, {*descendants(os.getpid()), *solver_ranks}))
+            if grown := growth.add(now_s, own - self._replay_bytes(), children):
+                log.warning(
+                    "this rank's memory keeps growing: %s. It is at %s, and all ranks of this node may use %s. A "
+                    "simulator or callback may leak: free what each step or episode allocates, or resume the run in "
+                    "shorter jobs (--time-limit-s)",
+                    grown,
+                    in_units(own + children),
+                    in_units(limit),
+                )
+                return
+
+    def _replay_bytes(self) -> float:
+        if not (held := float(self._rank.position.metrics.get("replay_transitions", 0))):
+            return 0
+        simulators = self._rank.simulators
+        return held * (transition_type(simulators.observations, simulators.actions).itemsize + LINK_BYTES)
+
+    def _solver_ranks(self) -> list[int]:
+        """Those of an MPI solver that serve this rank on its node. They are the launcher's children."""
+        environment = self._rank.config.environment
+        if not is_mpi_solver(environment):
+            return []
+        setup = self._rank.setup
+        site = Site(setup.comm.rank * environment.simulators, root=setup.info.folder)
+        with contextlib.suppress(OSError):
+            return writers_in({site.instance(number).folder.resolve() for number in range(environment.simulators)})
+        return []
