@@ -17,6 +17,18 @@ def rounded(value: float) -> str:
     return legible(value, digits=3)
 
 
+def count_of(count: float, noun: str) -> str:
+    """A whole number with a noun whose plural ends in s: "1 episode", "1,250 episodes"."""
+    return f"{count:,.0f} {noun}" if 0.5 < count < 1.5 else f"{count:,.0f} {noun}s"
+
+
+def steps_of_budget(steps: int, budget: int) -> str:
+    """How far a run is: "32 of 64 steps". Updates are whole, so it may also be "512 steps (budget: 64)"."""
+    if steps > budget:
+        return f"{count_of(steps, 'step')} (budget: {budget:,})"
+    return f"{steps:,} of {count_of(budget, 'step')}"
+
+
 def in_units(nbytes: float) -> str:
     """A number of bytes for people: "64 MB", "1.2 TB"."""
     size, units = float(nbytes), ["bytes", "kB", "MB", "GB", "TB", "PB"]

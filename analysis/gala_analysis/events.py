@@ -11,15 +11,16 @@ import pandas as pd
 
 from gala_analysis.runs import Run
 from gala_mpi.storage.growing_file import left_open
+from gala_mpi.units import count_of
 
 COLUMNS = ["begin_s", "end_s", "rank", "kind", "what"]
 # Of the table `updates`.
 WATCHED = ["time_s", "update", "explained_variance", "dead_units", "divergences", "messages_rejected"]
 # Of the kinds that the table `updates` tells, what is said of them.
 OF_UPDATES = {
-    "unwritten": "{:,.0f} rows missing",
-    "diverged": "parameters were not finite: {:,.0f} times",
-    "rejected": "messages to it were not finite: {:,.0f} times",
+    "unwritten": "{rows} missing",
+    "diverged": "parameters were not finite: {times}",
+    "rejected": "messages to it were not finite: {times}",
     "dead critic": "the explained variance was 0",
     "dead units": "90 % of its hidden units were inactive",
 }
@@ -105,7 +106,8 @@ def of_updates(run: Run, apart_s: float) -> tuple[list[Event], pd.DataFrame]:
         alive.append((rank, segment, from_s, time_s[-1], pd.Series(usual_s).median()))
         for kind, parts in kinds.items():
             for _, _, begin_s, end_s, amount in joined(np.concatenate(parts), apart_s):
-                found.append((begin_s, end_s, rank, kind, OF_UPDATES[kind].format(amount)))
+                what = OF_UPDATES[kind].format(rows=count_of(amount, "row"), times=count_of(amount, "time"))
+                found.append((begin_s, end_s, rank, kind, what))
     return found, pd.DataFrame(alive, columns=["rank", "segment", "from", "to", "usual_s"])
 
 

@@ -29,7 +29,7 @@ from scipy import stats
 from gala_analysis.command_line import given_path, output, parser_of, say
 from gala_analysis.style import COLOURS, drawing, plain
 from gala_mpi.storage.reader import RunError
-from gala_mpi.units import rounded
+from gala_mpi.units import count_of, rounded
 
 # All other columns are settings.
 FACTS = ["run", "commit", "machine", "exit_code", "starts", "steps"]
@@ -175,7 +175,7 @@ def main(arguments: Sequence[str]) -> None:
         if unknown := [name for name in names if name not in known]:
             raise RunError(f"{option} {unknown[0]}: invalid value; expected one of {', '.join(known)}")
     numbers = args.numbers or NUMBERS
-    say(f"{len(data)} runs", "", table(data, shown(data, differing, args.by), numbers))
+    say(count_of(len(data), "run"), "", table(data, shown(data, differing, args.by), numbers))
     if args.slopes:
         say("", *(slopes(data, number, args.slopes) for number in numbers))
     if args.x is None:

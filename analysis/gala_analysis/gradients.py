@@ -38,6 +38,7 @@ from gala_analysis.command_line import Given, looks, options, outputs, read_runs
 from gala_analysis.runs import Run
 from gala_analysis.sketches import Sketches
 from gala_analysis.style import GREY, clock, drawing, plain
+from gala_mpi.units import count_of
 
 COLUMNS = ["begin_s", "end_s", "ranks", "updates", "mixed", "correlation", "diversity"]
 GRADIENTS = "gradient_sketches"
@@ -177,8 +178,8 @@ def main(arguments: Sequence[str]) -> None:
         elif data["correlation"].isna().mean() > 0.5:
             say(
                 f"{given}: mixing hides the correlation: {data['mixed'].median():.0%} of the differences vanish by the "
-                f"next sketch, {data['updates'].median():,.0f} updates later; train with --sketch-gradients, or a "
-                "smaller --sketch-every-s"
+                f"next sketch, {count_of(data['updates'].median(), 'update')} later; train with --sketch-gradients, "
+                "or a smaller --sketch-every-s"
             )
         else:
             mixed = data["mixed"].median()

@@ -11,7 +11,7 @@ from gala_analysis.report.findings import Findings
 from gala_analysis.report.wording import BEGINS_LATE, TOO_EARLY, Verdict, clock_time
 from gala_mpi.episode_means import ENOUGH_EPISODES, WINDOW
 from gala_mpi.storage.reader import RunError
-from gala_mpi.units import rounded
+from gala_mpi.units import count_of, rounded
 
 # With fewer updates, and over half of its budget left, a run that shows no gain may still learn.
 FEWEST_UPDATES = 25
@@ -39,10 +39,12 @@ def learned(found: Findings) -> Verdict:
     end, above = full["mean_return"].iloc[-1], full[full["mean_return"] >= threshold]
     if above.empty:
         best = full.loc[full["mean_return"].idxmax()]
-        how = f"not reached: the best mean of {best['episodes_in_window']:.0f} episodes is {best['mean_return']:,g}"
+        episodes = count_of(best["episodes_in_window"], "episode")
+        how = f"not reached: the best mean of {episodes} is {best['mean_return']:,g}"
     else:
         first = above.iloc[0]
-        how = f"reached after {first['agent_steps']:,.0f} steps (mean of {first['episodes_in_window']:.0f} episodes)"
+        episodes = count_of(first["episodes_in_window"], "episode")
+        how = f"reached after {count_of(first['agent_steps'], 'step')} (mean of {episodes})"
         how += "" if end >= threshold else ", but the final mean is below it"
     if end >= threshold and verdict.head in (NOT_LEARNED, TOO_EARLY):
         verdict = Verdict("good", "It meets the reward threshold", verdict.more)
@@ -58,7 +60,8 @@ def _by_fewer_episodes(found: Findings, early: Verdict) -> Verdict:
     verdict, last = _improved(replace(found, curve=curve)), curve["episodes_in_window"].iat[-1]
     if verdict.head in (TOO_EARLY, NOT_LEARNED):
         return early
-    return replace(verdict, more=f"{verdict.more} In so short a run, the final mean here covers {last} episodes.")
+    episodes = count_of(last, "episode")
+    return replace(verdict, more=f"{verdict.more} In so short a run, the final mean here covers {episodes}.")
 
 
 def _by_rewards(found: Findings, early: Verdict) -> Verdict:

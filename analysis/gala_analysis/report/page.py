@@ -27,7 +27,7 @@ from gala_analysis.throughput import STRAGGLES, speed
 from gala_analysis.user_metrics import MEANINGS, PANELS
 from gala_mpi.episode_means import coverage
 from gala_mpi.storage.reader import RunError
-from gala_mpi.units import legible, rounded
+from gala_mpi.units import count_of, legible, rounded
 
 HERE = files(__package__)
 LIBRARIES = ("d3.min.js", "plot.umd.min.js")
@@ -119,7 +119,10 @@ def _measures(found: Findings) -> Iterator[tuple[str, str]]:
         last = found.curve.iloc[-1]
         caveat = " (provisional)" * bool(last["provisional"])
         yield "episodes", f"{last['episodes']:,}"
-        yield f"mean return, last {int(last['episodes_in_window'])} episodes", rounded(last["mean_return"]) + caveat
+        yield (
+            f"mean return, last {count_of(last['episodes_in_window'], 'episode')}",
+            rounded(last["mean_return"]) + caveat,
+        )
         if found.curve["decisive"].any():
             yield "best mean return", rounded(trusted(found.curve)["mean_return"].max())
     if found.threshold is not None:

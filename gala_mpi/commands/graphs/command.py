@@ -25,6 +25,7 @@ from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, make_topology, warning_of
 from gala_mpi.gossip.topology.mixing import GAMMA, LARGEST_GAMMA
+from gala_mpi.units import count_of
 
 DESCRIPTION = "Show who sends to whom: gala-mpi topology hierarchical --size 16 --ranks-per-node 4 --draw graph.png"
 NAMES = textwrap.fill(f"names: {', '.join(TOPOLOGIES)}", 80, subsequent_indent=" " * 7, break_on_hyphens=False)
@@ -116,7 +117,9 @@ def as_text(asked: str, topology: Topology, nodes: list[str], measures: GraphMea
     console.print(_summary(measures))
     console.print(_ranks(topology, nodes, measures))
     if topology.size > PICTURED_RANKS:
-        console.print(f"... and {topology.size - PICTURED_RANKS} more ranks: --json lists all", highlight=False)
+        console.print(
+            f"... and {count_of(topology.size - PICTURED_RANKS, 'more rank')}: --json lists all", highlight=False
+        )
     else:
         console.print(PICTURE, markup=False, highlight=False)
     return "\n".join(line.rstrip() for line in said.getvalue().rstrip().splitlines())
@@ -149,7 +152,7 @@ def _summary(measures: GraphMeasures) -> Table:
             gap += (
                 " per update"
                 if measures.spectral_gap < 1
-                else f": in lockstep, consensus after {measures.period} updates"
+                else f": in lockstep, consensus after {count_of(measures.period, 'update')}"
             )
     table.add_row("spectral gap", gap)
     table.add_row(

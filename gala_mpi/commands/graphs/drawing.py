@@ -16,6 +16,7 @@ import numpy as np
 from gala_mpi.commands.graphs.measures import edge_count
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import HIERARCHICAL, Topology
+from gala_mpi.units import count_of
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -60,7 +61,8 @@ def draw(topology: Topology, nodes: Sequence[str], path: Path) -> None:
     _draw_graph(graph, topology, nodes, axes)
     several = len(set(nodes)) > 1
     axes.set_title(
-        f"{Path(topology.name).name}, {topology.size} ranks" + (f" on {len(set(nodes))} nodes" if several else ""),
+        f"{Path(topology.name).name}, {count_of(topology.size, 'rank')}"
+        + (f" on {len(set(nodes))} nodes" if several else ""),
         parse_math=False,
     )
     if several:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from enum import StrEnum, auto
 
 from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_ERROR, EXIT_HELD, EXIT_LOST, EXIT_OK, EXIT_STOPPED
+from gala_mpi.units import count_of
 
 HELD_POLL_S = 30
 # Ranks may outlive their launcher.
@@ -222,7 +223,9 @@ class Policy:
             state.idle, state.held = 0, state.held + 1
             if state.held < seen.most_held:
                 return Action.REQUEUE
-            self.messages.append(f"another job has been using {seen.out} for {state.held} starts of this one")
+            self.messages.append(
+                f"another job has been using {seen.out} for {count_of(state.held, 'start')} of this one"
+            )
             return Action.RETURN
         if seen.run_steps > state.steps_before or seen.run_finished:
             state.idle = state.held = 0
@@ -238,8 +241,9 @@ class Policy:
         state.idle = 0 if steps > state.steps_before else state.idle + 1
         if state.idle < self.seen.most_idle:
             return True
+        starts = "start" if state.idle == 1 else f"{state.idle} starts"
         self.messages.append(
-            f"the last {state.idle} starts made no progress beyond {steps} steps: giving up; see their output above"
+            f"the last {starts} made no progress beyond {steps} steps: giving up; see the output above"
         )
         return False
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from gala_mpi.commands.watch.view import RUNNING, Event, Rank, View, clock, number
-from gala_mpi.units import legible
+from gala_mpi.units import legible, steps_of_budget
 
 NAMES = ("rank", "state", "steps/s", "return", "staleness", "distance", "node")
 
@@ -27,14 +27,19 @@ def summary(view: View) -> str:
     """How the run stands, in one line."""
     mean = legible(view.mean_return, 2, commas=False)
     games = f"mean return {mean} over {view.episodes_text}" if view.games else "no episode since this start"
+    running = sum(rank.state == RUNNING for rank in view.ranks)
     parts = [
         clock(view.time_s),
         view.state,
-        f"{view.steps:,} of {view.total_steps:,} steps",
+        steps_of_budget(view.steps, view.total_steps),
         *([] if view.over else [f"{number(view.steps_per_s)} steps/s", f"{clock(view.left_s)} left"]),
         games,
         *([view.metrics_text] if view.metrics else []),
-        *([] if view.over else [f"{sum(rank.state == RUNNING for rank in view.ranks)} of {len(view.ranks)} ranks run"]),
+        *(
+            []
+            if view.over
+            else [f"{running} of {len(view.ranks)} {'rank runs' if len(view.ranks) == 1 else 'ranks run'}"]
+        ),
     ]
     return "  |  ".join(parts)
 

@@ -33,6 +33,7 @@ from gala_mpi.commands.watch.view import (
     clock,
     number,
 )
+from gala_mpi.units import steps_of_budget
 
 GREEN, YELLOW, RED, BLUE, CYAN, VIOLET = "#5fc98a", "#e5c454", "#ee6a73", "#74a9f2", "#55c2d6", "#c792ea"
 COLOURS = {
@@ -103,7 +104,7 @@ class Head(Widget):
         left.truncate(max(width - len(right) - 2, 0), overflow="ellipsis", pad=True)
         share = view.steps / max(view.total_steps, 1)
         left_s = f", {clock(view.left_s)} left" if math.isfinite(view.left_s) and not view.over else ""
-        far = f"  {min(share, 1):4.0%}  {view.steps:,} of {view.total_steps:,} steps{left_s}"
+        far = f"  {min(share, 1):4.0%}  {steps_of_budget(view.steps, view.total_steps)}{left_s}"
         done, rest = bar(share, max(width - len(far), 0))
         edge = ""
         if view.stalest is not None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from gala_mpi.commands.watch.course import Numbers
-from gala_mpi.units import legible, spans
+from gala_mpi.units import count_of, legible, spans
 
 # Of a rank.
 RUNNING, SILENT, LOST, ENDED = "running", "silent", "lost", "ended"
@@ -80,7 +80,7 @@ class View:
     @property
     def episodes_text(self) -> str:
         """What the mean return covers."""
-        return f"{self.games} episodes{' (provisional)' * self.provisional}"
+        return f"{count_of(self.games, 'episode')}{' (provisional)' * self.provisional}"
 
     @property
     def metrics_text(self) -> str:

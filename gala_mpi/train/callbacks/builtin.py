@@ -14,6 +14,7 @@ from gala_mpi.config.algorithms import spec_for
 from gala_mpi.errors import ConfigError
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.decline import DeclineWarning
+from gala_mpi.train.callbacks.memory_growth import MemoryGrowthWarning
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.rank import STUCK_FILES, Rank
 from gala_mpi.train.records.monitor import Monitor, per_second
@@ -37,6 +38,7 @@ def builtin_callbacks(rank: Rank, *, verbose: bool) -> Iterator[Callback]:
     """Those of this run."""
     yield LeaseHolder(rank)
     yield DeclineWarning(rank.parts.board)
+    yield MemoryGrowthWarning(rank)
     if verbose:
         yield ProgressDisplay(rank)
         yield Forecast(rank)
@@ -162,7 +164,16 @@ class SlowStepsHint(_OfRank):
             sac.check(state.config)
             sac.check_spaces(state.config, simulators.observations, simulators.actions)
             if not spec_for(state.config.learner.algorithm).replays:
-                output.say(f"hint: a step takes {step_s:.2g} s; --algorithm sac often needs far fewer steps")
+                cost = step_cost(step_s, simulators.count // len(simulators.groups), simulators.agents)
+                output.say(f"hint: {cost}; --algorithm sac often needs far fewer steps")
+
+
+def step_cost(together_s: float, rows: int, agents: int) -> str:
+    """What one step of the budget takes, where a call that gives so many `rows` takes `together_s`."""
+    each = f"a step takes {together_s / rows:.2g} s"
+    if rows == 1:
+        return each
+    return f"{each} ({together_s:.2g} s for all {rows:,} {'simulators' if agents == 1 else 'agents'} together)"
 
 
 class TensorBoard(_Display):

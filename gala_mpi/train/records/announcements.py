@@ -19,7 +19,7 @@ from gala_mpi.storage.run_folder import (
 from gala_mpi.train.rank import Rank
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.settings.scaling import budget_warning
-from gala_mpi.units import legible
+from gala_mpi.units import count_of, legible
 from gala_mpi.user_code import provided
 
 if TYPE_CHECKING:
@@ -46,12 +46,13 @@ def _banner(config: TrainConfig, comm: MPI.Intracomm, info: RunInfo, topology: T
 
     exchange = config.exchange.exchange
     how = f"{exchange} over {_graph(config, topology)}" if topology is not None else f"exchange {exchange}"
-    ranks, per_simulator = "1 rank" if comm.size == 1 else f"{comm.size} ranks", config.environment.ranks_per_simulator
+    per_simulator = config.environment.ranks_per_simulator
+    sizes = f"{count_of(comm.size, 'rank')} x {count_of(config.environment.simulators, 'simulator')}"
     shared = f" of {per_simulator} ranks each" if per_simulator > 1 else ""
     preset = "" if config.run.preset is None else f", preset {config.run.preset}"
     return (
-        f"gala-mpi {__version__}: {config.environment.env}{preset}, {ranks} x {config.environment.simulators} "
-        f"simulators{shared}, {how}, {library_version()}\nmetrics in {info.folder}"
+        f"gala-mpi {__version__}: {config.environment.env}{preset}, {sizes}{shared}, "
+        f"{how}, {library_version()}\nmetrics in {info.folder}"
     )
 
 
@@ -76,14 +77,14 @@ def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[floa
         scope = f", of rank {rank.setup.comm.rank}" * (config.exchange.exchange == "none")
         scope += ", since the resume" * bool(rank.setup.info.segment)
         mean = legible(best.mean_return, 2, commas=False)
-        lines += [f"best evaluation: mean return {mean} at {best.total_steps:,} steps{scope}"]
+        lines += [f"best evaluation: mean return {mean} at {count_of(best.total_steps, 'step')}{scope}"]
     spent = result.total_steps >= config.run.total_steps and not rank.parts.board.interrupted
     in_time = config.run.time_limit_s is None or spent
     ended = "finished" if in_time else "time limit reached"
     if result.stopped:
         how = "finished early" if result.exit_code == EXIT_OK else "stopped"
         ended = f"{how} ({result.stopped}{', see above' if result.failed else ''})"
-    steps = f"{result.total_steps:,} steps" + (f", {new_steps:,} of them" if rank.setup.info.segment else "")
+    steps = count_of(result.total_steps, "step") + (f", {new_steps:,} of them" if rank.setup.info.segment else "")
     summary = (
         f"{ended}: {steps} in {result.seconds:,.1f} s ({per_second(new_steps / max(result.seconds, 1e-9))}), "
         f"{returns_line(rank.parts.board.overview())}, {cost(config, new_steps, nodes * result.seconds, energy_j)}"

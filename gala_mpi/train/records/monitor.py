@@ -16,7 +16,7 @@ from gala_mpi.config import RunConfig
 from gala_mpi.episode_means import coverage
 from gala_mpi.train.coordination.board import Overview
 from gala_mpi.train.records.pace import Pace
-from gala_mpi.units import legible
+from gala_mpi.units import count_of, legible, steps_of_budget
 
 LIVE_EVERY_S = 0.5
 
@@ -59,7 +59,7 @@ class Monitor:
         steps, speed = overview.agent_steps, self._pace.steps_per_s(now)
         parts = [
             f"{timedelta(seconds=round(now - self._begin_s))}",
-            f"{steps:,} of {self._total_steps:,} steps",
+            steps_of_budget(steps, self._total_steps),
             per_second(speed),
             returns_line(overview),
             *filter(None, [self._note()]),
@@ -104,4 +104,4 @@ def returns_line(overview: Overview) -> str:
     )
     caveat = " (provisional)" * overview.provisional
     mean = legible(overview.mean_return, 2, commas=False)
-    return f"mean return {mean} over {overview.averaged} episodes{caveat}{values}"
+    return f"mean return {mean} over {count_of(overview.averaged, 'episode')}{caveat}{values}"

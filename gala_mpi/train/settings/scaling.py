@@ -11,6 +11,7 @@ from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.limits import WORKERS
 from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.learning.algorithms.schedule import MOST_RANKS, learning_rate
+from gala_mpi.units import count_of
 
 
 def _simulators(config: TrainConfig, wanted: float) -> int:
@@ -67,7 +68,7 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, t
     )
     how += ["normalised observations"] * learner.normalise_observations
     return [
-        f"batch: {batch:,} steps (ranks x simulators x rollout = {sizes}), {updates:,} update{'s' * (updates != 1)}",
+        f"batch: {count_of(batch, 'step')} (ranks x simulators x rollout = {sizes}), {count_of(updates, 'update')}",
         f"learner: {', '.join(how)}",
     ]
 
@@ -105,7 +106,7 @@ def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | No
     if updates < (fewest := spec.fewest_updates):
         fault = f"the budget ends after update {updates}, which may be too early to learn"
     elif updates < (fewest := spec.usual_updates) and _has_outgrown_its_settings(config, ranks, agents):
-        fault = f"each rank's minimum raises the batch to {steps:,} steps and leaves {updates:,} updates"
+        fault = f"each rank's minimum raises the batch to {steps:,} steps and leaves {count_of(updates, 'update')}"
         fault += ", which may be too few for a hard task"
     else:
         return None
