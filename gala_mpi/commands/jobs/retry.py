@@ -241,9 +241,13 @@ class Policy:
         state.idle = 0 if steps > state.steps_before else state.idle + 1
         if state.idle < self.seen.most_idle:
             return True
-        starts = "start" if state.idle == 1 else f"{state.idle} starts"
+        if state.idle == 1:
+            self.messages.append(
+                f"the last start made no progress beyond {steps} steps: giving up; see its output above"
+            )
+            return False
         self.messages.append(
-            f"the last {starts} made no progress beyond {steps} steps: giving up; see the output above"
+            f"the last {state.idle} starts made no progress beyond {steps} steps: giving up; see their output above"
         )
         return False
 

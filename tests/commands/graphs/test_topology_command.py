@@ -73,7 +73,7 @@ def test_json_says_in_which_update_of_a_period_an_edge_is_used() -> None:
 
 def test_many_ranks_are_listed_in_part() -> None:
     said = topology_report.report(["complete", "--size", "41"])
-    assert "... (40)" in said and said.endswith("... and 1 more ranks: --json lists all")
+    assert "... (40)" in said and said.endswith("... and 1 more rank: --json lists all")
 
 
 def test_json_holds_the_measures_and_rebuilds_the_graph(tmp_path: Path) -> None:
