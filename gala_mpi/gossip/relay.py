@@ -7,8 +7,9 @@ all rows, and takes the difference to its previous total.
     of row r   rank r: stores      every rank of the team: loads
 
 Sums are 32-bit integers that wrap around, so differences are exact however long a run lasts. Each aligned word is read
-whole, and no order between words is needed: what a reader misses of a row that is being written, it gets the next time.
-So every gradient reaches every rank once. The row of a slow or dead rank just stands still.
+and written whole (`src/relay.c` says why), and no order between words is needed: what a reader misses of a row that is
+being written, it gets the next time. So every gradient reaches every rank once. The row of a slow or dead rank just
+stands still.
 
 There are three exceptions (`src/relay.c`). A gradient that is not finite stays with its rank, which then adopts a
 neighbour's parameters. One with a value above 4 is scaled down to that. A reader that is over 8 steps behind its team
