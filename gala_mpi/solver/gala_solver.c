@@ -6,7 +6,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
-#include <math.h>
+#include <float.h>
 #include <poll.h>
 #include <signal.h>
 #include <stdarg.h>
@@ -21,6 +21,8 @@
 
 /* A learner that dies takes its solvers along, so this is a last resort. Instances for evaluation idle for hours. */
 #define IDLE_S 86400.0
+/* Longer waits are cut to this, so that they can be counted in milliseconds. */
+#define LONGEST_WAIT_S 1e12
 enum { LONGEST_TEXT = 300, LONGEST_PATH = 4096 };
 
 static enum { UNCONNECTED, UNDECLARED, IDLE, RESETTING, STEPPING, ENDING, DISCONNECTED } phase;
@@ -53,13 +55,27 @@ double gala_now_s(void) {
     return (double)now.tv_sec + 1e-9 * (double)now.tv_nsec;
 }
 
+/* This file gets the solver's flags and traps. Fast math drops a comparison with NaN, and a trap dies of it, so values from
+ * outside are judged by their bits. `volatile` keeps a compiler from turning the test back into a comparison. */
+static uint64_t bits_of(const double *value) {
+    uint64_t bits;
+    memcpy(&bits, value, sizeof bits);
+    const volatile uint64_t hidden = bits;
+    return hidden;
+}
+
+/* Whether the magnitude is at most `most`. That of NaN is not. */
+static int within(const double *value, double most) { return bits_of(value) << 1 <= bits_of(&most) << 1; }
+
 double gala_seconds(const char *variable, double default_s) {
     const char *given = getenv(variable);
     if (!given || !*given) return default_s;
     char *end;
     const double seconds = strtod(given, &end);
-    if (*end || !(seconds > 0)) gala_die("%s: invalid value '%s'; expected seconds above 0", variable, given);
-    return seconds;
+    /* The bits of NaN and of negative numbers lie above those of infinity. */
+    if (*end || !bits_of(&seconds) || bits_of(&seconds) > 0x7ff0000000000000u)
+        gala_die("%s: invalid value '%s'; expected seconds above 0", variable, given);
+    return within(&seconds, LONGEST_WAIT_S) ? seconds : LONGEST_WAIT_S;
 }
 
 void *gala_buffer(size_t bytes) {
@@ -223,7 +239,7 @@ void gala_rewards(const double *rewards, int agents) {
 
 void gala_require_columns_fortran(int columns) {
     if (!follows && phase != UNCONNECTED && columns != declared_agents)
-        gala_report("an array has %d columns; expected %d, one for each agent", columns, declared_agents);
+        gala_report("an array has %d columns; expected %d, one for each agent, or a flat array", columns, declared_agents);
 }
 
 /* Whether the spaces are to be sent; `count` is the number of actions or of choices. */
@@ -281,7 +297,8 @@ int gala_wait(double *action, int actions, int *seed) {
     const gala_header *header = gala_next();
     if (header->kind == RESET && header->bytes == sizeof *seed) {
         if (seed) memcpy(seed, header + 1, sizeof *seed);
-        for (int i = 0; i < metrics; i++) metric_values[i] = NAN;
+        /* These bits are NaN, which marks a metric as unset. */
+        memset(metric_values, 0xff, sizeof metric_values);
         phase = RESETTING;
         return GALA_RESET;
     }
@@ -298,6 +315,15 @@ int gala_wait(double *action, int actions, int *seed) {
     return GALA_STOP;
 }
 
+/* Appends an agent's reward. A part that could trap in the sum is sent as it is, and gala-mpi reports it. */
+static size_t append_reward(size_t length, const double *shared, const double *own) {
+    if (!within(shared, DBL_MAX / 2)) return append(length, shared, sizeof *shared);
+    if (!within(own, DBL_MAX / 2)) return append(length, own, sizeof *own);
+    /* `volatile` keeps the sum behind the tests. */
+    const double sum = *(const volatile double *)shared + *(const volatile double *)own;
+    return append(length, &sum, sizeof sum);
+}
+
 void gala_send(const double *observation, int observations, double reward, int state) {
     require_connection("gala_send");
     if (follows) return;
@@ -307,9 +333,9 @@ void gala_send(const double *observation, int observations, double reward, int s
     if (phase >= ENDING) return;
     const int64_t ending = phase == STEPPING ? state : (int)GALA_RUNNING;
     size_t length = append(0, &ending, sizeof ending);
+    const double none = 0;
     for (int i = 0; i < declared_agents; i++) {
-        const double earned = phase == STEPPING ? reward + own_rewards[i] : 0;
-        length = append(length, &earned, sizeof earned);
+        length = phase == STEPPING ? append_reward(length, &reward, own_rewards + i) : append(length, &none, sizeof none);
         own_rewards[i] = 0;
     }
     length = append(length, metric_values, (size_t)metrics * sizeof *metric_values);
@@ -344,7 +370,8 @@ static int transfer(short direction, char *at, size_t bytes, double deadline_s) 
         const double left_s = deadline_s - gala_now_s();
         if (left_s <= 0) return 0;
         struct pollfd watched = {socket_fd, direction, 0};
-        poll(&watched, 1, left_s < 60 ? 1 + (int)(1000 * left_s) : 60000);
+        const int64_t left_ms = (int64_t)(1000 * left_s);
+        poll(&watched, 1, left_ms < 60000 ? 1 + (int)left_ms : 60000);
     }
     return 1;
 }

@@ -17,7 +17,7 @@ from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.recurrence import Core
 
 ONLY_DENSE = "C covers only the built-in dense and recurrent networks; export this one to ONNX (--out policy.onnx)"
-ELEMENTWISE = {nn.Tanh: "tanhf({0})", nn.ReLU: "{0} < 0 ? 0 : {0}"}
+ELEMENTWISE = {nn.Tanh: "squashed({0})", nn.ReLU: "{0} < 0 ? 0 : {0}"}
 
 
 class Layers:
@@ -41,7 +41,7 @@ class Layers:
         number, (self._width, inputs) = len(self.arrays) + 1, weight.shape
         self.outputs, self.arrays[f"w{number}"] = f"x{number}", torch.vstack([bias, weight.T]).detach().numpy()
         self.statements += (
-            f"float x{number}[{self._width}];",
+            f"real x{number}[{self._width}];",
             f"dense({inputs}, {self._width}, w{number}, {source}, x{number});",
         )
         return self.outputs
@@ -53,9 +53,9 @@ class Layers:
             self.statements.append(f"layer_norm({self._width}, {self.outputs});")
         elif isinstance(layer, Core):
             of_inputs = self._dense(self.outputs, layer.cell.weight_ih, layer.cell.get_parameter("bias_ih"))
-            of_state = self._dense("state", layer.cell.weight_hh, layer.cell.get_parameter("bias_hh"))
-            self.statements.append(f"remember({of_inputs}, {of_state}, state);")
-            self.outputs = "state"
+            of_state = self._dense("memory", layer.cell.weight_hh, layer.cell.get_parameter("bias_hh"))
+            self.statements.append(f"remember({of_inputs}, {of_state}, memory);")
+            self.outputs = "memory"
         else:
             value = f"{self.outputs}[i]"
             self.statements += (

@@ -13,6 +13,7 @@ import torch
 from gymnasium.spaces import Box
 
 from gala_mpi.commands.export.c_layers import ONLY_DENSE, Layers
+from gala_mpi.commands.export.fortran_module import module_fields
 from gala_mpi.commands.export.program import EXAMPLES, OBSERVATIONS, examples
 from gala_mpi.config import TrainConfig
 from gala_mpi.envs.spaces import Actions, Array, Observations
@@ -29,13 +30,7 @@ LACKS = """
    clipped to the action bounds. Add the policy's action to that, and clip the sum. */"""
 # Of the self-test, in units of the network's outputs.
 TOLERANCE = 1e-3
-# In C and in Fortran.
-PARAMETERS = {
-    "observation": ("const double", "real(c_double), intent(in)"),
-    "action": ("double", "real(c_double), intent(inout)"),
-    "state": ("float", "real(c_float), intent(inout)"),
-    "mask": ("const int", "integer(c_int), intent(in)"),
-}
+C_TYPES = {"observation": "const double", "action": "double", "state": "float", "mask": "const int"}
 
 
 def write_sources(
@@ -44,10 +39,9 @@ def write_sources(
     """Write `out`, and the other two files beside it. Raises ConfigError, rather than replace the user's code."""
     if is_user_module(config.policy.network):
         raise ConfigError.because("out", ONLY_DENSE)
-    fields, folder = _fields(prefix, config, policy, seen, actions), resources.files(__package__) / "templates"
+    fields = _fields(prefix, config, policy, seen, actions)
     header, source, alone, module = (
-        Template((folder / f"{name}.in").read_text("utf-8")).substitute(fields)
-        for name in ("policy.h", "policy.c", "alone.c", "policy.f90")
+        Template(_template(name)).substitute(fields) for name in ("policy.h", "policy.c", "alone.c", "policy.f90")
     )
     files = {
         out: header + source + alone,
@@ -65,14 +59,24 @@ def write_sources(
     return list(files)
 
 
+def _template(name: str) -> str:
+    return (resources.files(__package__) / "templates" / f"{name}.in").read_text("utf-8")
+
+
 def _fields(
     prefix: str, config: TrainConfig, policy: Policy, seen: Observations, actions: Actions
 ) -> dict[str, object]:
     layers, environment = Layers(policy, seen), config.environment
     counts = math.prod(seen.shape), actions.count, policy.state_size, sum(actions.choices) * environment.action_masks
-    sizes = {name: count for name, count in zip(PARAMETERS, counts, strict=True) if count}
+    sizes = {name: count for name, count in zip(C_TYPES, counts, strict=True) if count}
+    shapes: dict[str, tuple[int, ...]] = {name: (size,) for name, size in sizes.items()}
+    shapes["observation"] = seen.shape
+    shapes["action"] = actions.space.shape or (1,)
+    arrays = _of_observations(policy, seen)
     defines = {
+        "CLIPPED": bool(np.isfinite(arrays["farthest"]).all()),
         "LAYER_NORM": any(isinstance(layer, torch.nn.LayerNorm) for layer in policy.modules()),
+        "SQUASHES": bool(policy.core) or any("squashed" in statement for statement in layers.statements),
         "CORE": policy.core.size if policy.core else 0,
         "LSTM": config.policy.core == "lstm",
         "CHOICES": sum(actions.choices),
@@ -80,7 +84,6 @@ def _fields(
         "OF_SOLVER": environment.env == "solver" and not (environment.wrapper or environment.base_controller),
         "MAX_EPISODE_STEPS": environment.max_episode_steps or 0,
     }
-    arrays = _of_observations(policy, seen)
     arrays |= _of_actions(policy, actions, arrays["examples"].reshape(EXAMPLES, *seen.shape)) | layers.arrays
     return dict(
         zip(("observations", "actions", "state", "mask"), counts, strict=True),
@@ -88,8 +91,7 @@ def _fields(
         lacks=LACKS * bool(environment.base_controller),
         prefix=prefix,
         PREFIX=prefix.upper(),
-        parameters=", ".join(f"{PARAMETERS[name][0]} *{name}" for name in sizes),
-        declarations="\n      ".join(f"{PARAMETERS[name][1]} :: {name}({size})" for name, size in sizes.items()),
+        parameters=", ".join(f"{C_TYPES[name]} *{name}" for name in sizes),
         arguments=", ".join(sizes),
         seen="float" if seen.dtype == np.float32 else "double",
         examples=EXAMPLES,
@@ -97,6 +99,7 @@ def _fields(
         arrays="\n".join(_array(*item) for item in arrays.items()),
         layers="\n    ".join(layers.statements),
         outputs=layers.outputs,
+        **module_fields(prefix, shapes, _template("shaped.f90")),
     )
 
 

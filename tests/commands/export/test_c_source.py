@@ -30,6 +30,7 @@ VECTOR, IMAGE, VALVES = (
 CASES = {
     "ppo": (Box(101325, 101325.001, (3,), float), VALVES, {"normalise_observations": True}),
     "sac": (VECTOR, VALVES, {"algorithm": "sac", "activation": "relu", "normalise_observations": True}),
+    "relu": (VECTOR, Box(-np.inf, np.inf, (3,)), {"activation": "relu"}),
     "gru": (VECTOR, Box(-np.inf, np.inf, (2, 2)), {"core": "gru"}),
     "lstm": (VECTOR, MultiDiscrete([3, 4], start=[-1, 5]), {"core": "lstm", "action_masks": True}),
     "image": (IMAGE, MultiBinary(6), {"network": "mlp"}),
