@@ -52,12 +52,33 @@ refuse() {
     exit 2
 }
 
-# The words of a text, into `words`; quotes keep some together, and nothing is run or expanded.
-words=()
-# shellcheck disable=SC2034  # the script that asks reads them
+# The words of the text $1, into `words`. Quotes and backslashes work as in a shell, and nothing is run or expanded.
+# With a second argument a comment ends the text, and `uncommented` gets what precedes it. `--name #1` has a value there.
+words=() uncommented=""
 words_of() {
-    xargs <<< "$1" > /dev/null 2>&1 || refuse "$1: unmatched quote; close it, or escape it with a backslash"
-    mapfile -t words < <(xargs -r printf '%s\n' <<< "$1")
+    local LC_ALL=C at letter next word="" begun="" quote="" previous=""
+    words=()
+    for ((at = 0; at < ${#1}; ++at)); do
+        letter=${1:at:1} next=${1:at+1:1}
+        if [[ $letter == \\ && ( -z $quote || ( $quote == \" && $next == [\"\\\$\`] ) ) ]]; then
+            [[ -n $next ]] || refuse "$1: ends with a backslash; put all arguments on one line"
+            at=$((at + 1))
+            if [[ $next != $'\n' ]]; then word+=$next begun=1; fi
+        elif [[ -n $quote ]]; then
+            if [[ $letter == "$quote" ]]; then quote=""; else word+=$letter; fi
+        elif [[ $letter == [\"\'] ]]; then
+            quote=$letter begun=1
+        elif [[ $letter == [[:space:]] ]]; then
+            if [[ -n $begun ]]; then words+=("$word") previous=$word word="" begun=""; fi
+        elif [[ $letter == "#" && -n ${2:-} && -z $begun && ( $previous != --+([!=]) || $next != [[:alnum:]] ) ]]; then
+            break
+        else
+            word+=$letter begun=1
+        fi
+    done
+    [[ -z $quote ]] || refuse "$1: unmatched quote; close it, or escape it with a backslash"
+    if [[ -n $begun ]]; then words+=("$word"); fi
+    uncommented=${1:0:at}
 }
 
 # Sleep in a way that a signal's trap does not wait for.
@@ -154,6 +175,8 @@ of_member() {
         [[ "$line" =~ ^[[:space:]]*[^[:space:]#] ]] ||
             refuse "GALA_MPI_MEMBERS: $GALA_MPI_MEMBERS has no line $member with arguments; member N runs line N, so" \
                 "leave $member out of the array"
+        words_of "$line" comments
+        line=$uncommented
     else
         [[ ! " $* " =~ \ --seed[\ =] ]] || refuse "--seed: each member has its own, the number of the member"
         line="--seed $member"

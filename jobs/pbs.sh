@@ -4,14 +4,33 @@
 # Submit the script $1 with this job's variables. `qsub -v` turns quotes into backslashes, and treats backslashes and commas
 # specially. Such values travel in base64, and GALA_MPI_BASE64 lists their names.
 pbs_submit() (
+    mapfile -t requests < <(pbs_requests)
     for variable in $(pbs_variables); do
         if [[ "${!variable}" == *[\"\',\\$'\n']* ]]; then
             export "$variable=$(printf %s "${!variable}" | base64 -w 0)"
             export GALA_MPI_BASE64="${GALA_MPI_BASE64:+$GALA_MPI_BASE64:}$variable"
         fi
     done
-    qsub -v "$(pbs_variables | paste -sd, -)" "$1"
+    qsub ${requests[@]+"${requests[@]}"} -v "$(pbs_variables | paste -sd, -)" "$1"
 )
+
+# The resources, queue, account and project of this job's qsub command, as arguments on a line each. Resource_List will
+# not do: it has sums such as mem, which qsub refuses beside select. Of an array, only the whole has the command.
+pbs_requests() {
+    local about arguments=() at option value
+    about=$(qstat -f "${PBS_JOBID/\[*\]/[]}" 2> /dev/null) ||
+        say "qstat does not answer: the next job has the resources of the script's header, not of qsub's command line" >&2
+    # qstat continues a long line after a tab.
+    read -ra arguments <<< "$(sed -n 's/^ *Submit_arguments = //p' <<< "${about//$'\n\t'/}")"
+    for ((at = 0; at < ${#arguments[@]}; ++at)); do
+        [[ ${arguments[at]} == -[lqAP]* ]] || continue
+        option=${arguments[at]:0:2} value=${arguments[at]:2}
+        if [[ -z $value ]]; then value=${arguments[++at]:-}; fi
+        # Quotes are gone, so a value with spaces reaches up to the next option, or to the script at the end.
+        while ((at + 2 < ${#arguments[@]})) && [[ ${arguments[at + 1]} != -* ]]; do value+=" ${arguments[++at]}"; done
+        printf '%s\n' "$option" "$value"
+    done
+}
 
 # The same for one member of an array. If the header asked for the array, each member would submit all of it again.
 pbs_submit_member() (

@@ -60,7 +60,31 @@ note_resources() {
     fi
     if [[ -n "${SLURM_GPUS:-}" ]]; then resources+=(--gpus="$SLURM_GPUS"); fi
     if [[ -n "${SLURM_GPUS_PER_NODE:-}" ]]; then resources+=(--gpus-per-node="$SLURM_GPUS_PER_NODE"); fi
-    if [[ -n "${SLURM_GPUS_PER_TASK:-}" ]]; then resources+=(--gpus-per-task="$SLURM_GPUS_PER_TASK"); fi
+    if [[ -n "${SLURM_NTASKS_PER_GPU:-}" ]]; then resources+=(--ntasks-per-gpu="$SLURM_NTASKS_PER_GPU"); fi
+    local per_task=${SLURM_GPUS_PER_TASK:-$(gpus_in "${SLURM_TRES_PER_TASK:-}")}
+    if [[ -n "$per_task" ]]; then resources+=(--gpus-per-task="$per_task"); fi
+}
+
+# The GPUs of a list such as cpu=2,gres/gpu:a100=1, as sbatch takes them: a100:1. Since 23.11 Slurm gives those of a task
+# only so, in that version with a colon before the count.
+gpus_in() { tr ',=' '\n:' <<< "$1" | sed -n 's|^gres[/:]gpu:||p' | paste -sd, -; }
+
+# Add the requests that no variable holds in full. It needs an answer of `ask`.
+note_other_resources() {
+    local per_node=() given=() gres
+    # --mem=0 is all of a node's memory. A job with memory for each GPU shows 0 too.
+    if [[ "${resources[*]-}" != *--mem* && "$(fact MinMemoryNode)" == 0 && -z "$(fact MemPerTres)" ]]; then
+        resources+=(--mem=0)
+    fi
+    if [[ -n "${SLURM_GPUS_PER_SOCKET:-}" ]]; then resources+=(--gpus-per-socket="$SLURM_GPUS_PER_SOCKET"); fi
+    # The list begins with the entries of --gpus-per-node, and goes on with those of --gres.
+    IFS=, read -ra per_node <<< "$(fact TresPerNode)"
+    IFS=, read -ra given <<< "${SLURM_GPUS_PER_NODE:-}"
+    if ((${#per_node[@]} > ${#given[@]})); then
+        gres=$(printf '%s\n' "${per_node[@]:${#given[@]}}" | sed 's|^gres[/:]||; s|=|:|' | paste -sd, -)
+        resources+=(--gres="$gres")
+    fi
+    if [[ -n "$(fact Features)" ]]; then resources+=(--constraint="$(fact Features)"); fi
 }
 
 # A trial, as a submission that times out may have been queued all the same.
@@ -70,10 +94,10 @@ sbatch_accepts() { sbatch --test-only "$@" &> /dev/null; }
 drop_refused_resources() {
     local refused option kept dropped
     if [[ -z "${resources[*]-}" ]] || sbatch_accepts "${resources[@]}" "$@"; then return 0; fi
-    for refused in --mem --gpus --; do
+    for refused in --mem --gpus --gres --constraint '--@(mem|gpus|gres)' --; do
         kept=() dropped=()
         for option in "${resources[@]}"; do
-            if [[ $option == "$refused"* ]]; then dropped+=("$option"); else kept+=("$option"); fi
+            if [[ $option == $refused* ]]; then dropped+=("$option"); else kept+=("$option"); fi
         done
         if [[ -n "${dropped[*]-}" ]] && sbatch_accepts ${kept[@]+"${kept[@]}"} "$@"; then
             # The first trial may have met an outage that is over now.
@@ -150,6 +174,11 @@ resubmit() {
         slurm)
             ask
             for field in Account Partition QOS TimeLimit:time NumNodes:nodes NumTasks:ntasks CPUs/Task:cpus-per-task; do
+                # Slurm refuses the two together.
+                if [[ $field == CPUs/Task* && -n "${SLURM_CPUS_PER_GPU:-}" ]]; then
+                    options+=(--cpus-per-gpu="$SLURM_CPUS_PER_GPU")
+                    continue
+                fi
                 value=$(fact "${field%%:*}")
                 # A number of nodes may be a span.
                 if [[ $field == NumNodes* ]]; then value=${value%%-*}; fi
@@ -157,6 +186,8 @@ resubmit() {
                 if [[ -n "$value" ]]; then options+=("--${field,,}=$value"); fi
             done
             if [[ -n "${SLURM_NTASKS_PER_NODE:-}" ]]; then options+=(--ntasks-per-node="$SLURM_NTASKS_PER_NODE"); fi
+            if [[ "$(fact Socks/Node)" == [1-9]* ]]; then options+=(--sockets-per-node="$(fact Socks/Node)"); fi
+            note_other_resources
             # Slurm tells the script with its arguments.
             script=$(sed -n 's/^ *Command=//p' <<< "$about_job")
             script=${script%" ${submitted[*]-}"}
@@ -171,8 +202,11 @@ resubmit() {
             )
             ;;
         pbs) if [[ -n "$member" ]]; then pbs_submit_member "$0"; else pbs_submit "$0"; fi ;;
-        # A name without indices overrides an array in the header.
-        lsf) bsub ${member:+-J "${name%%[[]*}"} < "$0" ;;
+        lsf)
+            say "the next job has the memory, GPUs and other options of the script's header, not those of bsub's command line"
+            # A name without indices overrides an array in the header.
+            bsub ${member:+-J "${name%%[[]*}"} < "$0"
+            ;;
     esac
 }
 
