@@ -131,6 +131,7 @@ def push_frame(
 def update_moments(
     rows: npt.NDArray[Any], count: npt.NDArray[Any], mean: npt.NDArray[Any], squares: npt.NDArray[Any], /
 ) -> None: ...
+def all_within(rows: _Array, lower: _Array, upper: _Array, /) -> bool: ...
 def deviations(
     count: npt.NDArray[Any],
     mean: npt.NDArray[Any],

@@ -32,6 +32,30 @@ static PyObject *py_update(PyObject *Py_UNUSED(module), PyObject *args)
     return finish(&held, Py_NewRef(Py_None));
 }
 
+PyDoc_STRVAR(within_doc,
+"all_within(rows, lower, upper, /)\n--\n\n"
+"Whether no value of rows (N, n) is below `lower` or above `upper` (n,).\n\n" ERRORS);
+
+static PyObject *py_within(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *given[3];
+    struct taken *rows;
+    double *lower, *upper;
+    struct held held;
+
+    begin(&held);
+    if (!PyArg_ParseTuple(args, "OOO", given, given + 1, given + 2) ||
+        (rows = take_aligned(&held, given[0], "rows", "d", READ)) == NULL)
+        return finish(&held, NULL);
+    if (rows->view.ndim != 2)
+        return finish(&held, PyErr_Format(PyExc_ValueError, "rows: expected the shape (N, n)"));
+    size_t n = (size_t)rows->view.shape[1];
+    if ((lower = take_exactly(&held, given[1], "lower", "d", n, READ)) == NULL ||
+        (upper = take_exactly(&held, given[2], "upper", "d", n, READ)) == NULL)
+        return finish(&held, NULL);
+    return finish(&held, PyBool_FromLong(all_within(n, (size_t)rows->view.shape[0], rows->view.buf, lower, upper)));
+}
+
 PyDoc_STRVAR(deviations_doc,
 "deviations(count, mean, squares, out, floor, /)\n--\n\n"
 "out (n,) <- sqrt(variance + min(relative * mean**2 + least, most)), for floor = (relative, least, most).\n\n" ERRORS);
@@ -95,6 +119,7 @@ static PyObject *py_merge(PyObject *Py_UNUSED(module), PyObject *args)
 
 static PyMethodDef methods[] = {
     {"update_moments", py_update, METH_VARARGS, update_doc},
+    {"all_within", py_within, METH_VARARGS, within_doc},
     {"deviations", py_deviations, METH_VARARGS, deviations_doc},
     {"merge_moments", py_merge, METH_VARARGS, merge_doc},
     {NULL, NULL, 0, NULL},

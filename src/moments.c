@@ -19,6 +19,15 @@ void update_moments(size_t n, size_t length, const double *rows, double *count, 
     }
 }
 
+int all_within(size_t n, size_t length, const double *rows, const double *lower, const double *upper)
+{
+    int beyond = 0;
+    for (size_t r = 0; r < length; r++)
+        for (size_t i = 0; i < n; i++)
+            beyond |= (rows[r * n + i] < lower[i]) | (rows[r * n + i] > upper[i]);
+    return !beyond;
+}
+
 void deviations(size_t n, const double *count, const double *mean, const double *squares, double relative, double least,
                 double most, double *out)
 {

@@ -6,6 +6,8 @@
 
 /* Take in `rows` (length, n), at least one. */
 void update_moments(size_t n, size_t length, const double *rows, double *count, double *mean, double *squares);
+/* Whether no value of rows (length, n) is below `lower` or above `upper` (n,). */
+int all_within(size_t n, size_t length, const double *rows, const double *lower, const double *upper);
 
 /* Each variance is raised by relative * mean^2 + least, but by no more than `most`. */
 void deviations(size_t n, const double *count, const double *mean, const double *squares, double relative, double least,

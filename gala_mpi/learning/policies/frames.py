@@ -21,7 +21,7 @@ from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.learning.policies.inputs import Inputs, PixelScaling, as_buffer
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.policies.normalisation import RunningStatistics
+from gala_mpi.learning.policies.running_statistics import RunningStatistics
 
 # In deviations. A ball is seldom at any one pixel, and would be far beyond.
 FARTHEST = 5.0

@@ -2,7 +2,7 @@
 
 Of an observation each value becomes (x - mean) / deviation; images other than boolean planes stay as is. Rewards are
 divided by the deviation of the discounted return so far, which begins anew with each episode; their mean stays, as it
-says what is worth doing, unless `reward_centring` takes it out.
+says what is worth doing, unless `reward_centring` takes it out. Both kinds of statistics are spared `outliers`.
 
 All statistics of a rank are one array, `moments` (3, n), float64: the count, the mean and M2, the sum of squared
 distances to the mean, of n values. They belong to the weights that were learned with them. So an exchange takes that
@@ -13,66 +13,30 @@ from it is kept here. Its last columns may be those of `frames`, then those of `
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
-from gala_mpi import _native
 from gala_mpi.config import LearnerConfig
 from gala_mpi.envs.environments import Episode, Simulators, Step
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.inputs import Inputs
+from gala_mpi.learning.policies.outliers import ObservationOutliers, RewardOutliers, Warnings
 from gala_mpi.learning.policies.reward_centring import RewardCentring, fits
+from gala_mpi.learning.policies.running_statistics import RunningStatistics
 
 Array = npt.NDArray[Any]
 
 # In deviations: what is farther out is as good as that.
 FARTHEST = 10.0
-# A variance, added to each: what hardly varies is not blown up.
-LEAST_VARIANCE = 1e-8
-# The relative floor is this share of the squared mean, where that is less: rounding errors of a constant stay small.
-RELATIVE_VARIANCE = 1e-12
-# Of a value that has always been zero. Its inverse root fits float32 with room to spare.
-VARIANCE_OF_ZERO = 1e-50
-# Merging the statistics of a constant leaves a deviation below this share of it, far below float32's resolution.
-ROUNDING = 1e-12
 LENGTHS = "counted_steps"
 # The state of a `Normaliser` that belongs to the simulators' episodes, by its names among theirs.
 OF_EPISODES = {"discounted": "returns", LENGTHS: LENGTHS}
-
-
-class RunningStatistics:
-    """Count, mean and M2 of n values over all rows so far, in `moments` (3, n), which others may change as well."""
-
-    def __init__(self, moments: npt.NDArray[np.float64], floor: str = "absolute") -> None:
-        self._count, self.mean, self._squares = moments
-        least = VARIANCE_OF_ZERO if floor == "relative" else LEAST_VARIANCE
-        self._floor = RELATIVE_VARIANCE, least, LEAST_VARIANCE
-
-    @property
-    def deviation(self) -> npt.NDArray[np.float64]:
-        """The square root of the variances, (n,), above 0."""
-        found = np.empty(len(self.mean))
-        _native.deviations(self._count, self.mean, self._squares, found, self._floor)
-        return found
-
-    @property
-    def constant(self) -> npt.NDArray[np.bool_]:
-        """Which values (n,) have never varied. A policy has seen them as 0, and its weights on them are untrained."""
-        found: npt.NDArray[np.bool_] = self._squares <= self._count * (ROUNDING * self.mean) ** 2
-        return found
-
-    def update(self, rows: Array) -> None:
-        """Take in rows (N, n) of finite values.
-
-        By the parallel form of Chan, Golub and LeVeque (1979), but from distances to the mean until now rather than to
-        the rows' own: that is one pass less. Sums do not cancel, as that mean is one of as many rows.
-        """
-        _native.update_moments(np.ascontiguousarray(rows, np.float64), self._count, self.mean, self._squares)
 
 
 def _clipped(values: Array) -> Array:
@@ -91,7 +55,7 @@ class Normaliser:
 
     shape: of one observation. gamma: the discount of returns. columns: those of a flat observation that are normalised,
     if not all. further: columns of `moments`, behind its own, that others keep. floor: as --variance-floor.
-    centre: as --centre-rewards.
+    centre: as --centre-rewards. warnings: what names inputs with outliers.
     """
 
     def __init__(
@@ -106,6 +70,7 @@ class Normaliser:
         further: int = 0,
         floor: str = "absolute",
         centre: bool = False,
+        warnings: Warnings | None = None,
     ) -> None:
         self._size = math.prod(shape)
         self._columns = slice(None) if columns is None or len(columns) == self._size else columns
@@ -121,6 +86,11 @@ class Normaliser:
         )
         self._of_inputs, self._of_rewards = self.moments[:, :width], self.moments[:, width:end]
         self._inherited: Array | None = None
+        self.warnings = warnings
+        self._observation_outliers = ObservationOutliers(self._seen, warnings) if self._seen else None
+        self._reward_outliers = RewardOutliers(warnings)
+        # The steps of each simulator's episode so far.
+        self._ages = np.zeros(simulators, np.int64)
 
     def change_environment(self) -> None:
         """Drop the statistics that may not carry over to another environment: of rewards, and of constant inputs.
@@ -130,15 +100,16 @@ class Normaliser:
         """
         self._inherited = self._of_rewards.copy() if self._centring else None
         self._of_rewards[:], self._returns[:] = 0, 0
+        self._reward_outliers = RewardOutliers(self.warnings)
         if self._seen is not None:
             # The mean stays until the next observation replaces it.
             self._of_inputs[::2, self._seen.constant] = 0
 
     def observe(self, observations: Array, present: Array | None = None) -> Array:
         """Take in what the simulators show, (N, *shape), where an agent is `present`; give all of it normalised."""
-        if self._seen is not None:
+        if self._observation_outliers is not None:
             rows = observations.reshape(-1, self._size)[:, self._columns]
-            self._seen.update(rows if present is None else rows[present])
+            self._observation_outliers.update(rows if present is None else rows[present])
         return self._normalised(observations, False)
 
     def normalise(self, observations: Array) -> Array:
@@ -149,8 +120,10 @@ class Normaliser:
         if self._seen is None:
             return observations
         rows = observations.reshape(-1, self._size)
-        numbers = (rows[:, self._columns] - self._seen.mean).astype(np.float32)
-        numbers *= (1 / self._seen.deviation).astype(np.float32)
+        # An outlier may become infinite on its way to the clip.
+        with np.errstate(over="ignore"):
+            numbers = (rows[:, self._columns] - self._seen.mean).astype(np.float32)
+            numbers *= (1 / self._seen.deviation).astype(np.float32)
         if unseen:
             numbers[:, self._seen.constant] = 0
         found = rows.astype(np.float32)
@@ -159,8 +132,12 @@ class Normaliser:
 
     def rewards_of(self, step: Step, rows: slice = slice(None), counted: Array | None = None) -> Array:
         """As `scale`, but centred first if that is asked for. The step's observations are normalised already."""
+        if self._earned is None:
+            return step.rewards
         over, centring = step.terminated | step.truncated, self._centring
-        if centring is None or self._earned is None:
+        if (rewards := self._without_outliers(step.rewards, over, rows, counted)) is not step.rewards:
+            step = replace(step, rewards=rewards)
+        if centring is None:
             return self.scale(step.rewards, over, rows, counted)
         if self._inherited is not None and step.rewards[step.valid].any():
             if fits(step.rewards[step.valid], *self._inherited[:, 0]):
@@ -174,6 +151,29 @@ class Normaliser:
             return centring.exploring(step.terminated, np.empty(0))
         numbers = step.observations.reshape(-1, self._size)[:, self._columns]
         return centring.exploring(step.terminated, numbers[:, ~self._seen.constant])
+
+    def _without_outliers(self, rewards: Array, over: Array, rows: slice, counted: Array | None) -> Array:
+        assert self._earned is not None
+        outliers, ages = self._reward_outliers, self._ages[rows]
+        if outliers.unused:
+            outliers.assume(*self._statistics_of_rewards(self._earned))
+        taken = (rewards, over, ages) if counted is None else (rewards[counted], over[counted], ages[counted])
+        if outliers.take(*taken):
+            self._earned.restart([0])
+            self._returns[:] = 0
+            if self._centring:
+                self._centring.restart()
+        rewards = outliers.clipped(rewards, over, ages)
+        ages += 1
+        ages[over] = 0
+        return rewards
+
+    def _statistics_of_rewards(self, returns: RunningStatistics) -> tuple[Array, Array, Array]:
+        """The count, the mean and the deviation (1,). Those of the `returns` stand in where none are kept."""
+        if self._centring is None:
+            return returns.count, returns.mean * (1 - self._gamma), returns.deviation * ~returns.constant
+        own = RunningStatistics(self._of_rewards[:, :1], "relative")
+        return own.count, own.mean, own.deviation * ~own.constant
 
     def scale(
         self, rewards: Array, over: npt.NDArray[np.bool_], rows: slice = slice(None), counted: Array | None = None
@@ -300,10 +300,13 @@ class NormalisedInputs(Inputs):
         return super().of(torch.clamp(apart * self._factor, -self._farthest, self._farthest))
 
 
-def normalised(simulators: Simulators, config: LearnerConfig, further: int = 0) -> Simulators:
+def normalised(
+    simulators: Simulators, config: LearnerConfig, further: int = 0, is_first: Callable[[str], bool] = lambda key: True
+) -> Simulators:
     """The simulators, normalised as the configuration asks for; their moments have `further` columns for others.
 
-    Raises ConfigError if observations are to be normalised, and all they show is images.
+    `is_first` is that of `Warnings`. Raises ConfigError if observations are to be normalised, and all they show is
+    images.
     """
     observations, rewards = config.normalise_observations, config.normalise_rewards
     shape, columns = simulators.observations.shape, simulators.observations.numbers
@@ -322,6 +325,7 @@ def normalised(simulators: Simulators, config: LearnerConfig, further: int = 0) 
         further=further,
         floor=config.variance_floor,
         centre=config.centre_rewards,
+        warnings=Warnings(lambda column: simulators.observations.element(columns[column]), is_first),
     )
     return NormalisedSimulators(simulators, made)
 

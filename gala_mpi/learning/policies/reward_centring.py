@@ -15,8 +15,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi import _native
 from gala_mpi.envs.environments import Step
+from gala_mpi.learning.policies.running_statistics import RunningStatistics
 
 Array = npt.NDArray[Any]
 # What is left of a constant reward is rounding below this share of it. Scaling must not blow that up.
@@ -41,7 +41,9 @@ class RewardCentring:
     """
 
     def __init__(self, moments: npt.NDArray[np.float64], gamma: float, simulators: int) -> None:
-        (self._count, self._mean, self._squares), self._of_episodes = moments[:, :2], moments[:, 2:]
+        self._of_episodes = moments[:, 2:]
+        self._steps = RunningStatistics(moments[:, :2])
+        self._episodes = RunningStatistics(self._of_episodes)
         self._gamma = gamma
         self.lengths = np.zeros(simulators)
         """Steps of each simulator's episode so far."""
@@ -55,10 +57,15 @@ class RewardCentring:
         lengths += step.valid
         if over.any():
             if len(ended := np.column_stack((lengths * step.terminated, step.rewards))[over & step.valid]):
-                _native.update_moments(ended, *self._of_episodes)
+                self._episodes.update(ended)
             lengths[over] = 0
         if (length := self._fixed_length()) and lengths.max() >= length:
-            _native.update_moments(np.zeros((1, 2)), *self._of_episodes)
+            self._episodes.update(np.zeros((1, 2)))
+
+    def restart(self) -> None:
+        """Forget the statistics of rewards, which outliers have spoiled."""
+        self._steps.restart([0])
+        self._episodes.restart([1])
 
     def _fixed_length(self) -> int:
         """At which all episodes have terminated; 0 if there is none."""
@@ -70,8 +77,8 @@ class RewardCentring:
         rows = np.empty((len(rewards), 2))
         rows[:, 0], rows[:, 1] = rewards, terminated
         if len(taken := rows if counted is None else rows[counted]):
-            _native.update_moments(taken, self._count, self._mean, self._squares)
-        reward, ending = self._mean.tolist()
+            self._steps.update(taken)
+        reward, ending = self._steps.mean.tolist()
         if length := self._fixed_length():
             episodes, last, _ = self._of_episodes[:, 1].tolist()
             others = (reward - ending * last) / (1 - ending) if length > 1 and ending < 1 else last

@@ -166,7 +166,7 @@ def _around(
         on_all_ranks(comm, lambda: transcribe(config, simulators, info.segment, comm.rank))
     policy, flat, poller = model.actor, model.flat, Poller()
     attended = cast("Simulators", AttendedSimulators(simulators, handover))
-    shown, statistics = on_all_ranks(comm, lambda: with_statistics(config, attended, policy))
+    shown, statistics = on_all_ranks(comm, lambda: with_statistics(config, attended, policy, info))
     moments = moments_of(shown)
     stopwatch = Stopwatch(torch.cuda.synchronize if config.run.profile and device.type == "cuda" else None)
     courier, board, exchange, relay = open_windows(

@@ -24,6 +24,7 @@ from gala_mpi.learning.policies.networks import Policy, drawn_by, unused_setting
 from gala_mpi.learning.policies.normalisation import moments_of, normalised
 from gala_mpi.learning.rollout.precision import precision_for, told
 from gala_mpi.mpi.collective import on_all_ranks
+from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.train.assembly.suitability import checked_network
 from gala_mpi.train.coordination.cores import threads_asked_for
 from gala_mpi.train.process_state import take_process_back
@@ -67,16 +68,30 @@ def make_networks(config: TrainConfig, comm: Intracomm, simulators: Simulators) 
     return policy, auxiliary
 
 
-def with_statistics(config: TrainConfig, simulators: Simulators, policy: Policy) -> tuple[Simulators, Moments]:
-    """The normalised simulators, and the algorithm's statistics; the policy gets its part too. Raises ConfigError."""
+def with_statistics(
+    config: TrainConfig, simulators: Simulators, policy: Policy, info: RunInfo | None = None
+) -> tuple[Simulators, Moments]:
+    """The normalised simulators, and the algorithm's statistics; the policy gets its part too. Raises ConfigError.
+
+    The ranks of the run `info` warn of outliers only once among them.
+    """
     pixels = pixels_of(config.environment, simulators.observations)
     means = spec_for(config.learner.algorithm).statistics(config.learner, policy)
-    shown = normalised(simulators, config.learner, pixels + means)
+    shown = normalised(simulators, config.learner, pixels + means, lambda key: info is None or _is_first(info, key))
     own = moments_of(shown).shape[1] - pixels - means
     _, of_pixels, of_layers = np.split(moments_of(shown), [own, own + pixels], axis=1)
     if pixels:
         normalise_frames(policy, simulators.observations, of_pixels)
     return shown, of_layers
+
+
+def _is_first(info: RunInfo, key: str) -> bool:
+    """Whether this rank is the first of this start to warn of `key`: it makes an empty file, which nobody reads."""
+    try:
+        (info.folder / f".warned-of-{key}-{info.segment}").touch(exist_ok=False)
+    except OSError as error:
+        return not isinstance(error, FileExistsError)
+    return True
 
 
 def choose_precision(

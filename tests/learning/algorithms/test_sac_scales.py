@@ -6,13 +6,13 @@ import pytest
 from gala_mpi.learning.algorithms.sac.scales import Scales
 from gala_mpi.learning.policies.normalisation import Normaliser
 
-ROW = [("observation", float), ("reward", float), ("terminated", bool)]
+ROW = [("observation", float), ("reward", float), ("terminated", bool), ("truncated", bool)]
 
 
 def counted(rewards, scales=None):
     scales = scales or Scales(Normaliser(1, (1,), 0.99, observations=False, rewards=False), np.zeros((3, 3)), None)
     for reward in rewards:
-        scales.count(np.array([(0, reward, False)], ROW))
+        scales.count(np.array([(0, reward, False, False)], ROW), np.zeros(1))
     return scales
 
 

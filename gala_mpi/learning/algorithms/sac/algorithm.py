@@ -59,6 +59,9 @@ class SoftActorCritic(Algorithm):
         self._earlier = self._uncredited = self._caught_up_at = 0
         self._uncounted, self._sources, self._ends = Earlier([], self._nothing, 0, 0), list[int](), False
         self._steps, self._episodes = 0, list[Episode]()
+        # The ages of the stored transitions, until those are counted. Prior data goes by its checksum.
+        self._prior_ages: dict[int, Array] = {}
+        self._own_ages: Array = np.zeros(0, np.uint8)
 
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
         self._learner.generator = np.random.default_rng(generator.initial_seed())
@@ -69,9 +72,8 @@ class SoftActorCritic(Algorithm):
         self._scales.change_environment()
 
     def refill(self, earlier: Earlier) -> None:
-        for rows in earlier.prior:
-            self._replay.pin(rows)
-        self._replay.add(earlier.own)
+        self._prior_ages = {zlib.crc32(rows.data): self._replay.pin(rows) for rows in earlier.prior}
+        self._own_ages = self._replay.add(earlier.own)
         self._earlier, self._sources = (
             earlier.steps + self._replay.pinned,
             [zlib.crc32(rows.data) for rows in earlier.prior],
@@ -96,8 +98,10 @@ class SoftActorCritic(Algorithm):
     def advance(self, progress: float, *, measure: bool) -> Update:
         if (new := self._uncounted).steps or new.prior:
             # Only now, as a checkpoint replaces the statistics.
-            for rows in filter(len, (*new.prior, new.own[::-1][: new.unlearned])):
-                self._scales.count(rows)
+            for rows in filter(len, new.prior):
+                self._scales.count(rows, self._prior_ages[zlib.crc32(rows.data)])
+            if len(unlearned := new.own[::-1][: new.unlearned]):
+                self._scales.count(unlearned, self._own_ages[::-1][: new.unlearned])
             self._uncounted = Earlier([], self._nothing, 0, 0)
         before, background = self._learner.steps, self._simulators.background
         with self._controls.collecting():
@@ -195,8 +199,7 @@ class SoftActorCritic(Algorithm):
 
     def _trade(self, own: Array) -> None:
         if len(rows := self._joined(self._controls.trade(own), own)):
-            self._replay.add(rows)
-            self._scales.count(rows)
+            self._scales.count(rows, self._replay.add(rows))
             self._quota.received += len(rows)
         self._context.stopwatch.lap("exchange")
 

@@ -70,7 +70,8 @@ class Learner:
         shape, gamma = (max(DRAWN_ROWS // self._rows, 1), self._rows), self._now.gamma
         places = self._replay.draw(self.generator, shape, DRAWN_ROWS)
         lengths = np.where(self.generator.random(shape) < self._one_step, 1, self._config.return_steps)
-        batches = self._scales.batch(self._replay.returns(places, lengths, gamma), gamma)
+        returns = self._replay.returns(places, lengths, gamma, self._scales.outliers)
+        batches = self._scales.batch(returns, gamma)
         noise = self.generator.standard_normal((shape[0], 2, *batches.actions.shape[1:]), np.float32)
         self._drawn = zip(noise, *batches, strict=True)
         self._context.stopwatch.lap("loss")

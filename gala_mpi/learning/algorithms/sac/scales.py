@@ -12,8 +12,10 @@ import numpy as np
 
 from gala_mpi.envs.spaces import Actions, Array
 from gala_mpi.learning.algorithms.sac.replay import Batch
-from gala_mpi.learning.policies.normalisation import Normaliser, RunningStatistics
+from gala_mpi.learning.policies.normalisation import Normaliser
+from gala_mpi.learning.policies.outliers import RewardOutliers
 from gala_mpi.learning.policies.reward_centring import fits
+from gala_mpi.learning.policies.running_statistics import RunningStatistics
 
 # Of the rewards that critics see.
 DEVIATION = 0.2
@@ -31,23 +33,34 @@ class Scales:
         self._normaliser, self._moments, self._actions = normaliser, moments, actions
         self._inherited: Array | None = None
         self._evidence: Array = np.empty(0)
+        self._statistics = RunningStatistics(moments, "relative")
+        self.outliers = RewardOutliers(normaliser.warnings)
 
     def change_environment(self) -> None:
         """Set the statistics aside. They return if the first rewards fit them, as those of a `Normaliser` do."""
         self._inherited = self._moments.copy()
         self._moments[:] = 0
+        self.outliers = RewardOutliers(self._normaliser.warnings)
 
-    def count(self, rows: Array) -> None:
-        """Take in new transitions (n,)."""
+    def count(self, rows: Array, ages: Array) -> None:
+        """Take in new transitions (n,), each of which follows so many steps of its episode as `ages` (n,) says."""
         self._normaliser.observe(rows["observation"])
-        rewards, ended = rows["reward"], rows["terminated"]
+        rewards, ended = self._without_outliers(rows, ages), rows["terminated"]
         if self._inherited is not None:
             self._evidence = np.append(self._evidence[-EVIDENCE:], rewards)
             if len(self._evidence) >= EVIDENCE and self._evidence.any():
                 if fits(self._evidence, *self._inherited[:, 0]):
                     self._moments[:] = self._inherited
                 self._inherited, self._evidence = None, np.empty(0)
-        RunningStatistics(self._moments).update(np.column_stack([rewards, ended, rewards * ended]))
+        self._statistics.update(np.column_stack([rewards, ended, rewards * ended]))
+
+    def _without_outliers(self, rows: Array, ages: Array) -> Array:
+        own, last = self._statistics, rows["terminated"] | rows["truncated"]
+        if self.outliers.unused:
+            self.outliers.assume(own.count[:1], own.mean[:1], (own.deviation * ~own.constant)[:1])
+        if self.outliers.take(rows["reward"], last, ages):
+            own.restart([0, 2])
+        return self.outliers.clipped(rows["reward"], last, ages)
 
     @property
     def terminates(self) -> bool:

@@ -1,0 +1,217 @@
+"""Tells rare, huge values from usual ones, by quantiles of a sample of all rows so far. Local.
+
+This is Tukey's fence, far wider than his. The usual range of a column reaches from its 10 % to its 90 % quantile, and a
+value more than some widths of that range beyond it is an outlier. So whatever makes up a tenth of a rank's history is
+usual, however large. A column without a range, such as a constant, has no outliers.
+
+In the opening of a run the range may still shrink: all simulators start together, so their first steps are no fair
+sample. Afterwards it only grows, as a good controller makes rare what it must still be able to see.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from gala_mpi import _native
+
+Array = npt.NDArray[Any]
+Report = Callable[[list[int], float, float, float], None]
+"""Gets columns with outliers; then, of the first one, the farthest value and the ends of the usual range."""
+
+TAIL = 0.1
+SAMPLE_ROWS = 512
+# Of wide rows the sample has fewer, down to a quarter.
+SAMPLE_VALUES = 2**18
+# A column has a range once so many sampled values differ from its median: in the opening, and at least.
+EVIDENCE = 8
+LEAST_EVIDENCE = 2
+OPENING_STEPS = 512
+# The ranges are reviewed whenever the history has grown by this factor.
+REVIEW_GROWTH = 1.1
+# The mean and this many standard deviations give the usual range of a normal distribution.
+USUAL_DEVIATIONS = 1.28
+# An outlier is reported a quarter of the history later, unless it has become usual by then, or after so many steps.
+LONGEST_DELAY_STEPS = 256
+
+
+def usual_ranges(sample: Array, evidence: int) -> tuple[Array, Array]:
+    """The lower and the upper end (n,) of the usual range of each column of `sample` (N, n); equal where it has none.
+
+    Values that equal the median are left out of the quantiles. Else the events of a sparse signal would be outliers.
+    """
+    ordered = np.sort(sample, axis=0)
+    columns = np.arange(ordered.shape[1])
+    median = ordered[len(ordered) // 2]
+    below = (ordered < median).sum(0)
+    others = below + (ordered > median).sum(0)
+
+    def other(rank: Array) -> Array:
+        place = np.where(rank < below, rank, rank + len(ordered) - others)
+        found: Array = ordered[np.clip(place, 0, len(ordered) - 1), columns]
+        return np.where(others >= evidence, found, median)
+
+    trimmed = np.ceil(TAIL * others).astype(int)
+    return np.minimum(other(trimmed), median), np.maximum(other(others - 1 - trimmed), median)
+
+
+class Fence:
+    """Around the usual values of so many `columns`, at a distance of `reach` times the width of their range.
+
+    While a column's outliers would dominate its variance, its fence moves in to `near` widths, below and above: a spike
+    is mostly followed by smaller ones as it dies away. `report` is told of such a column, once. Rows are
+    contiguous float64.
+    """
+
+    def __init__(
+        self,
+        columns: int,
+        reach: float,
+        near: tuple[float, float],
+        report: Report | None = None,
+        evidence: int = EVIDENCE,
+    ) -> None:
+        rows = min(max(SAMPLE_VALUES // max(columns, 1), SAMPLE_ROWS // 4), SAMPLE_ROWS)
+        self._sample = np.zeros((rows, columns))
+        self._reach = reach
+        self._near = near
+        self._report = report
+        self._evidence = evidence
+        self._rows = 0
+        self._steps = 0
+        self._next_sampled = rows
+        self._next_review = 2 * evidence
+        self._opening = True
+        self.low = np.zeros(columns)
+        self.high = np.zeros(columns)
+        """The ends of the usual ranges, (n,)."""
+        self.lower = np.full(columns, -np.inf)
+        self.upper = np.full(columns, np.inf)
+        """The fence, (n,)."""
+        self.least_width = 0.0
+        """From the next review on, a narrower range counts as this wide."""
+        # The least and the greatest value. The sample may miss the spike with which a constant column wakes.
+        self._extremes = np.array([self.upper, self.lower])
+        # Of the outliers: the farthest, and the sum of their squared distances.
+        self._farthest = np.zeros(columns)
+        self._excess = np.zeros(columns)
+        self._dominated = np.zeros(columns, np.bool_)
+        self._reported = np.zeros(columns, np.bool_)
+        self._report_at = math.inf
+
+    @property
+    def unused(self) -> bool:
+        """Whether it has been given no row yet."""
+        return not self._rows
+
+    @property
+    def sample(self) -> Array:
+        """Rows (N, n) drawn uniformly from all so far, with the nearest usual value in place of each outlier."""
+        return self.replaced(self._sample[: self._rows])
+
+    def assume(self, count: Array, mean: Array, deviation: Array) -> None:
+        """Begin with the ranges that inherited statistics (n,) imply, if they are of enough rows, and no opening."""
+        known = count >= SAMPLE_ROWS
+        if known.any():
+            self._opening = False
+            half = np.where(known, USUAL_DEVIATIONS * deviation, 0)
+            self.low = mean - half
+            self.high = mean + half
+            self._place()
+
+    def take(self, rows: Array) -> Array | None:
+        """Add the rows (N, n) of a step to the history.
+
+        Returns which columns (n,) have been spoiled by values that passed before they could be known as outliers, or
+        None if there is no such column.
+        """
+        self._add(rows)
+        self._steps += 1
+        spoiled = None
+        if self._rows >= self._next_review or self._steps >= self._report_at:
+            spoiled = self._review()
+        return spoiled
+
+    def outliers(self, rows: Array) -> Array | None:
+        """Which values of rows (N, n) lie beyond the fence, or None if none does. They are noted for the report."""
+        if _native.all_within(rows, self.lower, self.upper):
+            return None
+        beyond = self._beyond(rows)
+        self._note(rows, beyond)
+        return beyond
+
+    def replaced(self, rows: Array) -> Array:
+        """Rows (N, n) with the nearest usual value in place of each outlier."""
+        return np.where(rows < self.lower, self.low, np.where(rows > self.upper, self.high, rows))
+
+    def _add(self, rows: Array) -> None:
+        """Reservoir sampling with skips. Its draws depend on the row's number alone, so a seed repeats its run."""
+        first, size = self._rows, len(self._sample)
+        self._rows += len(rows)
+        if first < size:
+            self._sample[first : self._rows] = rows[: size - first]
+        least, greatest = self._extremes
+        if not _native.all_within(rows, least, greatest):
+            np.minimum(least, rows.min(0), out=least)
+            np.maximum(greatest, rows.max(0), out=greatest)
+        while self._next_sampled < self._rows:
+            draws = random.Random(self._next_sampled)
+            self._sample[draws.randrange(size)] = rows[self._next_sampled - first]
+            self._next_sampled += 1 + int(draws.expovariate(size / self._next_sampled))
+
+    def _review(self) -> Array | None:
+        sample = self._sample[: self._rows]
+        known = np.concatenate([sample, self._extremes])
+        passed = ~self._beyond(known)
+        self._opening = self._opening and self._steps < OPENING_STEPS
+        # Of the other columns a policy depends on the statistics as they are.
+        unsettled = self._opening | (self.high == self.low)
+        low, high = usual_ranges(sample, self._evidence if self._opening else LEAST_EVIDENCE)
+        self.low = np.where(unsettled, low, np.minimum(low, self.low))
+        self.high = np.where(unsettled, high, np.maximum(high, self.high))
+        self._place()
+        self._next_review = math.ceil(REVIEW_GROWTH * self._rows)
+        missed = unsettled & passed & self._beyond(known)
+        if missed.any():
+            self._note(known, missed)
+        if self._steps >= self._report_at:
+            self._tell()
+        return missed.any(0) if missed.any() else None
+
+    def _beyond(self, rows: Array) -> Array:
+        found: Array = (rows < self.lower) | (rows > self.upper)
+        return found
+
+    def _place(self) -> None:
+        width = np.where(self.high > self.low, np.maximum(self.high - self.low, self.least_width), np.inf)
+        # What was an outlier may have become usual.
+        distance = np.maximum(self.low - self._farthest, self._farthest - self.high)
+        self._excess[distance <= self._reach * width] = 0
+        self._dominated = self._excess > self._rows * np.square(width)
+        self.lower = self.low - width * np.where(self._dominated, self._near[0], self._reach)
+        self.upper = self.high + width * np.where(self._dominated, self._near[1], self._reach)
+
+    def _note(self, rows: Array, beyond: Array) -> None:
+        middle = (self.low + self.high) / 2
+        distances = np.where(beyond, np.abs(rows - middle), 0)
+        farthest = rows[distances.argmax(0), np.arange(rows.shape[1])]
+        earlier = np.where(self._excess > 0, np.abs(self._farthest - middle), 0)
+        self._farthest = np.where(distances.max(0) > earlier, farthest, self._farthest)
+        self._excess += np.square(distances).sum(0)
+        self._place()
+        if (self._dominated & ~self._reported).any():
+            delay = min(max(self._steps // 4, self._evidence), LONGEST_DELAY_STEPS)
+            self._report_at = min(self._report_at, self._steps + delay)
+
+    def _tell(self) -> None:
+        self._report_at = math.inf
+        columns = np.flatnonzero(self._dominated & ~self._reported).tolist()
+        self._reported[columns] = True
+        if columns and self._report:
+            first = columns[0]
+            self._report(columns, float(self._farthest[first]), float(self.low[first]), float(self.high[first]))

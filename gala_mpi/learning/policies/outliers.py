@@ -1,0 +1,147 @@
+"""Keeps rare, huge observations and rewards from spoiling the running statistics, which never forget. Local.
+
+A flow solver gives such values after an impulsive start, and before it diverges. Counted in full, one of them shrinks
+all usual values to nothing. Each rank judges its own rows before they enter the statistics that ranks merge. What a run
+records and stores stays as the environment gave it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+
+import numpy as np
+
+from gala_mpi.learning.policies.fence import LEAST_EVIDENCE, Array, Fence, Report
+from gala_mpi.learning.policies.running_statistics import RunningStatistics
+
+# Distances beyond the usual range, in widths of it.
+OBSERVATION_REACH = 50
+OBSERVATION_NEAR = (2, 2)
+# A large reward may be meant. A clipped penalty still deters, but a bonus must outweigh all the costs of earning it.
+REWARD_REACH = 100
+REWARD_NEAR = (5, 1000)
+# The last reward may stand for all that the episode would still have earned or cost.
+LAST_REWARD_REACH = 1000
+LAST_REWARD_NEAR = (100, 1000)
+# Outliers in the first steps of an episode are the start's and not the policy's. They return with every episode.
+START_STEPS = 10
+log = logging.getLogger(__name__)
+
+
+class Warnings:
+    """Names inputs with outliers in the log.
+
+    name_of: the name of a column. is_first: gets a short key, and says whether no rank has warned of it yet.
+    """
+
+    def __init__(self, name_of: Callable[[int], str], is_first: Callable[[str], bool] = lambda key: True) -> None:
+        self._name_of = name_of
+        self._is_first_rank = is_first
+        self._warned: set[str] = set()
+
+    def _is_first(self, key: str) -> bool:
+        first = key not in self._warned and self._is_first_rank(key)
+        self._warned.add(key)
+        return first
+
+    def of_observations(self, columns: list[int], value: float, low: float, high: float) -> None:
+        """A `Report` of the columns of observations."""
+        # One key for all: a spike mostly reaches many sensors, and at different steps on each rank.
+        if self._is_first("observations"):
+            names = [self._name_of(column) for column in columns[:4]]
+            more = f" and {len(columns) - len(names)} more" if len(columns) > len(names) else ""
+            others = f" (likewise {', '.join(names[1:])}{more})" if len(names) > 1 else ""
+            log.warning(
+                "%s has outliers: %.6g, where it is usually from %.6g to %.6g%s. Normalisation leaves them out, and "
+                "the policy cannot tell their size; if that matters, compress them in a --wrapper, as by arcsinh",
+                *(names[0], value, low, high, others),
+            )
+
+    def of_rewards(self, which: str, columns: list[int], value: float, low: float, high: float) -> None:
+        """With `which` rewards they are, a `Report` of them."""
+        if self._is_first("rewards"):
+            log.warning(
+                "%s has outliers: %.6g, where it is usually from %.6g to %.6g. They are clipped for learning, but not "
+                "in the recorded returns; if they are meant, bring them closer to the other rewards",
+                *(which, value, low, high),
+            )
+
+
+class ObservationOutliers:
+    """Updates `statistics` with the nearest usual value in place of each outlier."""
+
+    def __init__(self, statistics: RunningStatistics, warnings: Warnings | None = None) -> None:
+        self._statistics = statistics
+        report = warnings.of_observations if warnings else None
+        self._fence = Fence(len(statistics.mean), OBSERVATION_REACH, OBSERVATION_NEAR, report)
+
+    def update(self, rows: Array) -> None:
+        """Take in the rows (N, n) of a step."""
+        fence, statistics = self._fence, self._statistics
+        if fence.unused:
+            fence.assume(statistics.count, statistics.mean, statistics.deviation * ~statistics.constant)
+        rows = np.ascontiguousarray(rows, np.float64)
+        spoiled = fence.take(rows)
+        statistics.update(rows if fence.outliers(rows) is None else fence.replaced(rows))
+        if spoiled is not None:
+            statistics.restart(spoiled, fence.sample)
+
+
+class RewardOutliers:
+    """Clips rewards for learning. An episode's last reward is judged among those of other episodes' ends.
+
+    All arrays have one shape. `ages` counts the steps of its episode before each reward, and `last` says which rewards
+    end theirs.
+    """
+
+    def __init__(self, warnings: Warnings | None = None) -> None:
+        def report(which: str) -> Report | None:
+            return partial(warnings.of_rewards, which) if warnings else None
+
+        self._others = Fence(1, REWARD_REACH, REWARD_NEAR, report("the reward"))
+        # With a slow simulator a rank sees few episodes end.
+        of_ends = report("the last reward of an episode")
+        self._last = Fence(1, LAST_REWARD_REACH, LAST_REWARD_NEAR, of_ends, LEAST_EVIDENCE)
+        self._starts_impulsively = False
+        self.found = False
+        """Whether there has been an outlier. Until then `clipped` changes nothing."""
+
+    @property
+    def unused(self) -> bool:
+        """Whether it has been given no reward yet."""
+        return self._others.unused and self._last.unused
+
+    def assume(self, count: Array, mean: Array, deviation: Array) -> None:
+        """Begin with the range that inherited statistics (1,) of all rewards imply."""
+        self._others.assume(count, mean, deviation)
+
+    def take(self, rewards: Array, last: Array, ages: Array) -> bool:
+        """Add the rewards (N,) of a step to the history. Returns whether outliers have spoiled statistics of them."""
+        spoiled = False
+        rewards = rewards.astype(np.float64)[:, None]
+        if np.count_nonzero(last):
+            self._last.least_width = max(abs(self._others.low[0]), abs(self._others.high[0]))
+            ends = rewards[last]
+            spoiled = self._last.take(ends) is not None
+            self.found |= self._last.outliers(ends) is not None
+            rewards, ages = rewards[~last], ages[~last]
+        if len(rewards):
+            spoiled |= self._others.take(rewards) is not None
+            if (beyond := self._others.outliers(rewards)) is not None:
+                self.found = True
+                self._starts_impulsively |= bool((ages[beyond[:, 0]] < START_STEPS).any())
+        self.found |= spoiled
+        return spoiled
+
+    def clipped(self, rewards: Array, last: Array, ages: Array) -> Array:
+        """The rewards to learn from."""
+        if not self.found:
+            return rewards
+        others = self._others
+        found = np.clip(rewards, others.lower[0], others.upper[0])
+        if self._starts_impulsively and others.high[0] > others.low[0]:
+            found = np.where(ages < START_STEPS, np.clip(rewards, others.low[0], others.high[0]), found)
+        ends = np.clip(rewards, self._last.lower[0], self._last.upper[0])
+        return np.where(last, ends, found).astype(rewards.dtype)

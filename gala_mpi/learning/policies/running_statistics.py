@@ -1,0 +1,82 @@
+"""The count, the mean and M2, the sum of squared distances to the mean, of values over all rows so far. Local."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from gala_mpi import _native
+
+Array = npt.NDArray[Any]
+
+# A variance, added to each: what hardly varies is not blown up.
+LEAST_VARIANCE = 1e-8
+# The relative floor is this share of the squared mean, where that is less: rounding errors of a constant stay small.
+RELATIVE_VARIANCE = 1e-12
+# Of a value that has always been zero. Its inverse root fits float32 with room to spare.
+VARIANCE_OF_ZERO = 1e-50
+# Merging the statistics of a constant leaves a deviation below this share of it, far below float32's resolution.
+ROUNDING = 1e-12
+# After a restart, other ranks may send the spoiled statistics back. For so many updates, a variance that is so many
+# times that of the rank's own rows counts as theirs.
+GUARDED_UPDATES = 256
+SPOILED_VARIANCE = 16
+
+
+class RunningStatistics:
+    """Count, mean and M2 of n values over all rows so far, in `moments` (3, n), which others may change as well."""
+
+    def __init__(self, moments: npt.NDArray[np.float64], floor: str = "absolute") -> None:
+        self._moments = moments
+        self.count, self.mean, self._squares = moments
+        least = VARIANCE_OF_ZERO if floor == "relative" else LEAST_VARIANCE
+        self._floor = RELATIVE_VARIANCE, least, LEAST_VARIANCE
+        # Of the columns that have been restarted: the moments of this rank's rows alone.
+        self._own = np.zeros_like(moments)
+        self._restarted = np.zeros(len(self.mean), np.bool_)
+        self._guarded_updates = 0
+
+    @property
+    def deviation(self) -> npt.NDArray[np.float64]:
+        """The square root of the variances, (n,), above 0."""
+        found = np.empty(len(self.mean))
+        _native.deviations(self.count, self.mean, self._squares, found, self._floor)
+        return found
+
+    @property
+    def constant(self) -> npt.NDArray[np.bool_]:
+        """Which values (n,) have never varied. A policy has seen them as 0, and its weights on them are untrained."""
+        found: npt.NDArray[np.bool_] = self._squares <= self.count * (ROUNDING * self.mean) ** 2
+        return found
+
+    def update(self, rows: Array) -> None:
+        """Take in rows (N, n) of finite values.
+
+        By the parallel form of Chan, Golub and LeVeque (1979), but from distances to the mean until now rather than to
+        the rows' own: that is one pass less. Sums do not cancel, as that mean is one of as many rows.
+        """
+        rows = np.ascontiguousarray(rows, np.float64)
+        _native.update_moments(rows, self.count, self.mean, self._squares)
+        if self._guarded_updates:
+            self._guard(rows)
+
+    def restart(self, columns: Array | list[int], rows: Array | None = None) -> None:
+        """Forget the statistics of some columns, which outliers have spoiled, and begin with `rows` (N, n) if given."""
+        fresh = np.zeros_like(self._own)
+        if rows is not None:
+            _native.update_moments(np.ascontiguousarray(rows, np.float64), *fresh)
+        self._own[:, columns] = fresh[:, columns]
+        self._moments[:, columns] = fresh[:, columns]
+        self._restarted[columns] = True
+        self._guarded_updates = GUARDED_UPDATES
+
+    def _guard(self, rows: Array) -> None:
+        _native.update_moments(rows, *self._own)
+        own_count, _, own_squares = self._own
+        spoiled = self._restarted & (self._squares * own_count > SPOILED_VARIANCE * own_squares * self.count)
+        self._moments[:, spoiled] = self._own[:, spoiled]
+        self._guarded_updates -= 1
+        if not self._guarded_updates:
+            self._restarted[:] = False
