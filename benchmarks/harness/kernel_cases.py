@@ -81,6 +81,7 @@ def _learning(native: ModuleType, rng: np.random.Generator) -> Cases:
     discounts, values, rewards = (_floats(rng, steps, 16) for steps in (128, 129, 128))
     yield "returns", [(native.lambda_returns, discounts, values, 0.95, rewards)]
     yield "moments", [(native.update_moments, rng.random((16, 376)), *np.zeros((3, 376)))]
+    yield "within", [(native.all_within, rng.random((16, 376)), np.zeros(376), np.ones(376))]
 
 
 def _dense(native: ModuleType, rng: np.random.Generator) -> Cases:

@@ -95,3 +95,14 @@ def test_merged_moments_are_those_of_all_finite_rows():
 def test_the_squared_norm_is_that_of_float64(count):
     values = np.random.default_rng(count).standard_normal(count + 1, np.float32)[1:]
     assert _native.squared_norm(values) == pytest.approx(np.square(values, dtype=float).sum(), rel=1e-6)
+
+
+def test_all_within_finds_any_value_beyond_its_column_s_bounds():
+    rows, lower, upper = np.tile([0.0, 5.0, -5.0], (4, 1)), np.array([0, 4, -np.inf]), np.array([0.0, 6.0, -5.0])
+    assert _native.all_within(rows, lower, upper) and _native.all_within(rows[:0], upper, lower)
+    for row, column, value in ((0, 0, -1e-300), (3, 2, -4.9), (2, 1, np.inf)):
+        changed = rows.copy()
+        changed[row, column] = value
+        assert not _native.all_within(changed, lower, upper)
+    with pytest.raises(ValueError, match="upper"):
+        _native.all_within(rows, lower, upper[:2])

@@ -95,8 +95,9 @@ class Fence:
         """The fence, (n,)."""
         self.least_width = 0.0
         """From the next review on, a narrower range counts as this wide."""
-        # The least and the greatest value. The sample may miss the spike with which a constant column wakes.
-        self._extremes = np.array([self.upper, self.lower])
+        # The sample may miss the spike with which a constant column wakes.
+        self._least = np.full(columns, np.inf)
+        self._greatest = np.full(columns, -np.inf)
         # Of the outliers: the farthest, and the sum of their squared distances.
         self._farthest = np.zeros(columns)
         self._excess = np.zeros(columns)
@@ -155,10 +156,9 @@ class Fence:
         self._rows += len(rows)
         if first < size:
             self._sample[first : self._rows] = rows[: size - first]
-        least, greatest = self._extremes
-        if not _native.all_within(rows, least, greatest):
-            np.minimum(least, rows.min(0), out=least)
-            np.maximum(greatest, rows.max(0), out=greatest)
+        if not _native.all_within(rows, self._least, self._greatest):
+            self._least = np.minimum(self._least, rows.min(0))
+            self._greatest = np.maximum(self._greatest, rows.max(0))
         while self._next_sampled < self._rows:
             draws = random.Random(self._next_sampled)
             self._sample[draws.randrange(size)] = rows[self._next_sampled - first]
@@ -166,7 +166,7 @@ class Fence:
 
     def _review(self) -> Array | None:
         sample = self._sample[: self._rows]
-        known = np.concatenate([sample, self._extremes])
+        known = np.vstack([sample, self._least, self._greatest])
         passed = ~self._beyond(known)
         self._opening = self._opening and self._steps < OPENING_STEPS
         # Of the other columns a policy depends on the statistics as they are.
