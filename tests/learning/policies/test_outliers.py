@@ -152,7 +152,8 @@ NORMALISED = {"normalise_observations": True, "normalise_rewards": True}
 SETTINGS = {
     "ppo": {"total_steps": 8000},
     "allreduce": {"total_steps": 8000, "exchange": "allreduce"},
-    "a2c": {"total_steps": 16000, "preset": "cartpole", "gamma": 0.5} | NORMALISED,
+    "a2c": {"total_steps": 16000, "preset": "cartpole", "gamma": 0.5, "initial_log_std": -1, "optimiser": "adam"}
+    | NORMALISED,
     "sac": {"total_steps": 1200, "algorithm": "sac"},
 }
 
