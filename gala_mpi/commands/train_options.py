@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from gala_mpi.config import TrainConfig, arguments, settings
+from gala_mpi.config.algorithms import ALGORITHMS, spec_for
 from gala_mpi.config.files import load_preset
 from gala_mpi.config.ranges import at_least
 from gala_mpi.config.sections import DERIVED_FROM
@@ -96,7 +97,8 @@ def defaults(given: Mapping[str, Any]) -> tuple[str, dict[str, str]]:
     """Whose defaults apply beside the `given` settings, and each of them as text."""
     if given.keys() & {"preset", "env", "env_command"} or given.get("algorithm") == "sac":
         preset = given.get("preset") or default_preset(given)
-        return f"The defaults are those of the preset {preset}.", _defaults_of(preset)
+        others = {} if "preset" in given else _of_other_algorithms(preset, given)
+        return f"The defaults are those of the preset {preset}.", _defaults_of(preset) | others
     general, games = default_preset({**given, "env": ""}), default_preset(given)
     shown, of_games = _defaults_of(general), _defaults_of(games)
     shown = {
@@ -104,7 +106,17 @@ def defaults(given: Mapping[str, Any]) -> tuple[str, dict[str, str]]:
         for name, text in shown.items()
     }
     about = f"The defaults are those of the preset {general}, or of {games} for Atari and MinAtar."
-    return about, shown | {"env": of_games["env"]}
+    return about, shown | {"env": of_games["env"]} | _of_other_algorithms(general, given)
+
+
+def _of_other_algorithms(preset: str, given: Mapping[str, Any]) -> dict[str, str]:
+    """The settings that this preset's algorithm does not have, as the algorithm that has them would take them."""
+    own = spec_for(given.get("algorithm") or load_preset(preset).learner.algorithm).settings
+    found: dict[str, str] = {}
+    for algorithm in ALGORITHMS:
+        theirs = _defaults_of(default_preset({"env": "", **given, "algorithm": algorithm}))
+        found |= {name: theirs[name] for name in spec_for(algorithm).settings if name not in own}
+    return found
 
 
 def _defaults_of(preset: str) -> dict[str, str]:

@@ -356,3 +356,14 @@ def test_each_part_of_a_rollout_has_two_steps() -> None:
     with pytest.raises(ConfigError, match=r"^--minibatches: invalid value 4; expected at most 2, as a rollout has 5"):
         read_settings(args, 1)
     assert read_settings([*args, "--minibatches", "2"], 1).learner.minibatches == 2
+
+
+@pytest.mark.parametrize("more", [[], ["--env", "CartPole-v1"], ["--algorithm", "a2c"], ["--algorithm", "sac"]])
+def test_the_help_gives_the_defaults_that_an_algorithm_takes_for_its_own_settings(more):
+    text = " ".join(help_text(["--help-all", *more]).split())
+    for flag, default in (
+        ("replay-ratio NUMBER", "2.0"),
+        ("cautious-steps INTEGER", "15_000"),
+        ("kl-penalty N", "1.0"),
+    ):
+        assert text.partition(f"--{flag}")[2].partition("(default: ")[2].startswith(default), flag
