@@ -8,6 +8,7 @@ from typing import Any
 
 from gala_mpi.config.keywords import keyword
 from gala_mpi.config.marks import Repeated
+from gala_mpi.config.positional import takes_released_orders
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
 
@@ -17,6 +18,7 @@ def info_keys(log_info: Sequence[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(("is_success", *log_info)))
 
 
+@takes_released_orders
 @dataclass(frozen=True)
 class EnvironmentConfig:
     """The environment and its instances (simulators). The Atari settings act on ids that begin with ALE/ only."""

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 from gala_mpi.config.algorithms import ALGORITHMS
+from gala_mpi.config.positional import takes_released_orders
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
 
@@ -27,6 +28,7 @@ def algorithm_names() -> tuple[str, ...]:
     return tuple(ALGORITHMS)
 
 
+@takes_released_orders
 @dataclass(frozen=True)
 class LearnerConfig:
     """How a rollout changes the policy."""
@@ -54,18 +56,18 @@ class LearnerConfig:
     learning_rate_warmup: int = 1000
     """Updates over which the learning rate rises from learning-rate to its scaled value, if that is higher. 0: it
     starts at its scaled value."""
-    warmup_from_zero: bool = False
+    warmup_from_zero: bool = field(default=False, kw_only=True)
     """Start that warm-up at zero, even if the learning rate is not scaled."""
     learning_rate_decay: Literal["none", "linear", "cooldown"] = "none"
     """linear: the learning rate falls to zero by the end of the budget; cooldown: it does so within the last fifth of
     the budget; none: it does not fall."""
-    critic_rate_factor: float = 1.0
+    critic_rate_factor: float = field(default=1.0, kw_only=True)
     """The critic's learning rate is so many times the actor's. It applies to the built-in dense network without a
     core, where the two share no layer. Scaling at most doubles that rate, until the actor's reaches it. A built-in
     preset drops the factor if you give --learning-rate alone."""
     gamma: float = 0.99
     """Discount factor."""
-    gamma_warmup: int = 0
+    gamma_warmup: int = field(default=0, kw_only=True)
     """Interleaved PPO: updates over which the discount rises from 0.9 to --gamma. Not with --init-from. A built-in
     preset drops it if you give --gamma alone."""
     gae_lambda: float = 1.0
@@ -96,7 +98,7 @@ class LearnerConfig:
     interleave: bool = False
     """PPO: learn from a sliding window of the last rollout-steps steps. Under gossip the optimiser steps are spread
     through the rollout, and ranks mix between them. Off: classic PPO, with one mix per rollout."""
-    relay_gradients: bool = False
+    relay_gradients: bool = field(default=False, kw_only=True)
     """Interleaved PPO under gossip, on CPUs: teams of up to 32 ranks of a node also share their gradients, without
     waiting. Only with --topology auto, and with --learning-rate-scaling none or ranks, which then counts teams."""
     from_spaces: tuple[str, ...] = ()
@@ -113,10 +115,10 @@ class LearnerConfig:
     """PPO: ranks multiplies the clip range under gossip by the fifth root of the number of ranks, up to 64."""
     clip_range_final: float | None = None
     """PPO: clip range at the end of training. It changes linearly to this value. None: it stays the same."""
-    kl_penalty: float = 0.0
+    kl_penalty: float = field(default=0.0, kw_only=True)
     """PPO: weight in the loss of the KL divergence from the policy that acted. Unlike the clip, it pulls back a policy
     that has moved too far."""
-    action_penalty: float = 0.0
+    action_penalty: float = field(default=0.0, kw_only=True)
     """Interleaved PPO, continuous actions: weight of a Huber loss that draws the mean action towards 0, which is the
     middle of its range with --scale-actions. Actions then drift less where rewards say little."""
     target_divergence: float | None = None
@@ -130,7 +132,7 @@ class LearnerConfig:
     their policies."""
     normalise_rewards: bool = False
     """Divide rewards by the running standard deviation of the discounted return. Recorded returns are not scaled."""
-    centre_rewards: bool = False
+    centre_rewards: bool = field(default=False, kw_only=True)
     """With --normalise-rewards: shift rewards so that values have a mean of zero, in a way that keeps the best policy.
     Off: scaled rewards are clipped to 10, so a large constant in them hides their differences."""
     variance_floor: Literal["relative", "absolute"] = "relative"
@@ -141,25 +143,25 @@ class LearnerConfig:
     always use float32. bfloat16 is faster on a CPU with AMX or AVX512_BF16, and much slower on most others. auto: each
     rank times both at the start, and takes bfloat16 if it is at least a tenth faster; on a GPU it takes float32. On
     NVIDIA GPUs, convolutions in float32 use TF32, as is torch's default."""
-    replay_ratio: float = 1.0
+    replay_ratio: float = field(default=1.0, kw_only=True)
     """SAC: gradient steps that each rank takes for a step of the job, at least. Given alone, it fixes the ratio."""
-    replay_ratio_max: float | None = None
+    replay_ratio_max: float | None = field(default=None, kw_only=True)
     """SAC: the same at most, where the simulators leave time for it. None, and under allreduce: the ratio is fixed."""
-    replay_batch: int = 128
+    replay_batch: int = field(default=128, kw_only=True)
     """SAC: transitions in one gradient step of all ranks together. A rank's share is rounded up to a multiple of 32."""
-    replay_mb: float = 256.0
+    replay_mb: float = field(default=256.0, kw_only=True)
     """SAC: megabytes of each rank's replay. Beyond them it keeps the newest transitions."""
-    learning_starts: int = 128
+    learning_starts: int = field(default=128, kw_only=True)
     """SAC: steps of the job before the first gradient step."""
-    cautious_steps: int = 0
+    cautious_steps: int = field(default=0, kw_only=True)
     """SAC: steps of the job over which the horizon grows to that of --gamma, the entropy falls to --target-entropy,
     and a pull towards the middle of the actions' range fades. With fewer than six actuators, that takes a sixth of
     them for each, and if episodes terminate, targets of one reward fade over all of them. Not with --init-from."""
-    return_steps: int = 3
+    return_steps: int = field(default=3, kw_only=True)
     """SAC: rewards that a target sums before it takes the critics' value. Some targets sum only one."""
-    tau: float = 0.03
+    tau: float = field(default=0.03, kw_only=True)
     """SAC: share of the way to the critics that their target networks go in a gradient step."""
-    target_entropy: float = -0.5
+    target_entropy: float = field(default=-0.5, kw_only=True)
     """SAC: the entropy that the temperature holds, in nat for each component of an action. Uniform noise has 0.69."""
 
     def __post_init__(self) -> None:

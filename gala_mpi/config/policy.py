@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from gala_mpi.config.positional import takes_released_orders
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
 
@@ -12,6 +13,7 @@ MLP = "mlp"
 NETWORKS = ("auto", MLP, "gala-cnn", "nature-cnn", "small-cnn", "impala")
 
 
+@takes_released_orders
 @dataclass(frozen=True)
 class PolicyConfig:
     """The policy and value network."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from gala_mpi.config.positional import takes_released_orders
 from gala_mpi.config.ranges import above_zero, at_least
 from gala_mpi.errors import ConfigError, at_home
 
 
+@takes_released_orders
 @dataclass(frozen=True)
 class RecordConfig:
     """What a run writes: an HDF5 file and checkpoints for each rank."""

@@ -15,6 +15,7 @@ from gala_mpi.config.environment import EnvironmentConfig
 from gala_mpi.config.exchange import ExchangeConfig
 from gala_mpi.config.learner import LearnerConfig
 from gala_mpi.config.policy import PolicyConfig
+from gala_mpi.config.positional import takes_released_orders
 from gala_mpi.config.record import RecordConfig
 from gala_mpi.config.run import RunConfig
 
@@ -22,6 +23,7 @@ from gala_mpi.config.run import RunConfig
 DERIVED_FROM = {"simulators": "total_simulators", "rollout_steps": "batch_steps"}
 
 
+@takes_released_orders
 @dataclass(frozen=True)
 class TrainConfig:
     """Everything that fixes a run."""

@@ -1,8 +1,13 @@
 """What earlier releases offered to a training loop still works."""
 
+import json
+from pathlib import Path
+
 import numpy as np
 import pytest
 from gala_mpi.topology import Topology, make_topology
+
+from gala_mpi import config, load_preset
 
 PROGRAM = """
 import copy, sys, torch
@@ -69,3 +74,27 @@ def test_a_rotating_topology_of_lists():
     lists = make_topology("one-peer-exponential", 8)
     topology = Topology("mine", 8, lists.in_edges, lists.in_weights, rotating=True)
     assert [topology.targets(0, update) for update in (1, 2, 3, 4)] == [(2,), (4,), (1,), (2,)]
+
+
+# The fields of each release's sections, in its order, as far as positional calls can still reach them.
+ORDERS = json.loads(Path(__file__).with_name("orders.json").read_text("utf-8"))
+
+
+@pytest.mark.parametrize("name", ORDERS)
+def test_a_positional_call_sets_the_fields_that_its_release_set(name):
+    kind, order = getattr(config, name.split()[0]), ORDERS[name].split()
+    preset = load_preset("ppo")
+    section = next(one for one in (preset, *vars(preset).values()) if isinstance(one, kind))
+    values = {field: getattr(section, field) for field in order}
+    for count in range(len(order) + 1):
+        given = list(values.items())[:count]
+        assert kind(*(value for _, value in given)) == kind(**dict(given)), count
+
+
+def test_the_eighth_argument_of_a_learner_is_told_by_its_type():
+    first = "ppo", 32, None, 1e-3, "none", 0.01, 0
+    for more, expected in ((["linear"], False), ([True, "linear"], True)):
+        learner = config.LearnerConfig(*first, *more)
+        assert (learner.learning_rate_decay, learner.warmup_from_zero) == ("linear", expected)
+    with pytest.raises(TypeError, match="multiple values"):
+        config.LearnerConfig(*first, algorithm="a2c", rollout_steps=1)

@@ -19,7 +19,7 @@ PROMISED = Path(__file__).with_name("surface.json")
 REQUIRED = "required arguments of "
 # Beside `gala_mpi.__all__`: the import paths that the documentation or a release has shown.
 PATHS = {
-    "gala_mpi.config": "ConfigError",
+    "gala_mpi.config": "ConfigError EnvironmentConfig ExchangeConfig LearnerConfig PolicyConfig RecordConfig RunConfig",
     "gala_mpi.errors": "ConfigError",
     "gala_mpi.gossip": "Gossip DivergedError ExchangeCounters",
     "gala_mpi.gossip.consensus": "DivergedError",
@@ -142,6 +142,24 @@ def test_additions_pass_and_removals_fail():
     assert breaks(promised, {})
     for changed in (lambda a: 0, lambda a, b=2: 0, lambda a, c=0, b=1: 0, lambda a, *, b=1: 0, lambda a, b=1, *, c: 0):
         assert breaks(promised, signature("f", changed))
+
+
+def test_a_field_in_the_middle_of_a_dataclass_fails_unless_it_is_keyword_only():
+    def made(*fields):
+        return dict(described("Section", dataclasses.make_dataclass("Section", fields)))
+
+    first, last = ("first", int, 1), ("last", int, 2)
+    assert breaks(made(first, last), made(first, ("new", int, 0), last))
+    assert not breaks(made(first, last), made(first, ("new", int, dataclasses.field(default=0, kw_only=True)), last))
+
+
+def test_the_order_of_every_section_is_promised():
+    from gala_mpi.config import TrainConfig, settings
+
+    promised = json.loads(PROMISED.read_text("utf-8"))
+    for section in settings.nested(TrainConfig).values():
+        assert f"1:{dataclasses.fields(section)[0].name}" in promised[f"arguments of {section.__name__}.__init__"]
+    assert "8:learning_rate_decay" in promised["arguments of LearnerConfig.__init__"]
 
 
 def record():
