@@ -34,6 +34,7 @@ from gala_mpi.train.settings.defaults import FEW_INPUTS, SET_SIMULATORS, for_spa
 from gala_mpi.train.settings.resolve import Resolution
 from gala_mpi.train.settings.scaling import budget_warning, describe, for_ranks, ranks_that_count
 from gala_mpi.train.settings.surprises import ignored, warn_of_format
+from gala_mpi.units import steps_of_budget
 from gala_mpi.user_code import SimulatorError
 
 
@@ -62,7 +63,7 @@ def report(args: list[str]) -> str:
     config = now.config
     lines = [*_table(found, ranks), *_described(config, ranks, agents), *found.notes]
     if done:
-        lines.append(f"resume: {done:,} of {config.run.total_steps:,} steps are done")
+        lines.append(f"resume: {steps_of_budget(done, config.run.total_steps)} are done")
     if done >= config.run.total_steps:
         lines.append(f"warning: the budget includes the steps that are done; raise --total-steps above {done}")
     elif warning := budget_warning(config, ranks, agents):

@@ -20,6 +20,7 @@ from gala_mpi.exit_codes import AT_TIME_LIMIT, EXIT_DIVERGED, EXIT_HELD, EXIT_LO
 from gala_mpi.storage.lease import End, HeldError, LeaseError, how_it_ended
 from gala_mpi.storage.outcome import completed, recorded_steps, state_at_end, steps_at_end
 from gala_mpi.storage.run_folder import RUN_FILE, run_id_of, saved_config, segments
+from gala_mpi.units import steps_of_budget
 
 DESCRIPTION = """Show whether runs are running, or how they ended: gala-mpi status runs/pong
 
@@ -114,7 +115,7 @@ def _line(one: Status | UsageError, options: StatusOptions) -> str:
     if options.json:
         return json.dumps(dataclasses.asdict(one))
     starts = "1 start" if one.segment == 0 else f"{one.segment + 1:,} starts"
-    steps = f"{one.steps:,} of {one.total_steps:,} steps"
+    steps = steps_of_budget(one.steps, one.total_steps)
     if one.code == EXIT_HELD:
         return f"{one.run}: {one.state}, {steps}, {starts}; running: see gala-mpi watch"
     return f"{one.run}: {one.state}, {steps}, {starts} (exit code {one.code}){_onward(one)}"

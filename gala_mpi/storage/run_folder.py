@@ -3,6 +3,8 @@
     run.json                its id, and the format of the folder
     config.toml             the effective configuration; config.1.toml and so on of each later start, a segment
     spaces.json             the environment's spaces and their layout (see `spaces_file`)
+    controller.json         digests of the base controller, if there is one (see `controller_file`)
+    .warned-of-*            empty; made by the first rank of a start that gives some warning
     lease.json              whether it goes on (see `lease`)
     rank-00000.h5           metrics of rank 0; segment-1/rank-00000.h5 and so on of each later segment
     checkpoints/rank-00000  checkpoints

@@ -315,6 +315,22 @@ def test_where_a_job_may_not_queue_itself_again_it_submits_itself_or_says_how_to
     slurm.run("scancel", str(last))
 
 
+@pytest.mark.parametrize(
+    "options", ["--mem=1536 --gres=gpu:1", "--mem=0 --gpus-per-task=1", "--mem-per-gpu=2G --gpus=1"]
+)
+def test_a_chain_of_jobs_keeps_the_requests_of_the_command_line(site: Site, options: str) -> None:
+    """The jobs do nothing but submit their successors."""
+    header = "#!/bin/bash\n#SBATCH --output=/dev/null\nsource jobs/job.sh\n"
+    steps = "find_the_ranks; ask; echo $about_job >> shown; (($(wc -l < shown) < 3)) && resubmit\n"
+    (site.folder / "chain").write_text(header + steps)
+    variables = {"here": "jobs", "cores": "1", "out": "run", "idle": "0", "held": "0", "older": "0", "idle_at": "0"}
+    site.submit("--ntasks=1", "--time=20", *options.split(), "chain", **variables)
+    shown = site.folder / "shown"
+    wait_for(lambda: shown.exists() and shown.read_text().count("\n") == 3, "the third job")
+    first, *later = (re.findall(r"(?:MinMemory|MemPer|TresPer)\S+", job) for job in shown.read_text().splitlines())
+    assert len(first) >= 2 and later == [first, first]
+
+
 def test_agents_that_share_a_gpu_begin_once_mps_is_there(site: Site) -> None:
     """By a stand-in for NVIDIA's daemon; the ranks find that there is no GPU."""
     (site.folder / "bin").mkdir()

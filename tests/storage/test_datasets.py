@@ -14,7 +14,7 @@ from gymnasium.spaces import Box, Dict, Discrete, MultiBinary, MultiDiscrete, Tu
 from minari.data_collector import EpisodeBuffer
 from minari.dataset.minari_storage import MinariStorage
 
-from gala_mpi.config import EnvironmentConfig, TrainConfig
+from gala_mpi.config import EnvironmentConfig, RunConfig, TrainConfig
 from gala_mpi.datasets.loading import load
 from gala_mpi.datasets.minari import write_dataset
 from gala_mpi.datasets.recording import record, transcribe
@@ -23,6 +23,7 @@ from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import UsageError
+from gala_mpi.train.assembly.replay import load_prior
 
 ALL = 10**6
 CONTENT = ["observation", "next_observation", "action", "reward"]
@@ -146,6 +147,12 @@ def test_another_environment_is_named(converted, tmp_path, caplog):
         caplog.clear()
         assert len(load(source, spaces, ALL, other)[0]) == 6
         assert [phrase in message for message in caplog.messages] == [True]
+
+
+def test_a_run_compares_its_own_environment(tmp_path, caplog):
+    spaces = recorded(tmp_path, settings("comfort=26"))
+    load_prior(TrainConfig(environment=settings(), run=RunConfig(replay_from=(str(tmp_path),))), spaces, ALL)
+    assert "comfort is 26 there" in caplog.text
 
 
 def test_the_env_spec_of_a_foreign_dataset_is_compared(tmp_path, caplog):

@@ -99,6 +99,7 @@ def test_a_full_disk_is_named_at_the_end_and_at_the_resume(mpich, tmp_path):
     run = tmp_path / "run"
     done = mpich.run(2, "-c", PROGRAM, "full", "25", *SETTINGS, "--out", str(run))
     assert done.returncode == 5 and "ranks 0-1 could not write 150 transitions" in done.stdout, done
+    assert "finished, but not all was written: 200 steps" in done.stdout
     assert status_of(run).code == 5 and steps_by_each_command(run) == {50}
     done = mpich.run(1, "-c", PROGRAM, "none", "0", "--resume", str(run), "--time-limit-s", "1e-6")
     (warning,) = (line for line in done.stdout.splitlines() if "150 steps of the last start are lost" in line)

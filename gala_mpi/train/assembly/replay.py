@@ -97,7 +97,7 @@ def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Arr
         if config.run.resume and not source.exists():
             log.warning("--replay-from: %s is gone, so the run continues without it", source)
             continue
-        rows, count = load(source, spaces, room // len(sources))
+        rows, count = load(source, spaces, room // len(sources), config.environment)
         found.append(rows)
         lines.append(f"replay: {len(rows):,} of the {count:,} transitions of {source}")
     return found, lines

@@ -1,4 +1,4 @@
-"""The simulators of evaluations during training, and the child process that can hold them. Local; no MPI.
+"""The child process that can play evaluations during training. Local; no MPI.
 
 The child is a new program, like a worker: MPI forbids forking. It answers each request with a list of episodes, or with
 an error. Meanwhile it sends its warnings, and None about once a second as a sign of life.
@@ -15,7 +15,6 @@ import sys
 import time
 import traceback
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from functools import partial
 from multiprocessing.connection import Connection, Pipe
 
@@ -26,19 +25,14 @@ import torch
 from gala_mpi import _native
 from gala_mpi.config import TrainConfig
 from gala_mpi.envs.instance import Site
-from gala_mpi.envs.layout import Layout, adopt
-from gala_mpi.envs.tasks import MakeEnv, is_mpi_solver, make_one, make_simulators
+from gala_mpi.envs.layout import Layout
 from gala_mpi.envs.workers.child_process import follow_parent, start_python
 from gala_mpi.envs.workers.vector import CLOSE_WITHIN_S, WorkerError
-from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.gossip.moments import NONE
-from gala_mpi.inference.corrected_policy import deployed
-from gala_mpi.inference.games import Game, Rules, blocks, laid_out, longest_episode, play
-from gala_mpi.inference.parameters import Learned
-from gala_mpi.inference.policy import make_again
+from gala_mpi.inference.games import Game
 from gala_mpi.learning.policies.player import GAMES
 from gala_mpi.output import event
 from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Tensors
+from gala_mpi.train.evaluation.arena import Arena
 from gala_mpi.user_code import PROGRESS, PROVIDED, SimulatorError, one_line
 
 PROGRAM = "import sys; sys.path[:] = sys.argv[3:]; from gala_mpi.train.evaluation.process import serve; serve()"
@@ -46,45 +40,6 @@ PROGRAM = "import sys; sys.path[:] = sys.argv[3:]; from gala_mpi.train.evaluatio
 START_WITHIN_S = 600.0
 LOOK_EVERY_S = 0.01
 log = logging.getLogger(__name__)
-
-
-class Arena:
-    """Plays the episodes of `gala-mpi eval --seed SEED --episodes N`. Raises ConfigError if it cannot be made."""
-
-    def __init__(self, config: TrainConfig, site: Site, layout: Layout, make: MakeEnv = make_one) -> None:
-        self._config = config
-        played = laid_out(
-            config.environment, config.run.eval_episodes, 1 if is_mpi_solver(config.environment) else None
-        )
-        try:
-            threads = max(played.workers, 1)
-            self._simulators = make_simulators(played, threads, make, stream=(config.run.seed, 0), site=site)
-        except UsageError as error:
-            raise ConfigError.because("eval_every", f"its simulators cannot be made ({error})") from error
-        self._rules = Rules(config.run.seed, config.run.eval_greedy, longest_episode(played, self._simulators))
-        adopt(self._simulators, played, layout, "training")
-        # The simulators of training give the warnings on spaces.
-        self._simulators.looks = 0
-
-    def play(self, tensors: Tensors, before_step: Callable[[], None]) -> list[Game]:
-        """All episodes, by the policy in the tensors of a checkpoint."""
-
-        def around_step(steps: int) -> AbstractContextManager[None]:
-            PROGRESS.calls += 1
-            before_step()
-            return contextlib.nullcontext()
-
-        named = {name.removeprefix(PARAMETERS): one for name, one in tensors.items() if name.startswith(PARAMETERS)}
-        simulators, learned = self._simulators, Learned("the policy", 0, named, tensors.get(MOMENTS, NONE))
-        policy = make_again(self._config, simulators.observations, simulators.actions, learned)
-        player, episodes = deployed(self._config.environment, policy, simulators, greedy=self._rules.greedy), []
-        for block, count in enumerate(blocks(self._config.run.eval_episodes)):
-            episodes += play(player, simulators, self._rules, block, count, around_step)
-        return episodes
-
-    def close(self) -> None:
-        """Free the simulators."""
-        self._simulators.close()
 
 
 class ChildEvaluator:

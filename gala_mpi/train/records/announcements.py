@@ -81,6 +81,8 @@ def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[floa
     spent = result.total_steps >= config.run.total_steps and not rank.parts.board.interrupted
     in_time = config.run.time_limit_s is None or spent
     ended = "finished" if in_time else "time limit reached"
+    if result.unwritten:
+        ended += ", but not all was written"
     if result.stopped:
         how = "finished early" if result.exit_code == EXIT_OK else "stopped"
         ended = f"{how} ({result.stopped}{', see above' if result.failed else ''})"
