@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Any
 from mkdocs.structure.files import File
 
 from gala_mpi import exit_codes
-from gala_mpi.commands.bench.command import BenchOptions
-from gala_mpi.commands.doctor import DoctorOptions
 from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.export.command import ExportOptions
-from gala_mpi.commands.graphs.command import TopologyOptions
-from gala_mpi.commands.status import StatusOptions
 from gala_mpi.commands.train_options import TrainOptions, defaults
-from gala_mpi.commands.watch.command import WatchOptions
 from gala_mpi.config import TrainConfig, settings
 from gala_mpi.config.files import load_preset, preset_names
 from gala_mpi.storage.schema import EVENTS, READING, TABLES
+from gala_mpi.tools.bench.command import BenchOptions
+from gala_mpi.tools.doctor.command import DoctorOptions
+from gala_mpi.tools.status import StatusOptions
+from gala_mpi.tools.topology.command import TopologyOptions
+from gala_mpi.tools.watch.command import WatchOptions
 
 if TYPE_CHECKING:
     from mkdocs.structure.files import Files

@@ -11,7 +11,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-from gala_mpi._moved import Aliases
+from gala_mpi.legacy.moved_modules import Aliases
 
 if TYPE_CHECKING:
     from gala_mpi.config import TrainConfig

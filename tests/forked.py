@@ -39,7 +39,7 @@ from fork_client import NUMBER
 
 IMPORTED = ("torch", "gymnasium", "h5py", "rich.console")
 # These need extras, which take long to import, or have parts that tests replace before the rest imports them.
-NOT_IMPORTED = ("__main__", "commands.export", "commands.graphs", "commands.watch", "pettingzoo", "bench", "doctor")
+NOT_IMPORTED = ("__main__", "commands.export", "tools.topology", "tools.watch", "pettingzoo", "bench", "doctor")
 NOT_IMPORTED += ("datasets.minari",)
 LONGEST = 200_000  # bytes of a request, which is one message
 MOST_DESCRIPTORS = 250  # Linux takes 253 with one

@@ -20,14 +20,9 @@ from torch import nn
 
 import gala_mpi
 from gala_mpi.commands import dry_run
-from gala_mpi.commands.bench.command import BenchOptions
-from gala_mpi.commands.doctor import DoctorOptions
 from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.export.command import ExportOptions
-from gala_mpi.commands.graphs.command import TopologyOptions
-from gala_mpi.commands.status import StatusOptions
 from gala_mpi.commands.train_options import TrainOptions
-from gala_mpi.commands.watch.command import WatchOptions
 from gala_mpi.config import settings
 from gala_mpi.config.files import load_preset
 from gala_mpi.config.spellings import ALIASES
@@ -35,6 +30,11 @@ from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.topology import TOPOLOGIES
 from gala_mpi.storage.resume import FIXED
 from gala_mpi.storage.schema import READING, TABLES
+from gala_mpi.tools.bench.command import BenchOptions
+from gala_mpi.tools.doctor.command import DoctorOptions
+from gala_mpi.tools.status import StatusOptions
+from gala_mpi.tools.topology.command import TopologyOptions
+from gala_mpi.tools.watch.command import WatchOptions
 
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
 # Options of others' programs.

@@ -15,7 +15,6 @@ import gala_mpi
 PACKAGE = Path(__file__).resolve().parent.parent / "gala_mpi"
 # The ground: modules beside the packages, which all packages may import.
 GROUND = {
-    "_moved",
     "_native",
     "episode_means",
     "errors",
@@ -40,14 +39,18 @@ BELOW = {
     "envs": {"config", "mpi.collective", "mpi.waiting"},
     "learning": {"config", "envs", "gossip.parameters"},
     "datasets": {"config", "storage", "envs"},
-    "doctor": {"config", "mpi", "gossip"},
+    "machine": {"config", "mpi", "gossip"},
+    "tools": {"config", "mpi", "gossip", "storage", "machine"},
     "inference": {"config", "gossip.moments", "storage", "envs", "datasets", "learning"},
-    "train": {"config", "mpi", "gossip", "storage", "envs", "datasets", "learning", "doctor", "inference"},
-    "commands": {"config", "mpi", "gossip", "storage", "envs", "datasets", "learning", "doctor", "inference", "train"},
+    "train": {"config", "mpi", "gossip", "storage", "envs", "datasets", "learning", "machine", "inference"},
+    "legacy": {"config"},
 }
+BELOW["commands"] = set(BELOW)
+# It holds pieces of several layers, each of which imports its own.
+SHARED = {"legacy"}
 # Sub-packages from the lowest up; None stands for the modules beside them.
 LAYERS = {
-    "gossip": ["topology", "transport", "cuda", "membership", None],
+    "gossip": ["topology", "transport", "membership", "cuda", None],
     "learning": ["policies", "rollout", "algorithms"],
     "train": [
         "settings",
@@ -63,11 +66,14 @@ LAYERS = {
 }
 # Modules beside sub-packages that lie below all of them.
 LOWEST = {"train.process_state", "train.rank", "train.result", "train.signals"}
+# Modules and sub-packages that count as part of another layer.
+BESIDE = {"learning.pixels": "rollout", **{f"gossip.{name}": "cuda" for name in ("flat", "given", "traffic")}}
+BESIDE |= {f"gossip.{name}": "membership" for name in ("buffers", "moments", "parameters")}
 # Packages that offer the names of one of their modules.
 OFFERED = {"config": "config.sections", "gossip.topology": "gossip.topology.topology"}
 # The doctor's examination asks the library for its version and its thread level; the benchmark times MPI's all-reduce.
-MAY_IMPORT_MPI = {"mpi.window", "gossip.exchange", "commands.job", "doctor.examination", "commands.bench.exchange_cost"}
-MAY_IMPORT_MPI |= {"mpi.openmpi"}
+MAY_IMPORT_MPI = {"mpi.window", "gossip.exchange", "commands.job", "mpi.openmpi"}
+MAY_IMPORT_MPI |= {"tools.doctor.examination", "tools.bench.exchange_cost"}
 # Gymnasium copies what environments are made with: a communicator too.
 MAY_IMPORT_MPI |= {"train.solver_ranks", "envs.solvers.solver_launch", "envs.solvers.solver_pool"}
 
@@ -119,14 +125,15 @@ def test_packages_import_only_from_those_below() -> None:
     for module in set(all_modules()) - TOP:
         package = package_of(module)
         for name in own_imports(module):
-            allowed = {package_of(name), name} & (GROUND | BELOW.get(package, set()) | {package} - GROUND)
+            allowed = {package_of(name), name} & (GROUND | SHARED | BELOW.get(package, set()) | {package} - GROUND)
             assert allowed, f"{module} imports {name}"
 
 
 def test_sub_packages_import_only_from_those_below():
     def height(module):
         package, *folders, _ = module.split(".")
-        return -1 if module in LOWEST else LAYERS[package].index(folders[0] if folders else None)
+        layer = BESIDE.get(".".join(module.split(".")[:2]), folders[0] if folders else None)
+        return -1 if module in LOWEST else LAYERS[package].index(layer)
 
     for module in all_modules():
         for name in own_imports(module):

@@ -22,8 +22,8 @@ import pandas as pd
 
 from gala_analysis.progress import Progress, warn
 from gala_analysis.rank_file import piece_of
-from gala_mpi.config.migration import upgrade_settings
 from gala_mpi.formats import OLD_METRICS
+from gala_mpi.legacy.migration import upgrade_settings
 from gala_mpi.storage.reader import TYPES, DamagedError, RunError, lengths_of, read_file
 from gala_mpi.storage.segments import NAMED, Segment, segments_of
 

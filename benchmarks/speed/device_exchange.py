@@ -26,9 +26,9 @@ from mpi4py import MPI
 from torch import nn
 
 import gala_mpi
-from gala_mpi.doctor.devices import gpu_of
 from gala_mpi.gossip import connections
 from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.machine.devices import gpu_of
 from gala_mpi.mpi.waiting import wait_until
 
 if TYPE_CHECKING:

@@ -27,10 +27,10 @@ from gala_mpi.config import EnvironmentConfig, PolicyConfig
 from gala_mpi.envs.atari.emulators import make_atari, make_emulators
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.policies.frames import normalise_frames
+from gala_mpi.learning.pixels.frames import normalise_frames
+from gala_mpi.learning.pixels.sparse import SparseBody, relative_cost
+from gala_mpi.learning.pixels.tape import Tape
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
-from gala_mpi.learning.rollout.sparse import SparseBody, relative_cost
-from gala_mpi.learning.rollout.tape import Tape
 
 EMULATORS, TURNS, STEPS_A_TURN = 4, 8, 20
 SIMULATORS, STEPS = 16, 5

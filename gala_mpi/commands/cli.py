@@ -73,7 +73,7 @@ def _help(command: str, args: list[str]) -> int:
 
 def help_text(command: str, args: list[str]) -> str:
     """What `gala-mpi COMMAND --help` prints. Raises UsageError."""
-    module = importlib.import_module(f"gala_mpi.commands.{MODULES.get(command, command)}")
+    module = importlib.import_module(f"gala_mpi.{MODULES[command]}")
     return str(module.help_text(args))
 
 
@@ -114,7 +114,7 @@ def _beside_solvers(
 
 def topology(args: list[str]) -> int:
     """Describe and draw a topology; returns the exit code. Local: without MPI."""
-    from gala_mpi.commands.graphs import command as topology_report
+    from gala_mpi.tools.topology import command as topology_report
 
     try:
         return _print_once(topology_report.report(args))
@@ -124,7 +124,7 @@ def topology(args: list[str]) -> int:
 
 def status(args: list[str]) -> int:
     """Say how runs stand; returns the exit code. Local: without MPI."""
-    from gala_mpi.commands import status as status_report
+    from gala_mpi.tools import status as status_report
 
     try:
         text, code = status_report.report(args)
@@ -137,7 +137,7 @@ def status(args: list[str]) -> int:
 def watch(args: list[str]) -> int:
     """Show a run while it goes on; returns the exit code. Local: without MPI."""
     from gala_mpi import _native
-    from gala_mpi.commands.watch import command as watcher
+    from gala_mpi.tools.watch import command as watcher
 
     if not speaks_for_launcher():
         return EXIT_OK
@@ -196,7 +196,7 @@ def _report_once(report: Callable[[list[str]], str], args: list[str]) -> int:
 
 def doctor(args: list[str]) -> int:
     """Examine MPI, the nodes and the file system; returns the exit code. All ranks of the job call it."""
-    from gala_mpi.commands import doctor as examiner
+    from gala_mpi.tools.doctor import command as examiner
 
     watch = examiner.start_watch(args)
     return under_mpi("doctor", lambda comm: examiner.run(args, comm, watch))
@@ -204,7 +204,7 @@ def doctor(args: list[str]) -> int:
 
 def bench(args: list[str]) -> int:
     """Measure the cost of an exchange; returns the exit code. Collective over all ranks of the job."""
-    from gala_mpi.commands.bench import command as benchmark
+    from gala_mpi.tools.bench import command as benchmark
 
     watch = benchmark.start_watch(args)
     return under_mpi("bench", lambda comm: benchmark.run(args, comm, watch))
@@ -223,8 +223,10 @@ COMMANDS: dict[str, Callable[[list[str]], int]] = {
     "bench": bench,
 }
 # The module with the `help_text` of a command, where it has another name.
-MODULES = {name: f"{name}.command" for name in ("watch", "eval", "export", "jobs", "bench")}
-MODULES |= {"topology": "graphs.command", "train": "train_options"}
+# The module that has each command's help.
+MODULES = {name: f"commands.{name}.command" for name in ("eval", "export", "jobs")}
+MODULES |= {name: f"tools.{name}.command" for name in ("bench", "doctor", "topology", "watch")}
+MODULES |= {"status": "tools.status", "train": "commands.train_options"}
 
 
 def _print_once(text: str) -> int:

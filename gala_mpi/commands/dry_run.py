@@ -18,7 +18,6 @@ from gala_mpi.config import TrainConfig, arguments, settings
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.policy import MLP, NETWORKS
 from gala_mpi.datasets.spaces import Spaces
-from gala_mpi.doctor.libraries import launch
 from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.envs.spaces import Actions, Observations, Space
@@ -28,12 +27,14 @@ from gala_mpi.gossip.topology import make_topology
 from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.gossip.topology.teams import team_of
 from gala_mpi.learning.algorithms.sac.replay import capacity
+from gala_mpi.legacy.old_presets import warn_of_format
+from gala_mpi.machine.libraries import launch
 from gala_mpi.storage.outcome import counted_steps
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import FEW_INPUTS, SET_SIMULATORS, for_spaces
 from gala_mpi.train.settings.resolve import Resolution
 from gala_mpi.train.settings.scaling import budget_warning, describe, for_ranks, ranks_that_count
-from gala_mpi.train.settings.surprises import ignored, warn_of_format
+from gala_mpi.train.settings.surprises import ignored
 from gala_mpi.units import steps_of_budget
 from gala_mpi.user_code import SimulatorError
 

@@ -113,7 +113,7 @@ def _end(code: int) -> None:
 def _look_ahead(command: str) -> None:
     """Say what MPI will not get over as it starts: it would end without a word of the reason, or never."""
     # Not at the top: help and version need none of it.
-    from gala_mpi.doctor import libraries, storage
+    from gala_mpi.machine import libraries, storage
     from gala_mpi.mpi.room import SHARED_MEMORY, room
 
     launched = libraries.launch(os.environ)
@@ -132,7 +132,7 @@ def _start_limit(command: str) -> Iterator[None]:
     A thread without Python does that, since no signal is heard either. Raises UsageError.
     """
     from gala_mpi import _native
-    from gala_mpi.doctor import libraries
+    from gala_mpi.machine import libraries
 
     given = os.environ.get(START_VARIABLE, "") or str(START_WITHIN_S)
     try:

@@ -8,9 +8,9 @@ from typing import Any
 
 from gala_mpi.config.keywords import keyword
 from gala_mpi.config.marks import Repeated
-from gala_mpi.config.positional import takes_released_orders
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
+from gala_mpi.legacy.positional import takes_released_orders
 
 
 def info_keys(log_info: Sequence[str]) -> tuple[str, ...]:

@@ -14,10 +14,10 @@ from typing import Any, get_origin
 
 from gala_mpi.config import TrainConfig, settings, spellings
 from gala_mpi.config.keywords import unquoted
-from gala_mpi.config.migration import NEWER_THAN_FORMAT_1, upgrade_config
 from gala_mpi.config.sourced import DEFAULT, Sourced
 from gala_mpi.config.spellings import preset_names as preset_names
 from gala_mpi.errors import ConfigError, abridged, at_home, reaching
+from gala_mpi.legacy.migration import NEWER_THAN_FORMAT_1, upgrade_config
 from gala_mpi.text_files import excerpt, read_lines
 
 # Of the settings that a run stores, and of a preset with its comments.

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 from gala_mpi.config.algorithms import ALGORITHMS
-from gala_mpi.config.positional import takes_released_orders
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
+from gala_mpi.legacy.positional import takes_released_orders
 
 FROM_SPACES = (
     "learning_rate",

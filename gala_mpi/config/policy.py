@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from gala_mpi.config.positional import takes_released_orders
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
+from gala_mpi.legacy.positional import takes_released_orders
 
 MLP = "mlp"
 NETWORKS = ("auto", MLP, "gala-cnn", "nature-cnn", "small-cnn", "impala")

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from gala_mpi.config.positional import takes_released_orders
 from gala_mpi.config.ranges import above_zero, at_least
 from gala_mpi.errors import ConfigError, at_home
+from gala_mpi.legacy.positional import takes_released_orders
 
 
 @takes_released_orders

@@ -15,9 +15,9 @@ from gala_mpi.config.environment import EnvironmentConfig
 from gala_mpi.config.exchange import ExchangeConfig
 from gala_mpi.config.learner import LearnerConfig
 from gala_mpi.config.policy import PolicyConfig
-from gala_mpi.config.positional import takes_released_orders
 from gala_mpi.config.record import RecordConfig
 from gala_mpi.config.run import RunConfig
+from gala_mpi.legacy.positional import takes_released_orders
 
 # A rank's settings, and those of the job that determine them if set.
 DERIVED_FROM = {"simulators": "total_simulators", "rollout_steps": "batch_steps"}

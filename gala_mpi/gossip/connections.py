@@ -99,7 +99,7 @@ class Connections:
         # Not at the top: they need torch.
         from gala_mpi.gossip.cuda.device_put import DevicePuts
         from gala_mpi.gossip.cuda.device_slots import DeviceSlots
-        from gala_mpi.gossip.device_traffic import DeviceTraffic
+        from gala_mpi.gossip.cuda.device_traffic import DeviceTraffic
 
         device = device_of(flat)
         slots = self._with(DeviceSlots(self._comm, self.courier, self.mailboxes, self._nbytes, device))

@@ -23,7 +23,7 @@ from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line
 from gala_mpi.inference.options import RunOptions, stored_layout
 from gala_mpi.inference.parameters import Learned
-from gala_mpi.learning.policies.frames import normalise_frames, pixels_of
+from gala_mpi.learning.pixels.frames import normalise_frames, pixels_of
 from gala_mpi.learning.policies.model import AUXILIARY
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import Policy, drawn_by

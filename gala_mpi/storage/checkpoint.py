@@ -23,10 +23,10 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi.config.limits import SIMULATORS
-from gala_mpi.config.migration import CHECKPOINT_FORMAT, upgrade_settings, upgrade_tensors
 from gala_mpi.episode_means import WINDOW
 from gala_mpi.files import first_line, read_file, regular_file, sync_folder, write_file
 from gala_mpi.formats import NewerFormatError, check_format
+from gala_mpi.legacy.migration import CHECKPOINT_FORMAT, upgrade_settings, upgrade_tensors
 
 FOLDER = "checkpoints"
 BEST = "best.safetensors"

@@ -28,7 +28,11 @@ from typing import TYPE_CHECKING
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.files import CONFIG_BYTES, read_config
-from gala_mpi.config.migration import (
+from gala_mpi.errors import ConfigError, reaching
+from gala_mpi.exit_codes import EXIT_HELD
+from gala_mpi.files import first_line, read_file, write_file, write_new_file
+from gala_mpi.formats import OLD_METRICS, RUN_FORMAT, TRANSITIONS, NewerFormatError, check_format
+from gala_mpi.legacy.migration import (
     CONFIG_FORMAT,
     CONFIG_HEADER,
     RETUNED,
@@ -36,10 +40,6 @@ from gala_mpi.config.migration import (
     old_metrics_file,
     upgrade_settings,
 )
-from gala_mpi.errors import ConfigError, reaching
-from gala_mpi.exit_codes import EXIT_HELD
-from gala_mpi.files import first_line, read_file, write_file, write_new_file
-from gala_mpi.formats import OLD_METRICS, RUN_FORMAT, TRANSITIONS, NewerFormatError, check_format
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.lease import LEASE_FILE, End, HeldError, LeaseError, check_free, write_lease
 

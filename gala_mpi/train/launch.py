@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING
 
 from gala_mpi import output
 from gala_mpi.config import TrainConfig
-from gala_mpi.doctor.libraries import launch, singletons
 from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.envs.tasks import MakeEnv, make_one
 from gala_mpi.errors import UsageError
+from gala_mpi.legacy.old_presets import warn_of_format
+from gala_mpi.machine.libraries import launch, singletons
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.self_check import check_kernels
@@ -33,7 +34,6 @@ from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.rank import STUCK_FILES, Setup
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.settings.resolve import Resolution
-from gala_mpi.train.settings.surprises import warn_of_format
 from gala_mpi.train.signals import StopRequest, settle
 
 if TYPE_CHECKING:

@@ -14,14 +14,14 @@ import numpy as np
 import pytest
 
 from gala_mpi.commands.eval.options import EvalOptions
-from gala_mpi.commands.graphs.command import report
-from gala_mpi.commands.graphs.measures import measure
 from gala_mpi.commands.train import parse
 from gala_mpi.config import TrainConfig, arguments, settings, spellings
 from gala_mpi.config.files import load_preset, read_config
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import TOPOLOGIES, edge_file, make_topology
 from gala_mpi.gossip.topology.edge_list import read_edge_list
+from gala_mpi.tools.topology.command import report
+from gala_mpi.tools.topology.measures import measure
 
 EDGES = [(0, 1, 0.25), (1, 2, 0.125), (2, 0, 0.75)]
 WEIGHTED, UNIFORM = ({2: 0.75}, {0: 0.25}, {1: 0.125}), ({2: 0.5}, {0: 0.5}, {1: 0.5})

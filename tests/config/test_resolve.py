@@ -16,9 +16,10 @@ from test_outcomes import SPACES, flat, lay_out, resolved
 from gala_mpi.commands import dry_run
 from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.train_options import help_text
-from gala_mpi.config import TrainConfig, arguments, files, migration, settings
+from gala_mpi.config import TrainConfig, arguments, files, settings
 from gala_mpi.errors import UsageError
 from gala_mpi.learning.algorithms.schedule import learning_rate
+from gala_mpi.legacy import migration
 from gala_mpi.storage.outcome import checkpointed_steps
 from gala_mpi.storage.run_folder import LEFT_OUT, as_toml, saved_config
 from gala_mpi.train.settings.checks import read_settings

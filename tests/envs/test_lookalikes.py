@@ -6,8 +6,8 @@ from gymnasium.spaces import Box
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.keywords import value_of
-from gala_mpi.config.migration import repeated_keywords
 from gala_mpi.envs.spaces import Actions
+from gala_mpi.legacy.migration import repeated_keywords
 from gala_mpi.train.assembly.suitability import action_warnings
 
 

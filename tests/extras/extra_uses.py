@@ -109,8 +109,8 @@ def export(run):
 
 
 def watch(run):
-    from gala_mpi.commands.watch.observer import Observer
-    from gala_mpi.commands.watch.screen import Ranks, WatchApp
+    from gala_mpi.tools.watch.observer import Observer
+    from gala_mpi.tools.watch.screen import Ranks, WatchApp
 
     async def show():
         observer = Observer(run)

@@ -8,9 +8,9 @@ from harness.builds import INSTRUCTION_SETS, load
 from harness.kernel_cases import digests
 
 from gala_mpi import _native
-from gala_mpi.doctor.kernels import kernels
 from gala_mpi.errors import UsageError
 from gala_mpi.self_check import check_kernels
+from gala_mpi.tools.doctor.kernels import kernels
 
 PLANTED = """
 import sys

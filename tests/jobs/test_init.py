@@ -10,8 +10,8 @@ from conftest import ROOT, finish, forks
 from test_jobs import CARTPOLE, SLURM, command, stand_ins, start
 
 from gala_mpi.commands.jobs.command import report
-from gala_mpi.commands.status import status_of
 from gala_mpi.errors import UsageError
+from gala_mpi.tools.status import status_of
 
 
 def contents(folder):

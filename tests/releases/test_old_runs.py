@@ -21,17 +21,18 @@ from warm import analyse
 from gala_analysis.rank_file import RunError
 from gala_analysis.runs import read_run
 from gala_mpi.commands.export import command as export
-from gala_mpi.commands.status import status_of
 from gala_mpi.commands.train import parse
-from gala_mpi.commands.watch.observer import Observer
-from gala_mpi.config import TrainConfig, migration
+from gala_mpi.config import TrainConfig
 from gala_mpi.config.files import load_preset, read_config
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.parameters import find
 from gala_mpi.inference.policy import make_again
+from gala_mpi.legacy import migration
 from gala_mpi.storage import checkpoint
 from gala_mpi.storage.run_folder import as_toml, saved_config
+from gala_mpi.tools.status import status_of
+from gala_mpi.tools.watch.observer import Observer
 
 FIRST, SECOND, THIRD = "95fbe65", "58a1182", "899859e"
 of_format_1 = pytest.mark.parametrize("run", [FIRST, SECOND], indirect=True)

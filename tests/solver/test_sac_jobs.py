@@ -15,9 +15,9 @@ from gala_analysis.report import verdicts
 from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
-from gala_mpi.commands.watch.observer import Observer
 from gala_mpi.storage.checkpoint import CheckpointFolder, read
 from gala_mpi.storage.transitions import examine, transition_files
+from gala_mpi.tools.watch.observer import Observer
 
 SAC = ("-m", "gala_mpi", "train", "--algorithm", "sac")
 PATH = {"PYTHONPATH": str(ROOT / "tests" / "learning")}

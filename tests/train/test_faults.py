@@ -25,13 +25,13 @@ from conftest import Mpi, finish, forks, read_until
 from test_cli import assert_closed
 
 from gala_mpi import files
-from gala_mpi.commands.status import status_of
 from gala_mpi.config import RecordConfig
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.storage.checkpoint import CheckpointError, CheckpointFolder, read
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.run_folder import rank_file
 from gala_mpi.storage.schema import TABLES
+from gala_mpi.tools.status import status_of
 
 TRAIN = ("-m", "gala_mpi", "train", "--preset", "cartpole", "--record-every", "1", "--flush-every-s", "0.2")
 PACED = str(Path(__file__).parent / "programs" / "paced.py")

@@ -23,9 +23,9 @@ from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.a2c.learner import actor_critic_loss
+from gala_mpi.learning.pixels.tape import Tape
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
-from gala_mpi.learning.rollout.tape import Tape
 
 PROGRAMS = ROOT / "tests" / "gossip" / "programs"
 pytestmark = [

@@ -23,13 +23,13 @@ from test_cli import start_long_run
 
 from gala_analysis.learning_curves import curve, seams
 from gala_analysis.runs import read_run
-from gala_mpi.commands.status import status_of
 from gala_mpi.config import RunConfig, TrainConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.storage import lease, run_folder
 from gala_mpi.storage.checkpoint import Checkpoint, CheckpointFolder, encode, ranks_with_checkpoints, read
 from gala_mpi.storage.resume import _Found, _shares, check_changes
 from gala_mpi.storage.run_folder import _reopen, saved_config
+from gala_mpi.tools.status import status_of
 
 TRAIN = ("-m", "gala_mpi", "train")
 # Every update is 64 steps a rank: T = 8, N = 8.

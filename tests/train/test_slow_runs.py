@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from gala_mpi.commands.watch.view import number
+from gala_mpi.tools.watch.view import number
 from gala_mpi.train.records.pace import Pace
 
 PROGRAM = str(Path(__file__).with_name("programs") / "chains.py")

@@ -13,11 +13,11 @@ from gala_analysis.report.findings import find
 from gala_analysis.runs import read_run
 from gala_analysis.tables import tables_of
 from gala_mpi.commands import dry_run
-from gala_mpi.commands.status import status_of
-from gala_mpi.commands.watch import observer
 from gala_mpi.config import TrainConfig
 from gala_mpi.storage import lease
 from gala_mpi.storage.checkpoint import CheckpointFolder, read_facts
+from gala_mpi.tools.status import status_of
+from gala_mpi.tools.watch import observer
 from gala_mpi.train.result import TrainResult
 
 # Each rank takes so many steps, which are all flushed. Then all are killed, or the disk is full from there on.

@@ -12,11 +12,11 @@ import gala_mpi
 from gala_analysis.curves import curves
 from gala_analysis.report import findings, learning, verdicts
 from gala_analysis.runs import read_run
-from gala_mpi.commands.watch.observer import Observer
 from gala_mpi.envs.environments import Step
 from gala_mpi.inference import games
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.storage.checkpoint import BEST, CheckpointFolder, read, read_facts
+from gala_mpi.tools.watch.observer import Observer
 
 PROGRAM = """
 import json, shutil, gala_mpi

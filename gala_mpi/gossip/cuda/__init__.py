@@ -1,1 +1,1 @@
-"""Messages in GPU memory."""
+"""The exchange in GPU memory. Experimental: it is tested only on a simulated GPU."""

@@ -12,6 +12,7 @@ import numpy.typing as npt
 import torch
 
 from gala_mpi.envs.environments import Episode, Simulators
+from gala_mpi.learning.pixels.tape import Tape, serves
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout import unfinished
 from gala_mpi.learning.rollout.engine import Array, Choices, Engine
@@ -19,7 +20,6 @@ from gala_mpi.learning.rollout.fused import Fused, Kernels
 from gala_mpi.learning.rollout.recomputation import Recomputation
 from gala_mpi.learning.rollout.rollout import Onlooker, Rollout
 from gala_mpi.learning.rollout.staging import OnCpu, OnGpu, Staging
-from gala_mpi.learning.rollout.tape import Tape, serves
 from gala_mpi.learning.rollout.transitions import Transitions
 from gala_mpi.stopwatch import Stopwatch
 

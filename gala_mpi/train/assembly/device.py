@@ -12,9 +12,9 @@ from torch import nn
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
-from gala_mpi.doctor.devices import kernel_fault
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.rollout.fused import MOST_PARAMETERS
+from gala_mpi.machine.devices import kernel_fault
 from gala_mpi.train.assembly.model import Networks
 
 if TYPE_CHECKING:

@@ -19,10 +19,10 @@ from gala_mpi.envs.tasks import refused
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.learning.algorithms.base import Algorithm
-from gala_mpi.learning.policies.frames import normalise_frames, pixels_of
+from gala_mpi.learning.pixels.frames import normalise_frames, pixels_of
+from gala_mpi.learning.pixels.precision import precision_for, told
 from gala_mpi.learning.policies.networks import Policy, drawn_by, unused_settings
 from gala_mpi.learning.policies.normalisation import moments_of, normalised
-from gala_mpi.learning.rollout.precision import precision_for, told
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.train.assembly.suitability import checked_network

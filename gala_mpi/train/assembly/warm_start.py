@@ -17,7 +17,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.inference.parameters import AUTO, Learned, find
-from gala_mpi.learning.policies.frames import pixels_of
+from gala_mpi.learning.pixels.frames import pixels_of
 from gala_mpi.learning.policies.normalisation import reward_columns
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.checkpoint import BEST, FOLDER

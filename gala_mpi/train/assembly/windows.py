@@ -11,8 +11,6 @@ import numpy as np
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
-from gala_mpi.doctor.findings import FAIL
-from gala_mpi.doctor.preflight import ruinous
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.exchange import Exchange, make_exchange, window_bytes
 from gala_mpi.gossip.membership.roster import roster_bytes
@@ -23,6 +21,8 @@ from gala_mpi.gossip.stream import Circulant, Stream, message_bytes
 from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.gossip.transport.mailbox import lay_out
 from gala_mpi.gossip.transport.mailboxes import Mailboxes
+from gala_mpi.machine.findings import FAIL
+from gala_mpi.machine.preflight import ruinous
 from gala_mpi.mpi.window import library_version, node_leaders
 from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 import gala_mpi
-from gala_mpi.doctor.libraries import launch
+from gala_mpi.machine.libraries import launch
 
 SLURM = (
     *("SLURM_JOB_ID", "SLURM_JOB_NAME", "SLURM_JOB_PARTITION", "SLURM_JOB_NUM_NODES", "SLURM_JOB_NODELIST"),

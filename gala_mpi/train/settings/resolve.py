@@ -12,11 +12,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.config import TrainConfig, migration, settings
+from gala_mpi.config import TrainConfig, settings
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.files import Preset, load_preset, preset_names, read_preset
 from gala_mpi.config.sourced import DEFAULT, MODIFIED_BY, Sourced
 from gala_mpi.errors import ConfigError, at_home, reaching
+from gala_mpi.legacy import migration
+from gala_mpi.legacy.old_presets import kept_from_release
 from gala_mpi.storage.resume import check_algorithm
 from gala_mpi.storage.run_folder import LEFT_OUT, first_revision, saved_config, trained_config
 from gala_mpi.train.settings.defaults import default_preset, largest_batch
@@ -142,19 +144,7 @@ def _keep_stored(found: Resolution, folder: Path, built_in: str | None) -> None:
     now, saved, revision = found.settings, found.saved, first_revision(at_home("resume", folder))
     assert saved is not None
     kept = [*now.values["from_spaces"], "from_spaces"] if now.values["from_spaces"] else []
-    # It cannot change, and a preset from before it existed must still resume a run of the default.
-    kept.append("centre_rewards")
-    # A run that does not interleave keeps its settings, like one from before the presets did.
-    classic = revision >= 2 and found.preset and now.values["interleave"] and not saved.learner.interleave
-    if retuned := migration.retuned_since(1 if classic else revision, built_in):
-        # But for the environment, so that the preset of another one is refused.
-        kept += [name for section in retuned for name in settings.values(getattr(saved, section)) if name != "env"]
-        found.notes.append(f"preset {built_in} has been retuned; this run keeps its [{'], ['.join(retuned)}]")
-    if revision == 1:
-        default = settings.values(TrainConfig())
-        kept += [name for name in migration.NEWER_THAN_FORMAT_1 if now.values[name] == default[name]]
-        if (now.values["learning_rate_scaling"], saved.learner.learning_rate_scaling) == ("sqrt", "sqrt-all"):
-            kept.append("learning_rate_scaling")
+    kept += kept_from_release(found, saved, revision, built_in)
     now.take(_of(saved, set(kept) - set(LEFT_OUT)), RESUMED)
 
 

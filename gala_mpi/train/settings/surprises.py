@@ -7,22 +7,15 @@ import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-import numpy as np
-
-from gala_mpi.config import TrainConfig, migration
+from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.policy import MLP
-from gala_mpi.config.sourced import DEFAULT
 from gala_mpi.envs.atari.emulators import is_atari
-from gala_mpi.envs.environments import Simulators
 from gala_mpi.learning.algorithms.schedule import is_limited
 from gala_mpi.storage.comparable import OF_ATARI
 from gala_mpi.train.settings.defaults import foreign_settings
-from gala_mpi.train.settings.resolve import Resolution
 
 OF_RMSPROP, OF_ADAM = ("rmsprop_alpha", "rmsprop_epsilon"), ("adam_beta1", "adam_beta2", "adam_epsilon")
-# Below this the absolute variance floor, 1e-8, is over a hundredth of an observation's variance.
-SMALL_OBSERVATION = 1e-3
 log = logging.getLogger(__name__)
 
 
@@ -93,26 +86,3 @@ def dropped_arguments(saved: TrainConfig, config: TrainConfig) -> Iterator[str]:
     if lost := [text for text in saved.environment.env_kwargs if text.partition("=")[0] not in kept]:
         flags = " ".join(f"--env-kwargs {shlex.quote(text)}" for text in lost)
         yield f"warning: the environment no longer gets all of the run's arguments; to keep them, add {flags}"
-
-
-def warn_of_format(found: Resolution, simulators: Simulators) -> None:
-    """Warn if a new run's preset may have been written for format 1, and meant something else for these simulators."""
-    preset, now, differences = found.preset, found.settings, []
-    if preset is None or not preset.ambiguous or found.saved is not None:
-        return
-    if now.sources["scale_actions"] == DEFAULT and simulators.actions.scaling is not None:
-        differences.append("scale_actions maps actions onto their bounds")
-    if now.sources["variance_floor"] == DEFAULT and now.values["normalise_observations"] and _has_small(simulators):
-        differences.append("variance_floor lets tiny observations count")
-    if "env_kwargs" not in now.chosen and any(migration.keep_text(one) != one for one in now.values["env_kwargs"]):
-        differences.append("env_kwargs holds Python literals or placeholders")
-    if differences:
-        remedies = "begin the file with `format = 2` to confirm this, or with `format = 1` for its meaning in 0.1.0"
-        log.warning("--preset: %s has no format, so %s; %s", preset.name, " and ".join(differences), remedies)
-
-
-def _has_small(simulators: Simulators) -> bool:
-    """Whether some observation has narrow bounds, or all of the first ones are small."""
-    spans = np.ptp(np.asarray(simulators.observations.bounds, np.float64) / 2, axis=0)
-    sizes = np.append(spans, 0 if simulators.first is None else np.abs(simulators.first).max())
-    return bool(((sizes > 0) & (sizes < SMALL_OBSERVATION)).any())

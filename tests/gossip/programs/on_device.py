@@ -18,9 +18,9 @@ import torch
 from mpi4py import MPI
 from stand_in import StandIn
 
-from gala_mpi.doctor import devices
 from gala_mpi.gossip import connections
 from gala_mpi.gossip.cuda.driver import Cuda, Device, Done, Work
+from gala_mpi.machine import devices
 
 
 class LateCuda(Cuda):

@@ -25,8 +25,9 @@ from on_device import own_device
 from torch import nn
 
 import gala_mpi
-from gala_mpi.gossip import connections, device_traffic
-from gala_mpi.gossip.device_traffic import DeviceTraffic
+from gala_mpi.gossip import connections
+from gala_mpi.gossip.cuda import device_traffic
+from gala_mpi.gossip.cuda.device_traffic import DeviceTraffic
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.mpi.waiting import wait_until
 

@@ -18,7 +18,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import gala_mpi
-from gala_mpi.commands.graphs.measures import diameter, is_doubly_stochastic, measure, spectral_gap
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.topology import (
     TOPOLOGIES,
@@ -31,6 +30,7 @@ from gala_mpi.gossip.topology import (
 )
 from gala_mpi.gossip.topology.connectivity import is_one_graph
 from gala_mpi.gossip.topology.mixing import effective_neighbours
+from gala_mpi.tools.topology.measures import diameter, is_doubly_stochastic, measure, spectral_gap
 
 
 @st.composite

@@ -14,7 +14,7 @@ from torch.nn import functional
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.rollout.tape import Tape, serves
+from gala_mpi.learning.pixels.tape import Tape, serves
 
 
 def generator(seed: int = 1) -> torch.Generator:

@@ -8,8 +8,8 @@ from gymnasium import spaces
 from policies import policy_for
 
 from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.learning.pixels.tape import Tape, serves
 from gala_mpi.learning.rollout.recomputation import Recomputation
-from gala_mpi.learning.rollout.tape import Tape, serves
 
 STEPS, COUNT = 4, 3
 SPACE = spaces.Box(-1, 1, (5,))

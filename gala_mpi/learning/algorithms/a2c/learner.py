@@ -11,10 +11,10 @@ import numpy as np
 import torch
 
 from gala_mpi.config import LearnerConfig
-from gala_mpi.learning.algorithms.a2c.centring import Centring
 from gala_mpi.learning.algorithms.descent import norms
 from gala_mpi.learning.algorithms.on_policy.learner import Learner, Losses, explained_variance
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
+from gala_mpi.learning.pixels.gradient_centring import Centring
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph
 from gala_mpi.learning.rollout.engine import UNCLIPPED, Minibatch, Terms
 from gala_mpi.learning.rollout.rollout import Rollout

@@ -18,9 +18,9 @@ class A2C(ActorCritic):
     shortest_rollout, fewest_updates, usual_updates = 5, 250, 10_000
 
     def build(self, context: Context) -> Algorithm:
-        from gala_mpi.learning.algorithms.a2c.centring import Centring, rollout_weight
         from gala_mpi.learning.algorithms.a2c.learner import A2CLearner
         from gala_mpi.learning.algorithms.on_policy.algorithm import OnPolicy
+        from gala_mpi.learning.pixels.gradient_centring import Centring, rollout_weight
 
         config, model, centring = context.config, context.model, None
         if config.learner.centre_gradients:
@@ -32,6 +32,6 @@ class A2C(ActorCritic):
         return OnPolicy(context, learner, may_fuse=centring is None)
 
     def statistics(self, config: LearnerConfig, actor: Policy) -> int:
-        from gala_mpi.learning.algorithms.a2c.centring import means_of
+        from gala_mpi.learning.pixels.gradient_centring import means_of
 
         return means_of(config, actor)

@@ -11,12 +11,12 @@ from gala_mpi.learning.algorithms.base import Algorithm, Context, Saved, Update
 from gala_mpi.learning.algorithms.on_policy.learner import Learner
 from gala_mpi.learning.algorithms.on_policy.stalls import StallWatch
 from gala_mpi.learning.algorithms.schedule import critic_factor
+from gala_mpi.learning.pixels.allocator import keep_freed_memory
+from gala_mpi.learning.pixels.precision import speed_of_bfloat16
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
-from gala_mpi.learning.rollout.allocator import keep_freed_memory
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.learning.rollout.engine import Array
 from gala_mpi.learning.rollout.fused import Kernels, can_fuse
-from gala_mpi.learning.rollout.precision import speed_of_bfloat16
 
 
 class OnPolicy(Algorithm):

@@ -1,0 +1,133 @@
+"""Centred gradients: each layer learns as if its inputs had a mean of zero (Schraudolph 1998).
+
+Behind a ReLU all inputs of a layer are positive. So the gradients of a unit's weights mostly have one sign, and RMSprop
+and Adam move all of them that way at once. That shifts the unit for every observation, and a high rate kills it.
+
+Write a layer W x + b as W (x - m) + c, where m is the mean of its inputs and c = b + W m. The optimiser takes its step
+on W and c. The gradient of c is that of b, and the gradient of W loses that of b times m. Afterwards b = c - W m again.
+The network computes what it did, so whoever averages, plays or exports it needs to know nothing of this.
+
+The means are columns of the `moments` that go with the parameters (see `normalisation`), with a count of 1. So
+all-reduce makes them the same on all ranks before the step, and the parameters stay the same. All is local.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from functools import cached_property
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import nn
+
+from gala_mpi import _native
+from gala_mpi.config import LearnerConfig, TrainConfig
+from gala_mpi.errors import ConfigError
+from gala_mpi.learning.pixels.tape import WEIGHTED, serves
+from gala_mpi.learning.policies.networks import Policy
+
+# The weight of a rollout in the means, given enough simulators. They must keep up with the layers below, which learn.
+NEWEST = 0.2
+ENOUGH_SIMULATORS = 16
+
+
+def _layers(policy: Policy) -> list[nn.Conv2d | nn.Linear]:
+    return [layer for layer in policy.modules() if isinstance(layer, WEIGHTED)]
+
+
+def _for_kernel(values: torch.Tensor) -> torch.Tensor:
+    """A view of a weight as (inputs, outputs) or (outputs, taps, inputs). The built-in networks' are contiguous so."""
+    if values.ndim == 4:
+        return values.view(*values.shape[:2], -1).transpose(1, 2)
+    return values[:, None] if values.ndim == 2 and values.is_contiguous() else values.t()
+
+
+def means_of(config: LearnerConfig, policy: Policy) -> int:
+    """The number of means, one for each input or channel of each layer; 0 without centring. Raises ConfigError."""
+    if not config.centre_gradients:
+        return 0
+    if not serves(policy):
+        allowed = (
+            "A2C, no core, no --action-masks, and a built-in network other than impala, on one image or on numbers"
+        )
+        raise ConfigError("centre_gradients", True, f"{allowed}; else begin a run with --no-centre-gradients")
+    return sum(layer.weight.shape[1] for layer in _layers(policy))
+
+
+def rollout_weight(config: TrainConfig, ranks: int) -> float:
+    """The weight of a rollout in the means, for a job of so many `ranks`. It is lower with few simulators per gradient.
+
+    If m leans towards the samples of a step, taking W m off the bias moves the layer's mean output up its gradient.
+    """
+    simulators = config.environment.simulators * (ranks if config.exchange.exchange == "allreduce" else 1)
+    return NEWEST * min(simulators / ENOUGH_SIMULATORS, 1)
+
+
+class Centring:
+    """Centres the steps of a policy's layers. `moments` (3, `means_of`) may be changed by others.
+
+    `newest` is the `rollout_weight`. From the first step on, the parameters and their gradients must stay in place.
+    """
+
+    def __init__(self, policy: Policy, moments: npt.NDArray[np.float64], newest: float) -> None:
+        self._layers, self._newest = _layers(policy), newest
+        self._count, self._means, self._squares = moments
+        self._widths = [layer.weight.shape[1] for layer in self._layers]
+
+    @torch.no_grad()
+    def observe(self, inputs: Mapping[nn.Module, torch.Tensor]) -> None:
+        """Take in some inputs of each layer: (N, features) or (N, channels, H, W)."""
+        sums = [inputs[layer].mean(0, dtype=torch.float32) for layer in self._layers]
+        means = torch.cat([one.mean((1, 2)) if one.ndim == 3 else one for one in sums]).cpu().numpy()
+        kept = (1 - self._newest) * self._count.round()
+        # Those of parameters that are not finite would outlast them.
+        np.copyto(self._means, kept * self._means + (1 - kept) * means, where=np.isfinite(means))
+        self._count[:], self._squares[:] = 1, 0
+
+    @cached_property
+    def _arrays(self) -> list[list[npt.NDArray[np.float32]]]:
+        """Each layer's weight, bias and their gradients for the kernel; none on a GPU, or in other memory formats."""
+        found = []
+        for layer in self._layers:
+            weight, bias = layer.weight, layer.get_parameter("bias")
+            assert weight.grad is not None and bias.grad is not None
+            views = [_for_kernel(one.detach()) for one in (weight, bias, weight.grad, bias.grad)]
+            if not all(view.is_cpu and view.is_contiguous() for view in views):
+                return []
+            found.append([view.numpy() for view in views])
+        return found
+
+    @contextlib.contextmanager
+    def centred(self) -> Iterator[None]:
+        """Within it the biases are c, and the gradients are those of W and c: the place of the optimiser's step."""
+        yield from self._by_kernel() if self._arrays else self._by_torch()
+
+    def _by_kernel(self) -> Iterator[None]:
+        means = np.split(self._means.astype(np.float32), np.cumsum(self._widths[:-1], dtype=int))
+        for mean, arrays in zip(means, self._arrays, strict=True):
+            _native.centre(mean, *arrays)
+        yield
+        for mean, (weight, bias, *_) in zip(means, self._arrays, strict=True):
+            _native.centre(-mean, weight, bias)
+
+    def _by_torch(self) -> Iterator[None]:
+        means = torch.split(torch.from_numpy(self._means).to(self._layers[0].weight), self._widths)
+        for layer, mean in zip(self._layers, means, strict=True):
+            weight, bias = layer.weight.grad, layer.get_parameter("bias").grad
+            assert weight is not None and bias is not None
+            if weight.ndim == 2:
+                weight.addr_(bias, mean, alpha=-1)
+            else:
+                weight.sub_(torch.outer(bias, mean)[..., None, None])
+        self._shift(means, 1)
+        yield
+        self._shift(means, -1)
+
+    @torch.no_grad()
+    def _shift(self, means: tuple[torch.Tensor, ...], sign: int) -> None:
+        """Add W m to each bias, or take it away."""
+        for layer, mean in zip(self._layers, means, strict=True):
+            weight = layer.weight if layer.weight.ndim == 2 else layer.weight.sum((2, 3))
+            layer.get_parameter("bias").addmv_(weight, mean, alpha=sign)

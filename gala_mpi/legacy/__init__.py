@@ -1,0 +1,1 @@
+"""What only the programs, presets and stored runs of earlier releases need."""

@@ -1,0 +1,1 @@
+"""Commands for operators, which no training needs: doctor, bench, topology, watch and status."""
