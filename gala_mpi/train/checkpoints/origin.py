@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError
-from gala_mpi.gossip.exchange import Exchange
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.base import Algorithm
@@ -24,6 +23,8 @@ from gala_mpi.units import spans
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
+
+    from gala_mpi.gossip.exchange import Exchange
 
 # Of training. A policy that is so far behind the others' would spoil them.
 OUTDATED_S = 600.0
