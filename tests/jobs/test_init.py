@@ -66,7 +66,8 @@ def test_bad_arguments_write_nothing(args, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("release", "updated"), [("58a1182", False), ("58a1182", True), ("95fbe65", False), ("899859e", False)]
+    ("release", "updated"),
+    [("58a1182", False), ("58a1182", True), ("95fbe65", False), ("899859e", False), ("edaacd01", False)],
 )
 def test_templates_of_a_release_still_train(release, updated, mpich, tmp_path):
     unpack(release, tmp_path)

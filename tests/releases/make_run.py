@@ -2,6 +2,9 @@
 
 `run` is a run of 2 ranks that was resumed once. `outputs.npz` has what the policy of rank 0 gives for some
 observations. `continued` has the checkpoints after four more updates. `source` has the solver library, from 899859e on.
+
+From edaacd01 on, `sac` is a SAC run of 2 ranks with its transitions and a comparison with a baseline. `sac.npz` has the
+greedy actions of its rank 0 for some observations.
 """
 
 import shutil
@@ -21,15 +24,18 @@ TASKS = {
     "58a1182": "--preset ppo --env Pendulum-v1 --normalise-observations --normalise-rewards --simulators 2 "
     "--rollout-steps 32 --epochs 1 --minibatches 2",
     "899859e": "--preset ppo --env Pendulum-v1 --simulators 2 --rollout-steps 32 --epochs 2 --minibatches 2",
+    "edaacd01": "--preset ppo --env Pendulum-v1 --simulators 2 --rollout-steps 32 --epochs 2 --minibatches 2",
 }
+SAC = "--algorithm sac --env Pendulum-v1 --max-episode-steps 20 --simulators 2 --critic-hidden 6 4 --budget per-rank"
+COMPARISON = "--policy 0 --greedy --baseline zero --episodes 3"
 # What a user of that release has compiled into a solver, and the tests' solver of that time.
 SOLVER = ("gala_mpi/solver", "tests/solver/probe.c")
 # The metrics record the command, which is to have no path of this machine.
 MAIN = "import sys, gala_mpi.cli; sys.argv[0] = 'gala-mpi'; gala_mpi.cli.main()"
 
 
-def train(folder, options):
-    launcher = [Path(sys.executable).with_name("mpirun"), "-n", "2"]
+def launch(folder, options, ranks=2):
+    launcher = [Path(sys.executable).with_name("mpirun"), "-n", str(ranks)]
     subprocess.run([*launcher, sys.executable, "-c", MAIN, *options.split()], cwd=folder, check=True, timeout=600)
 
 
@@ -41,7 +47,7 @@ def outputs(commit, run):
         policy, width = MLPPolicy(4, (5, 3), 2, generator), 4
         stored = load_file(max(run.glob("checkpoints/rank-00000/segment-*")))
         policy.load_state_dict({name: stored[f"parameters.{name}"] for name in policy.state_dict()})
-    elif commit == "899859e":
+    elif commit in ("899859e", "edaacd01"):
         from gala_mpi.inference.parameters import find
         from gala_mpi.inference.policy import make_again, stored_spaces
         from gala_mpi.storage.run_folder import saved_config
@@ -63,21 +69,35 @@ def outputs(commit, run):
         return dict(zip(("observations", "outputs", "values"), (observations, *policy(observations)), strict=True))
 
 
+def add_sac(folder, tar):
+    from gala_mpi import load_policy
+
+    launch(folder, f"{SAC} {SMALL} --total-steps 240 --out sac")
+    launch(folder, f"eval sac {COMPARISON}", ranks=1)
+    observations = np.random.default_rng(0).normal(size=(16, 3)).astype(np.float32)
+    actions, _ = load_policy(folder / "sac", 0).predict(observations)
+    np.savez(folder / "sac.npz", observations=observations, actions=actions)
+    for part in ("sac", "sac.npz"):
+        tar.add(folder / part, part)
+
+
 def main(commit):
     with (
         tempfile.TemporaryDirectory() as name,
         tarfile.open(Path(__file__).with_name(f"{commit}.tar.xz"), "w:xz") as tar,
     ):
         folder = Path(name)
-        train(folder, f"{TASKS[commit]} {SMALL} --budget per-rank --total-steps 2000 --out run")
+        launch(folder, f"{TASKS[commit]} {SMALL} --budget per-rank --total-steps 2000 --out run")
         # Independent ranks continue deterministically.
-        train(folder, "--resume run --total-steps 4000 --exchange none")
+        launch(folder, "--resume run --total-steps 4000 --exchange none")
         np.savez(folder / "outputs.npz", **outputs(commit, folder / "run"))
         shutil.copytree(folder / "run", folder / "continued")
-        train(folder, "--resume continued --total-steps 4608")
+        launch(folder, "--resume continued --total-steps 4608")
         for part in ("run", "outputs.npz", "continued/checkpoints"):
             tar.add(folder / part, part)
-        if commit == "899859e":
+        if commit == "edaacd01":
+            add_sac(folder, tar)
+        if commit in ("899859e", "edaacd01"):
             archive = subprocess.check_output(["git", "archive", "--prefix=source/", commit, *SOLVER])
             subprocess.run(["tar", "x"], input=archive, cwd=folder, check=True)
             tar.add(folder / "source", "source")
