@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from gala_mpi.inference.trained import TrainedPolicy, load_policy
     from gala_mpi.mpi.collective import DisagreementError
     from gala_mpi.mpi.room import NoRoomError
+    from gala_mpi.signals import Signal, Signals
     from gala_mpi.train.api import train
     from gala_mpi.train.callbacks.base import Callback
     from gala_mpi.train.callbacks.state import TrainingState
@@ -46,6 +47,8 @@ __all__ = [
     "NoRoomError",
     "NodeGossip",
     "Score",
+    "Signal",
+    "Signals",
     "Topology",
     "TrainConfig",
     "TrainResult",
@@ -77,6 +80,8 @@ _HOME = {
     "NoRoomError": "mpi.room",
     "NodeGossip": "gossip.node_gossip",
     "Score": "train.result",
+    "Signal": "signals",
+    "Signals": "signals",
     "Topology": "gossip.topology",
     "TrainConfig": "config",
     "TrainResult": "train.result",

@@ -24,6 +24,7 @@ GROUND = {
     "output",
     "poller",
     "self_check",
+    "signals",
     "stopwatch",
     "text_files",
     "units",

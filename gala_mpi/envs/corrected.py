@@ -31,7 +31,8 @@ class Correction:
         if not isinstance(box, spaces.Box):
             raise ConfigError.because(SETTING, "a correction needs continuous actions, not discrete ones; leave it out")
         if not (bounded := has_bounds(box)).all():
-            fault = f"a correction is a share of each action's range, but action {bounded.argmin()} has no bounds"
+            unbounded = actions.element(int(bounded.argmin()))
+            fault = f"a correction is a share of each action's range, but {unbounded} has no bounds"
             raise ConfigError.because(SETTING, f"{fault}; give it real ones")
         reach = np.asarray(config.max_correction * (box.high.astype(np.float64) - box.low), box.dtype)
         self._box, self._name, self._raw = box, str(config.base_controller), (observations, actions)
@@ -40,6 +41,11 @@ class Correction:
             # The rows of a Tuple are float32, which would round what a Box of several axes has in float64.
             self.observations = replace(self.observations, dtype=np.result_type(observations.dtype, np.float32))
         self.actions = Actions.of(spaces.Box(np.asarray(-reach), reach, box.shape, box.dtype.type), scaled=True)
+        self.actions = replace(self.actions, signals=actions.signals)
+        if observations.signals:
+            base = (actions.signal(index) for index in range(actions.count))
+            shown = (*observations.signals, *(replace(one, name=f"base controller's {one.name}") for one in base))
+            self.observations = replace(self.observations, signals=shown)
 
     @cached_property
     def controller(self) -> Controller:

@@ -23,6 +23,7 @@ from gala_mpi.envs.faint_signals import ShownSignals
 from gala_mpi.envs.finite import LARGEST_REWARD, flaws, surely_fit
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.masks import HINT
+from gala_mpi.envs.named_spaces import named
 from gala_mpi.envs.restarts import Restart, Restarts, advised
 from gala_mpi.envs.rows import RowVectorEnv, Stepped
 from gala_mpi.envs.seeding import seed_globals
@@ -141,6 +142,7 @@ class Simulators:
         if any(isinstance(env, RowVectorEnv) and env.chain.flattened != self.chain.flattened for env in groups):
             raise SpaceError(f"its simulator groups flatten a Dict in different orders; {FIX_THE_ORDER}")
         self.arrange(part_names(self.observations.space))
+        self.observations, self.actions = named(self.observations, self.actions, self.chain.signals)
         self.first: npt.NDArray[Any] | None = None
         """The observations of the last reset."""
         mode = one.metadata["autoreset_mode"]

@@ -48,5 +48,6 @@ def adopt(simulators: Simulators, config: EnvironmentConfig, layout: Layout, who
     simulators.arrange(layout["parts"])
     for index, (here, there) in enumerate(zip(own["action_bounds"], layout["action_bounds"], strict=False)):
         if here != there:
-            return [f"action {index} has the bounds {here}, but {whose} has {there}: actions are scaled to {here}"]
+            name = simulators.actions.element(index)
+            return [f"{name} has the bounds {here}, but {whose} has {there}: actions are scaled to {here}"]
     return []

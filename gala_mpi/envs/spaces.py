@@ -22,6 +22,7 @@ import numpy.typing as npt
 from gymnasium import spaces
 
 from gala_mpi.envs.masks import Masked
+from gala_mpi.signals import Signal
 
 if TYPE_CHECKING:
     # Workers have no use for it, and it takes seconds to load.
@@ -95,6 +96,8 @@ class Observations:
     parts: tuple[Part, ...]
     inner: Observations | None = None
     """Under --action-masks: the observations themselves. Rows are then flat and end with the mask, which is no part."""
+    signals: tuple[Signal, ...] = field(default=(), compare=False)
+    """The names and units of a row's first numbers, where the environment declares them."""
 
     @classmethod
     def of(cls, space: Space) -> Observations:
@@ -159,7 +162,14 @@ class Observations:
         return row, f"{self.element(column)} is {flat[row, column]:g}, not {low[column]:g} to {high[column]:g}"
 
     def element(self, column: int) -> str:
-        """The name of a number of a flat row, as its observation has it: observation['speed'][3]."""
+        """The name of a number of a flat row for messages: drum.p [bar], or observation['speed'][3]."""
+        return self.signal(column).label
+
+    def signal(self, column: int) -> Signal:
+        """The name and the unit of a number of a flat row: as declared, or else by its place."""
+        return self.signals[column] if column < len(self.signals) else Signal(self._place(column))
+
+    def _place(self, column: int) -> str:
         for name, box in _leaves(self.space):
             if column < _size(box):
                 index = ", ".join(map(str, np.unravel_index(column, box.shape)))
@@ -190,6 +200,8 @@ class Actions:
     choices: tuple[int, ...]
     count: int
     scaling: tuple[Array, Array] | None = field(default=None, compare=False)
+    signals: tuple[Signal, ...] = field(default=(), compare=False)
+    """The names and units of the k numbers, where the environment declares them."""
 
     @classmethod
     def of(cls, space: Space, *, scaled: bool = False) -> Actions:
@@ -205,6 +217,14 @@ class Actions:
             f"the action space {space!s:.200} is not supported; convert it with a --wrapper to Discrete, "
             "MultiDiscrete, MultiBinary or a Box of floats"
         )
+
+    def signal(self, index: int) -> Signal:
+        """The name and the unit of an action dimension: as declared, or else by its place."""
+        return self.signals[index] if self.signals else Signal(f"action[{index}]")
+
+    def element(self, index: int) -> str:
+        """The name of an action dimension for messages: action valve [%], or action 3."""
+        return f"action {self.signals[index].label if self.signals else index}"
 
     def encode(self, taken: Array) -> Array:
         """The inverse of `decode` for real numbers: rows (..., k), float32, of flat actions (..., k)."""

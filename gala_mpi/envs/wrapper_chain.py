@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import gymnasium
@@ -14,6 +15,7 @@ from gymnasium.vector import VectorWrapper
 from gala_mpi.envs.info_values import declared_keys
 from gala_mpi.envs.signatures import UNSEEDED, is_unseeded
 from gala_mpi.envs.spaces import Space, part_names
+from gala_mpi.signals import Signals
 
 # They change neither observations nor actions.
 NEUTRAL = (wrappers.TimeLimit, wrappers.OrderEnforcing, wrappers.PassiveEnvChecker, wrappers.RecordEpisodeStatistics)
@@ -30,6 +32,7 @@ class Chain:
     they did. `flattened` names the parts of Dict spaces that a wrapper joins into one array, in their order.
     `step_limit` is that of a TimeLimit, else 0. `unseeded`: a `reset` takes no seed. `metrics` are the info keys that
     the environment declares. `rounding` is a wrapper that turns observations of float64 into narrower floats.
+    `signals` are the declared names, units and period, as far as no wrapper may have changed their meaning.
     """
 
     wrappers: tuple[str, ...] = ()
@@ -40,6 +43,7 @@ class Chain:
     unseeded: bool = False
     metrics: tuple[str, ...] = ()
     rounding: str = ""
+    signals: Signals = field(default_factory=Signals)
 
     @classmethod
     def of(cls, env: Any) -> Chain:
@@ -56,6 +60,7 @@ class Chain:
             is_unseeded(env),
             declared_keys(layers[0]),
             next(iter(_names([layer for layer in layers[1:] if _rounds(layer)])), ""),
+            _signals(layers),
         )
 
     @property
@@ -92,6 +97,29 @@ def _names(layers: list[Any]) -> tuple[str, ...]:
 
 def _is_neutral(layer: object) -> bool:
     return type(layer) in NEUTRAL or type(layer).__module__.startswith("gala_mpi.")
+
+
+def _signals(layers: list[Any]) -> Signals:
+    signals = Signals()
+    for layer in layers:
+        # Without running a property: an environment may have one of this name for a purpose of its own.
+        declared = inspect.getattr_static(layer, "signals", None)
+        if isinstance(declared, Signals):
+            signals = declared
+        elif _is_neutral(layer) or _steps_as(layer, gymnasium.RewardWrapper):
+            continue
+        elif _steps_as(layer, gymnasium.ObservationWrapper):
+            signals = replace(signals, observations=())
+        elif _steps_as(layer, gymnasium.ActionWrapper):
+            signals = replace(signals, actions=())
+        else:
+            # It may rescale either side, or repeat actions.
+            signals = Signals()
+    return signals
+
+
+def _steps_as(layer: object, kind: type[gymnasium.Wrapper[Any, Any, Any, Any]]) -> bool:
+    return getattr(type(layer), "step", None) is kind.step
 
 
 def _rounds(layer: Any) -> bool:

@@ -78,7 +78,8 @@ class _Constant(Baseline):
         # Bounds may have been rounded to float32.
         for index in np.flatnonzero(~np.isclose(self._action.ravel(), values, rtol=np.finfo(np.float32).eps, atol=0)):
             low, high = (bound.ravel()[index] for bound in action_bounds(actions))
-            raise ConfigError(SETTING, name, f"a constant within the bounds, for action {index} {low:g} to {high:g}")
+            bounds = f"for {actions.element(int(index))} {low:g} to {high:g}"
+            raise ConfigError(SETTING, name, f"a constant within the bounds, {bounds}")
 
     def act(self, observations: Array, where: Bools) -> Array:
         return np.repeat(self._action[None], len(observations), 0)

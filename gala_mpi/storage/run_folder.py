@@ -3,6 +3,7 @@
     run.json                its id, and the format of the folder
     config.toml             the effective configuration; config.1.toml and so on of each later start, a segment
     spaces.json             the environment's spaces and their layout (see `spaces_file`)
+    signals.json            names, units and the control period, if the environment declares any (see `signals`)
     controller.json         digests of the base controller, if there is one (see `controller_file`)
     .warned-of-*            empty; made by the first rank of a start that gives some warning
     lease.json              whether it goes on (see `lease`)

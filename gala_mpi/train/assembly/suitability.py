@@ -29,6 +29,7 @@ from gala_mpi.learning.policies.user_module import is_user_module
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.controller_file import write_digests
 from gala_mpi.storage.run_folder import RunInfo
+from gala_mpi.storage.signals import write_signals
 from gala_mpi.storage.spaces_file import SPACES_FILE, read_spaces, write_spaces
 
 if TYPE_CHECKING:
@@ -70,7 +71,7 @@ def keep_controller(comm: Intracomm, info: RunInfo, digests: dict[str, str] | No
 
 
 def keep_layout(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: Simulators) -> None:
-    """Store the simulators' layout in the run's folder. Collective. Raises UsageError."""
+    """Store the simulators' layout and signals in the run's folder. Collective. Raises UsageError."""
 
     def write() -> None:
         spaces = describe_spaces(simulators.observations.unmasked.space, simulators.actions.space)
@@ -78,6 +79,7 @@ def keep_layout(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators:
             write_spaces(info.folder, layout_of(simulators, config.environment), spaces)
         except OSError as error:
             raise UsageError(f"{info.folder / SPACES_FILE} cannot be written: {first_line(error)}") from error
+        write_signals(info.folder, simulators.chain.signals)
 
     on_all_ranks(comm, lambda: write() if comm.rank == 0 else None)
 

@@ -1,0 +1,24 @@
+"""Observations and actions with the names and units that an environment declares. Local."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from gala_mpi.envs.spaces import Actions, Observations, SpaceError
+from gala_mpi.signals import Signals
+
+
+def named(observations: Observations, actions: Actions, signals: Signals) -> tuple[Observations, Actions]:
+    """The same spaces with these names. Raises SpaceError if their numbers differ."""
+    seen = observations.unmasked
+    if signals.observations and not seen.plain:
+        raise SpaceError("its signals name observations, but only those of a Box can be named; leave them out")
+    for side, given, count in (
+        ("observations", signals.observations, math.prod(seen.shape)),
+        ("actions", signals.actions, actions.count),
+    ):
+        if given and len(given) != count:
+            raise SpaceError(f"its signals name {len(given)} {side}, but its space has {count}; name each one")
+    inner = observations.inner and replace(observations.inner, signals=signals.observations)
+    return replace(observations, signals=signals.observations, inner=inner), replace(actions, signals=signals.actions)

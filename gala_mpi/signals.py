@@ -1,0 +1,74 @@
+"""The names and units of an environment's observations and actions, and its control period.
+
+An environment declares them in its attribute `signals`. The run stores them (see `storage.signals`).
+"""
+
+from __future__ import annotations
+
+import math
+import numbers
+from dataclasses import dataclass
+
+
+def printable(text: str) -> str:
+    """The text on one line: line breaks, terminal codes and the like are written as Python's escapes."""
+    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
+
+
+@dataclass(frozen=True)
+class Signal:
+    """One number of an observation or an action. Both texts may hold any characters.
+
+    Attributes:
+        name: Its name in the plant, such as "drum.p".
+        unit: Its unit, such as "bar"; empty if it is not known.
+
+    Raises:
+        ValueError: The name is blank, or either is no string.
+    """
+
+    name: str
+    unit: str = ""
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.name, str) or not self.name.strip() or not isinstance(self.unit, str):
+            raise ValueError(f"a signal needs a name and a unit as strings, not {self.name!r:.60}, {self.unit!r:.60}")
+
+    @property
+    def label(self) -> str:
+        """The name and the unit on one line, such as "drum.p [bar]"."""
+        return printable(f"{self.name} [{self.unit}]" if self.unit else self.name)
+
+
+@dataclass(frozen=True)
+class Signals:
+    """What an environment's numbers mean. Set it as the attribute `signals` of the environment, or of a wrapper.
+
+    Attributes:
+        observations: A `Signal` for each number of a Box, in C order. If empty, they are named by their places.
+        actions: Likewise for each action dimension.
+        period_s: The simulated seconds from one action to the next; None if that is not known.
+
+    Raises:
+        ValueError: An element is no `Signal`, or the period is not a positive number.
+    """
+
+    observations: tuple[Signal, ...] = ()
+    actions: tuple[Signal, ...] = ()
+    period_s: float | None = None
+
+    def __post_init__(self) -> None:
+        for side in ("observations", "actions"):
+            given = tuple(getattr(self, side))
+            if not all(isinstance(signal, Signal) for signal in given):
+                raise ValueError(f"{side} must be a sequence of Signal(name, unit), not {given!r:.80}")
+            object.__setattr__(self, side, given)
+        period_s: object = self.period_s
+        if period_s is not None:
+            if (
+                isinstance(period_s, bool)
+                or not isinstance(period_s, numbers.Real)
+                or not 0 < float(period_s) < math.inf
+            ):
+                raise ValueError(f"period_s must be a positive number of seconds, not {period_s!r:.60}")
+            object.__setattr__(self, "period_s", float(period_s))
