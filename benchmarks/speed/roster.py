@@ -8,7 +8,7 @@ rank does itself. Before each call all of a block of 32 MB is changed, as an upd
 caches, its code neither: without that the times are less than half of these.
 
     quiet     nothing is new
-    ordinary  all ranks of the node have written, and an heir has left newer rows of all ranks of other nodes
+    ordinary  all ranks of the node have written, and a standby has left newer rows of all ranks of other nodes
     leader    all ranks of the node have written, a message has newer rows of all others, and one is sent
 
 News is simulated on a clock of its own: the leaders of all nodes come by once an update, each at its own phase. The age
@@ -33,9 +33,9 @@ import numpy as np
 
 from gala_mpi import _native
 from gala_mpi.gossip.membership import roster as module
-from gala_mpi.gossip.membership.news import ROW_BYTES, ROW_WORDS, Heirs, call_bytes, heirs_among, round_s
+from gala_mpi.gossip.membership.news import ROW_BYTES, ROW_WORDS, Standbys, call_bytes, round_s, standbys_among
 from gala_mpi.gossip.membership.roster import Roster, roster_bytes
-from gala_mpi.gossip.membership.shared_rows import BEAT, FLAGS, shared_bytes
+from gala_mpi.gossip.membership.shared_rows import FLAGS, HEARTBEAT, shared_bytes
 from gala_mpi.gossip.transport.mailbox import HEADER
 
 PER_NODE = 64
@@ -108,7 +108,7 @@ class Outbox:
         _native.checksum(self._copy)
 
 
-class Courier:
+class ProgressThread:
     """Carries at once, as there is no thread."""
 
     stuck_s = 0.0
@@ -133,9 +133,9 @@ class Cluster:
         self.size, self.here = size, min(per_node, size)
         self.leaders = [rank - rank % per_node for rank in range(size)]
         self.slots = list(np.zeros((size, call_bytes(size)), np.uint8))
-        heirs = heirs_among(self.here)
+        standbys = standbys_among(self.here)
         self.parts = {
-            leader: [np.zeros(shared_bytes(k, self.here, size, heirs), np.uint8) for k in range(self.here)]
+            leader: [np.zeros(shared_bytes(k, self.here, size, standbys), np.uint8) for k in range(self.here)]
             for leader in sorted(set(self.leaders))
         }
         self.inboxes: dict[tuple[int, int], Inbox] = {}
@@ -150,7 +150,7 @@ class Cluster:
         node = SimpleNamespace(rank=rank - leader, Free=lambda: None)
         comm: Any = SimpleNamespace(rank=rank, size=self.size, Split=lambda *_: node)
 
-        def mailboxes(_: Any, __: Any, graph: Heirs, ___: int) -> SimpleNamespace:
+        def mailboxes(_: Any, __: Any, graph: Standbys, ___: int) -> SimpleNamespace:
             targets, sources = graph.out_neighbours(rank), graph.in_neighbours(rank)
             inboxes = {source: self.inboxes.setdefault((source, rank), Inbox()) for source in sources}
             ends = {t: self.inboxes.setdefault((rank, t), Inbox()) if delivers else None for t in targets}
@@ -162,7 +162,7 @@ class Cluster:
         module.Window = window  # type: ignore[assignment, misc]
         module.ask_for_room = lambda *_: None
         module.Mailboxes = mailboxes  # type: ignore[assignment, misc]
-        return Roster(comm, Courier(self.leaders), TIMEOUT_S)  # type: ignore[arg-type]
+        return Roster(comm, ProgressThread(self.leaders), TIMEOUT_S)  # type: ignore[arg-type]
 
 
 def times_us(roster: Roster, prepare: Any) -> dict[str, float]:
@@ -182,23 +182,25 @@ def time_come_by(size: int) -> dict[str, dict[str, float]]:
     """The time of `come_by` of each kind of rank, in us."""
     cluster = Cluster(size)
     several = size > PER_NODE
-    leader, heir, ordinary = (cluster.roster(rank, delivers=False) for rank in (0, heirs_among(cluster.here)[1], 1))
+    leader, standby, ordinary = (
+        cluster.roster(rank, delivers=False) for rank in (0, standbys_among(cluster.here)[1], 1)
+    )
     local, others = cluster.local_rows(0), np.arange(size) >= PER_NODE
     newest = np.zeros((size, ROW_WORDS), np.int64)
 
     def all_write() -> None:
-        local[2:, BEAT] += 1
+        local[2:, HEARTBEAT] += 1
 
     def all_is_new_to_an_ordinary_rank() -> None:
         all_write()
         if several:
-            heir.rows[others, BEAT] += 1
-            heir._shared.leave(heir.rows)
+            standby.rows[others, HEARTBEAT] += 1
+            standby._shared.leave(standby.rows)
 
     def all_is_new_to_the_leader() -> None:
         all_write()
         if several:
-            newest[others, BEAT] += 1
+            newest[others, HEARTBEAT] += 1
             inbox = cluster.inboxes[(int(np.argmax(others)), 0)]
             inbox.payload = newest.copy().reshape(-1).view(np.uint8)
             # As where updates are no longer than a round.
@@ -225,7 +227,7 @@ def spread(size: int) -> dict[str, float]:
         due_s[place] += UPDATE_S * random.uniform(0.9, 1.1)
         roster, local = rosters[place], cluster.local_rows(place * PER_NODE)
         # The other ranks of the node write at the same time.
-        local[1:, BEAT] += 1
+        local[1:, HEARTBEAT] += 1
         local[1:, 2] = roster.mine[2] = int(1e6 * clock.now_s)
         if clock.now_s >= raised_at_s and place == 0:
             local[-1, FLAGS] |= STOP
@@ -245,7 +247,7 @@ def spread(size: int) -> dict[str, float]:
 
 
 def traffic(size: int) -> dict[str, float]:
-    """Computed: bytes a second that a node sends, beside those of the parameters on a ring; memory of an heir."""
+    """Computed: bytes a second that a node sends, beside those of the parameters on a ring; memory of a standby."""
     nodes = -(-size // PER_NODE)
     steps = [1 << bit for bit in range((nodes - 1).bit_length())]
     neighbours = len({step % nodes for step in steps} | {-step % nodes for step in steps})

@@ -2,19 +2,20 @@
 
     python benchmarks/speed/scaling.py --out benchmarks/results/scaling.json
 
-Checked: thin ranks (see thin.py) on this machine, taken for several nodes, with the real exchange, board, couriers and
-checkpoints; each size free, with the last rank at half speed, and with every rank pausing now and then. All ranks share
-the few cores. The simulation (see simulation.py) gets what one rank costs from the free runs of the two smallest sizes:
-of the cores' time, an update and a start, with their growth from the one size to the other, and a courier's look, with
-and without a peer; and the time of a checkpoint. It is then to foretell all other runs; the error is printed. Runs that
-the output file has are not made again.
+Checked: thin ranks (see thin.py) on this machine, taken for several nodes, with the real exchange, board, progress
+threads and checkpoints; each size free, with the last rank at half speed, and with every rank pausing now and then. All
+ranks share the few cores. The simulation (see simulation.py) gets what one rank costs from the free runs of the two
+smallest sizes: of the cores' time, an update and a start, with their growth from the one size to the other, and a
+progress thread's look, with and without a peer; and the time of a checkpoint. It is then to foretell all other runs;
+the error is printed. Runs that the output file has are not made again.
 
 Simulated: ranks of a cluster, on a core each, 64 on a node, with a link of `--gbit-per-s` and `--latency-us` each.
 Times of updates are drawn from those of two ranks that play Pong here (one on each core), and so is what a checkpoint
-costs them, and an exchange over the network, with courier and board. To that comes what grows with the ranks: the
-board's rows, the couriers' peers, checkpoints at once under all-reduce, and the start. Once with all times, and once
-without the longest hundredth: of a thousand ranks one always draws the longest, and an all-reduce waits for it. What a
-start takes of a shared file system is not in it, and couriers' time is spread evenly, though heirs have most peers.
+costs them, and an exchange over the network, with progress thread and board. To that comes what grows with the ranks:
+the board's rows, the progress threads' peers, checkpoints at once under all-reduce, and the start. Once with all times,
+and once without the longest hundredth: of a thousand ranks one always draws the longest, and an all-reduce waits for
+it. What a start takes of a shared file system is not in it, and progress threads' time is spread evenly, though
+standbys have most peers.
 
 Needs MPICH: mpirun of the environment that runs it, beside its Python or on the PATH.
 """
@@ -36,16 +37,16 @@ import numpy as np
 import timed_run
 from harness.host import cpu_name
 from simulation import FREE, Checkpoints, Cluster, Network, Outcome, Straggling, allreduce, gossip
-from thin import Seen, Setting, courier_rest_s, running
+from thin import Seen, Setting, progress_thread_rest_s, running
 
-from gala_mpi.gossip.membership.news import ROW_BYTES, Heirs, round_s
+from gala_mpi.gossip.membership.news import ROW_BYTES, Standbys, round_s
 from gala_mpi.gossip.topology import HIERARCHICAL, Topology, make_topology
 from gala_mpi.storage.turns import TOGETHER_BYTES_PER_S
 
-# Couriers look at a message when it waits, when it has arrived, and when it is answered.
+# Progress threads look at a message when it waits, when it has arrived, and when it is answered.
 LOOKS = 3
-# SLEEP_S and IDLE_S of gala_mpi.gossip.transport.courier, which is not imported, as that starts MPI.
-COURIER_REST_S, IDLE_REST_S = 0.002, 0.05
+# SLEEP_S and IDLE_S of gala_mpi.gossip.transport.progress_thread, which is not imported, as that starts MPI.
+PROGRESS_THREAD_REST_S, IDLE_REST_S = 0.002, 0.05
 CHECKPOINT_EVERY_S, PER_NODE = 300.0, 64
 COUNTED = ("update", "mixed", "sent", "mixing_updates", "stale_sum", "learner_s", "process_s", "time_s", "board_bytes")
 # Of `Board.report`, for each rank: see roster.py.
@@ -61,7 +62,7 @@ class Costs:
     update_s: float
     update_growth_s: float
     look_s: float
-    """Of a courier, without its peers."""
+    """Of a progress thread, without its peers."""
     peer_s: float
     checkpoint_s: float
     start_s: float
@@ -113,14 +114,14 @@ def told(seen: list[Seen]) -> dict[str, Any]:
     )
     updates = gained["update"].sum()
     speeds = gained["update"] / gained["time_s"]
-    courier_s = (gained["process_s"] - gained["learner_s"]) / gained["time_s"]
+    progress_thread_s = (gained["process_s"] - gained["learner_s"]) / gained["time_s"]
     every = [facts for one in seen for facts in one.facts.values()]
     peers = np.array([last[rank]["peers"] for rank in ranks])
-    # Least squares over the ranks that have any: of a courier, and of one peer.
+    # Least squares over the ranks that have any: of a progress thread, and of one peer.
     some = peers > 0
-    by_peers = [float(courier_s[some].mean()) if some.any() else 0.0, 0.0]
+    by_peers = [float(progress_thread_s[some].mean()) if some.any() else 0.0, 0.0]
     if len(set(peers[some])) > 1:
-        by_peers = np.polyfit(peers[some], courier_s[some], 1).tolist()[::-1]
+        by_peers = np.polyfit(peers[some], progress_thread_s[some], 1).tolist()[::-1]
     return {
         "updates_per_s": float(speeds.sum()),
         "others_per_s": float(speeds[:-1].sum()),
@@ -133,7 +134,7 @@ def told(seen: list[Seen]) -> dict[str, Any]:
         "checkpoint_share": float(checkpoint_s / gained["time_s"].sum()),
         "checkpoint_s": float(checkpoint_s / checkpoints) if checkpoints else 0.0,
         "update_cpu_s": float(gained["learner_s"].sum() / updates),
-        "courier_share": float(courier_s.mean()),
+        "courier_share": float(progress_thread_s.mean()),
         "courier_by_peers": by_peers,
         "with_peers": float(some.mean()),
         "pss_mib": statistics.mean(facts["pss_bytes"] for facts in last.values()) / 2**20,
@@ -146,7 +147,7 @@ def told(seen: list[Seen]) -> dict[str, Any]:
 def costs(small: dict[str, Any], large: dict[str, Any], sizes: tuple[int, int], cores: int) -> Costs:
     """Of free runs of two sizes."""
     more = sizes[1] - sizes[0]
-    base, peer = (share * courier_rest_s(sizes[1]) for share in large["courier_by_peers"])
+    base, peer = (share * progress_thread_rest_s(sizes[1]) for share in large["courier_by_peers"])
     return Costs(
         ranks=sizes[0],
         update_s=small["update_cpu_s"],
@@ -161,11 +162,12 @@ def costs(small: dict[str, Any], large: dict[str, Any], sizes: tuple[int, int], 
 
 
 def courier_share(cost: Costs, one: dict[str, Any], ranks: int, cores: int, work_s: float) -> float:
-    """What a courier takes of a core, where all share cores: the longer it waits for one, the less it looks.
+    """What a progress thread takes of a core, where all share cores: the longer it waits for one, the less it looks.
 
-    The share s of all cores that couriers take solves s = sum of look / (rest + look / (1 - s - what learners take)).
+    The share s of all cores that progress threads take solves s = sum of look / (rest + look / (1 - s - what learners
+    take)).
     """
-    rest_s = courier_rest_s(ranks)
+    rest_s = progress_thread_rest_s(ranks)
     busy_s = cost.look_s + one["peers"] / max(one["with_peers"], 1e-9) * cost.peer_s
     kinds_of = ((one["with_peers"], busy_s, rest_s), (1 - one["with_peers"], cost.look_s, IDLE_REST_S))
     learners = ranks * work_s / (one["update_s"] + work_s) / cores
@@ -185,7 +187,7 @@ def foretell(
     ranks: int, one: dict[str, Any], kind: Straggling, cost: Costs, args: argparse.Namespace
 ) -> dict[str, Any]:
     """What the simulation says of a job of thin ranks; of what was measured it gets the setting and the peers."""
-    rng, cores, rest_s = np.random.default_rng(ranks), len(os.sched_getaffinity(0)), courier_rest_s(ranks)
+    rng, cores, rest_s = np.random.default_rng(ranks), len(os.sched_getaffinity(0)), progress_thread_rest_s(ranks)
     more = ranks - cost.ranks
     work_s = cost.update_s + more * cost.update_growth_s
     cluster = Cluster(
@@ -226,7 +228,7 @@ COMPARED = {
     "messages_mixed": "mixed",
     "staleness_mean": "staleness",
     "news_mean_s": "news, s",
-    "courier_share": "couriers",
+    "courier_share": "threads",
     "checkpoint_share": "checkpoints",
 }
 
@@ -305,14 +307,14 @@ def simulate(
     network = Network(args.latency_us * 1e-6, args.gbit_per_s * 1e9 / 8)
     measured = np.concatenate(free["none"].compute_s)
     middle, nearly_all = np.quantile(measured, [0.5, 0.99])
-    # What messages to another node cost a rank, with its courier's part in it and the board's.
+    # What messages to another node cost a rank, with its progress thread's part in it and the board's.
     exchange_s = max(free["background"].update_s - free["none"].update_s, 0.0)
     alone_s = statistics.mean(free["none"].checkpoint_s)
     print(
         f"\n{len(measured):,} updates: {middle * 1e3:.1f} ms (median), {nearly_all * 1e3:.1f} (99 of 100), "
         f"{measured.max() * 1e3:.1f} (longest); an exchange in the background costs {exchange_s * 1e3:.2f} ms\n"
         " ranks  exchange   straggling    steps/s  of ideal  checkpoints  start, s   mixed  staleness, most  news, s  "
-        "oldest  board, Mbit/s  couriers"
+        "oldest  board, Mbit/s   threads"
     )
     begun = {"updates": len(measured), "median_s": middle, "p99_s": nearly_all, "longest_s": measured.max()}
     begun |= {"exchange_s": exchange_s, "start_s": args.start_s, "checkpoint_s": alone_s}
@@ -360,26 +362,26 @@ def simulate(
 def cluster_of(
     ranks: int, exchange_s: float, points: Checkpoints, network: Network, cost: Costs, args: argparse.Namespace
 ) -> tuple[Cluster, dict[str, float]]:
-    """So many ranks, PER_NODE on a node; and the peers of their couriers, and what a node sends for the board."""
+    """So many ranks, PER_NODE on a node; the peers of their progress threads, and what a node sends for the board."""
     nodes = [f"n{rank // PER_NODE}" for rank in range(ranks)]
-    topology, heirs = make_topology("auto", ranks, nodes), Heirs([r - r % PER_NODE for r in range(ranks)])
+    topology, standbys = make_topology("auto", ranks, nodes), Standbys([r - r % PER_NODE for r in range(ranks)])
     # The first node's ranks; rank 0 leads it, and has the most.
-    peers = [distant_peers(rank, topology, heirs) for rank in range(min(PER_NODE, ranks))]
+    peers = [distant_peers(rank, topology, standbys) for rank in range(min(PER_NODE, ranks))]
     cluster = Cluster(
         topology, PER_NODE, exchange_s=exchange_s + ranks * ROW_S,
-        message_s=network.message_s(args.message_bytes) + LOOKS * COURIER_REST_S,
-        news_s=network.message_s(ranks * ROW_BYTES) + LOOKS * COURIER_REST_S,
+        message_s=network.message_s(args.message_bytes) + LOOKS * PROGRESS_THREAD_REST_S,
+        news_s=network.message_s(ranks * ROW_BYTES) + LOOKS * PROGRESS_THREAD_REST_S,
         # The two ranks that were measured had one peer each.
-        courier_share=max(statistics.mean(peers) - 1, 0) * cost.peer_s / COURIER_REST_S, checkpoints=points,
+        courier_share=max(statistics.mean(peers) - 1, 0) * cost.peer_s / PROGRESS_THREAD_REST_S, checkpoints=points,
     )  # fmt: skip
-    degree = len(heirs.neighbours_of(0))
+    degree = len(standbys.neighbours_of(0))
     board_bytes = (ranks * ROW_BYTES) / round_s(ranks, degree, cluster.timeout_s) if degree else 0.0
     return cluster, {"peers": statistics.mean(peers), "most_peers": max(peers), "board_bytes_per_s": board_bytes}
 
 
-def distant_peers(rank: int, topology: Topology, heirs: Heirs) -> int:
-    """How many ranks of other nodes a rank's courier carries for: the topology's, and the board's."""
-    peers = {*topology.out_neighbours(rank), *topology.in_neighbours(rank), *heirs.in_neighbours(rank)}
+def distant_peers(rank: int, topology: Topology, standbys: Standbys) -> int:
+    """How many ranks of other nodes a rank's progress thread carries for: the topology's, and the board's."""
+    peers = {*topology.out_neighbours(rank), *topology.in_neighbours(rank), *standbys.in_neighbours(rank)}
     return sum(peer // PER_NODE != rank // PER_NODE for peer in peers)
 
 

@@ -8,9 +8,9 @@ that all ranks share, each in its turn. The work ends with what gala-mpi does af
     board       it writes its row; leaders of nodes take news, and send all rows to a neighbouring node when it is due
     checkpoint  if it is its turn, it waits for the file system, which serves one rank after another
 
-Inside a node a message is there at once. Between nodes it takes the network's time and some looks of couriers; a post
-that finds the link busy replaces the one that waits. Couriers take a share of a core, pings included, so work takes
-longer by that. Under all-reduce all ranks wait for the slowest at every update, and then for the network.
+Inside a node a message is there at once. Between nodes it takes the network's time and some looks of progress threads;
+a post that finds the link busy replaces the one that waits. Progress threads take a share of a core, pings included, so
+work takes longer by that. Under all-reduce all ranks wait for the slowest at every update, and then for the network.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from gala_mpi.gossip.membership.news import Heirs, round_s
+from gala_mpi.gossip.membership.news import Standbys, round_s
 from gala_mpi.gossip.topology import Topology
 from gala_mpi.storage.turns import next_turn_s
 
@@ -93,8 +93,8 @@ class Cluster:
     """Ranks on nodes of `per_node`, over a topology. Times are seconds.
 
     exchange_s: what an exchange and the board take of a core. message_s, news_s: of a message between nodes, and of
-    one of the board. courier_share: of a core, that the communication thread of each rank takes. cores: that all ranks
-    share; None: each has its own. timeout_s: silence after which a rank is lost, by which rounds of news go.
+    one of the board. progress thread_share: of a core, that the communication thread of each rank takes. cores: that
+    all ranks share; None: each has its own. timeout_s: silence after which a rank is lost, by which rounds of news go.
     """
 
     topology: Topology
@@ -109,11 +109,11 @@ class Cluster:
 
     @property
     def stretch(self) -> float:
-        """How much longer work takes, as couriers work too. Raises ValueError if they leave nothing."""
+        """How much longer work takes, as progress threads work too. Raises ValueError if they leave nothing."""
         ranks = self.topology.size
         left = 1 - self.courier_share * (ranks / self.cores if self.cores else 1)
         if left <= 0:
-            raise ValueError(f"couriers of {ranks} ranks take all of {self.cores or ranks} cores")
+            raise ValueError(f"progress threads of {ranks} ranks take all of {self.cores or ranks} cores")
         return 1 / left
 
 
@@ -153,11 +153,11 @@ class Board:
     def __init__(self, cluster: Cluster) -> None:
         size = cluster.topology.size
         leaders = [rank - rank % cluster.per_node for rank in range(size)]
-        heirs = Heirs(leaders)
+        standbys = Standbys(leaders)
         self._per_node = cluster.per_node
         self.written = np.zeros(size)
         self.known = {leader: np.zeros(size) for leader in dict.fromkeys(leaders)}
-        self._neighbours = {leader: [there[0] for there in heirs.neighbours_of(leader)] for leader in self.known}
+        self._neighbours = {leader: [there[0] for there in standbys.neighbours_of(leader)] for leader in self.known}
         self._next, self._sent_at_s = dict.fromkeys(self.known, 0), dict.fromkeys(self.known, 0.0)
         degree = max(len(theirs) for theirs in self._neighbours.values())
         self._round_s = round_s(size, degree, cluster.timeout_s)

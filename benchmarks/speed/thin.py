@@ -14,13 +14,13 @@ than those of a rank alone, from how many ranks it gains (benchmarks/speed/mixin
 
 This script starts the ranks by mpirun, and is told by files what they do. At some instants all ranks write down their
 parameters; their distance to their mean is the consensus distance. `--kill N` kills N ranks in a row, `--kill node` all
-of a node, and `--kill heirs` those of a node that have mailboxes for the board. Then it waits until all that live have
-noticed. The ranks end by themselves and with exit code 3 if some were killed, as training does. This script ends with
-exit code 1 if not, or if a rank hears nothing from the one that stands in for lost ones.
+of a node, and `--kill standbys` those of a node that have mailboxes for the board. Then it waits until all that live
+have noticed. The ranks end by themselves and with exit code 3 if some were killed, as training does. This script ends
+with exit code 1 if not, or if a rank hears nothing from the one that stands in for lost ones.
 
 `--nodes N` has MPICH take this machine for N nodes of equal size (its "cliques"). Between them messages go by the
-network, so by the courier, and the board's news too. Couriers rest for longer the more ranks there are, as they share
-cores here: the time of a message is longer by that.
+network, so by the progress thread, and the board's news too. Progress threads rest for longer the more ranks there are,
+as they share cores here: the time of a message is longer by that.
 
 The mean distance of independent ranks would grow without bound; that of an all-reduce is 0. Consensus distances are in
 units of the noise of a step: sqrt(sum of squares / parameters) / step noise.
@@ -50,7 +50,7 @@ import numpy as np
 from harness.host import launcher, machine
 from simulation import FREE, Straggling
 
-from gala_mpi.gossip.membership.news import heirs_among
+from gala_mpi.gossip.membership.news import standbys_among
 from gala_mpi.storage.checkpoint import CheckpointFolder, Facts
 from gala_mpi.storage.turns import next_turn_s
 
@@ -66,7 +66,7 @@ LOOK_EVERY_S = 0.2
 Told: TypeAlias = dict[int, dict[str, Any]]
 # Apart from what is told: each rank reads this folder again and again.
 ORDERS = "orders"
-NODE, HEIRS = "node", "heirs"
+NODE, STANDBYS = "node", "standbys"
 
 
 @dataclass(frozen=True)
@@ -100,22 +100,22 @@ def thin(setting: Setting, folder: Path) -> int:
 
     from gala_mpi.gossip.gossip import Gossip
     from gala_mpi.gossip.topology.mixing import GAMMA
-    from gala_mpi.gossip.transport import courier as couriers
-    from gala_mpi.gossip.transport.courier import Courier
+    from gala_mpi.gossip.transport import progress_thread as progress_threads
     from gala_mpi.gossip.transport.mailbox import HEADER
+    from gala_mpi.gossip.transport.progress_thread import ProgressThread
     from gala_mpi.mpi.waiting import wait_until
     from gala_mpi.train.coordination.board import Board
 
     comm, parameters, timeout_s = MPI.COMM_WORLD, setting.parameters, setting.timeout_s
-    couriers.SLEEP_S = courier_rest_s(comm.size)
+    progress_threads.SLEEP_S = progress_thread_rest_s(comm.size)
     rng = np.random.default_rng([setting.seed, comm.rank])
     values = np.zeros(2 * parameters + 1, np.float32)
     kept = np.ones_like(values)
     kept[parameters:-1] = np.sqrt(GAMMA)
-    courier = Courier(comm)
-    board = Board(comm, courier, timeout_s)
+    progress_thread = ProgressThread(comm)
+    board = Board(comm, progress_thread, timeout_s)
     gossip = Gossip(
-        values, comm, setting.topology, neighbour_timeout_s=timeout_s, delivery=courier,
+        values, comm, setting.topology, neighbour_timeout_s=timeout_s, delivery=progress_thread,
         while_waiting=board.come_by, roster=board.roster,
     )  # fmt: skip
     published = [Published(outbox, HEADER.itemsize) for outbox in gossip.outboxes.values()]
@@ -163,7 +163,7 @@ def thin(setting: Setting, folder: Path) -> int:
             facts["heard_by_detour"] = max(by_detour, default=0)
             facts |= {"mixing_updates": mixing_updates, "stale_sum": stale_sum, "stale_most": stale_most}
             facts |= {
-                "peers": len(courier._peers),
+                "peers": len(progress_thread._peers),
                 "learner_s": time.thread_time(),
                 "process_s": time.process_time(),
                 "time_s": time.time(),
@@ -193,14 +193,14 @@ def thin(setting: Setting, folder: Path) -> int:
         return bool(met.Test())
 
     wait_until(together, 10 * timeout_s)
-    courier.free()
+    progress_thread.free()
     gossip.free()
     board.free()
     return 0
 
 
-def courier_rest_s(ranks: int) -> float:
-    """Between two looks of a courier: if all had something to carry, they would look 25,000 times a second at most."""
+def progress_thread_rest_s(ranks: int) -> float:
+    """Between two looks of a progress thread: if all had work, they would look 25,000 times a second at most."""
     return max(0.002, ranks / 25_000)
 
 
@@ -377,7 +377,7 @@ class Job:
         return seen
 
     def kill(self, what: int | str, pids: dict[int, int]) -> int:
-        """Kill so many ranks in a row, from a quarter of those that live on; the last node; or the first one's heirs.
+        """Kill so many ranks in a row, from a quarter of the survivors; the last node; or the first one's standbys.
 
         Returns how many those are.
         """
@@ -385,8 +385,8 @@ class Job:
         per_node = self._setting.ranks // self._setting.nodes
         if what == NODE:
             doomed = [rank for rank in living if rank // per_node == living[-1] // per_node]
-        elif what == HEIRS:
-            doomed = [rank for rank in heirs_among(per_node) if rank in living]
+        elif what == STANDBYS:
+            doomed = [rank for rank in standbys_among(per_node) if rank in living]
         else:
             doomed = living[len(living) // 4 :][: int(what)]
         for rank in doomed:
@@ -409,7 +409,7 @@ class Job:
 
 def killed(text: str) -> int | str:
     """What --kill takes."""
-    return text if text in (NODE, HEIRS) else int(text)
+    return text if text in (NODE, STANDBYS) else int(text)
 
 
 @contextlib.contextmanager
@@ -509,7 +509,11 @@ def main() -> int:
     parser.add_argument("--ranks", type=int, default=usual.ranks)
     parser.add_argument("--nodes", type=int, default=usual.nodes, help="as which MPICH takes this machine")
     parser.add_argument(
-        "--kill", type=killed, action="append", default=[], help=f"a number of ranks, {NODE} or {HEIRS}; one act each"
+        "--kill",
+        type=killed,
+        action="append",
+        default=[],
+        help=f"a number of ranks, {NODE} or {STANDBYS}; one act each",
     )
     parser.add_argument("--topology", default=usual.topology)
     parser.add_argument("--parameters", type=int, default=usual.parameters, help="of each kind")

@@ -1,4 +1,4 @@
-"""What connects a rank to the others of a gossip: the courier, the mailboxes, the roster, the way round lost ranks.
+"""What connects a rank to the others: the progress thread, the mailboxes, the roster, the way round lost ranks.
 
 `Gossip` says when to send and to mix; this says by what. All of it is made in one order on all ranks, and freed in the
 same.
@@ -21,8 +21,8 @@ from gala_mpi.gossip.membership.survivors import Survivors
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.topology import Topology, make_topology, warning_of
 from gala_mpi.gossip.traffic import Traffic
-from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.gossip.transport.mailboxes import Mailboxes
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.bounded import BoundedCollectives
 from gala_mpi.mpi.room import NoRoomError
 
@@ -58,7 +58,7 @@ class Connections:
         self,
         comm: Intracomm,
         topology: str | Topology,
-        delivery: str | Courier,
+        delivery: str | ProgressThread,
         roster: Roster | None,
         nbytes: int,
         timeout_s: float,
@@ -68,21 +68,23 @@ class Connections:
         self._parts: list[Part] = []
         self._ways: dict[int, str] = {}
         self._came_by_s = -math.inf
-        # Its own courier is the first to end: it works on the windows.
-        self.courier = self._with(Courier(comm, delivery)) if isinstance(delivery, str) else delivery
+        # Its own progress thread is the first to end: it works on the windows.
+        self.progress_thread = self._with(ProgressThread(comm, delivery)) if isinstance(delivery, str) else delivery
         # Until here nothing was known of nodes.
-        graph = make_topology(topology, comm.size, self.courier.nodes) if isinstance(topology, str) else topology
+        graph = (
+            make_topology(topology, comm.size, self.progress_thread.nodes) if isinstance(topology, str) else topology
+        )
         self.topology = graph
         if comm.rank == 0 and (warning := warning_of(graph)) is not None:
             log.warning("%s", warning)
         try:
-            self.mailboxes = self._with(Mailboxes(comm, self.courier, graph, nbytes))
+            self.mailboxes = self._with(Mailboxes(comm, self.progress_thread, graph, nbytes))
             self.own_roster = None
             if roster is None:
-                roster = self.own_roster = self._with(Roster(comm, self.courier, timeout_s))
-            self.survivors = self._with(Survivors(comm, self.courier, graph, nbytes, roster))
+                roster = self.own_roster = self._with(Roster(comm, self.progress_thread, timeout_s))
+            self.survivors = self._with(Survivors(comm, self.progress_thread, graph, nbytes, roster))
         except NoRoomError:
-            # Raised on all ranks: nothing is left behind, but where somebody else's courier may work on it.
+            # Raised on all ranks: nothing is left behind, but where somebody else's progress thread may work on it.
             if isinstance(delivery, str):
                 self.free()
             raise
@@ -94,7 +96,7 @@ class Connections:
 
     def traffic(self, flat: Flat, wire: int, heard: InNeighbours, moments: Moments) -> Traffic:
         """What moves the parameters: from device to device, where they live on one. Collective."""
-        if not self.courier.on_devices:
+        if not self.progress_thread.on_devices:
             return Traffic(flat, wire, heard, moments)
         # Not at the top: they need torch.
         from gala_mpi.gossip.cuda.device_put import DevicePuts
@@ -102,9 +104,9 @@ class Connections:
         from gala_mpi.gossip.cuda.device_traffic import DeviceTraffic
 
         device = device_of(flat)
-        slots = self._with(DeviceSlots(self._comm, self.courier, self.mailboxes, self._nbytes, device))
+        slots = self._with(DeviceSlots(self._comm, self.progress_thread, self.mailboxes, self._nbytes, device))
         self._tell(slots.refusals)
-        doubt = put_probe.doubt(self._comm) if self.courier.needed else put_probe.NOT_TRIED
+        doubt = put_probe.doubt(self._comm) if self.progress_thread.needed else put_probe.NOT_TRIED
         if self._comm.rank == 0 and doubt not in ("", put_probe.NOT_TRIED):
             log.warning(THROUGH_HOST, doubt)
         if device is None:
@@ -125,7 +127,7 @@ class Connections:
 
     def way_to(self, target: int) -> str:
         """How messages go there: see `Gossip.ways`."""
-        return self._ways.get(target) or self.courier.way_to(target)
+        return self._ways.get(target) or self.progress_thread.way_to(target)
 
     def come_by(self, rest_s: float) -> None:
         """Look after the roster, if nobody else does, and not after a shorter rest.

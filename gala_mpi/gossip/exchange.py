@@ -22,8 +22,8 @@ from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.topology import Topology
 from gala_mpi.gossip.topology.shared_topology import topology_on_all_ranks
 from gala_mpi.gossip.traffic import ExchangeCounters
-from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.gossip.transport.mailboxes import gossip_bytes
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.waiting import Deadlines
 from gala_mpi.mpi.window import may_call_from_threads, node_leaders
 
@@ -218,7 +218,7 @@ def make_exchange(
     config: ExchangeConfig,
     flat: FlatParameters,
     comm: MPI.Intracomm,
-    courier: Courier,
+    progress_thread: ProgressThread,
     while_waiting: Callable[[], None],
     watchdog: Deadlines,
     roster: Roster,
@@ -236,7 +236,7 @@ def make_exchange(
         wire=config.wire,
         max_staleness=config.max_staleness,
         neighbour_timeout_s=config.neighbour_timeout_s,
-        delivery=courier,
+        delivery=progress_thread,
         on_divergence=config.on_divergence,
         while_waiting=while_waiting,
         roster=roster,

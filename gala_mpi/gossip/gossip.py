@@ -52,8 +52,8 @@ from gala_mpi.gossip.moments import NONE, Moments
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology
 from gala_mpi.gossip.topology.shared_topology import told_by_rank_0
 from gala_mpi.gossip.traffic import ExchangeCounters
-from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.gossip.transport.mailbox import About
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.collective import ClosedTogether, alike_on_all_ranks
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.output import event
@@ -113,10 +113,11 @@ class Gossip(ClosedTogether):
         wire: str = "float32",
         max_staleness: int | None = None,
         neighbour_timeout_s: float = 60.0,
-        delivery: str | Courier = "auto",
+        delivery: str | ProgressThread = "auto",
         on_divergence: Literal["adopt", "stop"] = "adopt",
         while_waiting: Callable[[], None] = lambda: None,
-        # A run shares its own, and as `delivery` its courier. That works on the windows here, so it is freed first.
+        # A run shares its own, and as `delivery` its progress thread. That works on the windows here, so it is freed
+        # first.
         roster: Roster | None = None,
         broadcast: bool = True,
         moments: Moments = NONE,
@@ -150,7 +151,7 @@ class Gossip(ClosedTogether):
             self._comm, topology, delivery, roster, nbytes, neighbour_timeout_s, self.attend
         )
         self.topology, self.outboxes = made.topology, made.mailboxes.outboxes
-        self._courier, self._survivors, self._together = made.courier, made.survivors, made.together
+        self._progress_thread, self._survivors, self._together = made.progress_thread, made.survivors, made.together
         members = roster or made.own_roster
         self._together.lost = lambda: [] if members is None else np.flatnonzero(members.lost).tolist()
         self._together.stuck = stuck = lambda: members is not None and members.stuck
@@ -174,7 +175,7 @@ class Gossip(ClosedTogether):
     @property
     def stuck_s(self) -> float:
         """Seconds since the progress thread last began to poll: milliseconds, unless it is stuck in MPI. Local."""
-        return self._courier.stuck_s
+        return self._progress_thread.stuck_s
 
     def average_gradient(self, grad: object, enough: bool = False) -> bool:
         """Gossip leaves gradients alone, and each rank knows for itself whether it has had enough of a rollout."""
@@ -190,7 +191,7 @@ class Gossip(ClosedTogether):
         with self.counters.timed():
             self._check()
             self._update, self._agent_steps = self._update + 1, agent_steps
-            self._courier.check()
+            self._progress_thread.check()
             self.come_by(REST_S)
             state = self._traffic.begin()
             self._follow()
@@ -347,12 +348,12 @@ class Gossip(ClosedTogether):
 
     def arrived(self) -> bool:
         """Whether all that this rank has sent over the topology has arrived."""
-        self._courier.check()
+        self._progress_thread.check()
         self.come_by()
         return not any(outbox.pending for outbox in self.outboxes.values())
 
     def free(self) -> None:
-        """Free the windows, the communicator, and the courier if it is this object's own. Collective."""
+        """Free the windows, the communicator, and the progress thread if it is this object's own. Collective."""
         self._closed = True
         self._heard.let_go()
         self._connections.free()

@@ -88,7 +88,7 @@ class Stream:
         return not any(outbox.pending for outbox in self._outboxes.values())
 
     def free(self) -> None:
-        """Free the mailboxes, after their courier. Collective."""
+        """Free the mailboxes, after their progress thread. Collective."""
         self._mailboxes.free()
 
     def _take(self, source: int) -> bytes:

@@ -134,18 +134,18 @@ def refusals(comm: Intracomm, graph: Topology, local_rank: int) -> tuple[str, di
     Found as training finds it: by a copy.
     """
     from gala_mpi.gossip.cuda.device_slots import DeviceSlots
-    from gala_mpi.gossip.transport.courier import Courier
     from gala_mpi.gossip.transport.mailboxes import Mailboxes
+    from gala_mpi.gossip.transport.progress_thread import ProgressThread
 
-    courier = Courier(comm)
-    mailboxes = Mailboxes(comm, courier, graph, TRIED_BYTES)
+    progress_thread = ProgressThread(comm)
+    mailboxes = Mailboxes(comm, progress_thread, graph, TRIED_BYTES)
     device, lacks = gpu_or_lack(local_rank)
     doubt = put_probe.doubt(comm) or ("" if device else f"this rank {lacks}")
     elsewhere = f"{ELSEWHERE}, and {doubt}" if doubt else BY_MPI
-    slots = DeviceSlots(comm, courier, mailboxes, TRIED_BYTES, device, lacks)
+    slots = DeviceSlots(comm, progress_thread, mailboxes, TRIED_BYTES, device, lacks)
     found = {t: "" if t in slots.targets else slots.refusals.get(t, elsewhere) for t in mailboxes.outboxes}
     name = "" if device is None or mps_runs() else device.name()
-    for part in (courier, mailboxes, slots):
+    for part in (progress_thread, mailboxes, slots):
         part.free()
     return name, found
 

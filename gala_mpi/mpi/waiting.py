@@ -18,7 +18,7 @@ from gala_mpi.user_code import PROGRESS
 
 YIELD_FOR_S = 0.002
 LONGEST_SLEEP_S = 0.001
-# The share of its time that a wait counts at most between two looks, as `gossip.patience` does.
+# The share of its time that a wait counts at most between two looks, as `gossip.membership.detector` does.
 MOST_AT_ONCE = 0.25
 WATCH_EVERY_S = 0.5
 SPEAK_WITHIN_S = 10

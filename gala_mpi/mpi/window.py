@@ -125,8 +125,8 @@ class Window:
 
     Making and freeing it are collective; all else is local. Making it raises RuntimeError where the library has none of
     the unified memory model. Offsets and sizes are in bytes, from the first page of the target's memory. In a window on
-    which a second thread works (see `courier`) operations are started, and each is waited for alone. A flush, which may
-    wait for all that the process has started, towards dead ranks too, and with the library locked (MPICH over
+    which a second thread works (see `progress_thread`) operations are started, and each is waited for alone. A flush,
+    which may wait for all that the process has started, towards dead ranks too, and with the library locked (MPICH over
     libfabric), is not for it.
 
     A `shared` window is one over ranks of one node: what a rank writes it stores there itself, and its atomics are the

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from gala_mpi.config import TrainConfig
     from gala_mpi.envs.environments import Simulators
     from gala_mpi.envs.tasks import MakeEnv
-    from gala_mpi.gossip.transport.courier import Courier
+    from gala_mpi.gossip.transport.progress_thread import ProgressThread
     from gala_mpi.learning.policies.networks import Policy
     from gala_mpi.mpi.waiting import Watchdog
     from gala_mpi.storage.lease import Lease
@@ -87,7 +87,7 @@ class Rank:
     simulators: Simulators
     evaluator: Evaluator | None
     policy: Policy
-    courier: Courier
+    progress_thread: ProgressThread
     handover: Handover
     parts: Parts
     checkpointer: Checkpointer

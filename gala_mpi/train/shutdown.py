@@ -259,7 +259,7 @@ class Shutdown:
         """Free windows and simulators. Collective; not to be called if a rank is lost."""
         rank = self._rank
         with rank.limit(STUCK):
-            rank.courier.free()
+            rank.progress_thread.free()
             self._exchange.free()
             self._board.free()
             for part in (rank.parts.relay, rank.parts.stream):

@@ -75,7 +75,7 @@ def test_ranks_that_share_cores_take_turns() -> None:
     assert gossip(Cluster(ring, 8, cores=8), rests, works).updates_per_s.sum() == alone
     # More work than the core can do: it is never idle.
     assert gossip(Cluster(ring, 8, cores=1), rests, works).updates_per_s.sum() == pytest.approx(1, rel=0.01)
-    # Couriers take a quarter of it.
+    # Progress threads take a quarter of it.
     shared = Cluster(ring, 8, cores=1, courier_share=1 / 32)
     assert gossip(shared, rests, works).updates_per_s.sum() == pytest.approx(0.75, rel=0.01)
     with pytest.raises(ValueError, match="take all of 1 cores"):

@@ -18,7 +18,7 @@ sys.path.insert(0, str(ROOT / "benchmarks" / "speed"))
 import mixing
 import scaling
 from simulation import FREE
-from thin import Seen, courier_rest_s
+from thin import Seen, progress_thread_rest_s
 
 
 def lose(kill: str, tmp_path: Path, *more: str) -> dict[str, Any]:
@@ -114,13 +114,13 @@ def test_what_a_thin_rank_costs_and_what_follows_from_it(monkeypatch: pytest.Mon
     assert found["update_cpu_s"] == pytest.approx(0.002)
     assert found["board_bytes_per_s"] == 960 and found["pss_mib"] == found["most_pss_mib"] == 1
     assert found["checkpoint_s"] == pytest.approx(0.02) and found["checkpoint_share"] == pytest.approx(0.02)
-    # Couriers took 3 and 7 hundredths of a core: one more of each peer, and one alone.
+    # Progress threads took 3 and 7 hundredths of a core: one more of each peer, and one alone.
     assert found["courier_share"] == pytest.approx(0.05) and found["courier_by_peers"] == pytest.approx([0.01, 0.02])
     small = {**found, "start_s": 3.0, "start_cpu_s": 1.0}
     large = {**small, "start_cpu_s": 1.3, "update_cpu_s": 0.005}
     cost = scaling.costs(small, large, (2, 32), cores=2)
     assert cost.update_growth_s == pytest.approx(1e-4) and cost.start_growth_s == pytest.approx(0.01)
-    assert cost.launch_s == 2 and cost.look_s == pytest.approx(0.01 * courier_rest_s(32))
+    assert cost.launch_s == 2 and cost.look_s == pytest.approx(0.01 * progress_thread_rest_s(32))
     args = argparse.Namespace(checkpoint_every=10.0, timeout_s=60.0, before=20, counted=100)
     cores = 2
     monkeypatch.setattr(os, "sched_getaffinity", lambda _process: set(range(cores)))

@@ -1,13 +1,14 @@
 """Every interleaving of the protocol between nodes (`transport.background`), on a network that keeps no order.
 
     slot[w]  in the receiver's window; word 0 is the message's number, the last one the attempt, which is another one
-             in each Put, the others the payload. The sender's courier writes them by Put. A word lands whole, as
-             aligned words of 8 bytes do, and whenever it likes: after words of later messages too, and after the
-             Put's request is complete, which frees the buffer and says no more. The receiver's courier reads them one
-             by one, while others land, into a copy.
-    answer   in the sender's window: the number of the last message that was taken. The receiver's courier writes it by
-             Put, which lands whenever it likes; the sender's courier reads it. Up to `overwritten` times something
-             else lands over it, at any time: the answer of another rank to an older message, where there are several.
+             in each Put, the others the payload. The sender's progress thread writes them by Put. A word lands whole,
+             as aligned words of 8 bytes do, and whenever it likes: after words of later messages too, and after the
+             Put's request is complete, which frees the buffer and says no more. The receiver's progress thread reads
+             them one by one, while others land, into a copy.
+    answer   in the sender's window: the number of the last message that was taken. The receiver writes it by
+             Put, which lands whenever it likes; the sender's progress thread reads it. Up to `overwritten` times
+             something else lands over it, at any time: the answer of another rank to an older message, where there are
+             several.
 
 The checksum is taken for one that never lies: a copy passes if all its words are those of the message whose number it
 has. Some payload words have the same value in consecutive messages, as parameters may: such a word can be missing
@@ -16,7 +17,8 @@ replaced by the next. The sender repeats what is not answered, at any time, up t
 states finite in number. Each of the last fields of `Protocol` is a step that makes it right, and can be turned off.
 
 With answers that are overwritten one message has 873 states, and two have 48,922 (2 words, 1 repetition). So a third
-one, and a second sender to the same slot, are left to programs/courier_properties.py, which draws orders at random.
+one, and a second sender to the same slot, are left to programs/progress_thread_properties.py, which draws orders at
+random.
 
 What the learners do with snapshots and copies is local, under a lock, and tested apart from this model.
 """

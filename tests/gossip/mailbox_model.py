@@ -20,7 +20,7 @@ is another, so all that can happen between the two does. A Flush is the guard of
 once nothing of that origin is in flight. The sender posts `updates` messages and stops, the receiver polls
 for ever; the states are finite in number all the same.
 
-What a courier carries between nodes has a protocol of its own: see `background_model`.
+What a progress thread carries between nodes has a protocol of its own: see `background_model`.
 
 Not modelled: loads that a CPU reorders (what Win.Sync is for), and a lost network.
 

@@ -13,12 +13,12 @@ ON_RANKS = """
 import numpy as np
 from mpi4py.MPI import COMM_WORLD as comm
 from gala_mpi.gossip.stream import Circulant, Stream, message_bytes
-from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.gossip.transport.mailboxes import Mailboxes
 from gala_mpi.mpi.waiting import wait_until
 
-rows, courier = np.arange(comm.size * 2000).view("V160").reshape(comm.size, 100), Courier(comm)
-mailboxes = Mailboxes(comm, courier, Circulant(comm.size), message_bytes(rows.dtype))
+rows, progress_thread = np.arange(comm.size * 2000).view("V160").reshape(comm.size, 100), ProgressThread(comm)
+mailboxes = Mailboxes(comm, progress_thread, Circulant(comm.size), message_bytes(rows.dtype))
 stream = Stream(comm.rank, comm.size, rows.dtype, mailboxes)
 found, own, met = rows[comm.rank].tolist(), iter(rows[comm.rank, :, None]), []
 def trade():
@@ -29,7 +29,7 @@ def trade():
 assert wait_until(trade, 200) and wait_until(stream.arrived, 200)
 assert sorted(found) == sorted(rows.ravel().tolist()) and stream.missed == 0
 comm.Barrier()
-courier.free()
+progress_thread.free()
 stream.free()
 """
 

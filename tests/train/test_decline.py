@@ -53,7 +53,7 @@ def play(returns, ranks, simulators):
     def parts():
         return [value for _, value in recent[0].state()], [one.means()[0].value for one in recent]
 
-    board = SimpleNamespace(speaker=0, overview=overview, returns=parts)
+    board = SimpleNamespace(logging_rank=0, overview=overview, returns=parts)
     watch, state.config = DeclineWarning(board), CONFIG
     for count, value in enumerate(returns.tolist()):
         recent[count % ranks].add(count // ranks, value)

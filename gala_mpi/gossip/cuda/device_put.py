@@ -4,7 +4,7 @@ The protocol is that of `background`, and the receiver's slot is in host memory 
 sender's three snapshots lies on its device. It changes hands with its snapshot:
 
     word       written by                                        read by
-    payload    the device, beside the training, while its        MPI, in the courier's Put, which comes after `publish`;
+    payload    the device, beside the training, while its        MPI, in the progress thread's Put, after `publish`;
                snapshot is the spare one                         and that comes after the device's event
 
 The host never sees such a payload. So the device makes its part of the checksum: the `digest`.
@@ -44,9 +44,9 @@ def digest(words: torch.Tensor) -> torch.Tensor:
 
 
 class DevicePuts:
-    """Payloads of `nbytes` on `device`, for those of the `deliveries` that a courier carries: its `outboxes`.
+    """Payloads of `nbytes` on `device`, for those of the `deliveries` that a progress thread carries: its `outboxes`.
 
-    All is local. Raises RuntimeError if the device has no room. It is freed after the courier has ended.
+    All is local. Raises RuntimeError if the device has no room. It is freed after the progress thread has ended.
     """
 
     def __init__(self, device: Device, deliveries: Iterable[Delivery], nbytes: int) -> None:
@@ -70,7 +70,7 @@ class DevicePuts:
         self._digest.copy_(digest(first.view(torch.int64)), non_blocking=True)
 
     def publish(self, outbox: BackgroundOutbox, about: About) -> None:
-        """Leave that payload for the courier, once the work is done."""
+        """Leave that payload for the progress thread, once the work is done."""
         address = partial(self._device.address_for_mpi, self._payloads[outbox.spare])
         outbox.publish_from_device(DevicePayload(address, int(self._digest) % 2**64), self._nbytes, about)
 

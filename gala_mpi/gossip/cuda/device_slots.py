@@ -41,8 +41,8 @@ from gala_mpi.mpi.waiting import wait_until
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-    from gala_mpi.gossip.transport.courier import Courier
     from gala_mpi.gossip.transport.mailboxes import Mailboxes
+    from gala_mpi.gossip.transport.progress_thread import ProgressThread
 
 DEVICE_TIMEOUT_S = 60.0
 """An update takes milliseconds of a device, also where others share it."""
@@ -103,7 +103,7 @@ class DeviceSlots:
     def __init__(
         self,
         comm: Intracomm,
-        courier: Courier,
+        progress_thread: ProgressThread,
         mailboxes: Mailboxes,
         nbytes: int,
         device: Device | None,
@@ -114,11 +114,11 @@ class DeviceSlots:
         self._memory: torch.Tensor | None = None
         self._inboxes = {rank: box for rank, box in mailboxes.inboxes.items() if isinstance(box, Inbox)}
         self._outboxes = {rank: box for rank, box in mailboxes.outboxes.items() if isinstance(box, Outbox)}
-        near = [source for source in self._inboxes if courier.near(source, comm.rank)]
+        near = [source for source in self._inboxes if progress_thread.near(source, comm.rank)]
         self._places = {source: number * SLOTS * self._stride for number, source in enumerate(near)}
         self.targets: dict[int, Target] = {}
         self.refusals: dict[int, str] = {}
-        node = cast("Intracomm", comm.Split(courier.leaders[comm.rank], comm.rank))
+        node = cast("Intracomm", comm.Split(progress_thread.leaders[comm.rank], comm.rank))
         ranks = node.allgather(comm.rank)
         offers = dict(zip(ranks, node.allgather(self._offer()), strict=True))
         for rank in self._outboxes.keys() & offers.keys():

@@ -1,8 +1,8 @@
-"""The roster's last resort: news between nodes that the mailboxes of their heirs no longer join.
+"""The roster's last resort: news between nodes that the mailboxes of their standbys no longer join.
 
-A node may lose all its heirs, or all its neighbours. So nodes also form a ring: each leader *calls* the leader of the
-next node that it hears of, unless a mailbox leads there. While heirs live, nobody calls. Any rank can lead, and any
-rank can be called. `news.Callees` says who is.
+A node may lose all its standbys, or all its neighbours. So nodes also form a ring: each leader *calls* the leader of
+the next node that it hears of, unless a mailbox leads there. While standbys live, nobody calls. Any rank can lead, and
+any rank can be called. `news.Callees` says who is.
 
 A call is one Put of all rows behind their checksum. It has no number and no answer: rows may be merged in any order and
 any number of times (`shared_rows`), and the next round brings another call.
@@ -29,7 +29,7 @@ import numpy as np
 from gala_mpi import _native
 from gala_mpi.gossip.membership.shared_rows import Rows, merge
 from gala_mpi.gossip.transport.background import End
-from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.window import WORD_BYTES, Bytes, Window
 
 
@@ -59,7 +59,7 @@ class Slot:
 
 
 class Call(End):
-    """The way to the slot of `target`. The learner appends to `waiting`, and the courier alone takes from it."""
+    """The way to the slot of `target`. The learner appends to `waiting`; the progress thread alone takes from it."""
 
     def __init__(self, window: Window, target: int) -> None:
         super().__init__(window)
@@ -82,8 +82,8 @@ class Call(End):
 class Lifeline:
     """A rank's calls. `window` spans all ranks, and is freed here. It and `of_node` have `news.call_bytes` each."""
 
-    def __init__(self, window: Window, of_node: Bytes, courier: Courier) -> None:
-        self._window, self._courier = window, courier
+    def __init__(self, window: Window, of_node: Bytes, progress_thread: ProgressThread) -> None:
+        self._window, self._progress_thread = window, progress_thread
         self._own, self._of_node = Slot(window.memory(0, len(of_node))), Slot(of_node)
         self._calls: dict[int, Call] = {}
         self._targets: set[int] = set()
@@ -105,10 +105,10 @@ class Lifeline:
         message = sealed(rows)
         for target in targets:
             if target not in self._calls:
-                self._calls[target] = self._courier.add(Call(self._window, target), target)
+                self._calls[target] = self._progress_thread.add(Call(self._window, target), target)
             self._calls[target].waiting.append(message)
             self._calls[target].wanted = True
-        self._courier.carry()
+        self._progress_thread.carry()
 
     def free(self) -> None:
         """Free the window. Collective."""

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
-from gala_mpi.gossip.membership.patience import MOST_AT_ONCE, ROUNDED
+from gala_mpi.gossip.membership.detector import MOST_AT_ONCE, ROUNDED
 from gala_mpi.gossip.topology import mixing_weights
 from gala_mpi.gossip.topology.rules import Weights
 

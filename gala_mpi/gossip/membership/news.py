@@ -10,11 +10,11 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi.gossip.membership.patience import Patience
+from gala_mpi.gossip.membership.detector import FailureDetector
 
 ROW_WORDS = 8
 ROW_BYTES = 8 * ROW_WORDS
-HEIRS = 3
+STANDBYS = 3
 SHORTEST_ROUND_S = 0.05
 BYTES_PER_S = 2**18
 
@@ -30,16 +30,16 @@ def call_bytes(size: int, row_bytes: int = ROW_BYTES) -> int:
     return 8 + row_bytes * size
 
 
-def heirs_among(ranks_here: int) -> list[int]:
+def standbys_among(ranks_here: int) -> list[int]:
     """The numbers, on their node, of those that have mailboxes to lead it by, in this order.
 
     They are far from each other, as what ends several ranks of a node at once mostly ends neighbours.
     """
-    return sorted({number * ranks_here // HEIRS for number in range(HEIRS)})
+    return sorted({number * ranks_here // STANDBYS for number in range(STANDBYS)})
 
 
-class Heirs:
-    """The graph of messages: heirs send to all heirs of their node's neighbours, and nobody else sends. Local.
+class Standbys:
+    """The graph of messages: standbys send to all standbys of their node's neighbours, and nobody else sends. Local.
 
     Neighbours are the nodes 1, 2, 4, ... further on, and further back: the survivors of a dead node still meet.
     `leaders` has the lowest rank of each rank's node.
@@ -58,71 +58,71 @@ class Heirs:
         return self._nodes[self._places[rank]]
 
     def neighbours_of(self, rank: int) -> list[list[int]]:
-        """The heirs of each node that is a neighbour of the rank's own."""
+        """The standbys of each node that is a neighbour of the rank's own."""
         place, count = self._places[rank], len(self._nodes)
         steps = [1 << bit for bit in range((count - 1).bit_length())]
         places = sorted({(place + sign * step) % count for step in steps for sign in (-1, 1)})
-        return [self._heirs_of(other) for other in places]
+        return [self._standbys_of(other) for other in places]
 
     def line_of(self, rank: int) -> list[int]:
-        """The ranks of a rank's node in the order in which they lead it: the heirs, then the others."""
-        heirs = self._heirs_of(self._places[rank])
-        return heirs + [other for other in self.node_of(rank) if other not in heirs]
+        """The ranks of a rank's node in the order in which they lead it: the standbys, then the others."""
+        standbys = self._standbys_of(self._places[rank])
+        return standbys + [other for other in self.node_of(rank) if other not in standbys]
 
     def lines_after(self, rank: int) -> Iterator[list[int]]:
         """The line of each other node, round the ring of nodes from the rank's own."""
         place = self._places[rank]
         return (self.line_of(ranks[0]) for ranks in self._nodes[place + 1 :] + self._nodes[:place])
 
-    def _heirs_of(self, place: int) -> list[int]:
+    def _standbys_of(self, place: int) -> list[int]:
         ranks = self._nodes[place]
-        return [ranks[number] for number in heirs_among(len(ranks))]
+        return [ranks[number] for number in standbys_among(len(ranks))]
 
     def in_neighbours(self, rank: int) -> list[int]:
         """Ranks that send to `rank`, ascending."""
-        if rank not in self._heirs_of(self._places[rank]):
+        if rank not in self._standbys_of(self._places[rank]):
             return []
-        return sorted(heir for heirs in self.neighbours_of(rank) for heir in heirs)
+        return sorted(standby for standbys in self.neighbours_of(rank) for standby in standbys)
 
     # Each sends to those that it hears from.
     out_neighbours = in_neighbours
 
 
 class Callees:
-    """Whom a leader calls (`lifeline`). A call to a dead rank may never return (`courier`), so it calls few.
+    """Whom a leader calls (`lifeline`). A call to a dead rank may never return (`progress_thread`), so it calls few.
 
     It calls the leader of the next node that it hears of, unless a mailbox leads there; and only once that rank has
     given a sign since it was found: the first sign after a silence may be the last that a dead rank gave.
 
-    Nodes before that one are silent: dead, or cut off from this one. Where heirs of a neighbour live, they would hear
-    of the node's heirs, and a node without heirs calls by itself. The other nodes are searched: it calls one of their
-    ranks, then ever more, and all within half the timeout. It begins no call to a rank that is lost. It goes on with
-    those that it has begun, so a node that comes back is found.
+    Nodes before that one are silent: dead, or cut off from this one. Where standbys of a neighbour live, they would
+    hear of the node's standbys, and a node without standbys calls by itself. The other nodes are searched: it calls one
+    of their ranks, then ever more, and all within half the timeout. It begins no call to a rank that is lost. It goes
+    on with those that it has begun, so a node that comes back is found.
 
-    Where such a call `may_hang`, a search may cost the rank that makes it. There heirs do not search: one that hears
+    Where such a call `may_hang`, a search may cost the rank that makes it. There standbys do not search: one that hears
     nobody is mostly right. Nor does a rank repeat a search in which the leader before it has fallen silent.
     """
 
-    def __init__(self, heirs: Heirs, rank: int, patience: Patience, *, may_hang: bool) -> None:
-        self._heirs, self._rank, self._patience, self._may_hang = heirs, rank, patience, may_hang
-        self._by_mailbox = set(heirs.out_neighbours(rank))
+    def __init__(self, standbys: Standbys, rank: int, detector: FailureDetector, *, may_hang: bool) -> None:
+        self._standbys, self._rank, self._detector, self._may_hang = standbys, rank, detector, may_hang
+        self._by_mailbox = set(standbys.out_neighbours(rank))
         self._called: set[int] = set()
-        # The beats of the next node's ranks when they were found.
+        # The heartbeats of the next node's ranks when they were found.
         self._found: dict[int, int] = {}
         self._leader: int | None = None
-        self._usual = next(heirs.lines_after(rank), [rank])[0]
+        self._usual = next(standbys.lines_after(rank), [rank])[0]
         self._as_usual = self._usual in self._by_mailbox
 
-    def now(self, beats: npt.NDArray[np.int64]) -> list[int]:
-        """The ranks to be called in this round, by the beats (N,) of all."""
-        if self._as_usual and not self._patience.wavers(self._usual):
+    def now(self, heartbeats: npt.NDArray[np.int64]) -> list[int]:
+        """The ranks to be called in this round, by the heartbeats (N,) of all."""
+        if self._as_usual and not self._detector.suspects(self._usual):
             return []
         firm, silent = self._next_node()
         if self._leader is not None and self._leader not in firm:
             # Others may have died with it.
             self._found = {}
-        self._found = {rank: self._found.get(rank, int(beats[rank])) for rank in firm}
-        self._leader = leader = next((rank for rank in firm if beats[rank] != self._found[rank]), None)
+        self._found = {rank: self._found.get(rank, int(heartbeats[rank])) for rank in firm}
+        self._leader = leader = next((rank for rank in firm if heartbeats[rank] != self._found[rank]), None)
         if leader is not None:
             self._called &= set().union(*silent)
             self._called |= {leader} - self._by_mailbox
@@ -135,31 +135,31 @@ class Callees:
         self._called, self._found, self._leader = set(), {}, None
 
     def _next_node(self) -> tuple[list[int], list[list[int]]]:
-        """The ranks that do not waver of the next node that has any; and the lines of the silent nodes before it."""
+        """The unsuspected ranks of the next node that has any; and the lines of the silent nodes before it."""
         silent: list[list[int]] = []
-        for line in self._heirs.lines_after(self._rank):
-            if firm := [rank for rank in line if not self._patience.wavers(rank)]:
+        for line in self._standbys.lines_after(self._rank):
+            if firm := [rank for rank in line if not self._detector.suspects(rank)]:
                 return firm, silent
             silent.append(line)
         return [], silent
 
     def _sought(self, silent: Sequence[Sequence[int]]) -> list[int]:
-        """Those ranks of silent nodes that are due. Heirs come last: they may well be dead."""
-        patience, lost = self._patience, self._patience.exhausted()
-        unheard = [line for line in silent if all(map(patience.wavers, self._heirs.in_neighbours(line[0])))]
-        parts = [line[HEIRS:] for line in unheard] + [line[:HEIRS] for line in unheard]
+        """Those ranks of silent nodes that are due. Standbys come last: they may well be dead."""
+        detector, lost = self._detector, self._detector.exhausted()
+        unheard = [line for line in silent if all(map(detector.suspects, self._standbys.in_neighbours(line[0])))]
+        parts = [line[STANDBYS:] for line in unheard] + [line[:STANDBYS] for line in unheard]
         ranks = [rank for part in parts for rank in reversed(part) if not lost[rank] and rank not in self._by_mailbox]
         if not ranks or (self._may_hang and not self._dares(ranks[0])):
             return []
-        # From 0, when the first of them wavers, to 1, after half the timeout more.
-        progress = 2 * (patience.silent_s(ranks[0]) / patience.timeout_s - 1 / 4)
+        # From 0, when the first of them is suspected, to 1, after half the timeout more.
+        progress = 2 * (detector.silent_s(ranks[0]) / detector.timeout_s - 1 / 4)
         return ranks[: int(len(ranks) ** progress)]
 
     def _dares(self, sought: int) -> bool:
-        """Whether this rank is no heir, and none such before it has lived to search for the `sought` rank.
+        """Whether this rank is no standby, and none such before it has lived to search for the `sought` rank.
 
         That would have begun after a quarter of the timeout; by this rank's looks, a little sooner or later.
         """
-        patience, line = self._patience, self._heirs.line_of(self._rank)
-        place, least_s = line.index(self._rank), patience.silent_s(sought) - patience.timeout_s / 5
-        return place >= HEIRS and all(patience.silent_s(rank) > least_s for rank in line[HEIRS:place])
+        detector, line = self._detector, self._standbys.line_of(self._rank)
+        place, least_s = line.index(self._rank), detector.silent_s(sought) - detector.timeout_s / 5
+        return place >= STANDBYS and all(detector.silent_s(rank) > least_s for rank in line[STANDBYS:place])

@@ -1,24 +1,24 @@
 """The roster: who takes part, who has finished and who is lost, as each rank knows it, kept by none.
 
-Every rank has a row of eight words: its beat, flags, and six words for the layer above. It writes its own whenever it
-comes by. Whose row stands still for the timeout is lost, and back when it moves again (`patience`). Finished and lost
-ranks are gone.
+Every rank has a row of eight words: its heartbeat, flags, and six words for the layer above. It writes its own whenever
+it comes by. Whose row stands still for the timeout is lost, and back when it moves again (`detector`). Finished and
+lost ranks are gone.
 
 Inside a node rows lie in memory that its ranks share (`shared_rows`). Between nodes they go in messages:
 
     word                        written by                           read by
     `rows` of a rank            that rank alone                      that rank
     row, copies of a node       see `shared_rows`                    all ranks of the node
-    mailbox from another node   the leader there, see `mailbox`      an heir of this node
+    mailbox from another node   the leader there, see `mailbox`      a standby of this node
 
-Three ranks of a node are its heirs (`news`), and each has a mailbox from each heir of each neighbouring node, over an
-exponential graph of nodes in both directions. The leader is the lowest heir that does not waver, that is, was not
-silent for a quarter of the timeout. It alone sends, and in each round all rows to one of its neighbours, in turn
-(where an update is longer than a round, for all rounds that have passed):
-there to the lowest heir that does not waver, or to all if all do. Heirs take what comes whether they lead or not. So
-a leader's death stops its node's news for a quarter of the timeout, not long enough for anybody else to be lost; that
-two lead at once (each sees the other as it was) does no harm, see `shared_rows`. If all heirs waver, the lowest other
-rank leads. It has no mailboxes: its node's news comes and goes by `lifeline`.
+Three ranks of a node are its standbys (`news`), and each has a mailbox from each standby of each neighbouring node,
+over an exponential graph of nodes in both directions. The leader is the lowest standby that is not suspected, that is,
+was not silent for a quarter of the timeout. It alone sends, and in each round all rows to one of its neighbours, in
+turn (where an update is longer than a round, for all rounds that have passed): there to the lowest standby that is not
+suspected, or to all if all do. Standbys take what comes whether they lead or not. So a leader's death stops its node's
+news for a quarter of the timeout, not long enough for anybody else to be lost; that two lead at once (each sees the
+other as it was) does no harm, see `shared_rows`. If all standbys are suspected, the lowest other rank leads. It has no
+mailboxes: its node's news comes and goes by `lifeline`.
 
 Why all rows: those of all live ranks change between two messages, so changes alone would save nothing, and a mailbox
 replaces what was not read yet. Why one neighbour a round: rows spread as fast as by a few rounds more, at an n-th of
@@ -28,15 +28,15 @@ Growth with N ranks on M nodes. A row has 64 bytes, and a node d neighbours, 2 l
 
     bytes a second that a node sends   64 N / round: at most 256 KiB, as a round takes longer the more ranks there are
     a round                            0.05 s up to 204 ranks, 0.25 s at 1,024, 1 s at 4,096
-    memory of an heir                  messages of 64 N: 3 d in windows (9 d without a courier) and 18 d copies of
-                                       its own: 9.6 MB at 1,024 ranks on 16 nodes (d = 7)
+    memory of a standby                messages of 64 N: 3 d in windows (9 d without a progress thread) and 18 d
+                                       copies of its own: 9.6 MB at 1,024 ranks on 16 nodes (d = 7)
     memory of any other rank           154 N
     time of `come_by`                  0.05 ms, and 0.03 us N where all rows are new, with cold caches, less than half
                                        with warm ones (benchmarks/speed/roster.py). It calls MPI for fences alone, and
-                                       on an heir for its mailboxes
+                                       on a standby for its mailboxes
 
 With a short timeout a round is shorter: all neighbours hear of a node four times within the timeout. Calls come on
-top where heirs are gone: see `lifeline`.
+top where standbys are gone: see `lifeline`.
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 import numpy.typing as npt
 
+from gala_mpi.gossip.membership.detector import FailureDetector
 from gala_mpi.gossip.membership.lifeline import Lifeline
-from gala_mpi.gossip.membership.news import ROW_BYTES, Callees, Heirs, call_bytes, heirs_among, round_s
-from gala_mpi.gossip.membership.patience import Patience
-from gala_mpi.gossip.membership.shared_rows import BEAT, FLAGS, Rows, SharedRows, merge, shared_bytes
-from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.membership.news import ROW_BYTES, Callees, Standbys, call_bytes, round_s, standbys_among
+from gala_mpi.gossip.membership.shared_rows import FLAGS, HEARTBEAT, Rows, SharedRows, merge, shared_bytes
 from gala_mpi.gossip.transport.mailbox import lay_out
 from gala_mpi.gossip.transport.mailboxes import Mailboxes
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.library import ANOTHER_TRANSPORT, STUCK_THREAD
 from gala_mpi.mpi.room import NoRoomError, ask_for_room
 from gala_mpi.mpi.waiting import wait_until
@@ -80,41 +80,45 @@ class Roster:
     Raises NoRoomError, on all ranks, if the shared memory of some node has no room for it.
     """
 
-    def __init__(self, comm: Intracomm, courier: Courier, timeout_s: float, row_bytes: int = ROW_BYTES) -> None:
-        heirs = Heirs(courier.leaders)
-        here, self._neighbours = heirs.node_of(comm.rank), heirs.neighbours_of(comm.rank)
+    def __init__(
+        self, comm: Intracomm, progress_thread: ProgressThread, timeout_s: float, row_bytes: int = ROW_BYTES
+    ) -> None:
+        standbys = Standbys(progress_thread.leaders)
+        here, self._neighbours = standbys.node_of(comm.rank), standbys.neighbours_of(comm.rank)
         self.rows: Rows = np.zeros((comm.size, row_bytes // WORD_BYTES), np.int64)
-        """What this rank knows of each: beat, flags and six words of the layer above, which may change its own."""
+        """What this rank knows of each: heartbeat, flags and six words of the layer above, which may change its own."""
         self.mine = self.rows[comm.rank]
         self.gone = np.zeros(comm.size, np.bool_)
         """For each rank whether it is lost or has finished; a new array whenever that changes."""
         self.version = 0
         """Rises with each change of `gone`."""
         self._lost, self._meeting = self.gone, False
-        self._courier = courier
-        self._patience = Patience(comm.size, timeout_s)
+        self._progress_thread = progress_thread
+        self._detector = FailureDetector(comm.size, timeout_s)
         number = here.index(comm.rank)
-        heirs_here = heirs_among(len(here))
-        nbytes = shared_bytes(number, len(here), comm.size, heirs_here, row_bytes)
+        standbys_here = standbys_among(len(here))
+        nbytes = shared_bytes(number, len(here), comm.size, standbys_here, row_bytes)
         # A window has a page more than it is asked for.
         for_calls = call_bytes(comm.size, row_bytes) + PAGE_BYTES if self._neighbours else 0
-        ask_for_room(comm, courier.leaders, nbytes + PAGE_BYTES + for_calls)
-        node = cast("Intracomm", comm.Split(courier.leaders[comm.rank], comm.rank))
+        ask_for_room(comm, progress_thread.leaders, nbytes + PAGE_BYTES + for_calls)
+        node = cast("Intracomm", comm.Split(progress_thread.leaders[comm.rank], comm.rank))
         self._window = Window(node, nbytes, shared=True)
         node.Free()
-        self._shared = SharedRows(self._window, here, comm.size, heirs_here, row_bytes)
+        self._shared = SharedRows(self._window, here, comm.size, standbys_here, row_bytes)
         self._mailboxes: Mailboxes | None = None
         self._lifeline: Lifeline | None = None
         if self._neighbours:
-            self._lifeline = Lifeline(Window(comm, call_bytes(comm.size, row_bytes)), self._shared.slot, courier)
+            self._lifeline = Lifeline(
+                Window(comm, call_bytes(comm.size, row_bytes)), self._shared.slot, progress_thread
+            )
             try:
-                self._mailboxes = Mailboxes(comm, courier, heirs, self.rows.nbytes)
+                self._mailboxes = Mailboxes(comm, progress_thread, standbys, self.rows.nbytes)
             except NoRoomError:
                 self.free()
                 raise
-        line = heirs.line_of(comm.rank)
-        self._is_heir, self._before = number in heirs_here, line[: line.index(comm.rank)]
-        self._callees = Callees(heirs, comm.rank, self._patience, may_hang=may_hang_on_the_dead())
+        line = standbys.line_of(comm.rank)
+        self._is_standby, self._before = number in standbys_here, line[: line.index(comm.rank)]
+        self._callees = Callees(standbys, comm.rank, self._detector, may_hang=may_hang_on_the_dead())
         self._round_s = round_s(comm.size, len(self._neighbours), timeout_s, row_bytes)
         self._next, self._sent_at_s, self._told_at_s = 0, 0.0, 0.0
         # Sums of all flags now, when `gone` was found, and when they were told: as flags only rise, so do sums of them.
@@ -127,14 +131,14 @@ class Roster:
 
     def blocked(self) -> npt.NDArray[np.bool_]:
         """For each rank whether it is suspected, but may be within a long call."""
-        flags, patience = self.rows[:, FLAGS], self._patience
+        flags, detector = self.rows[:, FLAGS], self._detector
         may_block = (flags & (MAY_BLOCK | SETTLED) != SETTLED) & (flags & FINISHED == 0)
-        found: npt.NDArray[np.bool_] = may_block & patience.exhausted(-0.75 * patience.timeout_s)
-        return found & ~patience.exhausted(self.longest_block_s)
+        found: npt.NDArray[np.bool_] = may_block & detector.exhausted(-0.75 * detector.timeout_s)
+        return found & ~detector.exhausted(self.longest_block_s)
 
     def suspects(self, rank: int) -> bool:
         """Whether a rank's heartbeat is late, without such an excuse."""
-        return self._patience.wavers(rank) and not self.blocked()[rank]
+        return self._detector.suspects(rank) and not self.blocked()[rank]
 
     @property
     def lost(self) -> npt.NDArray[np.bool_]:
@@ -148,22 +152,24 @@ class Roster:
             self._shared.write(self.mine)
         else:
             # Nobody elsewhere hears of it, nor of its node if it leads: others are to take it for silent, which it is.
-            self.mine[BEAT] += 1
+            self.mine[HEARTBEAT] += 1
 
     def _watch_thread(self) -> None:
         """Log when the progress thread gets stuck, and when it runs again."""
-        limit_s = self._patience.timeout_s / 4
-        if self._courier.stuck_s <= limit_s:
+        limit_s = self._detector.timeout_s / 4
+        if self._progress_thread.stuck_s <= limit_s:
             if self.stuck:
                 log.warning("this rank's progress thread runs again")
             self.stuck = False
         # The process may have been suspended, or the GIL held: the thread gets one chance to finish its round.
-        elif not self.stuck and not wait_until(lambda: self._courier.stuck_s <= limit_s, min(limit_s, CHANCE_S)):
+        elif not self.stuck and not wait_until(
+            lambda: self._progress_thread.stuck_s <= limit_s, min(limit_s, CHANCE_S)
+        ):
             self.stuck = True
             log.warning(
                 "%s: for %.1f s it has exchanged nothing with other nodes; unless a rank has just died or stopped, %s",
                 STUCK_THREAD,
-                self._courier.stuck_s,
+                self._progress_thread.stuck_s,
                 ANOTHER_TRANSPORT,
             )
 
@@ -173,10 +179,10 @@ class Roster:
         self._shared.read(self.rows)
         if self._lifeline is not None:
             self._lifeline.read(self.rows)
-            if self._is_heir:
+            if self._is_standby:
                 self._take()
         now_s = time.monotonic()
-        self._patience.look(self.rows[:, BEAT], now_s)
+        self._detector.look(self.rows[:, HEARTBEAT], now_s)
         self._flags = int(self.rows[:, FLAGS].sum())
         self._settle()
         if self._leads():
@@ -214,10 +220,10 @@ class Roster:
 
     def _settle(self) -> None:
         """Find who is lost, and who is gone."""
-        if self._patience.unbroken and self._flags == self._settled and not self._missing:
+        if self._detector.unbroken and self._flags == self._settled and not self._missing:
             return
         finished = self.rows[:, FLAGS] & FINISHED != 0
-        lost = self._patience.exhausted() & (~finished | self._meeting) & ~self.blocked()
+        lost = self._detector.exhausted() & (~finished | self._meeting) & ~self.blocked()
         self._tell_of(np.flatnonzero(lost & ~self._lost).tolist(), np.flatnonzero(self._lost & ~lost).tolist())
         self._settled, self._missing = self._flags, bool(lost.any())
         self._lost, gone = lost, lost | finished
@@ -230,7 +236,7 @@ class Roster:
             log.warning("%s, so it continues without %s", STUCK_THREAD, spans(missed))
         elif missed:
             has, them = ("has", "it") if len(missed) == 1 else ("have", "them")
-            silent_s = self._patience.timeout_s
+            silent_s = self._detector.timeout_s
             log.warning(
                 "%s %s sent no heartbeat for %g s: the run continues without %s",
                 spans(missed),
@@ -244,8 +250,8 @@ class Roster:
             log.warning("%s %s back in the run", spans(found), are, extra=event("back", found))
 
     def _leads(self) -> bool:
-        """Whether this rank speaks for its node: all before it in the node's line waver."""
-        return bool(self._neighbours) and all(map(self._patience.wavers, self._before))
+        """Whether this rank speaks for its node: all before it in the node's line are suspected."""
+        return bool(self._neighbours) and all(map(self._detector.suspects, self._before))
 
     def _send_if_due(self, now_s: float) -> None:
         if self._flags != self._told and now_s - self._told_at_s >= self._round_s:
@@ -263,14 +269,14 @@ class Roster:
         self._send(self._neighbours)
 
     def _send(self, nodes: Sequence[Sequence[int]]) -> None:
-        """Send all rows to some nodes, of which these are the heirs; and to who is to be called."""
+        """Send all rows to some nodes, of which these are the standbys; and to who is to be called."""
         assert self._mailboxes is not None and self._lifeline is not None
-        for heirs in nodes if self._is_heir else ():
-            firm = [heir for heir in heirs if not self._patience.wavers(heir)]
-            for target in firm[:1] or heirs:
+        for standbys in nodes if self._is_standby else ():
+            firm = [standby for standby in standbys if not self._detector.suspects(standby)]
+            for target in firm[:1] or standbys:
                 outbox = self._mailboxes.outboxes[target]
-                outbox.post(self.rows, update=int(self.mine[BEAT]), time_s=time.time(), agent_steps=0)
-        self._lifeline.call(self._callees.now(self.rows[:, BEAT]), self.rows)
+                outbox.post(self.rows, update=int(self.mine[HEARTBEAT]), time_s=time.time(), agent_steps=0)
+        self._lifeline.call(self._callees.now(self.rows[:, HEARTBEAT]), self.rows)
 
     def free(self) -> None:
         """Free the windows. Collective, once all have met."""
@@ -282,12 +288,12 @@ class Roster:
 
 
 def roster_bytes(rank: int, leaders: Sequence[int], row_bytes: int = ROW_BYTES) -> int:
-    """Size of the windows that a rank's roster needs, in bytes; with a courier those of mailboxes are a third of it.
+    """Bytes of the windows that a rank's roster needs; with a progress thread those of mailboxes are a third of it.
 
     `leaders` has the lowest rank of each rank's node.
     """
-    heirs, size = Heirs(leaders), len(leaders)
-    here, sources = heirs.node_of(rank), heirs.in_neighbours(rank)
+    standbys, size = Standbys(leaders), len(leaders)
+    here, sources = standbys.node_of(rank), standbys.in_neighbours(rank)
     mailboxes = lay_out([size * row_bytes] * len(sources))[1] if sources else 0
     calls = call_bytes(size, row_bytes) if len(here) < size else 0
-    return shared_bytes(here.index(rank), len(here), size, heirs_among(len(here)), row_bytes) + mailboxes + calls
+    return shared_bytes(here.index(rank), len(here), size, standbys_among(len(here)), row_bytes) + mailboxes + calls

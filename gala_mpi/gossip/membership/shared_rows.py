@@ -1,15 +1,15 @@
 """What the ranks of a node know of all ranks, in memory that they share: no message passes inside a node.
 
-Each rank has a row of eight words of 8 bytes: one cache line, the first word of which is its beat. The window's first
-part holds the rows of the node's own ranks. If there are other nodes, each of some ranks of the node, its *heirs*, has
-a copy of all rows in its own part, where it leaves what it hears from other nodes.
+Each rank has a row of eight words of 8 bytes: one cache line, the first word of which is its heartbeat. The window's
+first part holds the rows of the node's own ranks. If there are other nodes, each of some ranks of the node, its
+*standbys*, has a copy of all rows in its own part, where it leaves what it hears from other nodes.
 
     word                          written by                read by
     row of a rank, in part 0      that rank                 all ranks of the node
-    version and copy of an heir   that heir                 all ranks of the node
+    version and copy of a standby   that standby                 all ranks of the node
 
 So each word has one writer for its whole life. Words are aligned, so a processor loads and stores each as a whole.
-What orders them is that beats and versions count the writings, and are below zero during one:
+What orders them is that heartbeats and versions count the writings, and are below zero during one:
 
     writer: swap b to -1 - b, Win_sync, the other words, Win_sync, swap to b + 1
     reader: load, Win_sync, the other words, Win_sync, load again: both from 0 on and equal, or what was read is dropped
@@ -19,12 +19,12 @@ that word in the writer's order was done when the reader loaded again, and the t
 taken whole or not at all. Nobody waits: who comes during a writing, which takes some microseconds, finds what was
 written the next time. Who is killed during a writing leaves a number below zero for ever, and is read no more.
 
-Merging: a row is replaced by one of a greater beat. Only its owner makes versions of a row, each with a beat of its
-own, so every row in any copy is one of those, and the greatest beat wins in whatever order and however often copies
-are merged. Therefore it does no harm if two heirs pass rows on at the same time.
+Merging: a row is replaced by one of a greater heartbeat. Only its owner makes versions of a row, each with a heartbeat
+of its own, so every row in any copy is one of those, and the greatest heartbeat wins in whatever order and however
+often copies are merged. Therefore it does no harm if two standbys pass rows on at the same time.
 
-Memory of a node with n of N ranks: 64 n bytes, and 64 N for each heir if there are other nodes (64 KiB at N = 1,024).
-Behind the first copy lies the node's slot for calls, as large again, which has other rules: see `lifeline`.
+Memory of a node with n of N ranks: 64 n bytes, and 64 N for each standby if there are other nodes (64 KiB at N =
+1,024). Behind the first copy lies the node's slot for calls, as large again, which has other rules: see `lifeline`.
 """
 
 from __future__ import annotations
@@ -37,25 +37,25 @@ import numpy.typing as npt
 from gala_mpi.gossip.membership.news import ROW_BYTES, call_bytes
 from gala_mpi.mpi.window import Bytes, Window
 
-BEAT, FLAGS = 0, 1
+HEARTBEAT, FLAGS = 0, 1
 
 Rows = npt.NDArray[np.int64]
 
 
-def shared_bytes(number: int, ranks_here: int, size: int, heirs: Sequence[int], row_bytes: int = ROW_BYTES) -> int:
+def shared_bytes(number: int, ranks_here: int, size: int, standbys: Sequence[int], row_bytes: int = ROW_BYTES) -> int:
     """What a rank's part of the window needs: it is the rank of that number on its node, of `ranks_here`.
 
-    `heirs` are the numbers of those that have a copy.
+    `standbys` are the numbers of those that have a copy.
     """
     rows = row_bytes * ranks_here
-    if ranks_here == size or number not in heirs:
+    if ranks_here == size or number not in standbys:
         return rows if number == 0 else 0
     return rows + ROW_BYTES + row_bytes * size + (call_bytes(size, row_bytes) if number == 0 else 0)
 
 
 def merge(rows: Rows, found: Rows) -> bool:
     """Take over the rows that are newer; whether there were any."""
-    newer = found[:, BEAT] > rows[:, BEAT]
+    newer = found[:, HEARTBEAT] > rows[:, HEARTBEAT]
     # Rows as single items: to pick them by their numbers takes several times as long.
     whole = np.dtype((np.void, rows.strides[0]))
     np.copyto(rows.view(whole)[:, 0], found.view(whole)[:, 0], where=newer)
@@ -69,13 +69,13 @@ class SharedRows:
     """
 
     def __init__(
-        self, window: Window, here: Sequence[int], size: int, heirs: Sequence[int], row_bytes: int = ROW_BYTES
+        self, window: Window, here: Sequence[int], size: int, standbys: Sequence[int], row_bytes: int = ROW_BYTES
     ) -> None:
         self._window, self._here = window, np.array(here)
         self._local = _rows(window, 0, 0, len(here), row_bytes)
         # Here lies the version of a copy; the copy begins a cache line further on.
         self._version_at = row_bytes * len(here)
-        with_copies = heirs if len(here) < size else ()
+        with_copies = standbys if len(here) < size else ()
         self._copies = {h: _rows(window, h, self._version_at + ROW_BYTES, size, row_bytes) for h in with_copies}
         self._seen = dict.fromkeys(self._copies, 0)
 
@@ -89,17 +89,17 @@ class SharedRows:
         return memory
 
     def write(self, row: Rows) -> None:
-        """Store this rank's row (8,), and raise its beat."""
-        place, beat = row.nbytes * self._window.rank, int(row[BEAT])
+        """Store this rank's row (8,), and raise its heartbeat."""
+        place, beat = row.nbytes * self._window.rank, int(row[HEARTBEAT])
         self._window.swap(0, place, -1 - beat)
         self._window.sync()
         self._local[self._window.rank, 1:] = row[1:]
         self._window.sync()
         self._window.swap(0, place, beat + 1)
-        row[BEAT] = beat + 1
+        row[HEARTBEAT] = beat + 1
 
     def leave(self, rows: Rows) -> None:
-        """As an heir: leave all rows (N, 8) for the other ranks of the node."""
+        """As a standby: leave all rows (N, 8) for the other ranks of the node."""
         me = self._window.rank
         version = self._seen[me]
         self._window.swap(me, self._version_at, -1 - version)
@@ -111,27 +111,27 @@ class SharedRows:
 
     def read(self, rows: Rows) -> None:
         """Bring rows (N, 8) up to date by all that other ranks of the node have written."""
-        for heir in self._copies:
-            if heir != self._window.rank:
-                self._read_copy(heir, rows)
-        beats = self._local[:, BEAT].copy()
+        for standby in self._copies:
+            if standby != self._window.rank:
+                self._read_copy(standby, rows)
+        heartbeats = self._local[:, HEARTBEAT].copy()
         self._window.sync()
         found = self._local.copy()
         self._window.sync()
         # What is below zero is no newer than anything.
-        newer = (self._local[:, BEAT] == beats) & (beats > rows[self._here, BEAT])
+        newer = (self._local[:, HEARTBEAT] == heartbeats) & (heartbeats > rows[self._here, HEARTBEAT])
         rows[self._here[newer]] = found[newer]
 
-    def _read_copy(self, heir: int, rows: Rows) -> None:
-        version = self._window.load(heir, self._version_at)
-        if version <= self._seen[heir]:
+    def _read_copy(self, standby: int, rows: Rows) -> None:
+        version = self._window.load(standby, self._version_at)
+        if version <= self._seen[standby]:
             return
         self._window.sync()
-        found = self._copies[heir].copy()
+        found = self._copies[standby].copy()
         self._window.sync()
-        if self._window.load(heir, self._version_at) == version:
+        if self._window.load(standby, self._version_at) == version:
             merge(rows, found)
-            self._seen[heir] = version
+            self._seen[standby] = version
 
 
 def _rows(window: Window, target: int, offset: int, count: int, row_bytes: int) -> Rows:

@@ -8,18 +8,18 @@ missing.
 An edge of that ring is a mailbox as between nodes, with numbers, checksums and answers (`background`): a slot and a
 word for the answer on each rank, in a window of their own. It bears two that write to one slot at once, each of which
 takes itself for the one before it: what is torn is not taken, and sent again. Where all ranks share memory the
-learner itself carries these messages, else the courier.
+learner itself carries these messages, else the progress thread.
 
     word     written by                                     read by
     slot     the rank before, in the ring: stores or a Put  this rank, into a copy
     answer   the rank after it: a store or a Put            this rank
 
 Numbers rise over all ranks that this one sends to, so that the answer of an earlier one is none to a later message. It
-may land over the answer to that, which then comes again (see `background`; tests/gossip/programs/courier_properties.py
-turns such edges in any order).
+may land over the answer to that, which then comes again (see `background`;
+tests/gossip/programs/progress_thread_properties.py turns such edges in any order).
 
-A rank may be dead and not lost yet, and a call of MPI to a dead one may never return (`courier`). So no rank turns to
-another that has given no sign since it was found. What remains is a death while such a sign is on its way.
+A rank may be dead and not lost yet, and a call of MPI to a dead one may never return (`progress_thread`). So no rank
+turns to another that has given no sign since it was found. What remains is a death while such a sign is on its way.
 
 Whether the others are one graph is found by walking along their edges: the only thing in an exchange whose time grows
 with all edges, not with this rank's. It is done when somebody is gone or back, and takes a twentieth of the time at
@@ -38,11 +38,11 @@ import time
 from typing import TYPE_CHECKING
 
 from gala_mpi.gossip.membership.roster import Roster
-from gala_mpi.gossip.membership.shared_rows import BEAT
+from gala_mpi.gossip.membership.shared_rows import HEARTBEAT
 from gala_mpi.gossip.topology import Topology
 from gala_mpi.gossip.topology.connectivity import ring_neighbours
 from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox, lay_out
-from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.room import ask_for_room
 from gala_mpi.mpi.window import PAGE_BYTES, Window
 
@@ -60,18 +60,20 @@ class Survivors:
     Raises NoRoomError, on all ranks, if the shared memory of some node has no room for it.
     """
 
-    def __init__(self, comm: Intracomm, courier: Courier, topology: Topology, nbytes: int, roster: Roster) -> None:
-        self._rank, self._courier, self._topology, self._roster = comm.rank, courier, topology, roster
+    def __init__(
+        self, comm: Intracomm, progress_thread: ProgressThread, topology: Topology, nbytes: int, roster: Roster
+    ) -> None:
+        self._rank, self._progress_thread, self._topology, self._roster = comm.rank, progress_thread, topology, roster
         self._version, self._number = roster.version, 0
         self._look_again_at_s = 0.0
-        # The ring's ranks before and after this one, and their beats when they were found.
+        # The ring's ranks before and after this one, and their heartbeats when they were found.
         self._due: tuple[int | None, int | None] = None, None
-        self._beats: dict[int, int] = {}
+        self._heartbeats: dict[int, int] = {}
         (self._slot,), (self._answer,), total_bytes = lay_out([nbytes], 1)
         self._nbytes = nbytes
-        shared = len(set(courier.leaders)) == 1 and not courier.needed
+        shared = len(set(progress_thread.leaders)) == 1 and not progress_thread.needed
         # A window has a page more than it is asked for.
-        ask_for_room(comm, courier.leaders, total_bytes + PAGE_BYTES)
+        ask_for_room(comm, progress_thread.leaders, total_bytes + PAGE_BYTES)
         self._window = Window(comm, total_bytes, shared=shared)
         self._outboxes: dict[int, BackgroundOutbox] = {}
         self._inboxes: dict[int, BackgroundInbox] = {}
@@ -93,23 +95,25 @@ class Survivors:
         return bool(self._roster.lost.any())
 
     def look(self) -> bool:
-        """Follow the roster, and carry what the courier does not; whether the ring has changed."""
-        self._courier.carry()
+        """Follow the roster, and carry what the progress thread does not; whether the ring has changed."""
+        self._progress_thread.carry()
         begin_s = time.monotonic()
         if self._version != self._roster.version and begin_s >= self._look_again_at_s:
             self._version = self._roster.version
-            self._due = ring_neighbours(self._topology, self._rank, self._roster.gone, self._courier.leaders)
-            self._beats = {rank: self._beats.get(rank, self._beat(rank)) for rank in self._due if rank is not None}
+            self._due = ring_neighbours(self._topology, self._rank, self._roster.gone, self._progress_thread.leaders)
+            self._heartbeats = {
+                rank: self._heartbeats.get(rank, self._beat(rank)) for rank in self._due if rank is not None
+            }
             # At the end of a run a rank finishes at nearly each update, and this walks along all edges of those left.
             self._look_again_at_s = time.monotonic() + SHARE * (time.monotonic() - begin_s)
         as_it_is = self.source, None if self.outbox is None else self.outbox.target
-        if self._due == as_it_is or any(self._beat(rank) == beat for rank, beat in self._beats.items()):
+        if self._due == as_it_is or any(self._beat(rank) == beat for rank, beat in self._heartbeats.items()):
             return False
         self._turn_to(*self._due)
         return True
 
     def _beat(self, rank: int) -> int:
-        return int(self._roster.rows[rank, BEAT])
+        return int(self._roster.rows[rank, HEARTBEAT])
 
     def _turn_to(self, before: int | None, after: int | None) -> None:
         """Hear the rank `before`, and send to the rank `after`, beside the topology's; None for none."""
@@ -123,12 +127,12 @@ class Survivors:
                 inbox = BackgroundInbox(self._window, before, self._slot, self._answer, self._nbytes)
                 # Its sender may have turned to this rank long ago, for a while in which this rank did not hear of it.
                 inbox.pass_over()
-                self._inboxes[before] = self._courier.add(inbox, before)
+                self._inboxes[before] = self._progress_thread.add(inbox, before)
             self.inbox = self._inboxes[before]
         if after is not None:
             if after not in self._outboxes:
                 outbox = BackgroundOutbox(self._window, after, self._slot, self._answer, self._nbytes)
-                self._outboxes[after] = self._courier.add(outbox, after)
+                self._outboxes[after] = self._progress_thread.add(outbox, after)
             self.outbox = self._outboxes[after]
             self.outbox.begin_at(self._number)
             # Towards the end of a run ranks finish one after another: that is nothing to tell.

@@ -1,16 +1,16 @@
 """Mailboxes between nodes: numbered messages and their answers, by Put alone.
 
 A mailbox lies in two windows: one slot for a message in the receiver's, one word for the answer in the sender's. The
-sender's courier puts a message into the slot, and nothing more there until it is answered. The receiver's courier
-copies the slot, and takes the copy for a message if it has the next number and its checksum fits; then it puts that
-number into the sender's word. Neither side waits for the other: the learner leaves a message for its courier, in
-place of one that still waits, and finds the newest that its courier has taken.
+sender's progress thread puts a message into the slot, and nothing more there until it is answered. The receiver's
+progress thread copies the slot, and takes the copy for a message if it has the next number and its checksum fits; then
+it puts that number into the sender's word. Neither side waits for the other: the learner leaves a message for its
+progress thread, in place of one that still waits, and finds the newest that its progress thread has taken.
 
     word       written by                                  read by
-    slot       the sender's courier: a Put                 the receiver's courier: loads, into a copy
-    attempt    the sender's courier, a word of the slot    the receiver's courier: a load
-    answer     the receiver's courier: a Put               the sender's courier: a load
-    snapshots  the learner, then its courier, or the       one of the two; they change hands under a lock
+    slot       the sender's progress thread: a Put                 the receiver's progress thread: loads, into a copy
+    attempt    the sender's progress thread, a word of the slot    the receiver's progress thread: a load
+    answer     the receiver's progress thread: a Put               the sender's progress thread: a load
+    snapshots  the learner, then its progress thread, or the       one of the two; they change hands under a lock
                other way round
 
 *No order is asked of the network.* Words of 8 bytes may land whenever and in whatever order they like, those of one Put
@@ -57,7 +57,7 @@ from gala_mpi.gossip.transport.mailbox import (
 )
 from gala_mpi.mpi.window import PAGE_BYTES, WORD_BYTES, Bytes, Pending, Window
 
-# A message is some 30 ms on its way at 1 Gbit/s, and a receiver whose courier does not run answers nothing.
+# A message is some 30 ms on its way at 1 Gbit/s, and a receiver whose progress thread does not run answers nothing.
 REPEAT_AFTER_S = 5.0
 LONGEST_PAUSE_S = 0.1
 HEADER_BYTES = HEADER.itemsize
@@ -160,7 +160,7 @@ def slot_bytes(capacity: int) -> int:
 
 
 class End:
-    """An end of a mailbox that the courier carries for. It has one message under way at most, and never waits."""
+    """A mailbox's end that the progress thread carries for. It has one message under way at most, and never waits."""
 
     def __init__(self, window: Window) -> None:
         self._window = window
@@ -195,10 +195,10 @@ class End:
 
 
 class BackgroundOutbox(End):
-    """The sending end of a mailbox whose messages the courier carries; see `mailbox.Delivery`.
+    """The sending end of a mailbox whose messages the progress thread carries; see `mailbox.Delivery`.
 
     slot, answer: offsets of the slot in the window of `target`, and of the answer in this rank's own. `slot`, `publish`
-    and `post` are for the learner's thread, `look` and `start` for the courier's.
+    and `post` are for the learner's thread, `look` and `start` for the progress thread's.
     """
 
     def __init__(self, window: Window, target: int, slot: int, answer: int, capacity: int) -> None:
@@ -228,7 +228,7 @@ class BackgroundOutbox(End):
         return self._spare.memory[HEADER_BYTES : HEADER_BYTES + nbytes]
 
     def publish(self, nbytes: int, **about: Unpack[About]) -> None:
-        """Leave what is in the slot for the courier, in place of a message that it has not fetched yet."""
+        """Leave what is in the slot for the progress thread, in place of a message that it has not fetched yet."""
         self._number += 1
         fill(self._spare.header, self._window.rank, self._number, nbytes, about)
         with self._lock:
@@ -307,10 +307,10 @@ class BackgroundOutbox(End):
 
 
 class BackgroundInbox(End):
-    """The receiving end of a mailbox whose messages the courier takes from the window; see `mailbox.Inbox`.
+    """The receiving end of a mailbox whose messages the progress thread takes from the window; see `mailbox.Inbox`.
 
     slot, answer: offsets of the slot in this rank's own window, and of the answer in that of `source`. `heed`,
-    `fresh` and `take` are for the learner's thread, `look` and `start` for the courier's.
+    `fresh` and `take` are for the learner's thread, `look` and `start` for the progress thread's.
     """
 
     def __init__(self, window: Window, source: int, slot: int, answer: int, capacity: int) -> None:

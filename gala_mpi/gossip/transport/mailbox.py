@@ -19,7 +19,7 @@ shared inside a node the swaps do all of that alone: they are the processor's, a
 A payload is the parameters and, behind them, the statistics that go with them (`traffic`). Both lie in the slot, and
 are written before the message is published: what is promised of one holds for the other.
 
-Between nodes, where a courier carries, there is another protocol: see `background`.
+Between nodes, where a progress thread carries, there is another protocol: see `background`.
 """
 
 from __future__ import annotations

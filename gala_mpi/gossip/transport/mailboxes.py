@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Protocol, cast
 
 from gala_mpi.gossip.transport import background
 from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox
-from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.gossip.transport.mailbox import Delivery, Inbox, Outbox, Place, SharedInbox, SharedOutbox, lay_out
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.room import ask_for_room
 from gala_mpi.mpi.window import PAGE_BYTES, Window
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 def gossip_bytes(nbytes: int, inline: int, carried: int) -> int:
     """Size of the windows of a rank of gossip, for messages of `nbytes`, in bytes. Local.
 
-    By the number of in-neighbours whose messages come inline, and of those that a courier carries; and with the slot
-    that is for survivors.
+    By the number of in-neighbours whose messages come inline, and of those that a progress thread carries; and with the
+    slot that is for survivors.
     """
-    by_courier = background.lay_out([nbytes] * carried, carried)[2] if carried else 0
-    return lay_out([nbytes] * inline)[1] + by_courier + background.lay_out([nbytes], 1)[2]
+    by_progress_thread = background.lay_out([nbytes] * carried, carried)[2] if carried else 0
+    return lay_out([nbytes] * inline)[1] + by_progress_thread + background.lay_out([nbytes], 1)[2]
 
 
 class Graph(Protocol):
@@ -47,20 +47,22 @@ class Mailboxes:
     Raises NoRoomError, on all ranks, if some node has not the memory for it.
     """
 
-    def __init__(self, comm: Intracomm, courier: Courier, graph: Graph, nbytes: int) -> None:
-        self._rank, self._nbytes, self._courier, self._graph = comm.rank, nbytes, courier, graph
+    def __init__(self, comm: Intracomm, progress_thread: ProgressThread, graph: Graph, nbytes: int) -> None:
+        self._rank, self._nbytes, self._progress_thread, self._graph = comm.rank, nbytes, progress_thread, graph
         self._windows: list[Window] = []
         self.inboxes: dict[int, Inbox | BackgroundInbox] = {}
         self.outboxes: dict[int, Delivery] = {}
         near, far = self._some_are(comm, near=True), self._some_are(comm, near=False)
-        far_bytes = self._background_places(comm.rank)[2] if courier.needed else self._places(comm.rank, near=False)[1]
+        far_bytes = (
+            self._background_places(comm.rank)[2] if progress_thread.needed else self._places(comm.rank, near=False)[1]
+        )
         # A window has a page more than it is asked for.
-        ask_for_room(comm, courier.leaders, self._places(comm.rank, near=True)[1] + far_bytes + 2 * PAGE_BYTES)
+        ask_for_room(comm, progress_thread.leaders, self._places(comm.rank, near=True)[1] + far_bytes + 2 * PAGE_BYTES)
         if near:
-            node = cast("Intracomm", comm.Split(courier.leaders[comm.rank], comm.rank))
-            self._open(node, courier.node_rank, near=True)
+            node = cast("Intracomm", comm.Split(progress_thread.leaders[comm.rank], comm.rank))
+            self._open(node, progress_thread.node_rank, near=True)
             node.Free()
-        if far and courier.needed:
+        if far and progress_thread.needed:
             self._open_background(comm)
         elif far:
             self._open(comm, lambda rank: rank, near=False)
@@ -74,10 +76,14 @@ class Mailboxes:
         return bool(comm.allreduce(len(self._sources(comm.rank, near=near))))
 
     def _sources(self, rank: int, *, near: bool) -> list[int]:
-        return [source for source in self._graph.in_neighbours(rank) if self._courier.near(source, rank) == near]
+        return [
+            source for source in self._graph.in_neighbours(rank) if self._progress_thread.near(source, rank) == near
+        ]
 
     def _targets(self, rank: int, *, near: bool) -> list[int]:
-        return [target for target in self._graph.out_neighbours(rank) if self._courier.near(rank, target) == near]
+        return [
+            target for target in self._graph.out_neighbours(rank) if self._progress_thread.near(rank, target) == near
+        ]
 
     def _places(self, rank: int, *, near: bool) -> tuple[dict[int, Place], int]:
         """Where the mailboxes of a rank's in-neighbours lie in its window, if none is carried; and the bytes in all."""
@@ -103,18 +109,18 @@ class Mailboxes:
             self.outboxes[target] = outbox(window, number(target), self._places(target, near=near)[0][self._rank])
 
     def _open_background(self, comm: Intracomm) -> None:
-        """Mailboxes that the courier carries."""
+        """Mailboxes that the progress thread carries."""
         slots, answers, total_bytes = self._background_places(self._rank)
         window = Window(comm, total_bytes, targets={*slots, *answers})
         self._windows.append(window)
         for source, slot in slots.items():
             answer = self._background_places(source)[1][self._rank]
             inbox = BackgroundInbox(window, source, slot, answer, self._nbytes)
-            self.inboxes[source] = self._courier.add(inbox, source)
+            self.inboxes[source] = self._progress_thread.add(inbox, source)
         for target, answer in answers.items():
             slot = self._background_places(target)[0][self._rank]
             outbox = BackgroundOutbox(window, target, slot, answer, self._nbytes)
-            self.outboxes[target] = self._courier.add(outbox, target)
+            self.outboxes[target] = self._progress_thread.add(outbox, target)
 
     def free(self) -> None:
         """Free the windows. Collective; views of messages must be gone."""

@@ -7,7 +7,7 @@
     take        one message from the first in-neighbour: two atomics, no byte of the payload
     mix         of that one message
     exchange    a whole `Gossip.step` that mixes: what the learner's thread pays for one update
-    delivery    from `post` until the message has arrived, where a courier carries it
+    delivery    from `post` until the message has arrived, where a progress thread carries it
     Allreduce   MPI's, blocking, in place, on the parameters
     gloo        torch.distributed's all-reduce, on the parameters
 

@@ -31,8 +31,8 @@ from torch import nn
 from gala_mpi import _native
 from gala_mpi.gossip.gossip import Gossip
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.gossip.transport.mailbox import Message, lay_out
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.window import Window
 from gala_mpi.tools.bench.costs import (
     ALL,
@@ -89,8 +89,8 @@ class Measurement:
         self._comm, self._wire, self._gloo, self._watch = comm, wire, gloo, watch
         self._start = np.random.default_rng(np.random.SeedSequence([0, comm.rank])).random(parameters, np.float32)
         self._flat = FlatParameters(nn.ParameterList([nn.Parameter(torch.zeros(parameters))]))
-        self._courier = Courier(comm, delivery)
-        self._gossip = Gossip(self._flat, comm, topology, wire=wire, delivery=self._courier)
+        self._progress_thread = ProgressThread(comm, delivery)
+        self._gossip = Gossip(self._flat, comm, topology, wire=wire, delivery=self._progress_thread)
         self._state = self._flat.host()
         nbytes = parameters * _native.WIRE_ITEMSIZE[wire]
         self._payload = self._state.view(np.uint8) if wire == "float32" else np.empty(nbytes, np.uint8)
@@ -101,7 +101,7 @@ class Measurement:
             slot[:] = self._start.view(np.uint8)
         self._message: Message | None = None
         background = [rank for rank, ways in enumerate(self._ways()) if "background" in ways]
-        # The rank at work in the mode `one`: where a courier carries, one of those that have it carry.
+        # The rank at work in the mode `one`: where a progress thread carries, one of those that have it carry.
         self._worker = background[0] if background else 0
         carried = [target for target, way in self._gossip.ways.items() if way == "background"]
         self._targets, self._carries = carried or list(self._gossip.outboxes), bool(carried)
@@ -131,7 +131,7 @@ class Measurement:
     def free(self) -> None:
         """Free what is held."""
         self._message, self._slots = None, []
-        self._courier.free()
+        self._progress_thread.free()
         self._gossip.free()
         self._window.free()
 
@@ -223,7 +223,7 @@ class Measurement:
 
     def _deliver(self) -> None:
         self._post()
-        self._courier.drain(self._watch.left_s())
+        self._progress_thread.drain(self._watch.left_s())
 
     def _allreduce(self) -> None:
         self._comm.Allreduce(MPI.IN_PLACE, self._state)
@@ -233,7 +233,7 @@ class Measurement:
         self._gloo.all_reduce(self._flat.data)
 
     def _drain(self) -> None:
-        self._rest_until(lambda: self._courier.drain(0))
+        self._rest_until(lambda: self._progress_thread.drain(0))
 
     def _meet(self) -> None:
         self._rest_until(self._comm.Ibarrier().Test)

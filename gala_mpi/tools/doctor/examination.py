@@ -127,7 +127,7 @@ class Examination:
         return [finding for of_rank in gathered for finding in of_rank or []]
 
     def _ways(self, nodes: Sequence[str]) -> Sequence[str]:
-        """The nodes, for ranks whose messages to others a courier can carry; else as if all were on one."""
+        """The nodes, for ranks whose messages to others a progress thread can carry; else as if all were on one."""
         return nodes if self._here.thread_level == "multiple" else [""] * len(nodes)
 
     def _compare_clocks(self, plan: Plan) -> list[Finding]:

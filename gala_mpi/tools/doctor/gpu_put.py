@@ -1,8 +1,8 @@
 """gala-mpi doctor --probe-gpu-put FILE: whether this MPI library sends from a GPU's memory to other nodes.
 
-Each rank sends to a rank of the next node as training would: by `device_put` and the courier's thread. The receiver
-compares every byte. A library that cannot do it may end the job, or hang until the doctor's deadline. Then there is no
-record either.
+Each rank sends to a rank of the next node as training would: by `device_put` and the progress thread. The
+receiver compares every byte. A library that cannot do it may end the job, or hang until the doctor's deadline. Then
+there is no record either.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from gala_mpi.files import first_line, write_new_file
 from gala_mpi.gossip.cuda.device_put import DevicePuts
 from gala_mpi.gossip.cuda.driver import Device
 from gala_mpi.gossip.cuda.put_probe import VARIABLE, circumstances
-from gala_mpi.gossip.membership.news import Heirs
-from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.membership.news import Standbys
 from gala_mpi.gossip.transport.mailboxes import Mailboxes
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.machine import devices
 from gala_mpi.machine.findings import FAIL, OK, Finding
 from gala_mpi.mpi.collective import on_all_ranks
@@ -47,11 +47,11 @@ class NextNode:
     """The graph in which each rank sends to one of the next node; `leaders` has the lowest rank of each rank's node."""
 
     def __init__(self, leaders: list[int]) -> None:
-        heirs = Heirs(leaders)
+        standbys = Standbys(leaders)
         self._targets: dict[int, int] = {}
         for leader in set(leaders):
-            there = next(heirs.lines_after(leader))
-            self._targets |= {rank: there[number % len(there)] for number, rank in enumerate(heirs.line_of(leader))}
+            there = next(standbys.lines_after(leader))
+            self._targets |= {rank: there[number % len(there)] for number, rank in enumerate(standbys.line_of(leader))}
 
     def in_neighbours(self, rank: int) -> list[int]:
         """Ranks that send to `rank`, ascending."""
@@ -97,15 +97,15 @@ def _first(comm: Intracomm, failure: str) -> str:
 
 def _failure(comm: Intracomm, largest_bytes: int, watch: Watch) -> str:
     """What went wrong on some rank; empty if nothing did. Collective."""
-    courier = Courier(comm)
-    device, lacks = devices.gpu_or_lack(courier.node_rank(comm.rank))
+    progress_thread = ProgressThread(comm)
+    device, lacks = devices.gpu_or_lack(progress_thread.node_rank(comm.rank))
     failure = _first(comm, f"rank {comm.rank} {lacks}" if device is None else "")
-    if not courier.needed:
+    if not progress_thread.needed:
         failure = "the probe needs two nodes or more, and MPI_THREAD_MULTIPLE"
-    parts: list[Courier | Mailboxes | DevicePuts] = [courier]
+    parts: list[ProgressThread | Mailboxes | DevicePuts] = [progress_thread]
     if device is not None and not failure:
         sizes = (*SMALL_BYTES, largest_bytes)
-        mailboxes = Mailboxes(comm, courier, NextNode(courier.leaders), max(sizes))
+        mailboxes = Mailboxes(comm, progress_thread, NextNode(progress_thread.leaders), max(sizes))
         ways = {nbytes: DevicePuts(device, mailboxes.outboxes.values(), nbytes) for nbytes in sizes}
         parts += [mailboxes, *ways.values()]
         for number, nbytes in enumerate(sizes * MESSAGES):

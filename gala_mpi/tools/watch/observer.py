@@ -28,7 +28,7 @@ from gala_mpi.storage.run_folder import config_file, ranks_with_metrics, run_id_
 from gala_mpi.tools.watch import rank_file as reading
 from gala_mpi.tools.watch.consensus import distances
 from gala_mpi.tools.watch.course import Course
-from gala_mpi.tools.watch.happenings import Happenings
+from gala_mpi.tools.watch.events import Events
 from gala_mpi.tools.watch.known_rank import KnownRank
 from gala_mpi.tools.watch.view import LOOKING, LOST, RUNNING, SILENT, STARTING, UNREADABLE, View
 
@@ -59,7 +59,7 @@ class Observer:
             self._pulse = Pulse(folder)
         except LeaseError as error:
             raise ConfigError.because(RUN, f"{folder}: {error}") from error
-        self._happenings = Happenings()
+        self._events = Events()
         with reaching(RUN, folder):
             self._begin(self._last_segment(0))
         for rank in ranks_with_metrics(folder, self._segment)[:1]:
@@ -195,7 +195,7 @@ class Observer:
         before = known.found
         known.note(found, touched, recent)
         self._now_ns = max(self._now_ns, about.st_mtime_ns)
-        self._happenings.note_rows(before, found)
+        self._events.note_rows(before, found)
         if rank < FOLLOWED:
             # What was there at the first visit belongs to the past.
             since_s = math.inf if before is None else before.episodes["time_s"].max(initial=0)
@@ -238,7 +238,7 @@ class Observer:
             before, known.state = known.state, known.judge(silent_s, flush_s, lost_at_s.get(rank, 0.0), over, killed)
             # All else is told by the ranks themselves.
             if known.state != before and known.state in (SILENT, UNREADABLE):
-                self._happenings.note(known.time_s, known.state, rank)
+                self._events.note(known.time_s, known.state, rank)
 
     def _view(self, state: str, over: bool) -> View:
         config, size = self._config, len(self._ranks)
@@ -266,7 +266,7 @@ class Observer:
             provisional=any(known.provisional for known in heard),
             ranks=ranks,
             stalest=self._stalest(),
-            events=self._happenings.newest_last(),
+            events=self._events.newest_last(),
             returns=self._returns.points(),
             speeds=self._speeds.points(),
             metrics=tuple(self._metrics(heard, returns.episodes)),

@@ -169,11 +169,11 @@ def _around(
     shown, statistics = on_all_ranks(comm, lambda: with_statistics(config, attended, policy, info))
     moments = moments_of(shown)
     stopwatch = Stopwatch(torch.cuda.synchronize if config.run.profile and device.type == "cuda" else None)
-    courier, board, exchange, relay = open_windows(
+    progress_thread, board, exchange, relay = open_windows(
         config, setup, flat, moments, handover, stopwatch, poller, spaces.row
     )
-    shared = open_stream(config, comm, courier, spaces.row)
-    for part in (shared, relay, board, exchange, courier):
+    shared = open_stream(config, comm, progress_thread, spaces.row)
+    for part in (shared, relay, board, exchange, progress_thread):
         if part is not None:
             windows.callback(part.free)
 
@@ -229,7 +229,7 @@ def _around(
     # Ranks that exchange stall together.
     review = algorithm.review if comm.rank == 0 or config.exchange.exchange == "none" else None
     metrics = Metrics(recorder, config, flat, exchange, stopwatch, origin.time_s, review)
-    gauges = make_gauges(config, comm, courier, device, journal)
+    gauges = make_gauges(config, comm, progress_thread, device, journal)
     chosen = [
         *setting_lines(config, comm, device),
         *describe(config, comm.size, counted, simulators.agents, team),
@@ -238,6 +238,6 @@ def _around(
         *stored,
     ]
     return Rank(
-        config, setup, simulators, evaluator, policy, courier, handover, parts,
+        config, setup, simulators, evaluator, policy, progress_thread, handover, parts,
         checkpointer, recorder, metrics, journal, gauges, origin, position, chosen, transitions,
     )  # fmt: skip

@@ -12,7 +12,7 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.envs.atari.emulators import describe_atari, is_atari
 from gala_mpi.envs.registry import reward_threshold
 from gala_mpi.gossip.exchange import Exchange
-from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.resume import Resumption
@@ -76,16 +76,16 @@ def _about(
 
 
 def make_gauges(
-    config: TrainConfig, comm: Intracomm, courier: Courier, device: torch.device, journal: Journal
+    config: TrainConfig, comm: Intracomm, progress_thread: ProgressThread, device: torch.device, journal: Journal
 ) -> Gauges:
     """What looks at this rank, and on the first of each host at the devices that its ranks train on. Collective."""
     uuids = comm.allgather(uuid_of(device))
-    here = {uuid for uuid, leader in zip(uuids, courier.leaders, strict=True) if uuid and leader == comm.rank}
+    here = {uuid for uuid, leader in zip(uuids, progress_thread.leaders, strict=True) if uuid and leader == comm.rank}
 
     def devices() -> list[Device]:
         return [*gpus(sorted(here)), *processors()]
 
-    looks = courier.leaders[comm.rank] == comm.rank
+    looks = progress_thread.leaders[comm.rank] == comm.rank
     return Gauges(journal, config.record.machine_every_s, devices if looks else None)
 
 

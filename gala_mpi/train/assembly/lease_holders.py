@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from gala_mpi.gossip.membership.news import heirs_among
+from gala_mpi.gossip.membership.news import standbys_among
 
 HOLDERS_OF_A_NODE = 2
 
@@ -16,7 +16,7 @@ def lease_holders(leaders: Sequence[int]) -> set[int]:
     """
     nodes = sorted(set(leaders))
     holders: set[int] = set()
-    for node in heirs_among(len(nodes)):
+    for node in standbys_among(len(nodes)):
         ranks = [rank for rank, leader in enumerate(leaders) if leader == nodes[node]]
-        holders.update(ranks[place] for place in heirs_among(len(ranks))[:HOLDERS_OF_A_NODE])
+        holders.update(ranks[place] for place in standbys_among(len(ranks))[:HOLDERS_OF_A_NODE])
     return holders

@@ -18,9 +18,9 @@ from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.relay import Relay, relay_bytes
 from gala_mpi.gossip.stream import Circulant, Stream, message_bytes
-from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.gossip.transport.mailbox import lay_out
 from gala_mpi.gossip.transport.mailboxes import Mailboxes
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.machine.findings import FAIL
 from gala_mpi.machine.preflight import ruinous
 from gala_mpi.mpi.window import library_version, node_leaders
@@ -47,7 +47,7 @@ def open_windows(
     stopwatch: Stopwatch,
     poller: Poller,
     row: np.dtype[np.void],
-) -> tuple[Courier, Board, Exchange, Relay | None]:
+) -> tuple[ProgressThread, Board, Exchange, Relay | None]:
     """Make all that sends and receives, and check the room for a stream of such a `row` too. Collective."""
     comm, keys = setup.comm, config.environment.log_info
     nbytes = window_bytes(config.exchange, flat, comm, moments)
@@ -57,11 +57,16 @@ def open_windows(
     if _streams(config, comm):
         nbytes += lay_out([message_bytes(row)] * len(Circulant(comm.size).in_neighbours(comm.rank)))[1]
     look_ahead(comm, nbytes, setup.info.folder)
-    courier = Courier(comm, config.exchange.delivery)
-    if comm.rank in lease_holders(courier.leaders):
+    progress_thread = ProgressThread(comm, config.exchange.delivery)
+    if comm.rank in lease_holders(progress_thread.leaders):
         setup.lease.hold()
     board = Board(
-        comm, courier, config.exchange.neighbour_timeout_s, keys, config.run.total_steps, config.environment.simulators
+        comm,
+        progress_thread,
+        config.exchange.neighbour_timeout_s,
+        keys,
+        config.run.total_steps,
+        config.environment.simulators,
     )
 
     def attend() -> None:
@@ -74,18 +79,20 @@ def open_windows(
         # The bound is in updates, and gossip counts mixes.
         mixes = spec_for(config.learner.algorithm).mixes(config.learner)
         settings = replace(settings, max_staleness=min(settings.max_staleness * mixes, LARGEST_COUNT))
-    exchange = make_exchange(settings, flat, comm, courier, attend, handover, board.roster, moments)
-    if courier.on_devices:
+    exchange = make_exchange(settings, flat, comm, progress_thread, attend, handover, board.roster, moments)
+    if progress_thread.on_devices:
         # A message is ready a moment after the update, when the simulators are at work.
         poller.every(0.0, exchange.publish)
-    return courier, board, exchange, Relay(comm, courier.leaders, flat.grad.numpy()) if relays else None
+    return progress_thread, board, exchange, Relay(comm, progress_thread.leaders, flat.grad.numpy()) if relays else None
 
 
-def open_stream(config: TrainConfig, comm: Intracomm, courier: Courier, row: np.dtype[np.void]) -> Stream | None:
+def open_stream(
+    config: TrainConfig, comm: Intracomm, progress_thread: ProgressThread, row: np.dtype[np.void]
+) -> Stream | None:
     """What ranks share their transitions by, if they do: an all-reduce averages over all replays anyway. Collective."""
     if not _streams(config, comm):
         return None
-    return Stream(comm.rank, comm.size, row, Mailboxes(comm, courier, Circulant(comm.size), message_bytes(row)))
+    return Stream(comm.rank, comm.size, row, Mailboxes(comm, progress_thread, Circulant(comm.size), message_bytes(row)))
 
 
 def _streams(config: TrainConfig, comm: Intracomm) -> bool:

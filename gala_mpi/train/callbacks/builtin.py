@@ -61,7 +61,7 @@ class LeaseHolder(_OfRank):
 
     def on_poll(self, state: TrainingState) -> None:
         """Hold it from now on, if this is that rank."""
-        if self._board.speaker == state.rank:
+        if self._board.logging_rank == state.rank:
             self._rank.setup.lease.hold()
 
 
@@ -78,7 +78,7 @@ class _Display(_OfRank, ABC):
         self.on_poll(state)
 
     def on_poll(self, state: TrainingState) -> None:
-        if self._board.speaker != state.rank:
+        if self._board.logging_rank != state.rank:
             return
         self._view = self._view or self._open(state.config.record.progress_every_s, state.total_steps)
         if self._view.due():

@@ -72,7 +72,7 @@ class DeclineWarning(Callback):
 
     def on_update(self, state: TrainingState) -> None:
         """Compare with the first mean that could decide anything."""
-        if self._warned or self._unseen * state.size < LOOK_EVERY or self._board.speaker != state.rank:
+        if self._warned or self._unseen * state.size < LOOK_EVERY or self._board.logging_rank != state.rank:
             return
         if not (now := self._board.overview()).decisive:
             return

@@ -24,7 +24,10 @@ class Mixer:
         self._relay_of_all = relay if relay and relay.size == rank.setup.comm.size else None
         self._shares_cores = shares_cores(rank.setup.comm)
         # Within a node a mix calls nothing that could block, and a deadline would take a fifth of its time.
-        near = all(rank.courier.near(0, other) for other in range(rank.setup.comm.size)) and rank.parts.flat.data.is_cpu
+        near = (
+            all(rank.progress_thread.near(0, other) for other in range(rank.setup.comm.size))
+            and rank.parts.flat.data.is_cpu
+        )
         self.limit = nullcontext() if near else rank.limit(STUCK)
 
     def after_update(self) -> bool:

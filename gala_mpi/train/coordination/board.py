@@ -18,7 +18,7 @@ from gala_mpi.config.environment import info_keys
 from gala_mpi.episode_means import Mean, RecentEpisodes, pooled
 from gala_mpi.gossip.membership.news import ROW_BYTES
 from gala_mpi.gossip.membership.roster import FINISHED, MAY_BLOCK, SETTLED, Roster
-from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -79,14 +79,14 @@ class Board:
     def __init__(
         self,
         comm: Intracomm,
-        courier: Courier,
+        progress_thread: ProgressThread,
         timeout_s: float,
         log_info: Sequence[str] = (),
         budget: int = 0,
         simulators: int = 1,
     ) -> None:
         row = row_type(log_info)
-        self.roster = Roster(comm, courier, timeout_s, row.itemsize)
+        self.roster = Roster(comm, progress_thread, timeout_s, row.itemsize)
         """By which this rank comes with each `report` and `come_by`."""
         self._rows = self.roster.rows.view(row)[:, 0]
         self._mine = self._rows[comm.rank : comm.rank + 1]
@@ -98,14 +98,14 @@ class Board:
         self._own = {name: self._mine[name].reshape(-1) for name in row.names or ()}
         self._keys, self._seen_keys = info_keys(log_info), set[str]()
         self._recent = RecentEpisodes(simulators, comm.size, self._keys)
-        self._others_steps, self._stop, self._speaker = 0, False, 0
+        self._others_steps, self._stop, self._logging_rank = 0, False, 0
         self._poll_at_s, self._poll_at_steps = 0.0, 0.0
         self._begun = np.zeros(comm.size, np.int64)
 
     def _sum_up(self) -> None:
         """Compute what the loop asks for several times an update. To be called whenever rows were read."""
         total, own = int(self._steps.sum()), self._steps.item(self._rank)
-        self._others_steps, self._speaker = total - own, int(self.roster.lost.argmin())
+        self._others_steps, self._logging_rank = total - own, int(self.roster.lost.argmin())
         self._stop = bool(int(np.bitwise_or.reduce(self._flags)) & STOP)
         self._poll_at_s = time.monotonic() + POLL_EVERY_S
         self._poll_at_steps = own + POLL_SHARE * (self._budget - total) / self._size
@@ -163,9 +163,9 @@ class Board:
         return [int(rank) for rank in np.flatnonzero(self._rows["flags"] & flag)]
 
     @property
-    def speaker(self) -> int:
+    def logging_rank(self) -> int:
         """The rank that speaks for the run: the lowest that is not lost."""
-        return self._speaker
+        return self._logging_rank
 
     def go_on_from(
         self, agent_steps: Sequence[int], episodes: int, recent: Sequence[Sequence[float]] = (), reset: bool = True

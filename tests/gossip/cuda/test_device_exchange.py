@@ -65,7 +65,7 @@ def test_what_gossip_promises_holds_on_a_device(mpi: Mpi) -> None:
 
 
 def test_it_holds_where_others_are_on_other_hosts(cluster: Cluster, one_mpi: Mpi) -> None:
-    """Of ranks that share one the messages stay on the device; all others go by page-locked memory and the courier."""
+    """Ranks that share one keep their messages on it; all others go by page-locked memory and the progress thread."""
     done = cluster.mpi(one_mpi, ranks_per_host=2).run(4, *GOSSIP, "1", "background")
     assert done.returncode == 0, done.stderr
     assert done.stdout.count("ok ") == 6

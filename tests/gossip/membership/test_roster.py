@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from conftest import ROUND_TRIPS_S, Mpi, round_trips
 
-from gala_mpi.gossip.membership.news import Heirs, heirs_among
-from gala_mpi.gossip.membership.patience import Patience
+from gala_mpi.gossip.membership.detector import FailureDetector
+from gala_mpi.gossip.membership.news import Standbys, standbys_among
 
 PROGRAM = str(Path(__file__).parents[1] / "programs" / "roster_properties.py")
 TIMEOUT_S = 10.0
@@ -19,7 +19,7 @@ class Watch:
     """A rank's patience with three others, of which some beat, on a clock of its own."""
 
     def __init__(self) -> None:
-        self.patience, self.now_s = Patience(3, TIMEOUT_S), 100.0
+        self.patience, self.now_s = FailureDetector(3, TIMEOUT_S), 100.0
         self._beats = np.zeros(3, np.int64)
         self.look(0.0)
 
@@ -73,7 +73,7 @@ def test_however_long_updates_are_who_is_dead_is_lost_and_who_lives_is_not(updat
 def test_four_looks_are_no_loss_however_sums_are_rounded(timeout_s: float) -> None:
     random = np.random.default_rng(1)
     for _ in range(200):
-        patience, now_s, beats = Patience(1, timeout_s), 1e5 * random.random(), np.zeros(1, np.int64)
+        patience, now_s, beats = FailureDetector(1, timeout_s), 1e5 * random.random(), np.zeros(1, np.int64)
         for _ in range(20):
             now_s += random.random()
             beats += 1
@@ -81,20 +81,20 @@ def test_four_looks_are_no_loss_however_sums_are_rounded(timeout_s: float) -> No
         for look in range(5):
             now_s += timeout_s
             patience.look(beats, now_s)
-            assert patience.wavers(0) == (look > 0) and patience.exhausted()[0] == (look == 4)
+            assert patience.suspects(0) == (look > 0) and patience.exhausted()[0] == (look == 4)
 
 
 def test_patience_begins_with_the_first_look() -> None:
-    patience = Patience(2, TIMEOUT_S)
+    patience = FailureDetector(2, TIMEOUT_S)
     patience.look(np.zeros(2, np.int64), 1e9)
     assert patience.silent_s(0) == 0 and patience.unbroken and not patience.exhausted().any()
 
 
 def test_a_rank_wavers_long_before_it_is_lost() -> None:
     watch = Watch()
-    while not watch.patience.wavers(2):
+    while not watch.patience.suspects(2):
         assert watch.look(0.5, 0, 1) == []
-    assert watch.now_s - 100 == pytest.approx(TIMEOUT_S / 4, abs=0.6) and not watch.patience.wavers(0)
+    assert watch.now_s - 100 == pytest.approx(TIMEOUT_S / 4, abs=0.6) and not watch.patience.suspects(0)
 
 
 @round_trips
@@ -117,10 +117,12 @@ def test_rows_that_are_torn_or_go_back_are_noticed(one_mpi: Mpi, variant: str, n
 
 
 def test_who_may_lead_a_node_is_spread_over_it() -> None:
-    assert [heirs_among(ranks) for ranks in (1, 2, 3, 5, 32)] == [[0], [0, 1], [0, 1, 2], [0, 1, 3], [0, 10, 21]]
-    heirs = Heirs([0, 0, 0, 0, 4, 4, 4, 4])
+    assert [standbys_among(ranks) for ranks in (1, 2, 3, 5, 32)] == [[0], [0, 1], [0, 1, 2], [0, 1, 3], [0, 10, 21]]
+    standbys = Standbys([0, 0, 0, 0, 4, 4, 4, 4])
     assert (
-        heirs.neighbours_of(3) == [[4, 5, 6]] and heirs.in_neighbours(2) == [4, 5, 6] and heirs.in_neighbours(3) == []
+        standbys.neighbours_of(3) == [[4, 5, 6]]
+        and standbys.in_neighbours(2) == [4, 5, 6]
+        and standbys.in_neighbours(3) == []
     )
 
 

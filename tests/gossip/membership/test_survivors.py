@@ -85,7 +85,9 @@ def test_survivors_hear_of_each_other_of_who_returns_and_go_on_without_who_has_e
     assert "lost or finished ranks have cut the topology" in done.stderr or topology == "star"
 
 
-@pytest.mark.parametrize(("size", "per_host", "silent"), [(6, 2, "2 3"), (8, 4, "4 5 6")], ids=["a host", "its heirs"])
+@pytest.mark.parametrize(
+    ("size", "per_host", "silent"), [(6, 2, "2 3"), (8, 4, "4 5 6")], ids=["a host", "its standbys"]
+)
 def test_so_do_those_on_other_hosts(cluster: Cluster, mpi: Mpi, size: int, per_host: int, silent: str) -> None:
     done = cluster.mpi(mpi, ranks_per_host=per_host).run(size, PROGRAM, "--silent", *silent.split(), timeout_s=120)
     assert done.returncode == 0, done.stderr

@@ -11,7 +11,7 @@ import numpy as np
 from mpi4py import MPI
 
 from gala_mpi import Gossip, NodeGossip
-from gala_mpi.gossip.membership.shared_rows import BEAT
+from gala_mpi.gossip.membership.shared_rows import HEARTBEAT
 from gala_mpi.mpi import openmpi
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import Window
@@ -90,8 +90,8 @@ def suspended():
 def go_on_without_the_victim(gossip, window):
     roster = gossip._connections.own_roster
     step_until(gossip, lambda: roster.lost[VICTIM])
-    beats = roster.rows[:, BEAT].copy()
-    step_until(gossip, lambda: (roster.rows[:, BEAT] > beats).sum() == healthy.size)
+    beats = roster.rows[:, HEARTBEAT].copy()
+    step_until(gossip, lambda: (roster.rows[:, HEARTBEAT] > beats).sum() == healthy.size)
     if world.rank == 0:
         # More pending Puts than osc/ucx has requests for; then more than it starts without flushing all targets.
         held.extend(window.start_put(WORD, VICTIM, 0) for _ in range(300))

@@ -72,7 +72,7 @@ class ReadsInPlace(Inbox):
 
 
 class ReusesTheSnapshotInFlight(BackgroundOutbox):
-    """Wrong: writes the next message over the one that the courier sends."""
+    """Wrong: writes the next message over the one that the progress thread sends."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)

@@ -163,7 +163,7 @@ def messages_go(ways: set[str]) -> None:
 def what_mpi_needs_of_a_device(device: Device) -> None:
     """As far as one node can show it."""
     payload = np.random.default_rng(RANK).integers(0, 256, 80_004, np.uint8)
-    with Window(MPI.COMM_SELF, 8, shared=True) as window, ThreadPoolExecutor() as courier:
+    with Window(MPI.COMM_SELF, 8, shared=True) as window, ThreadPoolExecutor() as progress_thread:
         outbox = BackgroundOutbox(window, 0, 0, 0, len(payload))
         puts, snapshot = DevicePuts(device, [outbox], len(payload)), outbox.spare
         parts = torch.from_numpy(payload[:-24]).to(device.place), torch.from_numpy(payload[-24:])
@@ -172,7 +172,7 @@ def what_mpi_needs_of_a_device(device: Device) -> None:
         there = puts._payloads[snapshot]
         assert np.array_equal(there[: len(payload)].cpu().numpy(), payload)
         assert snapshot.on_device.digest == _native.digest(payload)
-        assert courier.submit(snapshot.on_device.address).result() == there.data_ptr()
+        assert progress_thread.submit(snapshot.on_device.address).result() == there.data_ptr()
         puts.free()
 
 

@@ -25,7 +25,7 @@ from torch import nn
 
 import gala_mpi
 from gala_mpi.gossip.exchange import AllReduce
-from gala_mpi.gossip.membership.shared_rows import BEAT
+from gala_mpi.gossip.membership.shared_rows import HEARTBEAT
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.topology import Topology, make_topology
 from gala_mpi.learning.policies.normalisation import RunningStatistics
@@ -548,7 +548,7 @@ def who_waits_for_the_mean_is_there_for_the_others() -> None:
             seen = set()
             while len(seen) < 5 or not all(neighbour.finished for neighbour in heard):
                 gossip.step()
-                seen.add(int(rows[LAST, BEAT]))
+                seen.add(int(rows[LAST, HEARTBEAT]))
                 assert time.monotonic() < deadline
                 time.sleep(0.01)
         gossip.average()

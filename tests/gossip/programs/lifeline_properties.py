@@ -19,7 +19,7 @@ import numpy as np
 from gala_mpi.gossip.membership.lifeline import Slot, sealed
 
 sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks" / "speed"))
-from roster import TIMEOUT_S, Cluster, Roster, heirs_among, module
+from roster import TIMEOUT_S, Cluster, Roster, module, standbys_among
 
 PER_NODE = 5
 UPDATE_S = TIMEOUT_S / 30
@@ -57,26 +57,32 @@ class Run:
 
     def called(self) -> set[int]:
         """Who has ever been called."""
-        return {rank for roster in self.rosters for rank in roster._courier.ends}
+        return {rank for roster in self.rosters for rank in roster._progress_thread.ends}
 
 
-def heirs(*nodes: int) -> set[int]:
-    return {PER_NODE * node + heir for node in nodes for heir in heirs_among(PER_NODE)}
+def standbys(*nodes: int) -> set[int]:
+    return {PER_NODE * node + standby for node in nodes for standby in standbys_among(PER_NODE)}
 
 
 def whole(*nodes: int) -> set[int]:
     return {PER_NODE * node + number for node in nodes for number in range(PER_NODE)}
 
 
-def nodes_without_heirs_are_never_lost_and_heirs_may_come_back() -> None:
-    for nodes, dead in ((2, heirs(0)), (2, heirs(0, 1)), (8, heirs(3)), (8, heirs(2, 3, 6)), (4, heirs(0, 1, 2, 3))):
+def nodes_without_standbys_are_never_lost_and_standbys_may_come_back() -> None:
+    for nodes, dead in (
+        (2, standbys(0)),
+        (2, standbys(0, 1)),
+        (8, standbys(3)),
+        (8, standbys(2, 3, 6)),
+        (4, standbys(0, 1, 2, 3)),
+    ):
         run = Run(nodes, may_hang=True)
         assert run.without(dead) == dead and not run.called() & dead, dead
         run.without((), timeouts=0.5)
-        assert not any(call.wanted for roster in run.rosters for call in roster._courier.ends.values())
+        assert not any(call.wanted for roster in run.rosters for call in roster._progress_thread.ends.values())
 
 
-def heirs_call_nobody_who_is_dead() -> None:
+def standbys_call_nobody_who_is_dead() -> None:
     for dead in (set(), {0, 1}, whole(3), whole(2, 3, 4), whole(*range(1, 8))):
         run = Run(8, may_hang=True)
         assert run.without(dead) == dead and not run.called() & dead, dead
@@ -85,28 +91,28 @@ def heirs_call_nobody_who_is_dead() -> None:
 
 def a_search_that_hangs_is_not_repeated() -> None:
     """Rank 2 leads its node, calls a dead rank, and falls silent for that. Rank 4 is the last."""
-    run, dead = Run(2, may_hang=True), heirs(0) | whole(1)
-    run.without(heirs(0))
-    known = set(run.rosters[2]._courier.ends)
-    assert any(set(run.rosters[2]._courier.ends) > known for _ in run.updates(dead, timeouts=1.0))
+    run, dead = Run(2, may_hang=True), standbys(0) | whole(1)
+    run.without(standbys(0))
+    known = set(run.rosters[2]._progress_thread.ends)
+    assert any(set(run.rosters[2]._progress_thread.ends) > known for _ in run.updates(dead, timeouts=1.0))
     run.without(dead | {2})
-    assert not run.rosters[4]._courier.ends
+    assert not run.rosters[4]._progress_thread.ends
 
 
 def a_rank_that_dies_before_it_searches_keeps_no_other_from_it() -> None:
     run = Run(2, may_hang=True)
-    list(run.updates(heirs(0), timeouts=0.15))
-    run.without(heirs(0) | {2})
+    list(run.updates(standbys(0), timeouts=0.15))
+    run.without(standbys(0) | {2})
 
 
 def who_leads_again_calls_nobody_who_has_died_meanwhile() -> None:
     run = Run(2, may_hang=True)
-    run.without(heirs(0))
-    call = run.rosters[2]._courier.ends[PER_NODE]
+    run.without(standbys(0))
+    call = run.rosters[2]._progress_thread.ends[PER_NODE]
     assert call.wanted
     run.without((), timeouts=0.5)
     run.without({PER_NODE})
-    assert not any(call.wanted for _ in run.updates(heirs(0) | {PER_NODE}, timeouts=1.0))
+    assert not any(call.wanted for _ in run.updates(standbys(0) | {PER_NODE}, timeouts=1.0))
 
 
 def nodes_whose_neighbours_die_find_each_other() -> None:
@@ -116,9 +122,9 @@ def nodes_whose_neighbours_die_find_each_other() -> None:
         run.without(dead)
 
 
-def a_node_without_heirs_comes_back_from_a_pause() -> None:
+def a_node_without_standbys_comes_back_from_a_pause() -> None:
     run = Run(3, may_hang=True)
-    for silent in (heirs(1), whole(1), heirs(1), heirs(1) | whole(0, 2), heirs(1)):
+    for silent in (standbys(1), whole(1), standbys(1), standbys(1) | whole(0, 2), standbys(1)):
         run.without(silent)
 
 
@@ -145,12 +151,12 @@ def what_is_torn_is_not_taken() -> None:
 
 if __name__ == "__main__":
     logging.disable(logging.WARNING)
-    nodes_without_heirs_are_never_lost_and_heirs_may_come_back()
-    heirs_call_nobody_who_is_dead()
+    nodes_without_standbys_are_never_lost_and_standbys_may_come_back()
+    standbys_call_nobody_who_is_dead()
     a_search_that_hangs_is_not_repeated()
     a_rank_that_dies_before_it_searches_keeps_no_other_from_it()
     who_leads_again_calls_nobody_who_has_died_meanwhile()
     nodes_whose_neighbours_die_find_each_other()
-    a_node_without_heirs_comes_back_from_a_pause()
+    a_node_without_standbys_comes_back_from_a_pause()
     what_is_torn_is_not_taken()
     whoever_dies(int(sys.argv[1]) if sys.argv[1:] else 12)

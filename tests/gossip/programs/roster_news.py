@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import numpy as np
 
 sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks" / "speed"))
-from roster import BEAT, PER_NODE, TIMEOUT_S, Cluster, heirs_among, module
+from roster import HEARTBEAT, PER_NODE, TIMEOUT_S, Cluster, module, standbys_among
 
 NODES, UPDATES, DEAD = 16, 40, 3
 logging.disable(logging.WARNING)
@@ -34,7 +34,7 @@ def lost_after(update_s: float, spread: float, *, dead_from: int) -> list[tuple[
         due_s[place] += update_s * random.uniform(1 - spread, 1 + spread)
         if place == DEAD and looks >= dead_from:
             continue
-        cluster.local_rows(place * PER_NODE)[1:, BEAT] += 1
+        cluster.local_rows(place * PER_NODE)[1:, HEARTBEAT] += 1
         rosters[place].come_by()
         if place == 0:
             looks += 1
@@ -43,20 +43,20 @@ def lost_after(update_s: float, spread: float, *, dead_from: int) -> list[tuple[
 
 
 def lost_after_leaders(deaths: dict[int, int]) -> set[frozenset[int]]:
-    """Whom the heirs of two nodes have lost at the end, if those die at that look."""
+    """Whom the standbys of two nodes have lost at the end, if those die at that look."""
     clock = SimpleNamespace(now_s=1_000.0)
     module.time = SimpleNamespace(monotonic=lambda: clock.now_s, time=lambda: clock.now_s)  # type: ignore[assignment]
     cluster = Cluster(2 * PER_NODE)
-    heirs = [leader + heir for leader in cluster.parts for heir in heirs_among(PER_NODE)]
-    rosters = {rank: cluster.roster(rank, delivers=True) for rank in heirs}
-    others = {leader: [r for r in range(PER_NODE) if leader + r not in heirs] for leader in cluster.parts}
+    standbys = [leader + standby for leader in cluster.parts for standby in standbys_among(PER_NODE)]
+    rosters = {rank: cluster.roster(rank, delivers=True) for rank in standbys}
+    others = {leader: [r for r in range(PER_NODE) if leader + r not in standbys] for leader in cluster.parts}
     for look in range(400):
         clock.now_s += 1.0
         for leader, ranks in others.items():
-            cluster.local_rows(leader)[ranks, BEAT] += 1
-        for rank in [rank for rank in heirs if look < deaths.get(rank, look + 1)]:
+            cluster.local_rows(leader)[ranks, HEARTBEAT] += 1
+        for rank in [rank for rank in standbys if look < deaths.get(rank, look + 1)]:
             rosters[rank].come_by()
-    return {frozenset(np.flatnonzero(rosters[rank].lost).tolist()) for rank in heirs if rank not in deaths}
+    return {frozenset(np.flatnonzero(rosters[rank].lost).tolist()) for rank in standbys if rank not in deaths}
 
 
 for pause in (0, 40, 150):

@@ -1,16 +1,16 @@
 """The roster on ranks of pretended nodes: mpirun -n 10 python tests/gossip/programs/roster_properties.py WHAT
 
 With a VARIANT if there is to be one. All ranks are on one host; each five of them are taken for a node, which share
-memory, and send messages to others. The first, the second and the fourth of each are heirs.
+memory, and send messages to others. The first, the second and the fourth of each are standbys.
 
 whole:   ranks write rows of equal words as fast as they can, and all must be whole, and never go back; then they
          finish, and every rank must know every last word. Windows are as large as preflight is told
 silent:  the leader of a node does not come by until it is lost, and nobody else may be; then it comes back
 
-Variants: `slow` writers pause in the midst of a row; `two-leaders`: all heirs lead at all times; `two`: the leader and
-the next heir are silent; `all`: all heirs of all nodes are; `stuck`: the leader comes by, but its courier does not come
-back from MPI; `torn` (wrong): slow, and readers do not look again; `backwards` (wrong): rows are merged whatever their
-beat.
+Variants: `slow` writers pause in the midst of a row; `two-leaders`: all standbys lead at all times; `two`: the leader
+and the next standby are silent; `all`: all standbys of all nodes are; `stuck`: the leader comes by, but its progress
+thread does not come back from MPI; `torn` (wrong): slow, and readers do not look again; `backwards` (wrong): rows are
+merged whatever their beat.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ import numpy as np
 from mpi4py import MPI
 
 from gala_mpi.gossip.membership import roster as module
-from gala_mpi.gossip.membership.news import ROW_BYTES, heirs_among
+from gala_mpi.gossip.membership.news import ROW_BYTES, standbys_among
 from gala_mpi.gossip.membership.roster import Roster, roster_bytes
-from gala_mpi.gossip.membership.shared_rows import BEAT, Rows, SharedRows
-from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.membership.shared_rows import HEARTBEAT, Rows, SharedRows
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.waiting import wait_until
 
 PER_NODE = 5
@@ -39,7 +39,7 @@ class WritesSlowly(SharedRows):
     """As it should be, but with a pause that readers find."""
 
     def write(self, row: Rows) -> None:
-        place, beat = ROW_BYTES * self._window.rank, int(row[BEAT])
+        place, beat = ROW_BYTES * self._window.rank, int(row[HEARTBEAT])
         self._window.swap(0, place, -1 - beat)
         self._window.sync()
         self._local[self._window.rank, 1:4] = row[1:4]
@@ -47,7 +47,7 @@ class WritesSlowly(SharedRows):
         self._local[self._window.rank, 4:] = row[4:]
         self._window.sync()
         self._window.swap(0, place, beat + 1)
-        row[BEAT] = beat + 1
+        row[HEARTBEAT] = beat + 1
 
 
 class DoesNotLookAgain(WritesSlowly):
@@ -55,8 +55,8 @@ class DoesNotLookAgain(WritesSlowly):
 
     def read(self, rows: Rows) -> None:
         found = self._local.copy()
-        found[:, BEAT] = np.maximum(found[:, BEAT], -1 - found[:, BEAT])
-        newer = found[:, BEAT] > rows[self._here, BEAT]
+        found[:, HEARTBEAT] = np.maximum(found[:, HEARTBEAT], -1 - found[:, HEARTBEAT])
+        newer = found[:, HEARTBEAT] > rows[self._here, HEARTBEAT]
         rows[self._here[newer]] = found[newer]
 
 
@@ -67,20 +67,20 @@ def takes_whatever_comes(rows: Rows, found: Rows) -> bool:
     return True
 
 
-def all_heirs_lead(roster: Roster) -> bool:
-    return roster._is_heir
+def all_standbys_lead(roster: Roster) -> bool:
+    return roster._is_standby
 
 
-def make(variant: str, timeout_s: float) -> tuple[Roster, Courier]:
+def make(variant: str, timeout_s: float) -> tuple[Roster, ProgressThread]:
     if variant in ("slow", "torn"):
         module.SharedRows = WritesSlowly if variant == "slow" else DoesNotLookAgain
     elif variant == "backwards":
         module.merge = takes_whatever_comes
     elif variant == "two-leaders":
-        Roster._leads = all_heirs_lead
-    courier = Courier(world, "inline")
-    courier.leaders = [rank - rank % PER_NODE for rank in range(world.size)]
-    return Roster(world, courier, timeout_s), courier
+        Roster._leads = all_standbys_lead
+    progress_thread = ProgressThread(world, "inline")
+    progress_thread.leaders = [rank - rank % PER_NODE for rank in range(world.size)]
+    return Roster(world, progress_thread, timeout_s), progress_thread
 
 
 def check(rows: Rows, before: Rows) -> None:
@@ -101,21 +101,21 @@ def come_by_until(roster: Roster, done: Callable[[], bool]) -> None:
     assert wait_until(look, DEADLINE_S), roster.rows.tolist()
 
 
-def end(roster: Roster, courier: Courier) -> None:
+def end(roster: Roster, progress_thread: ProgressThread) -> None:
     """Finish, and meet the others."""
     roster.finish()
     come_by_until(roster, lambda: bool(roster.gone.all()))
     roster.meet()
     come_by_until(roster, world.Ibarrier().Test)
     assert not roster.lost.any()
-    courier.free()
+    progress_thread.free()
     roster.free()
 
 
 def whole(variant: str) -> None:
-    roster, courier = make(variant, 60.0)
+    roster, progress_thread = make(variant, 60.0)
     windows = [roster._window, roster._lifeline._window, *roster._mailboxes._windows]
-    assert sum(len(window._memory) for window in windows) == roster_bytes(world.rank, courier.leaders)
+    assert sum(len(window._memory) for window in windows) == roster_bytes(world.rank, progress_thread.leaders)
     before, count = roster.rows.copy(), 0
     # The deadline is for each step of the row that is furthest behind.
     reached, deadline = 0, time.monotonic() + DEADLINE_S
@@ -131,22 +131,22 @@ def whole(variant: str) -> None:
     come_by_until(roster, world.Ibarrier().Test)
     changes = roster.version
     last = np.array(world.allgather(count))
-    end(roster, courier)
+    end(roster, progress_thread)
     assert (roster.rows[:, 2:] == last[:, None]).all(), (roster.rows.tolist(), last)
     assert changes == 0 < roster.version <= world.size
 
 
 def silent(variant: str) -> None:
-    roster, courier = make(variant, 12.0)
-    heirs = [rank for rank in range(world.size) if rank % PER_NODE in heirs_among(PER_NODE)]
-    victims = {"two": heirs[:2], "all": heirs}.get(variant, heirs[:1])
-    come_by_until(roster, lambda: bool((roster.rows[:, BEAT] > 0).all()))
+    roster, progress_thread = make(variant, 12.0)
+    standbys = [rank for rank in range(world.size) if rank % PER_NODE in standbys_among(PER_NODE)]
+    victims = {"two": standbys[:2], "all": standbys}.get(variant, standbys[:1])
+    come_by_until(roster, lambda: bool((roster.rows[:, HEARTBEAT] > 0).all()))
     come_by_until(roster, world.Ibarrier().Test)
     if world.rank in victims and variant == "stuck":
-        Courier.stuck_s, roster._send, roster._take = 1e9, lambda nodes: None, lambda: None
+        ProgressThread.stuck_s, roster._send, roster._take = 1e9, lambda nodes: None, lambda: None
         come_by_until(roster, world.Ibarrier().Test)
         assert not roster.lost.any()
-        Courier.stuck_s = 0.0
+        ProgressThread.stuck_s = 0.0
         del roster._send, roster._take
     elif world.rank in victims:
         assert wait_until(world.Ibarrier().Test, DEADLINE_S)
@@ -159,7 +159,7 @@ def silent(variant: str) -> None:
         assert 1 <= roster.version <= len(victims)
         come_by_until(roster, world.Ibarrier().Test)
     come_by_until(roster, lambda: not roster.lost.any())
-    end(roster, courier)
+    end(roster, progress_thread)
 
 
 what, variant = sys.argv[1], (*sys.argv[2:], "")[0]

@@ -11,10 +11,10 @@ Every rank sends and receives at once, and checks every message that it takes:
     wait-free   a post does not wait for the one before it
 
 A sender announces what has arrived: with inline delivery when the post returns, with background delivery once its
-outbox has nothing pending, or the courier is drained. What a later post replaced before that may never arrive.
+outbox has nothing pending, or the progress thread is drained. What a later post replaced before that may never arrive.
 
-With background delivery the receiving side's courier takes what is whole, by its checksum; `--unanswered` makes the
-sender repeat what has no answer after so many seconds.
+With background delivery the receiving side's progress thread takes what is whole, by its checksum; `--unanswered` makes
+the sender repeat what has no answer after so many seconds.
 
 Rank 0 prints the totals as one line of JSON. The first violation aborts the job with exit code 1.
 """
@@ -45,9 +45,8 @@ from mpi4py import MPI
 
 from gala_mpi import _native
 from gala_mpi.gossip.transport import background
-from gala_mpi.gossip.transport import courier as couriers
+from gala_mpi.gossip.transport import progress_thread as progress_threads
 from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox
-from gala_mpi.gossip.transport.courier import Courier
 from gala_mpi.gossip.transport.mailbox import (
     CACHE_LINE_BYTES,
     HEADER,
@@ -60,6 +59,7 @@ from gala_mpi.gossip.transport.mailbox import (
     SharedOutbox,
     lay_out,
 )
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import Window
 
@@ -72,7 +72,8 @@ POSTS_PER_PHASE = 250
 STORING = (SharedOutbox, BackgroundOutbox)
 # Posts before a look at the inboxes, looks, and the longest pause after them in seconds.
 ROLES = {"fast sender": (5, 1, 0.0), "even": (1, 1, 50e-6), "slow sender": (1, 4, 200e-6)}
-# The courier sleeps 0.5 ms at least between its Put and a look at the answer, so posts that waited would take longer.
+# The progress thread sleeps 0.5 ms at least between its Put and a look at the answer, so posts that waited would take
+# longer.
 BURST, BURSTS, BURST_S = 20, 10, 20 * 0.5e-3
 
 
@@ -81,7 +82,7 @@ class Violation(Exception):
 
 
 class Words(Window):
-    """The words that senders announce by, without a Flush: on MPICH it waits for all that the courier has under way."""
+    """The words that senders announce by, without a Flush: on MPICH it waits for all Puts of the progress thread."""
 
     def _fetch_and_op(self, target: int, offset: int, op: MPI.Op) -> int:
         if self.over_ucx:
@@ -239,9 +240,14 @@ class Rank:
     """One rank with all its links."""
 
     def __init__(
-        self, comm: MPI.Intracomm, window: Window, words: Window, courier: Courier, arguments: argparse.Namespace
+        self,
+        comm: MPI.Intracomm,
+        window: Window,
+        words: Window,
+        progress_thread: ProgressThread,
+        arguments: argparse.Namespace,
     ) -> None:
-        self._comm, self._courier, self._deadline_s = comm, courier, arguments.deadline_s
+        self._comm, self._progress_thread, self._deadline_s = comm, progress_thread, arguments.deadline_s
         self._rng = random.Random(f"{arguments.seed} {comm.rank}")
         self._posts_per_phase, self._announcing = arguments.posts_per_phase, arguments.announcing
         self._roles = [ROLES[name] for name in arguments.roles]
@@ -273,7 +279,7 @@ class Rank:
         where = (slots[index], answers[index], sizes[index])
         inbox = BROKEN_BACKGROUND_INBOXES.get(broken or "", BackgroundInbox)(window, source, *where)
         outbox = BROKEN_BACKGROUND_OUTBOXES.get(broken or "", BackgroundOutbox)(window, target, *where)
-        return self._courier.add(inbox, source), self._courier.add(outbox, target)
+        return self._progress_thread.add(inbox, source), self._progress_thread.add(outbox, target)
 
     def barrier(self, meanwhile: Callable[[], object] = lambda: None) -> None:
         """Wait for all ranks, with a deadline, calling `meanwhile` over and over."""
@@ -295,7 +301,7 @@ class Rank:
         return total.tolist()
 
     def poll(self) -> None:
-        self._courier.check()
+        self._progress_thread.check()
         if self._background:
             for sender in self.senders:
                 self._announce(sender)
@@ -332,7 +338,7 @@ class Rank:
             meanwhile()
             return not any(sender.pending for sender in self.senders)
 
-        if not (wait_until(arrived, self._deadline_s) and self._courier.drain(self._deadline_s)):
+        if not (wait_until(arrived, self._deadline_s) and self._progress_thread.drain(self._deadline_s)):
             raise TimeoutError(f"not all has arrived within {self._deadline_s} s")
         if not all([sender.announce() for sender in self.senders]):
             raise Violation("newest: drained, and something is still on its way")
@@ -408,18 +414,18 @@ def tcp_bytes_sent() -> int:
 def stress(comm: MPI.Intracomm, arguments: argparse.Namespace) -> dict[str, int | float]:
     """Run phases until as many messages were taken as asked for; gives the totals over all ranks."""
     sizes = capacities(comm.size, arguments)
-    courier = Courier(comm, arguments.delivery)
-    if courier.way_to((comm.rank + 1) % comm.size) != arguments.delivery:
+    progress_thread = ProgressThread(comm, arguments.delivery)
+    if progress_thread.way_to((comm.rank + 1) % comm.size) != arguments.delivery:
         raise RuntimeError(f"this MPI library allows no {arguments.delivery} delivery")
     with (
         Window(comm, window_bytes(sizes, arguments), shared=arguments.shared) as window,
         Words(comm, CACHE_LINE_BYTES * len(sizes), shared=arguments.shared) as words,
     ):
-        rank = Rank(comm, window, words, courier, arguments)
+        rank = Rank(comm, window, words, progress_thread, arguments)
         if arguments.broken is None:
             rank.check_quietly()
         elif arguments.broken == "WaitsInPost":
-            # Others sleep in a post, to meet the courier.
+            # Others sleep in a post, to meet the progress thread.
             rank.check_bursts()
         begin = time.monotonic()
         phase, totals = 0, {"taken": 0}
@@ -440,7 +446,7 @@ def stress(comm: MPI.Intracomm, arguments: argparse.Namespace) -> dict[str, int 
         rank.end()
         skipped = max(comm.allgather(max(receiver.most_skipped for receiver in rank.receivers)))
         seconds = time.monotonic() - begin
-        courier.free()
+        progress_thread.free()
         del rank
     overwritten = totals["posted"] - totals["taken"]
     return {**totals, "overwritten": overwritten, "most_skipped": skipped, "phases": phase, "seconds": seconds}
@@ -459,13 +465,15 @@ def main() -> None:
     parser.add_argument("--announcing", type=float, default=1.0, help="chance that a post is announced")
     parser.add_argument("--capacity", type=int, default=CAPACITY, help="greatest size of a payload in bytes")
     parser.add_argument("--posts-per-phase", type=int, default=POSTS_PER_PHASE, help="of each sender")
-    parser.add_argument("--courier-sleep-s", type=float, default=0.5e-3, help="of the courier, between two looks")
+    parser.add_argument(
+        "--progress-thread-sleep-s", type=float, default=0.5e-3, help="of the progress thread, between two looks"
+    )
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--deadline-s", type=float, default=200.0, help="of the start, and of each phase")
     kinds = [*BROKEN_OUTBOXES, *BROKEN_INBOXES, *BROKEN_BACKGROUND_OUTBOXES, *BROKEN_BACKGROUND_INBOXES]
     parser.add_argument("--broken", choices=kinds, help="a wrong end of the mailbox")
     arguments = parser.parse_args()
-    couriers.SLEEP_S, background.REPEAT_AFTER_S = arguments.courier_sleep_s, arguments.unanswered
+    progress_threads.SLEEP_S, background.REPEAT_AFTER_S = arguments.progress_thread_sleep_s, arguments.unanswered
     comm = MPI.COMM_WORLD
     # Flushes have no deadline of their own.
     faulthandler.dump_traceback_later(arguments.deadline_s, exit=True)

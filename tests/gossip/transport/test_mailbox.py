@@ -61,7 +61,7 @@ def test_every_message_over_tcp_is_whole_in_order_and_the_newest(mpich: Mpi, siz
     assert totals["tcp_bytes"] > totals["bytes_posted"]
 
 
-# The courier sleeps while it carries, so these exchanges take longer.
+# The progress thread sleeps while it carries, so these exchanges take longer.
 IN_BACKGROUND = {2: 2000, 3: 4000}
 
 

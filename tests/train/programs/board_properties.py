@@ -14,7 +14,7 @@ from mpi4py import MPI
 
 from gala_mpi.envs.environments import Episode
 from gala_mpi.episode_means import WINDOW
-from gala_mpi.gossip.transport.courier import Courier
+from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.train.coordination import board as module
 from gala_mpi.train.coordination.board import Board
@@ -59,12 +59,12 @@ def check_the_end(board: Board) -> None:
     assert all(math.isclose(overview.values[key], mean) for key, mean in means.items())
     assert overview.staleness == size - 1
     assert (board.diverged, board.failed, board.unwritten) == ([1], [2, 3], [3])
-    assert board.lost == [] and board.speaker == 0
+    assert board.lost == [] and board.logging_rank == 0
 
 
-courier = Courier(world, "inline")
-courier.leaders = [rank - rank % per_node for rank in range(size)]
-board = Board(world, courier, 60.0, KEYS, budget=10**9)
+progress_thread = ProgressThread(world, "inline")
+progress_thread.leaders = [rank - rank % per_node for rank in range(size)]
+board = Board(world, progress_thread, 60.0, KEYS, budget=10**9)
 rank = world.rank
 assert math.isnan(board.overview().mean_return) and board.overview().averaged == 0
 board.go_on_from([BEFORE] * size, 0)
@@ -88,7 +88,7 @@ if per_node == size:
     # However short the updates, each is published, and near the end of the budget each reads the others' steps.
     module.POLL_EVERY_S = math.inf
     for budget, known in ((10**9, 10), (20 * size, 10 * size)):
-        other = Board(world, courier, 60.0, budget=budget)
+        other = Board(world, progress_thread, 60.0, budget=budget)
         other.go_on_from([0] * size, 0)
         for turn in [*range(size), 0]:
             if turn == rank:
@@ -97,7 +97,7 @@ if per_node == size:
         assert rank or other.total_steps == known
         come_by_until(other, lambda other=other: other.total_steps == 10 * size)
         other.free()
-courier.free()
+progress_thread.free()
 board.free()
 if rank == 0:
     print("as promised")

@@ -1,8 +1,8 @@
-"""mpirun -n 1 python tests/gossip/programs/courier_properties.py CHECK [--broken KIND]
+"""mpirun -n 1 python tests/gossip/programs/progress_thread_properties.py CHECK [--broken KIND]
 
-Properties of both ends of a background mailbox, and of their courier, over a network that is none: words of a Put land
-when the check says so, in whatever order, after its request is complete and after words of later Puts too; and any call
-can fail.
+Properties of both ends of a background mailbox, and of their progress thread, over a network that is none: words of a
+Put land when the check says so, in whatever order, after its request is complete and after words of later Puts too; and
+any call can fail.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from mpi4py import MPI
 
 from gala_mpi.gossip.membership import neighbours
 from gala_mpi.gossip.membership.news import ROW_WORDS
-from gala_mpi.gossip.membership.shared_rows import BEAT
+from gala_mpi.gossip.membership.shared_rows import HEARTBEAT
 from gala_mpi.gossip.membership.survivors import Survivors
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.gossip.transport import background
-from gala_mpi.gossip.transport import courier as couriers
+from gala_mpi.gossip.transport import progress_thread as progress_threads
 from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox, lay_out
-from gala_mpi.gossip.transport.courier import Courier, Peer
+from gala_mpi.gossip.transport.progress_thread import Peer, ProgressThread
 from gala_mpi.mpi.window import WORD_BYTES, MpiError
 
 CAPACITY = 8192
@@ -191,7 +191,7 @@ class Mailbox:
 
 
 class Delivery(RuleBasedStateMachine):
-    """Posts, steps of both couriers, landings, takes and failures in any order."""
+    """Posts, steps of both progress threads, landings, takes and failures in any order."""
 
     outboxes, inboxes = BackgroundOutbox, BackgroundInbox
 
@@ -365,7 +365,7 @@ class Turning(RuleBasedStateMachine):
         passed_s=st.sampled_from([0.02, 0.2, 6.0]),
     )
     def go_on(self, steps: list[Any], passed_s: float) -> None:
-        """The couriers of these ranks come by, and words land."""
+        """The progress threads of these ranks come by, and words land."""
         CLOCK.now_s += passed_s
         for step in steps:
             if step == "land all":
@@ -518,7 +518,7 @@ def any_order(examples: int = 300) -> None:
 
 
 def three_threads() -> None:
-    """The same with a thread for each courier, requests that complete after some tests, and words that land later."""
+    """The same with real progress threads, requests that complete after some tests, and words that land later."""
     rng = random.Random(0)
     background.REPEAT_AFTER_S, background.LONGEST_PAUSE_S = 0.01, 1e-3
     network = Network(lambda: rng.random() < 0.3)
@@ -566,7 +566,7 @@ def three_threads() -> None:
 
 
 class Communicator:
-    """As much of one as a Courier uses."""
+    """As much of one as a Progress thread uses."""
 
     rank, size = SENDER, 3
 
@@ -588,22 +588,22 @@ class Communicator:
     Wait = Free = Cancel
 
 
-def courier_with(*networks: Network) -> tuple[Courier, list[BackgroundOutbox], list[BackgroundInbox]]:
-    """A courier that runs, with an outbox to rank 1, 2, ... over each network, and the inboxes there."""
-    couriers.node_leaders = lambda comm: list(range(comm.size))
-    couriers.may_call_from_threads = lambda: True
-    couriers.may_hang_on_the_dead = lambda: False
-    courier = Courier(Communicator(), "background")  # type: ignore[arg-type]
+def progress_thread_with(*networks: Network) -> tuple[ProgressThread, list[BackgroundOutbox], list[BackgroundInbox]]:
+    """A progress thread that runs, with an outbox to rank 1, 2, ... over each network, and the inboxes there."""
+    progress_threads.node_leaders = lambda comm: list(range(comm.size))
+    progress_threads.may_call_from_threads = lambda: True
+    progress_threads.may_hang_on_the_dead = lambda: False
+    progress_thread = ProgressThread(Communicator(), "background")  # type: ignore[arg-type]
     outboxes, inboxes = [], []
     for target, network in enumerate(networks, 1):
         mailbox = Mailbox(network, BackgroundOutbox, BackgroundInbox)
-        outboxes.append(courier.add(mailbox.outbox, target))
+        outboxes.append(progress_thread.add(mailbox.outbox, target))
         inboxes.append(mailbox.inbox)
-    return courier, outboxes, inboxes
+    return progress_thread, outboxes, inboxes
 
 
 def receive(network: Network, inbox: BackgroundInbox) -> int | None:
-    """All lands; the other rank's courier comes by; what its learner then takes."""
+    """All lands; the other rank's progress thread comes by; what its learner then takes."""
     network.land_all()
     inbox.look()
     inbox.start()
@@ -612,8 +612,8 @@ def receive(network: Network, inbox: BackgroundInbox) -> int | None:
     return None if message is None else message.update
 
 
-def drained(courier: Courier, *mailboxes: tuple[Network, BackgroundInbox]) -> bool:
-    """`drain`, while other ranks' couriers come by."""
+def drained(progress_thread: ProgressThread, *mailboxes: tuple[Network, BackgroundInbox]) -> bool:
+    """`drain`, while other ranks' progress threads come by."""
     ending = threading.Event()
 
     def run() -> None:
@@ -626,53 +626,53 @@ def drained(courier: Courier, *mailboxes: tuple[Network, BackgroundInbox]) -> bo
     thread = threading.Thread(target=run)
     thread.start()
     try:
-        return courier.drain(10)
+        return progress_thread.drain(10)
     finally:
         ending.set()
         thread.join()
 
 
 def a_lost_rank_costs_its_own_messages_alone() -> None:
-    couriers.TRY_AGAIN_S = 1e9
+    progress_threads.TRY_AGAIN_S = 1e9
     dead, living = Network(lambda: True), Network(lambda: True)
-    courier, outboxes, (_, inbox) = courier_with(dead, living)
+    progress_thread, outboxes, (_, inbox) = progress_thread_with(dead, living)
     dead.failure = MpiError(MPI.ERR_OTHER)
     for update in range(1, 4):
         for outbox in outboxes:
             post(outbox, update)
-        assert drained(courier, (living, inbox))
+        assert drained(progress_thread, (living, inbox))
         message = inbox.take()
         assert message is not None and message.update == update
-    courier.check()
+    progress_thread.check()
     assert not dead.puts and dead.calls == 1
-    courier.free()
+    progress_thread.free()
 
 
 def a_rank_that_is_back_after_an_error_gets_messages_again() -> None:
-    couriers.TRY_AGAIN_S = background.REPEAT_AFTER_S = 0.01
+    progress_threads.TRY_AGAIN_S = background.REPEAT_AFTER_S = 0.01
     network = Network(lambda: True)
-    courier, (outbox,), (inbox,) = courier_with(network)
+    progress_thread, (outbox,), (inbox,) = progress_thread_with(network)
     network.failure = MpiError(MPI.ERR_OTHER)
     post(outbox, 1)
     # It waits for nothing from a rank that it cannot reach.
-    assert courier.drain(10)
+    assert progress_thread.drain(10)
     network.failure = None
     post(outbox, 2)
     message, deadline = None, time.monotonic() + 60
     while message != 2:
         message = receive(network, inbox) or message
         assert time.monotonic() < deadline
-    assert drained(courier, (network, inbox)) and not outbox.failed
-    courier.free()
+    assert drained(progress_thread, (network, inbox)) and not outbox.failed
+    progress_thread.free()
 
 
 def an_unexpected_error_ends_the_thread_and_is_raised() -> None:
     network = Network(lambda: True)
-    courier, (outbox,), _ = courier_with(network)
-    courier.check()
+    progress_thread, (outbox,), _ = progress_thread_with(network)
+    progress_thread.check()
     network.failure = ZeroDivisionError("unexpected")
     post(outbox, 1)
-    for raises in (lambda: courier.drain(10), courier.check, courier.check):
+    for raises in (lambda: progress_thread.drain(10), progress_thread.check, progress_thread.check):
         try:
             raises()
         except RuntimeError as error:
@@ -681,29 +681,29 @@ def an_unexpected_error_ends_the_thread_and_is_raised() -> None:
             raise AssertionError("nothing was raised")
     network.failure = None
     # All the same its end is no hang.
-    courier.free()
+    progress_thread.free()
 
 
 def drain_waits_no_longer_than_its_deadline() -> None:
     stuck, living = Network(lambda: False), Network(lambda: True)
-    courier, outboxes, (stopped, inbox) = courier_with(stuck, living)
+    progress_thread, outboxes, (stopped, inbox) = progress_thread_with(stuck, living)
     for outbox in outboxes:
         post(outbox, 1)
     begin = time.monotonic()
-    assert not courier.drain(0.3)
+    assert not progress_thread.drain(0.3)
     assert 0.3 <= time.monotonic() - begin < 5
     assert receive(living, inbox) == 1
     begin = time.monotonic()
-    assert courier.drain(10, without=[1])
+    assert progress_thread.drain(10, without=[1])
     assert time.monotonic() - begin < 5
     # Posts still do not wait, and what they replace is not sent once the way is free.
     for update in range(2, 50):
         post(outboxes[0], update)
     stuck.completes = lambda: True
-    assert drained(courier, (stuck, stopped))
+    assert drained(progress_thread, (stuck, stopped))
     message = stopped.take()
     assert message is not None and message.update == 49
-    courier.free()
+    progress_thread.free()
 
 
 class Pings:
@@ -776,10 +776,10 @@ def first_of_a_ring() -> tuple[Survivors, SimpleNamespace]:
     roster = SimpleNamespace(
         rows=np.zeros((6, ROW_WORDS), np.int64), gone=np.zeros(6, np.bool_), lost=np.zeros(6, np.bool_), version=0
     )
-    courier = SimpleNamespace(leaders=[0], needed=False, add=lambda end, peer: end, carry=lambda: None)
-    survivors = Survivors(MPI.COMM_WORLD, courier, make_topology("ring", 6), CAPACITY, roster)  # type: ignore[arg-type]
+    progress_thread = SimpleNamespace(leaders=[0], needed=False, add=lambda end, peer: end, carry=lambda: None)
+    survivors = Survivors(MPI.COMM_WORLD, progress_thread, make_topology("ring", 6), CAPACITY, roster)  # type: ignore[arg-type]
     # This rank alone has windows; the others are on its node.
-    courier.leaders = [0] * 6
+    progress_thread.leaders = [0] * 6
     return survivors, roster
 
 
@@ -798,7 +798,7 @@ def what_came_before_a_rank_was_turned_to_counts_for_nothing() -> None:
     roster.gone[5] = True
     roster.version += 1
     while not survivors.look():
-        roster.rows[:5, BEAT] += 1
+        roster.rows[:5, HEARTBEAT] += 1
     inbox = survivors.inbox
     assert survivors.source == 4 and inbox is not None
     inbox.look()
@@ -820,12 +820,12 @@ def a_rank_without_a_sign_is_not_turned_to() -> None:
     lose(1)
     assert not survivors.look() and survivors.outbox is None
     # Rank 2 has died as well: its last sign was before.
-    roster.rows[3:, BEAT] += 1
+    roster.rows[3:, HEARTBEAT] += 1
     assert not survivors.look()
     lose(2)
     assert not survivors.look()
     while not survivors.look():
-        roster.rows[3:, BEAT] += 1
+        roster.rows[3:, HEARTBEAT] += 1
     assert survivors.outbox is not None and survivors.outbox.target == 3
     assert not survivors.look()
     survivors.free()

@@ -1,6 +1,6 @@
-"""The courier without a network: what it sends and takes is never mixed up, and an error stays where it belongs.
+"""The progress thread without a network: its messages are never mixed up, and an error stays where it belongs.
 
-A program of its own checks this, since the courier imports MPI, which the pytest process never does.
+A program of its own checks this, since the progress thread imports MPI, which the pytest process never does.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from conftest import Mpi
 
-PROGRAM = str(Path(__file__).parents[1] / "programs" / "courier_properties.py")
+PROGRAM = str(Path(__file__).parents[1] / "programs" / "progress_thread_properties.py")
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ PROGRAM = str(Path(__file__).parents[1] / "programs" / "courier_properties.py")
         "a_rank_without_a_sign_is_not_turned_to",
     ],
 )
-def test_the_courier_keeps_its_promises(one_mpi: Mpi, check: str) -> None:
+def test_the_progress_thread_keeps_its_promises(one_mpi: Mpi, check: str) -> None:
     done = one_mpi.run(1, PROGRAM, check, timeout_s=120)
     assert done.returncode == 0, done.stderr
 

@@ -1,4 +1,4 @@
-"""The courier: the communication thread of a rank that has neighbours on other nodes.
+"""The progress thread of a rank that has neighbours on other nodes.
 
 Between nodes a one-sided operation may move only while its target is inside the MPI library. The thread is what
 is inside: for messages going out, which it carries in the background, and for those coming in, whose progress
@@ -59,7 +59,7 @@ AnyEnd = TypeVar("AnyEnd", bound=End)
 
 
 class Peer:
-    """A rank at the other end of some mailboxes, which the courier's thread carries for.
+    """A rank at the other end of some mailboxes, which the progress thread carries for.
 
     pings: the window through which it is pinged, where the library needs that.
     """
@@ -108,7 +108,7 @@ class Peer:
                 self._ping = self._pings.start_read(self._word, self.rank, 0)
 
     def settle(self, timeout_s: float) -> None:
-        """Wait for what is under way, once the courier has ended."""
+        """Wait for what is under way, once the progress thread has ended."""
 
         def settled() -> bool:
             if self._ping is not None and self._ping.Test():
@@ -118,7 +118,7 @@ class Peer:
         wait_until(settled, timeout_s)
 
 
-class Courier:
+class ProgressThread:
     """Chooses how messages go to each rank, and runs the thread where one is needed.
 
     `delivery`: inline (by the learner: stores inside a node, else a Put), background (by the thread), or auto: inline
@@ -152,7 +152,7 @@ class Courier:
         self._never = self._comm.Irecv(np.zeros(1, np.uint8), comm.rank, 0)
         self._pings = Window(self._comm, WORD_BYTES) if self.needed and may_hang_on_the_dead() else None
         if self.needed:
-            self._thread = threading.Thread(target=self._run, name="courier", daemon=True)
+            self._thread = threading.Thread(target=self._run, name="progress_thread", daemon=True)
             self._thread.start()
             atexit.register(self._stop_at_exit)
 

@@ -17,7 +17,7 @@ class _Group:
     ranks: set[int] = field(default_factory=set)
 
 
-class Happenings:
+class Events:
     """The last events of a run."""
 
     def __init__(self) -> None:

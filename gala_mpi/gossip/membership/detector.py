@@ -27,29 +27,29 @@ MOST_AT_ONCE = 0.25
 ROUNDED = 1 + 1e-6
 
 
-class Patience:
-    """Watches the beats of `size` ranks: numbers that rise as long as their owner lives."""
+class FailureDetector:
+    """Watches the heartbeats of `size` ranks: numbers that rise as long as their owner lives."""
 
     def __init__(self, size: int, timeout_s: float) -> None:
         self.timeout_s = timeout_s
-        self._beats = np.zeros(size, np.int64)
+        self._heartbeats = np.zeros(size, np.int64)
         # Seconds that this rank looked: in all, and until the last sign of each.
         self._clock_s, self._heard_s = 0.0, np.zeros(size)
-        # Patience begins with the first look, not while ranks are still being set up.
+        # Silence begins with the first look, not while ranks are still being set up.
         self._looked_at_s = math.inf
 
-    def look(self, beats: npt.NDArray[np.int64], now_s: float) -> None:
-        """Take note of the beats (size,) as they are now; `now_s` is of a clock that is never set back."""
+    def look(self, heartbeats: npt.NDArray[np.int64], now_s: float) -> None:
+        """Take note of the heartbeats (size,) as they are now; `now_s` is of a clock that is never set back."""
         self._clock_s += min(max(now_s - self._looked_at_s, 0.0), MOST_AT_ONCE * self.timeout_s)
-        self._heard_s[beats != self._beats] = self._clock_s
-        self._beats[:] = beats
+        self._heard_s[heartbeats != self._heartbeats] = self._clock_s
+        self._heartbeats[:] = heartbeats
         self._looked_at_s = now_s
 
     def silent_s(self, rank: int) -> float:
         """For how long a rank has been silent, in seconds."""
         return float(self._clock_s - self._heard_s[rank])
 
-    def wavers(self, rank: int) -> bool:
+    def suspects(self, rank: int) -> bool:
         """Whether a rank has been silent for a quarter of the timeout: others do for the time being what it did."""
         return self.silent_s(rank) > self.timeout_s / 4 * ROUNDED
 
