@@ -125,8 +125,8 @@ def _read(text: str, option: str, name: str) -> Preset:
     return Preset(name, values, extends, not (extends or "format" in tables or values.keys() & NEWER_THAN_FORMAT_1))
 
 
-def _parsed(text: str) -> dict[str, Any]:
-    """The tables of a TOML text, with the known sections and keys in their own spelling. Raises ValueError."""
+def parse_toml(text: str, advice: str) -> dict[str, Any]:
+    """The tables of a TOML text, of bounded depth. Raises ValueError, with the `advice` after a line that is wrong."""
     if DEEP_KEY.search(text):
         raise ValueError(TOO_DEEP)
     try:
@@ -134,20 +134,26 @@ def _parsed(text: str) -> dict[str, Any]:
     except RecursionError as error:
         raise ValueError(TOO_DEEP) from error
     except ValueError as error:
-        raise ValueError(f"not valid TOML: {error}{_offending_line(text, str(error))}") from error
+        raise ValueError(f"not valid TOML: {error}{_offending_line(text, str(error), advice)}") from error
     _check_sizes(tables)
+    return tables
+
+
+def _parsed(text: str) -> dict[str, Any]:
+    """The tables of a TOML text, with the known sections and keys in their own spelling. Raises ValueError."""
+    tables = parse_toml(text, 'write each key once, with a value such as 0.5, true, "adam", "10M" or [64, 64]')
     return {
         section: _respelled(values, list(HOMES)) if isinstance(values, dict) else values
         for section, values in _respelled(tables, [*SECTIONS, "extends"]).items()
     }
 
 
-def _offending_line(text: str, message: str) -> str:
+def _offending_line(text: str, message: str, advice: str) -> str:
     found = re.search(r"\(at line (\d+), column \d+\)$", message)
     if found is None:
         return ""
     line = text.split("\n")[int(found[1]) - 1]
-    return f': {excerpt(line)!r} (write each key once, with a value such as 0.5, true, "adam", "10M" or [64, 64])'
+    return f": {excerpt(line)!r} ({advice})"
 
 
 def _check_sizes(value: object, depth: int = 0) -> None:

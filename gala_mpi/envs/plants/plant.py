@@ -1,0 +1,130 @@
+"""What a kind of plant must supply so that task files can name it. Local.
+
+A kind is a `PlantModel`, listed in `PLANTS` under the name of its section. It knows only its variables and how to
+advance in time. Episodes, formulas, series, drawn values and the cost of a failure are the same for all kinds.
+"""
+
+from __future__ import annotations
+
+import importlib
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar, Literal
+
+import numpy as np
+
+from gala_mpi.envs.instance import Instance
+from gala_mpi.envs.plants.tables import Table
+
+PLANTS: dict[str, str] = {}
+
+Value = float | str
+
+
+class PlantFailedError(Exception):
+    """The plant cannot continue this episode, as after a violated assertion or divergence. It can start another."""
+
+
+@dataclass(frozen=True)
+class Variable:
+    """One value of a plant.
+
+    An `input` can be set at any time, a `parameter` only at an episode's start, and an `output` never. `start` is its
+    value unless it is set. `advice` tells a user who tries to set an output what to do instead.
+    """
+
+    role: Literal["input", "parameter", "output"]
+    unit: str = ""
+    type: Literal["real", "integer", "text"] = "real"
+    start: float = 0.0
+    low: float = -math.inf
+    high: float = math.inf
+    advice: str = ""
+
+
+@dataclass(frozen=True)
+class Timing:
+    """An episode is `warm_up_periods` without control and `periods` with it, each of `substeps` calls of `advance`."""
+
+    period_s: float
+    periods: int
+    warm_up_periods: int = 0
+    substeps: int = 1
+
+    @property
+    def step_s(self) -> float:
+        """The time that one call of `advance` covers."""
+        return self.period_s / self.substeps
+
+    @property
+    def total_s(self) -> float:
+        """The time of a whole episode, with its warm-up."""
+        return (self.warm_up_periods + self.periods) * self.period_s
+
+
+class Plant(ABC):
+    """One simulator of a plant. Values are in the order of the names that `PlantModel.open` was given.
+
+    All methods but `close` may raise PlantFailedError. Any other exception is a fault of the simulator, which counts
+    against --max-env-restarts.
+    """
+
+    @abstractmethod
+    def start(self, parameters: Mapping[str, Value], inputs: Sequence[float], generator: np.random.Generator) -> None:
+        """Begin an episode at time 0, whatever state the last one is in. `generator` serves any further draws."""
+
+    @abstractmethod
+    def set_inputs(self, inputs: Sequence[float]) -> None:
+        """Set the inputs, which hold until the next call."""
+
+    @abstractmethod
+    def advance(self) -> bool:
+        """Advance by `Timing.step_s`, and return whether the model has ended the episode by itself."""
+
+    @abstractmethod
+    def read(self) -> list[float]:
+        """The outputs now."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Free all that it holds."""
+
+
+class PlantModel(ABC):
+    """A plant as its files describe it. Making one runs none of the plant's code."""
+
+    keys: ClassVar[tuple[str, ...]]
+    """The keys of its section. The first names its file or folder: `name = "path"` is short for that key alone."""
+    variables: Mapping[str, Variable]
+    """All that the task may name."""
+    one_per_process = False
+    """Whether each simulator needs a process of its own."""
+    step_may_be_coarse = False
+    """Whether its accuracy may depend on `Timing.step_s`. A trial with a shorter step then precedes training."""
+
+    @abstractmethod
+    def __init__(self, section: Table, timing: Timing) -> None:
+        """Read its section. Raises ValueError with the cause and the remedy."""
+
+    @abstractmethod
+    def digest(self) -> str:
+        """A hash of its files, by which a resumed run notices that the plant has changed."""
+
+    @abstractmethod
+    def open(self, inputs: Sequence[str], outputs: Sequence[str], timing: Timing, instance: Instance) -> Plant:
+        """A simulator that takes these `inputs` and reads these `outputs`. Raises ValueError if none can be made."""
+
+    @classmethod
+    @abstractmethod
+    def draft(cls, path: Path) -> str | None:
+        """A commented task file for the plant at `path`, or None if that is of another kind. Raises ValueError."""
+
+
+def plant_kind(name: str) -> type[PlantModel]:
+    """The class of one of `PLANTS`."""
+    module, _, attribute = PLANTS[name].partition(":")
+    kind: type[PlantModel] = getattr(importlib.import_module(module), attribute)
+    return kind

@@ -1,0 +1,215 @@
+"""A task's names, resolved against its plant and its series. Local.
+
+Formulas read one list of values. It holds, in this order: the plant's outputs, the actions, the set points, the time,
+the series' values, and earlier values of any of the first four.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import hashlib
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+from gala_mpi.envs.plants.formula import Formula, Reference
+from gala_mpi.envs.plants.plant import Value, Variable
+from gala_mpi.envs.plants.tables import as_number, nearest, wrong
+from gala_mpi.envs.plants.task_file import TaskFile, about_task, is_whole, read_task_file
+from gala_mpi.signals import Signal, Signals
+from gala_mpi.text_files import excerpt
+
+TIME = "time"
+MOST_PAST_PERIODS = 10_000
+
+
+@functools.lru_cache(maxsize=4)
+def _load(path: Path, absolute: Path) -> Task:
+    with about_task(path):
+        return Task(read_task_file(path))
+
+
+def load_task(path: Path) -> Task:
+    """The task in a file. Raises ConfigError.
+
+    It is read once, so that all simulators of a process play the same task, until `forget_tasks` is called.
+    """
+    return _load(path, path.absolute())
+
+
+def forget_tasks() -> None:
+    """Have `load_task` read files anew."""
+    _load.cache_clear()
+
+
+class Task:
+    """A task file whose names all exist, and can be used as it uses them. Raises ValueError otherwise."""
+
+    def __init__(self, file: TaskFile) -> None:
+        self.file = file
+        self.variables = file.model.variables
+        self._columns = file.series.units if file.series else {}
+        self.driven = [name for name in self._columns if self._role(name) == "input"]
+        """The inputs that columns of the series drive."""
+        self.parameters = {name: self._typed(name, value) for name, value in file.parameters.items()}
+        self._check_settings()
+        references = list(dict.fromkeys(self._checked_references()))
+        self.from_series = [one for one in references if one.name in self._columns]
+        others = [one for one in references if one.name not in self._columns]
+        own = [*file.actions, *file.set_points, TIME]
+        self.outputs = list(dict.fromkeys(one.name for one in others if one.name not in own))
+        """The variables that are read from the plant."""
+        current = [Reference(name) for name in (*self.outputs, *own)]
+        earlier = [one for one in others if one.shift_s]
+        self.positions = {one: position for position, one in enumerate([*current, *self.from_series, *earlier])}
+        self.past = [(self._periods_back(one), self.positions[Reference(one.name)]) for one in earlier]
+        """For each earlier value, how many periods back it lies, and the position of the signal."""
+        self._used_columns = {*self.driven, *(one.name for one in self.from_series)}
+        if file.series:
+            if not self._used_columns:
+                raise ValueError(
+                    f"[series] none of the columns {excerpt(', '.join(self._columns))} is an input of the plant or "
+                    "appears in a formula; rename them in the header"
+                )
+            file.series.load(self._used_columns)
+        self.series_starts(evaluation=False)
+        self.series_starts(evaluation=True)
+
+    def series_starts(self, *, evaluation: bool) -> tuple[float, float]:
+        """The range of the series' time at which an episode's warm-up starts."""
+        if self.file.series is None:
+            return 0.0, 0.0
+        timing = self.file.timing
+        shifts = [0.0, *(one.shift_s for one in self.from_series)]
+        return self.file.series.starts(-min(shifts), timing.total_s + max(shifts), evaluation=evaluation)
+
+    def unit(self, name: str) -> str:
+        """A signal's unit, or the empty text."""
+        if name == TIME:
+            return "s"
+        return self._columns.get(name) or (self.variables[name].unit if name in self.variables else "")
+
+    @property
+    def signals(self) -> Signals:
+        """The names and units of observations and actions, and the period. A formula is its own name, without unit."""
+        observations = tuple(
+            Signal(str(one.tree), self.unit(one.tree.name)) if isinstance(one.tree, Reference) else Signal(one.text)
+            for one in self.file.observe
+        )
+        actions = tuple(Signal(name, self.unit(name)) for name in self.file.actions)
+        return Signals(observations, actions, self.file.timing.period_s)
+
+    def warnings(self) -> Iterator[str]:
+        """What is allowed, but probably not meant."""
+        file = self.file
+        given = {*file.actions, *file.parameters, *file.random, *self.driven}
+        for name, variable in self.variables.items():
+            if variable.role == "input" and variable.type != "text" and name not in given:
+                yield (
+                    f"the input {name} stays at {variable.start:g}; list it in [actions] or [parameters], or give the "
+                    "series a column of that name"
+                )
+        for name in self.driven:
+            units = (self._columns[name], self.variables[name].unit)
+            if all(units) and len({unit.replace("\u00b0", "deg").replace("^", "") for unit in units}) > 1:
+                yield f"the column {name} is in {units[0]}, but the plant takes {units[1]}; units are not converted"
+
+    def digests(self) -> dict[str, str]:
+        """Hashes of all that decides an episode, by what a message calls each part. Comments and paths are left out."""
+        file = self.file
+        formulas = [*file.observe, file.reward, file.fail_when, file.end_when]
+        content = [
+            dataclasses.astuple(file.timing),
+            [formula and formula.text.replace(" ", "") for formula in formulas],
+            file.failure_reward,
+            list(file.actions.items()),
+            sorted(self.parameters.items()),
+            sorted(file.random.items()),
+            sorted(file.set_points.items()),
+            self.series_starts(evaluation=False),
+        ]
+        digests = {"task": hashlib.sha256(json.dumps(content).encode()).hexdigest(), "plant": file.model.digest()}
+        if file.series:
+            digests["series"] = file.series.digest()
+        return digests
+
+    def _role(self, name: str) -> str | None:
+        return self.variables[name].role if name in self.variables else None
+
+    def _settable(self, section: str, name: str, roles: tuple[str, ...]) -> Variable:
+        label = f"[{section}] {excerpt(name)}"
+        allowed = [other for other, variable in self.variables.items() if variable.role in roles]
+        if name not in self.variables:
+            raise ValueError(f"{label} is no {' or '.join(roles)} of the plant; {nearest(name, allowed)}")
+        variable = self.variables[name]
+        if variable.role not in roles:
+            reason = "a parameter cannot change during an episode" if variable.role == "parameter" else variable.advice
+            raise ValueError(f"{label} cannot be set: {reason or 'the plant computes it'}; {nearest(name, allowed)}")
+        if name in self.driven:
+            raise ValueError(f"{label} is also a column of the series, which would drive it; rename the column")
+        return variable
+
+    def _typed(self, name: str, value: Value) -> Value:
+        variable = self._settable("parameters", name, ("parameter", "input"))
+        label = f"[parameters] {name}"
+        if variable.type == "text":
+            if not isinstance(value, str):
+                raise wrong(label, value, "a text in quotes")
+            return value
+        number = as_number(label, value)
+        _check_limits(label, variable, (number, number))
+        return number
+
+    def _check_settings(self) -> None:
+        file = self.file
+        for name, bounds in file.actions.items():
+            _check_limits(f"[actions] {name}", self._settable("actions", name, ("input",)), bounds)
+        for name, bounds in file.random.items():
+            _check_limits(f"[random] {name}", self._settable("random", name, ("parameter", "input")), bounds)
+            if name in file.parameters:
+                raise ValueError(f"{name} is in both [parameters] and [random]; keep one")
+        for name in file.set_points:
+            if name in self.variables or name in self._columns or name == TIME:
+                raise ValueError(
+                    f"[set_points] {name} is already a signal; choose another name, or set a variable of the plant in "
+                    "[parameters] or [random]"
+                )
+
+    def _checked_references(self) -> Iterator[Reference]:
+        file = self.file
+        numeric = [name for name, variable in self.variables.items() if variable.type != "text"]
+        known = dict.fromkeys([*file.actions, *file.set_points, *self._columns, *numeric, TIME])
+        formulas: list[tuple[str, Formula | None]] = [("observe", formula) for formula in file.observe]
+        formulas += [("reward", file.reward), ("fail_when", file.fail_when), ("end_when", file.end_when)]
+        for key, formula in formulas:
+            for reference in formula.references if formula else ():
+                name = reference.name
+                if name not in known:
+                    raise ValueError(f"{key}: there is no signal {excerpt(name)}; {nearest(name, known)}")
+                if name in self._columns and self._role(name) not in (None, "input"):
+                    raise ValueError(f"{key}: {name} is both a column and a variable of the plant; rename the column")
+                yield reference
+
+    def _periods_back(self, reference: Reference) -> int:
+        if reference.shift_s > 0:
+            raise ValueError(f"{reference} lies in the future, which only columns of the series can tell")
+        period_s = self.file.timing.period_s
+        periods = -reference.shift_s / period_s
+        if not is_whole(periods) or periods > MOST_PAST_PERIODS:
+            raise ValueError(
+                f"{reference} must lie 1 to {MOST_PAST_PERIODS:,} whole periods back, as in "
+                f"{Reference(reference.name, -period_s)}"
+            )
+        return round(periods)
+
+
+def _check_limits(label: str, variable: Variable, bounds: tuple[float, float]) -> None:
+    if variable.type == "text":
+        raise ValueError(f"{label} is a text, which only [parameters] can set")
+    for bound in bounds:
+        if not variable.low <= bound <= variable.high:
+            limits = f"[{variable.low:g}, {variable.high:g}] {variable.unit}".strip()
+            raise wrong(label, bound, f"within the plant's limits of {limits}")
+        if variable.type == "integer" and not bound.is_integer():
+            raise wrong(label, bound, "a whole number")
