@@ -9,7 +9,7 @@
 
 /* Columns after the last whole GROUP are summed in another order, so it does not depend on the width of a vector. */
 enum { GROUP = 8, BLOCK = 64, TILE = 4 };
-static const float HALF_LOG_2_PI = 0.91893853f, LARGEST_LOG_RATIO = 1.0f;
+static const float HALF_LOG_2_PI = 0.91893853f;
 
 /* Element (i, j) is at[i * down + j * across]. */
 struct strided {
@@ -181,7 +181,8 @@ static float log_prob(const struct dense *policy, size_t n, float *out, const vo
     return sum;
 }
 
-/* After `log_prob`: the loss's gradient into `out`, of its derivatives by that and by the entropy, which it returns. */
+/* After `log_prob`: the loss's gradient into `out`, of its derivatives by that and by the entropy, which it returns.
+ * Python: `entropy` in a2c/losses.py and ppo/losses.py, and `action_size` in the latter. */
 static float differentiate(const struct dense *policy, size_t n, float *out, const void *actions, size_t row,
                            float by_log_prob, float by_entropy, float action_penalty, float *grad)
 {
@@ -231,7 +232,8 @@ static void sample(const struct dense *policy, size_t n, const float *out, const
     }
 }
 
-/* Adds a row to the policy's terms of the loss; returns the derivative by its log-probability. */
+/* Adds a row to the policy's terms of the loss; returns the derivative by its log-probability.
+ * Python: `policy_loss` in a2c/losses.py; `probability_ratios`, `policy_loss` and `kl_divergence` in ppo/losses.py. */
 static float surrogate(const struct minibatch *batch, size_t row, float now, const struct loss *loss, double *terms)
 {
     float weight = loss->weight, clip = loss->clip_range, advantage = weight * batch->advantages[row];
@@ -239,13 +241,13 @@ static float surrogate(const struct minibatch *batch, size_t row, float now, con
         terms[POLICY_LOSS] -= advantage * now;
         return -advantage;
     }
-    float moved = now - batch->log_probs[row];
-    float beyond = loss->kl_penalty > 0.0f && moved > LARGEST_LOG_RATIO ? moved - LARGEST_LOG_RATIO : 0.0f;
-    float slope = expf(beyond > 0.0f ? LARGEST_LOG_RATIO : moved), ratio = slope * (1.0f + beyond);
+    float log_ratio = now - batch->log_probs[row], largest = loss->largest_log_ratio;
+    float beyond = log_ratio > largest ? log_ratio - largest : 0.0f;
+    float slope = expf(beyond > 0.0f ? largest : log_ratio), ratio = slope * (1.0f + beyond);
     float bounded = ratio < 1.0f - clip ? 1.0f - clip : ratio > 1.0f + clip ? 1.0f + clip : ratio;
     int clipped = advantage * bounded < advantage * ratio;
     terms[POLICY_LOSS] -= advantage * (clipped ? bounded : ratio);
-    terms[KL_DIVERGENCE] += weight * ((beyond > 0.0f ? ratio - 1.0f : expm1f(moved)) - moved);
+    terms[KL_DIVERGENCE] += weight * ((beyond > 0.0f ? ratio - 1.0f : expm1f(log_ratio)) - log_ratio);
     terms[CLIP_FRACTION] += ratio != bounded ? weight : 0.0f;
     float pull = loss->kl_penalty > 0.0f ? weight * loss->kl_penalty * (slope - 1.0f) : 0.0f;
     return clipped ? pull : pull - advantage * slope;
@@ -300,6 +302,7 @@ void dense_gradient(const struct dense *policy, const struct minibatch *batch, c
         }
         backward(policy, actor, count, out, grad, scratch + room, scratch + 2 * room);
         out = forward(policy, critic, n, scratch);
+        /* Python: `value_loss` in a2c/losses.py and ppo/losses.py. */
         for (size_t r = 0; r < count; r++) {
             float error = out[r] - batch->returns[rows[r]];
             terms[VALUE_LOSS] += weight * error * error;

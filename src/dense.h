@@ -34,9 +34,10 @@ struct minibatch {
 };
 
 /* Each valid row counts `weight` times. A negative `clip_range` selects A2C's loss, which reads no log_probs.
- * Interleaved PPO's loss in Python defines the two penalties. */
+ * The references are in gala_mpi/learning/algorithms: `total_loss` in ppo/losses.py, whose `Coefficients` follow
+ * `weight` here, and `actor_critic_loss` in a2c/losses.py. tests/learning/test_references.py compares with them. */
 struct loss {
-    float weight, clip_range, value_weight, entropy_weight, kl_penalty, action_penalty;
+    float weight, clip_range, value_weight, entropy_weight, kl_penalty, action_penalty, largest_log_ratio;
 };
 
 enum { POLICY_LOSS, VALUE_LOSS, ENTROPY, KL_DIVERGENCE, CLIP_FRACTION, TERMS };

@@ -22,7 +22,8 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.config.files import load_preset, preset_names
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import UsageError
-from gala_mpi.learning.algorithms.schedule import clip_factor, learning_rate
+from gala_mpi.learning.algorithms.ppo.heuristics import clip_factor
+from gala_mpi.learning.algorithms.schedule import learning_rate
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import for_spaces
 from gala_mpi.train.settings.keywords import Keywords, checked_config

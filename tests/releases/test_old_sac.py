@@ -7,13 +7,13 @@ import h5py
 import numpy as np
 import pytest
 import torch
+from gala_mpi.commands.status import status_of
 from test_old_runs import FOURTH, contents, newest, unpack
 from warm import analyse
 
 import gala_mpi
 from gala_analysis.runs import read_run
 from gala_mpi.commands.export import command as export
-from gala_mpi.commands.status import status_of
 from gala_mpi.datasets.loading import load
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.storage.comparisons import checkpoints_mark, read_comparisons

@@ -22,7 +22,7 @@ from test_resume import CARTPOLE, assert_goes_on_to_the_bit, assert_same_paramet
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c.learner import actor_critic_loss
+from gala_mpi.learning.algorithms.a2c.losses import actor_critic_loss
 from gala_mpi.learning.pixels.tape import Tape
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector

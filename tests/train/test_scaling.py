@@ -18,7 +18,8 @@ from gala_mpi.commands.train import parse
 from gala_mpi.config.files import load_preset
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.schedule import clip_factor, learning_rate
+from gala_mpi.learning.algorithms.ppo.heuristics import clip_factor
+from gala_mpi.learning.algorithms.schedule import learning_rate
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.storage.resume import check_changes
 from gala_mpi.storage.run_folder import rank_file, saved_config

@@ -7,9 +7,6 @@ from gala_mpi.config import TrainConfig
 REFERENCE_SIMULATORS = 16
 # Beyond so many ranks the batch grows instead of being split further, and scaling by the ranks ends.
 MOST_RANKS = 64
-CLIP_EXPONENT = 0.2
-# A warm-up of the discount runs between these horizons, in steps, at most.
-FIRST_HORIZON, LONGEST_HORIZON = 10, 1000
 # A faster critic that sees only its own rank's few trajectories becomes unstable.
 MOST_CRITIC_SCALING = 2.0
 # The share of the budget, at its end, in which the learning rate falls.
@@ -23,21 +20,16 @@ def learning_rate(config: TrainConfig, ranks: float) -> float:
         return learner.learning_rate
     rate = learner.learning_rate * math.sqrt(config.environment.simulators * ranks / REFERENCE_SIMULATORS)
     if learner.learning_rate_scaling == "ranks":
-        rate = learner.learning_rate * math.sqrt(_split(config, ranks))
+        rate = learner.learning_rate * math.sqrt(optimisers_per_batch(config, ranks))
     if learner.learning_rate_scaling == "linear" and config.exchange.exchange == "gossip":
         # A rank divides its gradient by its own noise. That is sqrt(ranks) times the noise of an all-reduce's gradient.
         rate *= math.sqrt(ranks)
     return min(rate, max(learner.learning_rate_max or math.inf, learner.learning_rate))
 
 
-def _split(config: TrainConfig, ranks: float) -> float:
+def optimisers_per_batch(config: TrainConfig, ranks: float) -> float:
     """The number of optimisers that share a batch."""
     return min(ranks, MOST_RANKS) if config.exchange.exchange == "gossip" else 1.0
-
-
-def clip_factor(config: TrainConfig, ranks: float) -> float:
-    """What PPO's clip range is multiplied by: under gossip a rank's distance to the mean uses up part of it. Local."""
-    return math.pow(_split(config, ranks), CLIP_EXPONENT) if config.learner.clip_range_scaling == "ranks" else 1.0
 
 
 def critic_factor(config: TrainConfig, rate: float) -> float:
@@ -70,19 +62,6 @@ def scheduled(first: float, last: float | None, progress: float) -> float:
         return first
     left = max(1 - progress, 0)
     return first * left + last * (1 - left)
-
-
-def discount(config: TrainConfig, batch: int, progress: float) -> float:
-    """The discount at this share of the budget, where one update of all ranks has `batch` steps. Local.
-
-    In its warm-up the horizon, 1 / (1 - gamma), grows geometrically.
-    """
-    learner, updates = config.learner, round(progress * config.run.total_steps) / batch
-    # A trained critic has the values of the full horizon.
-    if updates >= learner.gamma_warmup or config.run.init_from:
-        return learner.gamma
-    growth = 1 / max(1 - learner.gamma, 1 / LONGEST_HORIZON) / FIRST_HORIZON
-    return min(learner.gamma, 1 - 1 / (FIRST_HORIZON * math.pow(growth, updates / learner.gamma_warmup)))
 
 
 def decayed(rate: float, decay: str, progress: float) -> float:

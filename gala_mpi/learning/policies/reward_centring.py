@@ -10,6 +10,7 @@ loses the mean of such rewards, and the others theirs. To a critic that cannot s
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -21,14 +22,32 @@ from gala_mpi.learning.policies.running_statistics import RunningStatistics
 Array = npt.NDArray[Any]
 # What is left of a constant reward is rounding below this share of it. Scaling must not blow that up.
 ROUNDING = 1e-10
-# How much better than the known states an unknown one looks, until rewards tell states apart. In scaled units.
-OPTIMISM = 4.0
-# Likewise, the reward of an observation for each deviation that it lies further from the mean.
-NOVELTY = 0.04
+
+
+@dataclass(frozen=True)
+class Heuristics:
+    """Each has its reason, and the value that switches it off. docs/results/heuristics.md gives their effects."""
+
+    centres_fixed_lengths: bool = True
+    """Episodes that all terminate at one length have the centring of their own that is described above. Off: False."""
+    novelty: float = 0.04
+    """Until rewards tell states apart, the policy would follow the critic's noise. Instead an observation earns this
+    scaled reward for each standard deviation that it lies further from the mean. Off: 0."""
+    optimism: float = 4.0
+    """Where observations are not normalised, every value is lowered by this instead. The critic learns that only of
+    the states that it sees, so the policy is drawn to others. Off: 0."""
+    inherits_statistics: bool = True
+    """After --init-from, the earlier statistics of rewards return if the first rewards fit them. A policy that never
+    fails would else have only noise to learn from. Off: False."""
+
+
+HEURISTICS = Heuristics()
 
 
 def fits(rewards: Array, count: float, mean: float, squares: float) -> bool:
     """Whether some rewards have about the unit and the offset of those with these moments."""
+    if not HEURISTICS.inherits_statistics:
+        return False
     deviation = np.sqrt(squares / max(count, 1))
     near = abs(rewards.mean() - mean) <= 3 * deviation + 1e-6 * abs(mean)
     return bool(near and np.abs(rewards).max() >= np.hypot(mean, deviation) / 10)
@@ -69,6 +88,8 @@ class RewardCentring:
 
     def _fixed_length(self) -> int:
         """At which all episodes have terminated; 0 if there is none."""
+        if not HEURISTICS.centres_fixed_lengths:
+            return 0
         episodes, length, squares = self._of_episodes[:, 0].tolist()
         return round(length) if squares < episodes * (ROUNDING * length) ** 2 else 0
 
@@ -94,11 +115,9 @@ class RewardCentring:
     def exploring(self, terminated: Array, seen: Array) -> Array:
         """Scaled rewards (N,) for as long as all centred ones were zero, as before a sparse task's first success.
 
-        The policy would follow the critic's noise. Instead it earns the distance of the normalised observations `seen`
-        (N, n) from their mean. Where there are none, every value is lowered alike. The critic learns that only of the
-        states that it sees, so the policy is drawn to others.
+        `seen` (N, n) are the normalised observations, and may be empty.
         """
         if seen.size:
-            found: Array = NOVELTY * (np.sqrt(np.square(seen).mean(1)) - 1)
+            found: Array = HEURISTICS.novelty * (np.sqrt(np.square(seen).mean(1)) - 1)
             return found
-        return (-OPTIMISM * np.where(terminated, 1, 1 - self._gamma)).astype(np.float32)
+        return (-HEURISTICS.optimism * np.where(terminated, 1, 1 - self._gamma)).astype(np.float32)

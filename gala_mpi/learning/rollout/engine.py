@@ -6,6 +6,7 @@ observations of a step may come in several groups, one *turn* of n rows each. Al
 
 from __future__ import annotations
 
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple
 import numpy.typing as npt
 import torch
 
+from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.networks import Policy
 
 Array = npt.NDArray[Any]
@@ -22,13 +24,22 @@ Scalar = torch.Tensor | float
 Terms = dict[str, Scalar]
 # The clip range that selects the plain policy gradient.
 UNCLIPPED = -1.0
+AUTOGRAD_VARIABLE = "GALA_MPI_AUTOGRAD"
+
+
+def autograd_requested() -> bool:
+    """Return whether GALA_MPI_AUTOGRAD asks for the losses in Python in place of those in C. Raises ConfigError."""
+    value = os.environ.get(AUTOGRAD_VARIABLE, "")
+    if value not in ("", "0", "1"):
+        raise ConfigError(AUTOGRAD_VARIABLE, value, "1 for the losses in Python, or 0 for the faster ones in C")
+    return value == "1"
 
 
 class Minibatch(NamedTuple):
     """An actor-critic loss as plain data.
 
     `columns`: inputs, actions, log-probabilities, advantages, returns and validity of all rows. `rows`: those that
-    count. `weights`: that of a row, the clip range, the weights of value loss and entropy, and PPO's two penalties.
+    count. `weights`: that of a row, then PPO's `Coefficients`, of which A2C gives the first three.
     """
 
     columns: Sequence[Array]

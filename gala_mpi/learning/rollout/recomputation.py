@@ -28,7 +28,7 @@ class Recomputation(Engine):
     turn each.
     """
 
-    name = "recomputation"
+    name = "autograd"
 
     def __init__(
         self,

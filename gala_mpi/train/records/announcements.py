@@ -36,9 +36,10 @@ def opening(rank: Rank, changes: Sequence[str]) -> str:
     """What is trained and how, and the `changes` since the run that is resumed."""
     banner = _banner(rank.config, rank.setup.comm, rank.setup.info, rank.parts.exchange.topology)
     warning = budget_warning(rank.config, rank.setup.comm.size, rank.simulators.agents)
-    return "\n".join(
-        [banner, *rank.origin.lines, *rank.chosen, *([f"warning: {warning}"] if warning else []), *changes]
-    )
+    lines = [banner, *rank.origin.lines, *rank.chosen, f"gradients by {rank.parts.algorithm.engine}"]
+    if warning:
+        lines.append(f"warning: {warning}")
+    return "\n".join([*lines, *changes])
 
 
 def _banner(config: TrainConfig, comm: MPI.Intracomm, info: RunInfo, topology: Topology | None) -> str:
@@ -70,8 +71,7 @@ def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[floa
 
     config, new_steps, lines = rank.config, result.total_steps - rank.origin.total_steps, []
     if config.run.profile:
-        table = profile_table(rank.parts.stopwatch.seconds, rank.position.update)
-        lines += [table, f"gradients by {rank.parts.algorithm.engine}"]
+        lines += [profile_table(rank.parts.stopwatch.seconds, rank.position.update)]
     if scores := result.evaluations:
         best = max(scores, key=lambda score: score.mean_return)
         scope = f", of rank {rank.setup.comm.rank}" * (config.exchange.exchange == "none")

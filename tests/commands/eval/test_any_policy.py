@@ -63,7 +63,7 @@ def evaluate(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 
 def test_the_way_of_gradients_and_a_setting_without_effect_are_told(runs: Path) -> None:
     said = (runs / "said.txt").read_text()
-    assert "gradients by recomputation" in said
+    assert "gradients by autograd" in said
     assert said.count("ignored because") == said.count("--hidden: ignored because the network for an image") == 1
 
 

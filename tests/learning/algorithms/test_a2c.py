@@ -25,7 +25,8 @@ from gala_mpi.config import EnvironmentConfig, LearnerConfig, TrainConfig
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c.learner import A2CLearner, actor_critic_loss
+from gala_mpi.learning.algorithms.a2c.learner import A2CLearner
+from gala_mpi.learning.algorithms.a2c.losses import actor_critic_loss
 from gala_mpi.learning.algorithms.on_policy.learner import Learner
 from gala_mpi.learning.algorithms.schedule import learning_rate, rate_of_share
 from gala_mpi.learning.policies.networks import Policy

@@ -19,6 +19,7 @@ from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.algorithms.ppo.learner import Taken, proximal_loss
+from gala_mpi.learning.algorithms.ppo.losses import Coefficients
 from gala_mpi.learning.rollout.collector import Collector
 
 CONFIG = LearnerConfig(
@@ -40,8 +41,7 @@ def test_the_loss_worked_out_by_hand() -> None:
         returns=torch.tensor([3.0, 0.0, 0.0, 50.0]),
         valid=torch.tensor([True, True, True, False]),
     )
-    config = dataclasses.replace(CONFIG, value_weight=0.5)
-    total, terms = proximal_loss(rollout, taken, torch.arange(4), config, 0.2, torch.tensor(0.1))
+    total, terms = proximal_loss(rollout, taken, torch.arange(4), Coefficients(0.2, 0.5, 0.1, 0.0, 0.0, np.inf))
     # Advantages 3, 0, 0: mean 1, deviation sqrt(2), so sqrt(2), and twice -1 / sqrt(2).
     high, low = 2**0.5, -(2**-0.5)
     # Min of 2 a and 1.2 a; of 0.5 a and 0.8 a, where a is below zero; of a and a.

@@ -10,34 +10,17 @@ from functools import cached_property
 import numpy as np
 import torch
 
-from gala_mpi.config import LearnerConfig
+from gala_mpi.learning.algorithms.a2c.losses import actor_critic_loss
 from gala_mpi.learning.algorithms.descent import norms
 from gala_mpi.learning.algorithms.on_policy.learner import Learner, Losses, explained_variance
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
+from gala_mpi.learning.algorithms.schedule import scheduled
 from gala_mpi.learning.pixels.gradient_centring import Centring
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph
 from gala_mpi.learning.rollout.engine import UNCLIPPED, Minibatch, Terms
 from gala_mpi.learning.rollout.rollout import Rollout
 
 TERMS = ("policy_loss", "value_loss", "entropy")
-
-
-def actor_critic_loss(
-    rollout: Rollout, config: LearnerConfig, entropy_weight: torch.Tensor | None = None
-) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Total loss, its three terms (policy, squared value error, entropy) and the returns, over valid rows.
-
-    `entropy_weight` takes the place of the configuration's, which is that of the run's beginning.
-    """
-    returns = returns_of(rollout, config.gamma, config.gae_lambda, rollout.values.detach())
-    weight = rollout.valid / rollout.valid.sum().clamp(min=1)
-    errors = returns - rollout.values
-    policy_loss = -(weight * errors.detach() * rollout.log_probs).sum()
-    value_loss = (weight * errors.square()).sum()
-    entropy = (weight * rollout.entropies).sum()
-    bonus = (config.entropy_weight if entropy_weight is None else entropy_weight) * entropy
-    total = policy_loss + config.value_weight * value_loss - bonus
-    return total, policy_loss, value_loss, entropy, returns
 
 
 @dataclass(eq=False)
@@ -50,9 +33,16 @@ class A2CLearner(Learner):
     centring: Centring | None = None
     _rollout: Rollout | None = field(default=None, init=False)
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        # It is a tensor, so that a CUDA graph sees it change.
+        self._entropy_weight = torch.zeros((), device=self.flat.data.device)
+
     def update(self, rollout: Rollout, progress: float, *, measure: bool) -> Losses:
         """One step on `rollout`."""
-        learning_rate = self._begin(progress)
+        config = self.config
+        self._entropy_weight.fill_(scheduled(config.entropy_weight, config.entropy_weight_final, progress))
+        learning_rate = self._rate_at(progress)
         terms = self._replayed(rollout) if self._descent.graphs else self._gradient(rollout, measure, self._lap)
         self._lap("backward")
         if self.centring is None:

@@ -15,7 +15,7 @@ from gala_mpi.learning.pixels.allocator import keep_freed_memory
 from gala_mpi.learning.pixels.precision import speed_of_bfloat16
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.rollout.collector import Collector
-from gala_mpi.learning.rollout.engine import Array
+from gala_mpi.learning.rollout.engine import Array, autograd_requested
 from gala_mpi.learning.rollout.fused import Kernels, can_fuse
 
 
@@ -23,7 +23,11 @@ class OnPolicy(Algorithm):
     """See `Algorithm`. `may_fuse`: whether the learner can do with the fused kernels, where those serve the network."""
 
     def __init__(self, context: Context, learner: Learner, *, may_fuse: bool = True) -> None:
-        self._context, self._learner, self._may_fuse = context, learner, may_fuse
+        self._context = context
+        self._learner = learner
+        # A learner that cannot use the kernels may need the tape, which differentiates the loss in Python too.
+        self._uses_autograd = autograd_requested() and may_fuse
+        self._may_fuse = may_fuse and not self._uses_autograd
         self._under_way = False
         self.optimisers = {"optimiser": learner.optimiser}
         if learner.config.critic_rate_factor != 1 and len(heads := context.model.actor.heads) == 2:
@@ -40,6 +44,8 @@ class OnPolicy(Algorithm):
         fused = self._may_fuse and dtype == torch.float32 and can_fuse(policy, flat)
         kernels = Kernels(policy, flat, simulators.actions.choices) if fused else None
         given = simulators, policy, steps, seed, generator, context.stopwatch, dtype
+        # An engine that serves several passes is never the tape.
+        several = several or self._uses_autograd
         self._collector = Collector(*given, several=several, kernels=kernels, run=context.controls)
         self.engine, self.keeps = self._collector.passes.name, self._collector.keeps
 

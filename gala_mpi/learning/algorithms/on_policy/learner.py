@@ -14,7 +14,7 @@ from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.base import Controls
 from gala_mpi.learning.algorithms.descent import Descent
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
-from gala_mpi.learning.algorithms.schedule import decayed, scheduled
+from gala_mpi.learning.algorithms.schedule import decayed
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.learning.rollout.engine import Array, Scalar, Terms
 from gala_mpi.learning.rollout.rollout import Rollout
@@ -66,7 +66,6 @@ class Learner(ABC):
         self._lap = self.stopwatch.lap
         self.optimiser = OPTIMISERS[self.config.optimiser](self.flat.data, self.flat.grad, self.config)
         self._descent = Descent(self.optimiser, self.config.max_grad_norm, self.graphs)
-        self._entropy_weight = torch.zeros((), device=self.flat.data.device)
         self.updates = 0
         """The age of the optimiser's state in updates, which the warm-up goes by."""
 
@@ -97,12 +96,6 @@ class Learner(ABC):
         Only with `measure` are the norm of the parameters' change, which costs a copy of them, the explained variance
         and the dead units computed; else they are NaN.
         """
-
-    def _begin(self, progress: float) -> float:
-        """Set what changes over the run; the learning rate."""
-        config = self.config
-        self._entropy_weight.fill_(scheduled(config.entropy_weight, config.entropy_weight_final, progress))
-        return self._rate_at(progress)
 
     def _rate_at(self, progress: float) -> float:
         config, rate = self.config, self.rate()

@@ -5,7 +5,6 @@ rows. Here the last T steps form a sliding window. `epochs` times a rollout the 
 computed anew, and its minibatches are spread over the simulator steps until the next move. A step of the simulators
 without an optimiser step gets a mix too: the closer the ranks stay, the more they learn as one large batch would.
 
-Advantages are divided by their running root mean square and not centred: the mean of one short trajectory is signal.
 Without gossip the same epochs run after the rollout, so that an all-reduce waits for the simulators only once.
 """
 
@@ -24,18 +23,16 @@ import torch
 
 from gala_mpi.learning.algorithms.on_policy.learner import Losses
 from gala_mpi.learning.algorithms.on_policy.returns import lambda_returns
-from gala_mpi.learning.algorithms.ppo.learner import ProximalLearner, clipped_loss
+from gala_mpi.learning.algorithms.ppo.heuristics import AdvantageScale, sequences_per_trajectory
+from gala_mpi.learning.algorithms.ppo.learner import ProximalLearner
+from gala_mpi.learning.algorithms.ppo.losses import Samples, total_loss
 from gala_mpi.learning.rollout import unfinished
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.learning.rollout.engine import Array, Minibatch, Terms
 from gala_mpi.learning.rollout.rollout import Rollout
 from gala_mpi.learning.rollout.transitions import Transitions
 
-# The scale of advantages averages over about this many of a rank's transitions, or over its window.
-SCALE_ROWS = 512
-# A recurrent core is unrolled over at least so many steps, where the window has them.
-SHORTEST_SEQUENCE = 16
-# In checkpoints: that scale, the window, and the counters that belong to it.
+# In checkpoints: the scale of advantages, the window, and the counters that belong to it.
 SCALE, WINDOW, COUNTERS = "advantage_scale", "window", "window.counters"
 # On a CPU an array, which is much quicker to split and to hand to the kernels.
 Rows: TypeAlias = torch.Tensor | Array
@@ -81,22 +78,21 @@ class InterleavedLearner(ProximalLearner):
         self._waiting: deque[Rows] = deque()
         # The step of this rollout with which the window ends, those to its next move, and minibatches to be drawn anew.
         self._seen = self._steps_left = self._owed = 0
-        # Decayed sums of squared advantages, and of their number.
-        self._scale = np.zeros(2)
+        self._scale = AdvantageScale(epochs)
 
     def state(self) -> dict[str, Array]:
         """The scale of advantages, and the window if the collector keeps rollouts."""
         if self._window is None or not self._collector.keeps:
-            return {SCALE: self._scale}
+            return {SCALE: self._scale.sums}
         counters = [len(self._window.rewards), self._seen, self._steps_left, self._owed or len(self._waiting)]
         kind, window = self._collector.kind(self.mixes), unfinished.packed(WINDOW, vars(self._window))
-        return {SCALE: self._scale, COUNTERS: np.array([*counters, *kind], np.int64), **window}
+        return {SCALE: self._scale.sums, COUNTERS: np.array([*counters, *kind], np.int64), **window}
 
     def restore(self, state: Mapping[str, Array]) -> None:
         """Take over what `state` gave, if it is there and sound."""
         found = state.get(SCALE)
         if found is not None and found.shape == (2,) and np.isfinite(found).all() and (found >= 0).all():
-            self._scale[:] = found
+            self._scale.sums[:] = found
 
     def resume(self, collector: Collector, state: Mapping[str, Array], *, reset: bool) -> None:
         """The rollout under way, and the window with the minibatches that were still to come."""
@@ -117,7 +113,7 @@ class InterleavedLearner(ProximalLearner):
     def forget(self) -> None:
         """Also drop the window and the rest of this rollout, which a policy that was not finite may have filled."""
         super().forget()
-        self._scale[:] = 0
+        self._scale.sums[:] = 0
         self._waiting.clear()
         self._epoch, self._window, self._spoilt = None, None, True
 
@@ -173,12 +169,9 @@ class InterleavedLearner(ProximalLearner):
         """Begin an epoch on `window`, with the values of the current critic."""
         config, values = self.config, self._passes.values_of(window.observations, window.states, window.begins)
         returns = lambda_returns(window, self._gamma, config.gae_lambda, values)
-        advantages = (returns - values[:-1]) * window.valid
-        counted = int(window.valid.sum())
-        self._scale[:] *= 1 - min(counted / SCALE_ROWS, 1) / config.epochs
-        self._scale[:] += float(advantages.double().square().sum()), counted
-        advantages /= math.sqrt(self._scale[0] / max(self._scale[1], 1)) + 1e-8
-        self._epoch = Epoch(window, values[:-1], returns, advantages, max(counted, 1) / advantages.numel())
+        advantages = self._scale.scaled((returns - values[:-1]) * window.valid, window.valid)
+        valid_share = max(int(window.valid.sum()), 1) / advantages.numel()
+        self._epoch = Epoch(window, values[:-1], returns, advantages, valid_share)
         self._lap("loss")
 
     def _minibatches(self) -> list[Rows]:
@@ -192,7 +185,7 @@ class InterleavedLearner(ProximalLearner):
             drawn = order.numpy() if order.is_cpu else order
             ends = [part * size + min(part, longer) for part in range(parts + 1)]
             return [drawn[begin:end] for begin, end in pairwise(ends)]
-        pieces = max(min(math.ceil(parts / count), steps // SHORTEST_SEQUENCE), 1)
+        pieces = sequences_per_trajectory(steps, count, parts)
         length, order = math.ceil(steps / pieces), shuffled(pieces * count)
         firsts = (order // count * length).clamp(max=steps - length) * count + order % count
         rows = firsts + count * torch.arange(length, device=order.device)[:, None]
@@ -205,17 +198,20 @@ class InterleavedLearner(ProximalLearner):
         return self._passes.gradient(
             self.flat.grad,
             lambda: self._loss(epoch, torch.as_tensor(rows), weight),
-            lambda: Minibatch(epoch.arrays, np.asarray(rows), (weight, *self._weights, self.config.action_penalty)),
+            lambda: Minibatch(epoch.arrays, np.asarray(rows), (weight, *self._coefficients)),
         )
 
     def _loss(self, epoch: Epoch, rows: torch.Tensor, weight: float) -> tuple[torch.Tensor, Terms]:
-        window, config = epoch.window, self.config
+        window = epoch.window
         actions, log_probs, advantages, returns, valid = (column.flatten(0, 1)[rows] for column in epoch.columns[1:])
         outputs, values = self._passes.evaluate(window.observations, window.states, window.begins, rows)
-        now, entropies = self._collector.distribution.evaluate(outputs, actions)
-        weights = weight * valid, self._clip_range, config, self._entropy_weight
-        total, terms = clipped_loss(now - log_probs, advantages, returns - values, entropies, *weights)
-        if config.action_penalty and actions.is_floating_point():
-            sizes = torch.nn.functional.huber_loss(outputs, torch.zeros_like(outputs), reduction="none").sum(-1)
-            total = total + config.action_penalty * (weights[0] * sizes).sum()
-        return total, terms
+        new_log_probs, entropies = self._collector.distribution.evaluate(outputs, actions)
+        samples = Samples(
+            log_ratios=new_log_probs - log_probs,
+            advantages=advantages,
+            value_errors=returns - values,
+            entropies=entropies,
+            weights=weight * valid,
+            mean_actions=outputs if actions.is_floating_point() else None,
+        )
+        return total_loss(samples, self._coefficients)

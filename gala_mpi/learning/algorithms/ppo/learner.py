@@ -13,16 +13,13 @@ from functools import partial
 import numpy as np
 import torch
 
-from gala_mpi.config import LearnerConfig
 from gala_mpi.learning.algorithms.on_policy.learner import UNKNOWN, Learner, Losses, explained_variance
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
+from gala_mpi.learning.algorithms.ppo.heuristics import LEAST_DEVIATION, largest_log_ratio, standardised
+from gala_mpi.learning.algorithms.ppo.losses import Coefficients, Samples, total_loss
 from gala_mpi.learning.algorithms.schedule import scheduled
 from gala_mpi.learning.rollout.engine import Minibatch, Terms
 from gala_mpi.learning.rollout.rollout import Rollout
-
-# Added to the standard deviation of advantages, which may be zero.
-LEAST_DEVIATION = 1e-8
-LARGEST_LOG_RATIO = 1.0
 
 
 @dataclass(frozen=True)
@@ -36,63 +33,16 @@ class Taken:
 
 
 def proximal_loss(
-    rollout: Rollout,
-    taken: Taken,
-    rows: torch.Tensor,
-    config: LearnerConfig,
-    clip_range: float,
-    entropy_weight: torch.Tensor,
+    rollout: Rollout, taken: Taken, rows: torch.Tensor, coefficients: Coefficients
 ) -> tuple[torch.Tensor, Terms]:
-    """Total loss of some rows, and its terms, each a mean over those that are valid."""
-    valid, returns = taken.valid[rows], taken.returns[rows]
-    weight = valid / valid.sum().clamp(min=1)
-    advantages = standardised(returns - taken.values[rows], weight)
+    """Return classic PPO's loss of some rows, and its terms."""
+    valid = taken.valid[rows]
+    returns = taken.returns[rows]
+    weights = valid / valid.sum().clamp(min=1)
+    advantages = standardised(returns - taken.values[rows], weights)
     log_probs, values, entropies = rollout.evaluate(rows)
-    moved, errors = log_probs - taken.log_probs[rows], returns - values
-    return clipped_loss(moved, advantages, errors, entropies, weight, clip_range, config, entropy_weight)
-
-
-def clipped_loss(
-    moved: torch.Tensor,
-    advantages: torch.Tensor,
-    errors: torch.Tensor,
-    entropies: torch.Tensor,
-    weight: torch.Tensor,
-    clip_range: float,
-    config: LearnerConfig,
-    entropy_weight: torch.Tensor,
-) -> tuple[torch.Tensor, Terms]:
-    """Total loss and its terms, of rows with a `weight`. `moved` is the log ratio, `errors` those of the values.
-
-    With a KL penalty the ratio follows its tangent beyond LARGEST_LOG_RATIO, so that no row dominates a gradient.
-    """
-    if config.kl_penalty:
-        within = moved.clamp(max=LARGEST_LOG_RATIO)
-        ratio = within.exp() * (1 + (moved - within))
-    else:
-        ratio = moved.exp()
-    bounded = ratio.clamp(1 - clip_range, 1 + clip_range)
-    policy_loss = -(weight * torch.minimum(advantages * ratio, advantages * bounded)).sum()
-    value_loss = (weight * errors.square()).sum()
-    entropy = (weight * entropies).sum()
-    total = policy_loss + config.value_weight * value_loss - entropy_weight * entropy
-    terms = {"policy_loss": policy_loss, "value_loss": value_loss, "entropy": entropy}
-    # An estimate of the divergence that is never below zero: the mean of r - 1 - log r.
-    terms["policy_divergence"] = (weight * (ratio - 1 - moved)).sum()
-    terms["clip_fraction"] = (weight * (ratio != bounded)).sum()
-    if config.kl_penalty:
-        total = total + config.kl_penalty * terms["policy_divergence"]
-    return total, {name: term.detach() for name, term in terms.items()}
-
-
-def standardised(advantages: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
-    """Of mean 0 and standard deviation 1 over the rows that have a weight; the weights sum to 1.
-
-    One row alone stays as it is: less its own mean it would teach the policy nothing.
-    """
-    centred = advantages - (weight * advantages).sum()
-    scaled = centred / ((weight * centred.square()).sum().sqrt() + LEAST_DEVIATION)
-    return torch.where(weight.amax() == 1, advantages, scaled)
+    samples = Samples(log_probs - taken.log_probs[rows], advantages, returns - values, entropies, weights)
+    return total_loss(samples, coefficients)
 
 
 @dataclass(eq=False)
@@ -104,12 +54,18 @@ class ProximalLearner(Learner):
 
     def _open(self, progress: float, measure: bool) -> None:
         """Fix the schedules for an update."""
-        config, self._learning_rate = self.config, self._begin(progress)
-        self._clip_range = self.clip_factor() * scheduled(config.clip_range, config.clip_range_final, progress)
+        config = self.config
+        self._learning_rate = self._rate_at(progress)
         self._before = self.flat.data.clone() if measure else None
         self._found: list[Terms] = []
-        entropy_weight = scheduled(config.entropy_weight, config.entropy_weight_final, progress)
-        self._weights = self._clip_range, config.value_weight, entropy_weight, config.kl_penalty
+        self._coefficients = Coefficients(
+            clip_range=self.clip_factor() * scheduled(config.clip_range, config.clip_range_final, progress),
+            value_weight=config.value_weight,
+            entropy_weight=scheduled(config.entropy_weight, config.entropy_weight_final, progress),
+            kl_penalty=config.kl_penalty,
+            action_penalty=config.action_penalty if config.interleave else 0.0,
+            largest_log_ratio=largest_log_ratio(config),
+        )
 
     def _learn(self, terms: Terms, *, last: bool = False) -> bool:
         """One optimiser step on the gradient that gave `terms`; whether the remaining ones are to be left out.
@@ -149,7 +105,7 @@ class ClassicLearner(ProximalLearner):
         taken = Taken(*(tensor.flatten() for tensor in (log_probs, values, returns, rollout.valid)))
         self._lap("loss")
         for rows in (rows for _ in range(config.epochs) for rows in rollout.split(config.minibatches)):
-            loss = partial(proximal_loss, rollout, taken, rows, config, self._clip_range, self._entropy_weight)
+            loss = partial(proximal_loss, rollout, taken, rows, self._coefficients)
             terms = rollout.engine.gradient(self.flat.grad, loss, partial(self._minibatch, rollout, taken, rows))
             if self._learn(terms, last=self.controls.should_stop()):
                 break
@@ -164,5 +120,5 @@ class ClassicLearner(ProximalLearner):
                 advantages -= advantages[chosen].mean()
                 advantages /= np.sqrt(np.square(advantages[chosen]).mean()) + LEAST_DEVIATION
         return Minibatch(
-            [*rollout.arrays, advantages, returns, valid], chosen, (1 / max(len(chosen), 1), *self._weights)
+            [*rollout.arrays, advantages, returns, valid], chosen, (1 / max(len(chosen), 1), *self._coefficients)
         )

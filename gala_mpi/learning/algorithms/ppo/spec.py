@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.on_policy.spec import ActorCritic
-from gala_mpi.learning.algorithms.schedule import clip_factor, discount
+from gala_mpi.learning.algorithms.ppo.heuristics import clip_factor, discount
 
 if TYPE_CHECKING:
     from gala_mpi.config import LearnerConfig, TrainConfig

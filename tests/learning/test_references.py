@@ -1,0 +1,104 @@
+"""The losses in C are those in Python, and GALA_MPI_AUTOGRAD=1 trains with the latter."""
+
+from dataclasses import replace
+
+import gymnasium
+import pytest
+import torch
+from gymnasium import spaces
+from learners import make_algorithm
+from toy_rank import Random, toy_rank
+
+from gala_mpi.config import LearnerConfig, TrainConfig
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.errors import ConfigError
+from gala_mpi.learning.algorithms.a2c import losses as a2c_losses
+from gala_mpi.learning.algorithms.ppo import losses as ppo_losses
+from gala_mpi.learning.rollout.engine import AUTOGRAD_VARIABLE
+
+CONTINUOUS = spaces.Box(-1, 1, (3,))
+A2C = LearnerConfig(rollout_steps=40, learning_rate=1e-30, entropy_weight=0.3)
+PLAIN = replace(A2C, algorithm="ppo", epochs=1, minibatches=2)
+LEARNERS = {
+    "a2c": A2C,
+    "classic ppo": PLAIN,
+    "interleaved ppo": replace(PLAIN, interleave=True, kl_penalty=0.3, action_penalty=0.2),
+}
+TERMS = {
+    "a2c": (a2c_losses, "actor_critic_loss"),
+    "interleaved ppo": (ppo_losses, "total_loss"),
+}
+ADVICE = (
+    "The loss in losses.py differs from its copy in src/dense.c, which trains the default networks. "
+    f"Set {AUTOGRAD_VARIABLE}=1 to train with the Python loss, or make the same change in C.\n"
+)
+
+
+def assert_same_loss(config, actions):
+    found = []
+    for fused in (True, False):
+        rank = toy_rank(config, actions=actions, fused=fused, mix=None)
+        generator = torch.Generator().manual_seed(1)
+        rank.flat.data[:-3].normal_(0, 0.5, generator=generator)
+        rollout = rank.learner.collect(rank.collector, 0.0, measure=False)
+        if config.algorithm == "ppo":
+            # Ratios then pass both ends of the clip range and the start of the tangent, and mean actions pass 1.
+            rank.flat.data[:-3].add_(torch.randn(rank.flat.size - 3, generator=generator), alpha=0.3)
+        losses = rank.learner.update(rollout, 0.0, measure=False)
+        found.append((torch.stack(rank.gradients), torch.tensor([float(term) for term in vars(losses).values()])))
+    torch.testing.assert_close(*found, rtol=2e-4, atol=1e-5, equal_nan=True, msg=lambda details: ADVICE + details)
+
+
+@pytest.mark.parametrize("actions", [CONTINUOUS, spaces.MultiDiscrete([2, 5])], ids=["continuous", "discrete"])
+@pytest.mark.parametrize("learner", LEARNERS)
+def test_the_loss_in_c_is_that_in_python(learner, actions):
+    assert_same_loss(LEARNERS[learner], actions)
+
+
+def terms_of(learner):
+    module, total = TERMS[learner]
+    functions = [one for one in vars(module).values() if type(one) is type(terms_of)]
+    names = [one.__name__ for one in functions if one.__module__ == module.__name__]
+    return [(learner, name) for name in names if name != total]
+
+
+def steepen(monkeypatch, module, name):
+    """Make a term's gradient a hundredth larger. Its value stays, so that no metric gives the change away."""
+    original = getattr(module, name)
+
+    def edited(*arguments):
+        term = original(*arguments)
+        return term + 0.01 * (term - term.detach())
+
+    monkeypatch.setattr(module, name, edited)
+
+
+@pytest.mark.parametrize(("learner", "term"), [*terms_of("a2c"), *terms_of("interleaved ppo")])
+def test_an_edit_to_any_term_is_noticed(learner, term, monkeypatch):
+    steepen(monkeypatch, TERMS[learner][0], term)
+    with pytest.raises(AssertionError, match=f"{AUTOGRAD_VARIABLE}=1"):
+        assert_same_loss(LEARNERS[learner], CONTINUOUS)
+
+
+def first_gradient(config):
+    simulators = Simulators(gymnasium.vector.SyncVectorEnv([lambda: Random(spaces.Box(-1, 1, (3,)), CONTINUOUS)]))
+    algorithm, model = make_algorithm(TrainConfig(learner=config), simulators)
+    algorithm.advance(0.0, measure=False)
+    return algorithm.engine, model.flat.grad
+
+
+@pytest.mark.parametrize(("switch", "engine"), [("", "fused kernels"), ("0", "fused kernels"), ("1", "autograd")])
+@pytest.mark.parametrize("learner", LEARNERS)
+def test_the_switch_gives_an_edit_its_effect(learner, switch, engine, monkeypatch):
+    monkeypatch.setenv(AUTOGRAD_VARIABLE, switch)
+    before = first_gradient(LEARNERS[learner])[1]
+    steepen(monkeypatch, a2c_losses if learner == "a2c" else ppo_losses, "policy_loss")
+    used, after = first_gradient(LEARNERS[learner])
+    assert used == engine
+    assert torch.equal(before, after) == (engine != "autograd")
+
+
+def test_another_value_of_the_switch_is_refused(monkeypatch):
+    monkeypatch.setenv(AUTOGRAD_VARIABLE, "yes")
+    with pytest.raises(ConfigError, match=f"^{AUTOGRAD_VARIABLE}: .*'yes'"):
+        first_gradient(A2C)
