@@ -29,7 +29,6 @@ CORRECTS = (
     "append the controller's action, clipped to the action bounds, to each flat observation",
     "the file gives a correction: add it to that action, and clip the sum to the bounds",
 )
-C_ORDER = "in a flat observation or action the last index of an array varies fastest, in Fortran too"
 # Fortran allows 63 characters, with the longest suffix.
 PREFIX = re.compile("[A-Za-z][A-Za-z0-9_]{0,39}")
 
@@ -74,7 +73,7 @@ def report(args: list[str]) -> str:
     # Only now: torch takes seconds to import, and a bad option should be told at once.
     from gala_mpi.commands.export.c_source import write_sources
     from gala_mpi.commands.export.formats import FORMATS
-    from gala_mpi.commands.export.fortran_module import order_matters
+    from gala_mpi.commands.export.fortran_module import order_notes
     from gala_mpi.commands.export.program import MASKS, Program, differences, example_masks, examples
     from gala_mpi.envs.corrected import policy_spaces
     from gala_mpi.inference.policy import make_again
@@ -89,9 +88,7 @@ def report(args: list[str]) -> str:
         # The stored spaces do without the wrappers, but a solver that is to run alone cannot.
         trained = replace(config, environment=trained_config(options.run, RUN).environment) if stored else config
         files = write_sources(out, options.prefix, trained, policy, observations, actions)
-        shapes = [box.shape for box in observations.boxes.values()] + [actions.space.shape or ()]
-        if any(map(order_matters, shapes)):
-            notes.append(C_ORDER)
+        notes += order_notes(options.prefix, observations, actions)
         names = ", ".join(str(options.out.with_name(path.name)) for path in files)
         return "\n  ".join([f"{names}: {learned.name}, update {learned.update:,}", *notes])
     program = Program(policy, actions, masked=config.environment.action_masks)

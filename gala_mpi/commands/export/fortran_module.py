@@ -1,8 +1,8 @@
 """The part of the exported Fortran module that takes arrays of several axes. Local.
 
-The C function wants the last index to vary fastest, and in Fortran the first one does. Its plain interface accepts any
-array of enough elements. So where the order matters the interface becomes generic, and Fortran chooses by an array's
-number of axes: a flat array goes straight to C, one with the space's axes is reordered, and any other does not compile.
+The C function wants the last index to vary fastest, and in Fortran the first one does. Its plain interface takes any
+array, or an element that stands for the start of one, in the order of its memory. A generic interface could not, so the
+one that reorders arrays with the axes of their space has a name of its own.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ import math
 from collections.abc import Mapping
 from itertools import combinations
 from string import Template
+
+from gala_mpi.envs.spaces import Actions, Observations
 
 Shapes = Mapping[str, tuple[int, ...]]
 
@@ -29,19 +31,27 @@ def order_matters(shape: tuple[int, ...]) -> bool:
     return sum(length > 1 for length in shape) > 1
 
 
+def order_notes(prefix: str, observations: Observations, actions: Actions) -> list[str]:
+    """The lines in which `export` tells the order of arrays; none for spaces in which it does not matter."""
+    whole = observations.shape, actions.space.shape or ()
+    parts = [box.shape for box in observations.boxes.values()]
+    if not any(map(order_matters, (*whole, *parts))):
+        return []
+    notes = [f"{prefix}_act takes arrays in C's order, in which the last index of the space varies fastest"]
+    for shape in dict.fromkeys(filter(order_matters, whole)):
+        remedy = f"pass an array with the indices of the shape {shape} to {prefix}_act_shaped"
+        notes.append(f"warning: in Fortran, {remedy}; {prefix}_act would transpose it")
+    return notes
+
+
 def module_fields(prefix: str, shapes: Shapes, shaped_template: str) -> dict[str, str]:
     """The fields of policy.f90.in, for the C function's arguments with these shapes."""
     declarations = [f"{TYPES[name]} :: {name}({math.prod(shape)})" for name, shape in shapes.items()]
-    fields = {"declarations": "\n      ".join(declarations), "generic": "", "members": "", "shaped": ""}
+    fields = {"declarations": "\n      ".join(declarations), "shaped": ""}
     if not any(map(order_matters, shapes.values())):
         return fields
-    fields["generic"] = f" {prefix}_act"
     names = [name for name, shape in shapes.items() if 1 < len(shape) <= MOST_AXES]
     functions = {f"with_{'_'.join(chosen)}": chosen for count in (1, 2) for chosen in combinations(names, count)}
-    # A program may already pass the transpose of a square array, and would silently get other actions.
-    ambiguous = {name for name, shape in shapes.items() if order_matters(shape) and shape == shape[::-1]}
-    if members := [function for function, chosen in functions.items() if ambiguous.isdisjoint(chosen)]:
-        fields["members"] = f"\n    module procedure {', '.join(members)}"
     if functions:
         fields["shaped"] = Template(shaped_template).substitute(
             prefix=prefix,
