@@ -61,17 +61,16 @@ def usual_ranges(sample: Array, evidence: int) -> tuple[Array, Array]:
 
 
 class Fence:
-    """Around the usual values of so many `columns`, at a distance of `reach` times the width of their range.
+    """Around the usual values of so many `columns`, `reach` widths of their range below and above it.
 
-    While a column's outliers would dominate its variance, its fence moves in to `near` widths, below and above: a spike
-    is mostly followed by smaller ones as it dies away. `report` is told of such a column, once. Rows are
-    contiguous float64.
+    While a column's outliers would dominate its variance, its fence moves in to `near` widths: a spike is mostly
+    followed by smaller ones as it dies away. `report` is told of such a column, once. Rows are contiguous float64.
     """
 
     def __init__(
         self,
         columns: int,
-        reach: float,
+        reach: tuple[float, float],
         near: tuple[float, float],
         report: Report | None = None,
         evidence: int = EVIDENCE,
@@ -180,7 +179,7 @@ class Fence:
         if missed.any():
             self._note(known, missed)
         if self._steps >= self._report_at:
-            self._tell()
+            self.tell()
         return missed.any(0) if missed.any() else None
 
     def _beyond(self, rows: Array) -> Array:
@@ -190,11 +189,12 @@ class Fence:
     def _place(self) -> None:
         width = np.where(self.high > self.low, np.maximum(self.high - self.low, self.least_width), np.inf)
         # What was an outlier may have become usual.
-        distance = np.maximum(self.low - self._farthest, self._farthest - self.high)
-        self._excess[distance <= self._reach * width] = 0
+        below = self.low - self._farthest > self._reach[0] * width
+        above = self._farthest - self.high > self._reach[1] * width
+        self._excess[~(below | above)] = 0
         self._dominated = self._excess > self._rows * np.square(width)
-        self.lower = self.low - width * np.where(self._dominated, self._near[0], self._reach)
-        self.upper = self.high + width * np.where(self._dominated, self._near[1], self._reach)
+        self.lower = self.low - width * np.where(self._dominated, self._near[0], self._reach[0])
+        self.upper = self.high + width * np.where(self._dominated, self._near[1], self._reach[1])
 
     def _note(self, rows: Array, beyond: Array) -> None:
         middle = (self.low + self.high) / 2
@@ -208,7 +208,8 @@ class Fence:
             delay = min(max(self._steps // 4, self._evidence), LONGEST_DELAY_STEPS)
             self._report_at = min(self._report_at, self._steps + delay)
 
-    def _tell(self) -> None:
+    def tell(self) -> None:
+        """Report the outliers whose report is still delayed."""
         self._report_at = math.inf
         columns = np.flatnonzero(self._dominated & ~self._reported).tolist()
         self._reported[columns] = True

@@ -16,14 +16,15 @@ import numpy as np
 from gala_mpi.learning.policies.fence import LEAST_EVIDENCE, Array, Fence, Report
 from gala_mpi.learning.policies.running_statistics import RunningStatistics
 
-# Distances beyond the usual range, in widths of it.
-OBSERVATION_REACH = 50
+# Distances beyond the usual range, in widths of it: below and above.
+OBSERVATION_REACH = (50, 50)
 OBSERVATION_NEAR = (2, 2)
 # A large reward may be meant. A clipped penalty still deters, but a bonus must outweigh all the costs of earning it.
-REWARD_REACH = 100
+REWARD_REACH = (100, 100)
 REWARD_NEAR = (5, 1000)
-# The last reward may stand for all that the episode would still have earned or cost.
-LAST_REWARD_REACH = 1000
+# The last reward may stand for all that the episode would still have earned or cost. The bonus for a goal must
+# outweigh the costs of a whole episode many times: MountainCarContinuous pays over 1,000 times the cost of a step.
+LAST_REWARD_REACH = (1000, 100_000)
 LAST_REWARD_NEAR = (100, 1000)
 # Outliers in the first steps of an episode are the start's and not the policy's. They return with every episode.
 START_STEPS = 10
@@ -40,6 +41,13 @@ class Warnings:
         self._name_of = name_of
         self._is_first_rank = is_first
         self._warned: set[str] = set()
+        self.fences: list[Fence] = []
+        """Those that report here."""
+
+    def finish(self) -> None:
+        """At the end of a run, name the outliers of its last steps, which no later step will report."""
+        for fence in self.fences:
+            fence.tell()
 
     def _is_first(self, key: str) -> bool:
         first = key not in self._warned and self._is_first_rank(key)
@@ -76,6 +84,8 @@ class ObservationOutliers:
         self._statistics = statistics
         report = warnings.of_observations if warnings else None
         self._fence = Fence(len(statistics.mean), OBSERVATION_REACH, OBSERVATION_NEAR, report)
+        if warnings:
+            warnings.fences.append(self._fence)
 
     def update(self, rows: Array) -> None:
         """Take in the rows (N, n) of a step."""
@@ -104,6 +114,8 @@ class RewardOutliers:
         # With a slow simulator a rank sees few episodes end.
         of_ends = report("the last reward of an episode")
         self._last = Fence(1, LAST_REWARD_REACH, LAST_REWARD_NEAR, of_ends, LEAST_EVIDENCE)
+        if warnings:
+            warnings.fences += self._others, self._last
         self._starts_impulsively = False
         self.found = False
         """Whether there has been an outlier. Until then `clipped` changes nothing."""

@@ -57,6 +57,8 @@ class RunningStatistics:
         By the parallel form of Chan, Golub and LeVeque (1979), but from distances to the mean until now rather than to
         the rows' own: that is one pass less. Sums do not cancel, as that mean is one of as many rows.
         """
+        if not len(rows):
+            return
         rows = np.ascontiguousarray(rows, np.float64)
         _native.update_moments(rows, self.count, self.mean, self._squares)
         if self._guarded_updates:

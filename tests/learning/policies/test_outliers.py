@@ -118,6 +118,33 @@ def test_a_score_at_the_end_of_each_episode_counts_in_full(caplog):
     assert not caplog.messages
 
 
+def test_the_rare_bonus_of_a_goal_counts_in_full(caplog):
+    """The rewards are those of MountainCarContinuous under small actions."""
+    normaliser, rng = make(), np.random.default_rng(5)
+    rewards = np.float32(-0.1 * rng.normal(0, 0.3, 1000) ** 2)
+    rewards[799] = 100
+    for step, reward in enumerate(rewards):
+        earn(normaliser, [reward], last=step % LENGTH == LENGTH - 1, terminated=step == 799)
+    normaliser.warnings.finish()
+    assert deviations(normaliser)[2] == pytest.approx(rewards.std(), rel=1e-5)
+    assert not caplog.messages
+
+
+def test_outliers_of_the_last_steps_are_named_at_the_end(caplog):
+    normaliser = make()
+    list(play(normaliser, 1, SPIKES["once, late"], steps=725))
+    normaliser.warnings.finish()
+    assert [message.partition(" has outliers")[0] for message in caplog.messages] == ["sensor 1", "the reward"]
+
+
+def test_a_step_without_agents_changes_no_statistics():
+    normaliser = make()
+    list(play(normaliser, 1, lambda step: 0, steps=20))
+    before = normaliser.moments.copy()
+    normaliser.observe(np.ones((1, 2), np.int16), np.array([False]))
+    assert (normaliser.moments == before).all()
+
+
 def test_a_resumed_rank_knows_outliers_from_its_first_step():
     before, resumed = make(), make()
     list(play(before, 1, SPIKES["each start"]))
