@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 from collections.abc import Iterator
 from itertools import takewhile
 from pathlib import Path
@@ -26,6 +27,8 @@ ENDED = "ended, by a version that did not note how"
 ASKED = 4
 # More than a rank records between its last checkpoint and its end.
 LAST_EVENTS = 64
+# Of training. A policy that is so far behind the others' would spoil them, so its checkpoint counts as none.
+OUTDATED_S = 600.0
 
 
 def checkpointed_steps(folder: Path) -> int:
@@ -45,17 +48,54 @@ def counted_steps(folder: Path) -> int:
 
     Raises UsageError for transitions of a newer format.
     """
-    newest = next(_newest_facts(folder), None)
-    if newest is None:
+    last = _last_checkpoints(folder)
+    if not last:
         return 0
-    if not stored_steps_count(newest):
-        return newest.total_steps
+    if not stored_steps_count(last[0]):
+        return _resumed_steps(folder, last)
     # h5py is slow to import.
     from gala_mpi.storage.stored_steps import Listing, stored_progress
 
     # A checkpoint's total may have steps of other ranks that those never stored.
-    saved = sum(facts.agent_steps for facts in _last_checkpoints(folder))
+    saved = sum(facts.agent_steps for facts in last)
     return max(saved, stored_progress(Listing.of(folder)).steps)
+
+
+def _resumed_steps(folder: Path, last: list[Facts]) -> int:
+    """Steps of all ranks that a resume takes from the `last` checkpoint of each."""
+    newest = max(last, key=lambda facts: facts.update)
+    if was_synchronous(newest):
+        return newest.agent_steps * newest.size
+    oldest_s = max(facts.time_s for facts in last) - _outdated_s(newest)
+    own = {facts.rank: facts.agent_steps for facts in last if facts.time_s >= oldest_s or is_final(folder, facts)}
+    return steps_of_checkpoints(own, max(facts.total_steps for facts in last), newest.size)
+
+
+def outdated_after_s(checkpoint_every_s: float) -> float:
+    """The training time by which a gossiping rank's checkpoint may lag the newest, and still be resumed."""
+    return max(OUTDATED_S, 2 * checkpoint_every_s)
+
+
+def _outdated_s(facts: Facts) -> float:
+    with contextlib.suppress(KeyError, TypeError, ValueError):
+        if facts.config["exchange"]["exchange"] != "none":
+            return outdated_after_s(float(facts.config["record"]["checkpoint_every_s"]))
+    return math.inf
+
+
+def steps_of_checkpoints(own: dict[int, int], known: int, size: int) -> int:
+    """The steps that count of `size` ranks, of which some left checkpoints of their `own` steps, by rank.
+
+    Steps after a checkpoint are lost with its rank, whoever knew of them. Of a rank that left none, all count that
+    were `known` to any.
+    """
+    saved = sum(own.values())
+    return saved if len(own) == size else max(known, saved)
+
+
+def was_synchronous(facts: Facts) -> bool:
+    """Whether this checkpoint was written under all-reduce, where all ranks resume from the newest."""
+    return isinstance(exchange := facts.config.get("exchange"), dict) and exchange.get("exchange") == "allreduce"
 
 
 def steps_at_end(end: End, folder: Path) -> int:
@@ -70,7 +110,7 @@ def steps_at_end(end: End, folder: Path) -> int:
         return counted_steps(folder)
     if not end.unwritten:
         return end.steps
-    return min(end.steps, max(sum(facts.agent_steps for facts in last), counted_steps(folder)))
+    return min(end.steps, counted_steps(folder))
 
 
 def state_at_end(end: End, folder: Path, total_steps: int) -> str:

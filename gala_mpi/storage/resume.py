@@ -34,7 +34,7 @@ from gala_mpi.storage.checkpoint import (
     read_facts,
 )
 from gala_mpi.storage.comparable import task_of
-from gala_mpi.storage.outcome import is_final, shares_budget
+from gala_mpi.storage.outcome import is_final, shares_budget, steps_of_checkpoints, was_synchronous
 from gala_mpi.storage.run_folder import LEFT_OUT
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ class Resumption:
     @property
     def in_step(self) -> bool:
         """Whether that is an update of an all-reduce. Each rank then has the statistics of its own rollout."""
-        return self.current and _was_synchronous(self.learner)
+        return self.current and was_synchronous(self.learner.facts)
 
     def steps_beside(self, kept: int) -> list[int]:
         """`agent_steps`, where all ranks together have `kept` so many steps of unfinished rollouts.
@@ -199,7 +199,7 @@ def find_checkpoints(
     current = {rank: one for rank, one in found.items() if one.segment == last.segment}
     # What a shared budget has left is divided equally, however unevenly the rest was spent.
     alike = synchronous or (per_rank and comm.bcast(shares_budget(checkpoint.facts)))
-    if synchronous and _was_synchronous(learner):
+    if synchronous and was_synchronous(learner.facts):
         steps = [learner.facts.agent_steps * last.size // comm.size] * comm.size
         current = dict.fromkeys(range(last.size), found[leader])
     else:
@@ -224,8 +224,7 @@ def _shares(found: dict[int, _Found], total: int, before: int, size: int, alike:
     `found` has checkpoints of the last segment, of `before` ranks; `total` is the most that any rank knew of.
     """
     own = {rank: one.agent_steps for rank, one in found.items() if rank < before}
-    # Steps after a checkpoint are lost with its rank, whoever knew of them. Of a rank that left none they all count.
-    total = sum(own.values()) if len(own) == before else max(total, sum(own.values()))
+    total = steps_of_checkpoints(own, total, before)
     if size != before or alike:
         return [total // size] * size
     rest = (total - sum(own.values())) // max(size - len(own), 1)
@@ -236,11 +235,6 @@ def _is_final(run: Path, path: Path) -> bool:
     with contextlib.suppress(CheckpointError):
         return is_final(run, read_facts(path))
     return False
-
-
-def _was_synchronous(checkpoint: Checkpoint) -> bool:
-    exchange = checkpoint.facts.config.get("exchange")
-    return isinstance(exchange, dict) and exchange.get("exchange") == "allreduce"
 
 
 def _ranks_before(run: Path) -> list[int]:

@@ -15,7 +15,7 @@ from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.base import Algorithm
 from gala_mpi.storage.checkpoint import LARGEST_COUNT
 from gala_mpi.storage.lease import End
-from gala_mpi.storage.outcome import recorded_steps, stored_steps_count
+from gala_mpi.storage.outcome import outdated_after_s, recorded_steps, stored_steps_count
 from gala_mpi.storage.resume import Resumption, find_checkpoints
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Parts, expect, largest_bytes
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
 
     from gala_mpi.gossip.exchange import Exchange
 
-# Of training. A policy that is so far behind the others' would spoil them.
-OUTDATED_S = 600.0
 WARNING = "warning: "
 NOT_WRITTEN = "the last start could not write to the run's folder; check that its disk or quota is no longer full"
 log = logging.getLogger(__name__)
@@ -70,7 +68,7 @@ def find_resumption(
         synchronous=exchange.synchronous,
         per_rank=config.run.budget == "per-rank",
         # Who shares with nobody spoils nobody.
-        outdated_s=max(OUTDATED_S, 2 * config.record.checkpoint_every_s) if exchange.topology else math.inf,
+        outdated_s=outdated_after_s(config.record.checkpoint_every_s) if exchange.topology else math.inf,
     )
     if resumption is None and info.before.ended:
         # Each start writes one before its first update, and none is said to have ended in order if it could not.

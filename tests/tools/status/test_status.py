@@ -67,13 +67,31 @@ def test_a_run_that_was_killed_can_be_resumed(run: Path) -> None:
     assert status_of(run).state == "killed" and status_of(run).segment == 1
 
 
+@pytest.mark.parametrize(
+    ("exchange", "size", "later_s", "steps"),
+    [("gossip", 2, 5, 128 + 640), ("gossip", 3, 5, 1500), ("gossip", 2, 900, 1500), ("allreduce", 2, 5, 2 * 640)],
+)
+def test_a_killed_run_of_several_ranks_has_the_steps_that_a_resume_counts(exchange, size, later_s, steps, run):
+    """Rank 1 knew of 1,500 steps, but rank 0 has saved only 128 of its own, and rank 2 none."""
+    last = CheckpointFolder(run, 0).newest_first()[0]
+    checkpoint = read(last, 10**8)
+    shutil.rmtree(last.parent)
+    config = checkpoint.facts.config | {"exchange": {"exchange": exchange}}
+    late = dataclasses.replace(checkpoint.facts, rank=1, size=size, total_steps=1500, time_s=later_s, config=config)
+    early = dataclasses.replace(late, rank=0, update=2, agent_steps=128, total_steps=256, time_s=0)
+    for facts in (late, early):
+        CheckpointFolder(run, facts.rank).save(checkpoint.tensors, facts, best=False)
+    write_lease(run, run_id_of(run), 0)
+    assert status_of(run).steps == steps
+
+
 def test_the_last_checkpoint_may_be_any_ranks(run: Path) -> None:
     """Rank 0 was lost at update 2, and rank 1 went on to the tenth."""
     last = CheckpointFolder(run, 0).newest_first()[0]
     checkpoint, other = read(last, 10**8), CheckpointFolder(run, 1)
-    other.save(checkpoint.tensors, dataclasses.replace(checkpoint.facts, rank=1, size=2), best=False)
+    other.save(checkpoint.tensors, dataclasses.replace(checkpoint.facts, rank=1, size=2, agent_steps=512), best=False)
     shutil.rmtree(last.parent)
-    early = dataclasses.replace(checkpoint.facts, update=2, total_steps=128)
+    early = dataclasses.replace(checkpoint.facts, size=2, update=2, agent_steps=128, total_steps=128)
     CheckpointFolder(run, 0).save(checkpoint.tensors, early, best=False)
     write_lease(run, run_id_of(run), 0)
     assert status_of(run).steps == 640
