@@ -17,6 +17,7 @@ from gala_mpi.exit_codes import EXIT_OK
 from gala_mpi.storage.run_folder import RUN_FILE, SCRATCH
 from gala_mpi.tools.watch import lines
 from gala_mpi.tools.watch.observer import RUN, Observer
+from gala_mpi.tools.watch.scheduler import has_queued_job
 from gala_mpi.tools.watch.view import Event, View
 from gala_mpi.units import duration
 
@@ -25,7 +26,8 @@ DESCRIPTION = """Monitor a run, from any machine that sees its folder: gala-mpi 
 On a terminal: curves, a table of all ranks, and events; ? shows help, q quits. In a log or a pipe: one line per
 refresh and per event, until the run ends. Watching does not affect the run.
 
-If the folder is missing or empty, as for a queued job, it waits up to a week for the run, except with --once."""
+Except with --once, it waits for the run to begin: in an empty folder up to a week, and in a missing one while Slurm,
+PBS or LSF has a queued job of yours, and two minutes more."""
 ON_A_TERMINAL_S, ELSEWHERE_S = 2.0, 30.0
 # Of the time between refreshes, for reading: hundreds of ranks take their turns.
 SHARE = 0.1
@@ -34,6 +36,8 @@ AGAIN_S = 0.2
 # How long a job may be queued, and how often its folder is looked for.
 QUEUED_S = 7 * 24 * 3600.0
 FOLDER_EVERY_S = 1.0
+# A job that has left the queue makes its folder within this time. The scheduler is asked four times as often.
+STARTED_WITHIN_S = 120.0
 # A resume that was launched together with this command has taken the folder by then, even that of a killed run.
 RESUME_WITHIN_S = 10.0
 
@@ -76,15 +80,25 @@ def run(args: list[str]) -> int:
 
 
 def _wait_for_run(folder: Path) -> None:
-    """Wait until a run begins in a missing or empty folder. Raises ConfigError if none does within QUEUED_S."""
+    """Wait until a run begins in a missing or empty folder. Raises ConfigError once none is to be expected."""
     if not _is_unused(folder):
         return
     output.say(f"waiting for a run to begin in {folder.absolute()}; if no job is queued for it, press Ctrl-C")
-    deadline_s = time.monotonic() + QUEUED_S
+    began_s = time.monotonic()
+    asked_s = began_s
+    expected_s = began_s
     while not os.path.lexists(folder / RUN_FILE):
-        if time.monotonic() >= deadline_s:
+        now_s = time.monotonic()
+        if now_s - asked_s >= STARTED_WITHIN_S / 4:
+            asked_s = now_s
+            if folder.is_dir() or has_queued_job():
+                expected_s = now_s
+        if now_s - began_s >= QUEUED_S:
             reason = f"no run has begun in {folder} within {duration(QUEUED_S)}; check the path, and the job's output"
             raise ConfigError.because(RUN, reason)
+        if now_s - expected_s >= STARTED_WITHIN_S:
+            remedy = "check the path, or make the folder to wait for it"
+            raise ConfigError.because(RUN, f"{folder} does not exist, and no queued job of yours was found; {remedy}")
         time.sleep(FOLDER_EVERY_S)
 
 

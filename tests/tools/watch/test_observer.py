@@ -335,6 +335,24 @@ def test_the_wait_for_a_job_ends_and_other_paths_get_none(tmp_path, monkeypatch)
             command.run([str(path)])
 
 
+@pytest.mark.parametrize(("queued_s", "waited_s"), [(0, 120), (600, 720)])
+def test_a_missing_folder_is_waited_for_only_while_a_job_is_queued(queued_s, waited_s, tmp_path, monkeypatch):
+    squeue, jobs = tmp_path / "squeue", tmp_path / "jobs"
+    squeue.write_text(f"#!/bin/sh\nread -r job < {jobs}; echo $job\n")
+    squeue.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    pauses = []
+
+    def sleep(seconds):
+        pauses.append(seconds)
+        jobs.write_text("4711 PD" if sum(pauses) <= queued_s else "")
+
+    monkeypatch.setattr(command, "time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=sleep))
+    with pytest.raises(UsageError, match="no queued job"):
+        command.run([str(tmp_path / "misspelt")])
+    assert sum(pauses) == waited_s
+
+
 def test_the_old_end_is_not_shown_for_a_resume_that_is_starting(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(command, "RESUME_WITHIN_S", 10)
     run = SimulatedRun(tmp_path / "run", 1, total_steps=16_000)
