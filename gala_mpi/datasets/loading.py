@@ -96,9 +96,13 @@ def check_source(source: Path) -> None:
         raise _empty(source)
 
 
+def run_of(source: Path) -> Path:
+    """The folder of the run that `source` names, which may be its folder of transitions."""
+    return source.parent if source.name == FOLDER and not transition_files(source) else source
+
+
 def _files(source: Path) -> list[Path]:
-    run = source.parent if source.name == FOLDER and not transition_files(source) else source
-    return list(transition_files(run).values())
+    return list(transition_files(run_of(source)).values())
 
 
 def _empty(source: Path) -> ConfigError:

@@ -50,6 +50,12 @@ def digests_of(name: str) -> dict[str, str]:
         restore()
 
 
+def edited_parts(stored: dict[str, str], now: dict[str, str]) -> list[str]:
+    """The names of the parts whose digests differ."""
+    # Code that was given to `python -c` has no source, so a missing part is no sign of an edit.
+    return [part for part, digest in now.items() if stored.get(part, digest) != digest]
+
+
 def check_unedited(run: Path, name: str, warn: Callable[[str], None] = log.warning) -> dict[str, str]:
     """Warn if the base controller is not the one that the run has trained with; returns its digests.
 
@@ -57,8 +63,7 @@ def check_unedited(run: Path, name: str, warn: Callable[[str], None] = log.warni
     """
     stored = read_digests(run)
     now = digests_of(name)
-    # Code that was given to `python -c` has no source, so a missing part is no sign of an edit.
-    if edited := [part for part, digest in now.items() if stored.get(part, digest) != digest]:
+    if edited := edited_parts(stored, now):
         parts = ", ".join(edited[:MOST_NAMED]) + (", ..." if len(edited) > MOST_NAMED else "")
         warn(
             f"--base-controller {name} has changed since the run last trained ({parts}), but the policy has learned "

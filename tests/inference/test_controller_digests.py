@@ -2,13 +2,18 @@
 
 import linecache
 import sys
+from dataclasses import replace
 
 import pytest
+from learned import Alone
 
 import gala_mpi
+from gala_mpi.config import EnvironmentConfig, RecordConfig, RunConfig, TrainConfig
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.controller_digests import check_unedited, digests_of
 from gala_mpi.storage.controller_file import CONTROLLER_FILE, write_digests
+from gala_mpi.storage.run_folder import create_run
+from gala_mpi.train.assembly.suitability import check_controller
 
 SOURCES = {
     "edited_law.py": '''
@@ -40,6 +45,7 @@ tuned = PI(0.0625)
     "edited_gains.py": "KP = 2.5\n",
     "bias.txt": "0.03125",
 }
+ALONE = Alone()
 CHANGED = "has changed"
 
 
@@ -98,6 +104,25 @@ def test_a_damaged_or_newer_record_is_one_line(edit, tmp_path, text):
     (tmp_path / CONTROLLER_FILE).write_text(text)
     with pytest.raises(UsageError, match=rf"{CONTROLLER_FILE} cannot be read[^\n]+\Z"):
         check_unedited(tmp_path, "edited_law:PI")
+
+
+def test_replay_from_notices_another_controller(edit, tmp_path, caplog):
+    own = EnvironmentConfig("Pendulum-v1", base_controller="edited_law:PI")
+    earlier = create_run(TrainConfig(environment=own, record=RecordConfig(out=tmp_path / "earlier")), ALONE)
+    write_digests(earlier.folder, digests_of("edited_law:PI"))
+
+    def said(source=earlier.folder, **changes):
+        caplog.clear()
+        config = TrainConfig(RunConfig(replay_from=(str(source),)), replace(own, **changes))
+        check_controller(config, ALONE, replace(earlier, folder=tmp_path))
+        return caplog.text
+
+    assert not said()
+    assert not said(tmp_path / "gone")
+    assert "edited_law:PI there" in said(base_controller="edited_law:closure")
+    assert "--max-correction is" in said(earlier.folder / "transitions", max_correction=0.123)
+    edit("2.5", "3")
+    assert "has been edited" in said()
 
 
 def test_resume_eval_and_load_policy_notice_it(edit, one_mpi, tmp_path, caplog):

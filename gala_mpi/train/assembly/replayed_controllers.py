@@ -1,0 +1,42 @@
+"""Warns where --replay-from has the corrections of another base controller, which stand for other actions. Local."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from pathlib import Path
+
+from gala_mpi.config import EnvironmentConfig, TrainConfig
+from gala_mpi.datasets.loading import run_of
+from gala_mpi.errors import UsageError
+from gala_mpi.inference.controller_digests import edited_parts
+from gala_mpi.storage.controller_file import read_digests
+from gala_mpi.storage.run_folder import saved_config
+
+log = logging.getLogger(__name__)
+
+
+def warn_of_other_controllers(config: TrainConfig, digests: dict[str, str]) -> None:
+    """Compare each run of --replay-from with this one, whose controller has these `digests`."""
+    for source in map(Path, config.run.replay_from):
+        try:
+            named = "; ".join(_differences(run_of(source), config.environment, digests))
+        except (UsageError, OSError):
+            # Transitions need no other file of their run, and their loading reports its own faults.
+            continue
+        if named:
+            log.warning(
+                "--replay-from: the corrections of %s stand for other actions (%s); leave it out", source, named
+            )
+
+
+def _differences(run: Path, own: EnvironmentConfig, digests: dict[str, str]) -> Iterator[str]:
+    if (config := saved_config(run, "replay_from")) is None:
+        return
+    theirs = config.environment
+    if theirs.max_correction != own.max_correction:
+        yield f"--max-correction is {theirs.max_correction} there, but {own.max_correction} here"
+    if theirs.base_controller != own.base_controller:
+        yield f"--base-controller is {theirs.base_controller or 'not given'} there, but {own.base_controller} here"
+    elif edited_parts(read_digests(run), digests):
+        yield f"--base-controller {own.base_controller} has been edited since"
