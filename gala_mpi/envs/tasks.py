@@ -28,9 +28,9 @@ from gala_mpi.envs.atari.ids import current_id
 from gala_mpi.envs.background import Background
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.instance import Site, current_instance, making, temporary_root
+from gala_mpi.envs.kinds.python_names import check_name, make_named, spec_of
 from gala_mpi.envs.masks import WithMasks
 from gala_mpi.envs.own_vector import OwnVectorEnv
-from gala_mpi.envs.registry import check_name, make_named, spec_of
 from gala_mpi.envs.restarts import Restarts
 from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.envs.signatures import adapt_resets

@@ -19,8 +19,8 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.instance import Site
+from gala_mpi.envs.kinds.python_names import spec_of
 from gala_mpi.envs.layout import adopt, layout_of
-from gala_mpi.envs.registry import spec_of
 from gala_mpi.envs.seeding import save_globals, seed_at_start
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.envs.spaces import Array

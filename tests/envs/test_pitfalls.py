@@ -14,7 +14,6 @@ from learned import Alone, Patient
 from torch import nn
 
 from gala_mpi.commands.eval import command as evaluation
-from gala_mpi.commands.eval.pictures import as_bytes, looking_at
 from gala_mpi.commands.export.command import report as export
 from gala_mpi.commands.train import flags, parse
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RunConfig, TrainConfig
@@ -22,6 +21,7 @@ from gala_mpi.config.keywords import keyword
 from gala_mpi.config.limits import check_limits
 from gala_mpi.envs.atari.ids import preprocessing_settings
 from gala_mpi.envs.layout import adopt, layout_of
+from gala_mpi.envs.pictures import as_bytes, looking_at
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.envs.wrapper_chain import Chain

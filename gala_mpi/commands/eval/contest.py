@@ -10,10 +10,10 @@ from collections.abc import Iterator
 
 from gala_mpi import output
 from gala_mpi.commands.eval.options import EvalOptions
-from gala_mpi.commands.eval.pictures import looking_at
 from gala_mpi.commands.eval.screens import find_display
 from gala_mpi.commands.eval.showing import Showing
 from gala_mpi.datasets.recording import record_evaluation
+from gala_mpi.envs.pictures import looking_at
 from gala_mpi.inference.baselines import Baseline
 from gala_mpi.inference.fresh_simulators import FreshSimulators
 from gala_mpi.inference.games import Game, Rules, laid_out, longest_episode, rounds

@@ -8,7 +8,7 @@ import select
 import subprocess
 from pathlib import Path
 
-from gala_mpi.commands.eval.pictures import Picture
+from gala_mpi.envs.pictures import Picture
 
 # A palette for each frame: one for all would need all of them at once.
 PALETTES = "split[a][b];[a]palettegen=stats_mode=single[p];[b][p]paletteuse=new=1"

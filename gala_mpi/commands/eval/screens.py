@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from gala_mpi.commands.eval.encoder import Encoder
-from gala_mpi.commands.eval.pictures import Picture
+from gala_mpi.envs.pictures import Picture
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
 

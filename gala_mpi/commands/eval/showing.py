@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 
 from gala_mpi.commands.eval.options import EvalOptions
-from gala_mpi.commands.eval.pictures import Shown, resized
 from gala_mpi.commands.eval.screens import Film, Screen, Window
+from gala_mpi.envs.pictures import Shown, resized
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import EndedProgramError, SimulatorError
 

@@ -10,7 +10,7 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.envs.atari.emulators import describe_atari, is_atari
-from gala_mpi.envs.registry import reward_threshold
+from gala_mpi.envs.kinds.python_names import reward_threshold
 from gala_mpi.gossip.exchange import Exchange
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.collective import on_all_ranks

@@ -20,11 +20,11 @@ from learned import Alone, Patient, learned_run
 from policies import policy_for
 
 from gala_mpi.commands.eval import command
-from gala_mpi.commands.eval.pictures import looking_at
 from gala_mpi.commands.eval.screens import Film, Window
 from gala_mpi.commands.export.command import report as export
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.pictures import looking_at
 from gala_mpi.envs.tasks import check_environment, make_simulators
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import UsageError

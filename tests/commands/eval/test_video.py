@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from PIL import Image, ImageSequence
 
-from gala_mpi.commands.eval.pictures import Shown
 from gala_mpi.commands.eval.screens import Film
 from gala_mpi.commands.eval.showing import Showing
+from gala_mpi.envs.pictures import Shown
 
 
 @pytest.mark.parametrize("name", ["game.mp4", "game.gif"])
