@@ -24,8 +24,9 @@ import numpy as np
 import torch
 
 from gala_mpi.config import EnvironmentConfig, PolicyConfig
-from gala_mpi.envs.atari.emulators import make_atari, make_emulators
+from gala_mpi.envs.atari.emulators import make_emulators
 from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.pixels.frames import normalise_frames
 from gala_mpi.learning.pixels.sparse import SparseBody, relative_cost
@@ -98,7 +99,7 @@ def network_ms(simulators: Simulators, shown: torch.Tensor) -> dict[str, float]:
 def measure(game: str) -> dict[str, object]:
     """All figures of a game."""
     config = EnvironmentConfig(env=f"ALE/{game}-v5", simulators=EMULATORS)
-    simulators = make_atari(config, 1)
+    simulators = make_simulators(config, 1)
     stacks: list[Any] = []
     emulator = emulator_us(config, simulators, stacks)
     # Stretches far apart stand for simulators at different points of their episodes.

@@ -18,6 +18,12 @@ def info_keys(log_info: Sequence[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(("is_success", *log_info)))
 
 
+def check_named_once(env: str | None, env_command: str | None) -> None:
+    """Raise ConfigError if the user has given both a command and the name of another environment."""
+    if env_command and env not in (None, "solver"):
+        raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
+
+
 @takes_released_orders
 @dataclass(frozen=True)
 class EnvironmentConfig:

@@ -13,7 +13,6 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError
 
 SIMULATORS = 2**16
-EMULATORS = 2**10
 GROUPS = 2**8
 WORKERS = 2**9
 ROLLOUT_STEPS = 2**17
@@ -24,11 +23,11 @@ WEIGHTS = 2**27
 CORE_SIZE = 2**12
 
 
-def _excesses(config: TrainConfig) -> Iterator[tuple[str, str]]:
+def _excesses(config: TrainConfig, most_simulators: int) -> Iterator[tuple[str, str]]:
     environment, hidden, steps = config.environment, config.policy.hidden, config.learner.rollout_steps
     simulators, groups = environment.simulators, environment.simulator_groups
     for name, found, limit, what in (
-        ("simulators", simulators, EMULATORS if environment.env.startswith("ALE/") else SIMULATORS, "simulators"),
+        ("simulators", simulators, most_simulators, "simulators"),
         ("simulator_groups", groups, GROUPS, "groups"),
         ("workers", min(environment.workers * groups, simulators), WORKERS, "worker processes"),
         ("rollout_steps", steps, ROLLOUT_STEPS, "steps"),
@@ -42,9 +41,9 @@ def _excesses(config: TrainConfig) -> Iterator[tuple[str, str]]:
             yield name, f"{found:,} {what} exceed the limit of {limit:,} per rank; use fewer"
 
 
-def check_limits(config: TrainConfig, resumed: TrainConfig | None = None) -> None:
+def check_limits(config: TrainConfig, resumed: TrainConfig | None = None, most_simulators: int = SIMULATORS) -> None:
     """Raise ConfigError for a size above its limit, unless the `resumed` run already has that size."""
-    known = set() if resumed is None else set(_excesses(resumed))
-    for excess in _excesses(config):
+    known = set() if resumed is None else set(_excesses(resumed, most_simulators))
+    for excess in _excesses(config, most_simulators):
         if excess not in known:
             raise ConfigError.because(*excess)

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.datasets.spaces import Spaces
-from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.transitions import Transcriber
 from gala_mpi.errors import ConfigError, UsageError, reaching
 from gala_mpi.files import first_line
@@ -21,8 +21,7 @@ AGENT_BITS = 32
 
 def transcribe(config: TrainConfig, simulators: Simulators, segment: int, rank: int) -> Transcriber:
     """Have the simulators make transitions, from their next reset on. Raises UsageError."""
-    if is_atari(config.environment.env):
-        raise ConfigError.because("record_transitions", "not available for ALE/ ids; leave it out")
+    kind_of(config.environment).check_transitions()
     if (spaces := Spaces.of(simulators)).described["spaces"] is None:
         raise UsageError("transitions cannot be stored: give the observation's Dict strings or integers as keys")
     first = (segment << AGENT_BITS) + rank * simulators.count

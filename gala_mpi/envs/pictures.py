@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from gymnasium.vector import VectorEnv, VectorWrapper
 
-from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.atari.emulators import is_atari, make_emulators
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.rows import RowVectorEnv
 from gala_mpi.user_code import SimulatorError
 
 Picture = npt.NDArray[np.uint8]
-ATARI_FRAMES_A_S = 60
-# Of the emulator's own screen.
-HEIGHT, WIDTH = 210, 160
 FRAMES_A_S = 30
 
 
@@ -39,10 +33,8 @@ class Shown:
         return self.rate()
 
 
-def looking_at(config: EnvironmentConfig, simulators: Simulators) -> Shown:
+def rendered_view(simulators: Simulators) -> Shown:
     """A view of one group of `rendered` simulators. Its `look` raises SimulatorError if there is no picture."""
-    if is_atari(config.env):
-        return _atari(config, simulators)
     (group,) = simulators.groups
     assert isinstance(group, RowVectorEnv)
     return Shown(simulators, lambda: as_bytes(group.picture()[0]), lambda: group.picture()[1] or FRAMES_A_S)
@@ -67,46 +59,3 @@ def resized(picture: Picture, size: tuple[int, ...]) -> Picture:
         return picture
     rows, columns = (np.arange(new) * old // new for new, old in zip(size, picture.shape[:2], strict=True))
     return picture[np.ix_(rows, columns)]
-
-
-class _Twin(VectorWrapper[Any, Any, Any, Any, Any]):
-    """Emulators whose frames are prepared for a policy, beside one in colour that plays the first one's game.
-
-    ALE gives one of the two alone. With one seed and the same actions both go the same way, sticky actions included.
-    """
-
-    def __init__(self, env: VectorEnv[Any, Any, Any], coloured: VectorEnv[Any, Any, Any]) -> None:
-        super().__init__(env)
-        self._coloured = coloured
-        self.picture: Picture = np.zeros((HEIGHT, WIDTH, 3), np.uint8)
-
-    def reset(self, **options: Any) -> Any:
-        """Begin a game in both."""
-        self.picture = self._coloured.reset(**options)[0][0, 0]
-        return self.env.reset(**options)
-
-    def step(self, actions: Any) -> Any:
-        """Take a step in both."""
-        seen, rewards, *_ = self._coloured.step(actions[:1])
-        self.picture = seen[0, 0]
-        found = self.env.step(actions)
-        if found[1][0] != rewards[0]:
-            raise SimulatorError("two emulators with one seed have diverged, so no video can be recorded")
-        return found
-
-    def close(self, **options: Any) -> None:
-        """Free both."""
-        self._coloured.close(**options)
-        self.env.close(**options)
-
-
-def _atari(config: EnvironmentConfig, simulators: Simulators) -> Shown:
-    single = replace(config, simulators=1)
-    coloured = make_emulators(single, 1, grayscale=False, stack_num=1, img_height=HEIGHT, img_width=WIDTH)
-    twin = _Twin(simulators.groups[0], coloured)
-    simulators.groups = (twin,)
-
-    def stop() -> None:
-        simulators.groups = (twin.env,)
-
-    return Shown(simulators, lambda: twin.picture, lambda: ATARI_FRAMES_A_S / config.frame_skip, stop)

@@ -16,15 +16,13 @@ from dataclasses import replace
 import numpy as np
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.instance import Site
-from gala_mpi.envs.kinds.python_names import spec_of
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import adopt, layout_of
 from gala_mpi.envs.seeding import save_globals, seed_at_start
-from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.envs.spaces import Array
-from gala_mpi.envs.tasks import MakeEnv, check_environment, is_mpi_solver, make_one, make_simulators
+from gala_mpi.envs.tasks import MakeEnv, check_environment, make_one, make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line
 from gala_mpi.inference.baselines import Baseline, Bools
@@ -68,8 +66,8 @@ class FreshSimulators:
         self._stream = stream
         self._site = site
         self._rendered = rendered
-        # An emulator's reset restores everything, and MPI cannot start a solver's ranks again.
-        self.kept = kept or is_atari(config.env) or is_mpi_solver(config)
+        self._kind = kind_of(config)
+        self.kept = kept or self._kind.resets_exactly or not self._kind.can_be_remade
         self._used = False
         self._opening = _Recording(math.inf if self.kept else OPENING_STEPS)
         self._first_round: tuple[Rules, int, range] | None = None
@@ -78,7 +76,8 @@ class FreshSimulators:
         # A module that seeds or draws does so only at its first import.
         self._restore_generators = save_globals()
         self.no_worker = ""
-        self.current = self._make_in_worker() if own_process and _may_have_global_state(config) else self._make()
+        needs_worker = own_process and not config.workers and self._kind.may_share_state
+        self.current = self._make_in_worker() if needs_worker else self._make()
 
     def _make(self) -> Simulators:
         seed_at_start(*self._stream)
@@ -89,10 +88,10 @@ class FreshSimulators:
 
     def _make_in_worker(self) -> Simulators:
         config = self._config
-        if self.kept or config.ranks_per_simulator > 1:
+        if self.kept:
             self.no_worker = "it cannot leave the process"
-        elif spec_of(config.env).vector_entry_point:
-            self.no_worker = "it has a vector implementation of its own"
+        elif self._kind.obstacle_to_workers:
+            self.no_worker = self._kind.obstacle_to_workers
         else:
             self._config = replace(config, workers=1)
             try:
@@ -133,14 +132,14 @@ class FreshSimulators:
         """The episodes of one of `games.rounds`. The other arguments and the errors are those of `games.play`."""
         self._used = True
         on_step = None
-        if self._first_round is None and not is_atari(self._config.env):
+        if self._first_round is None and not self._kind.resets_exactly:
             self._first_round = rules, block, places
             on_step = self._opening.note
         return play(player, self.current, rules, block, places.stop, around_step, show, places.start, on_step)
 
     @property
     def can_replay(self) -> bool:
-        """Whether `check_replay` would tell something. A restart changes the seeds, and Atari needs no check."""
+        """Whether `check_replay` would tell something. A restart changes the seeds, and exact resets need no check."""
         return bool(self._opening.actions) and not self.current.restarts.events
 
     def check_replay(self, around_step: AroundStep = nullcontext) -> None:
@@ -170,13 +169,6 @@ class FreshSimulators:
     def close(self) -> None:
         """Free the simulators."""
         self.current.close()
-
-
-def _may_have_global_state(config: EnvironmentConfig) -> bool:
-    """Whether a model of the user's would run in this very process."""
-    if config.workers or config.env == SOLVER or is_atari(config.env):
-        return False
-    return not str(spec_of(config.env).entry_point).startswith("gymnasium.envs.")
 
 
 class _Recording:

@@ -17,9 +17,9 @@ import numpy as np
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Episode, Simulators, Step
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.rows import RowVectorEnv
 from gala_mpi.envs.spaces import Array
-from gala_mpi.envs.tasks import rules_of
 from gala_mpi.episode_means import SUCCESS, info_means
 from gala_mpi.inference.baselines import Baseline
 from gala_mpi.inference.trajectory import Trajectory
@@ -74,9 +74,7 @@ def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None =
 
 def longest_episode(config: EnvironmentConfig, simulators: Simulators) -> int:
     """The default of `Rules.max_steps`: it cuts no episode short of a limit of the run or of its environment."""
-    rules = rules_of(config)
-    of_atari = math.ceil(rules.get("max_frames", 0) / config.frame_skip)
-    return int(max(LONGEST_EPISODE, of_atari, rules.get("truncated_after", 0), simulators.chain.step_limit))
+    return max(LONGEST_EPISODE, kind_of(config).longest_episode(), int(simulators.chain.step_limit))
 
 
 def shortfalls(games: Sequence[Game]) -> Iterator[tuple[str, str]]:

@@ -8,14 +8,17 @@ import shlex
 import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
 from gala_mpi.config.marks import Positional
-from gala_mpi.envs.solvers.solver_command import words_of
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.storage.spaces_file import read_spaces
 from gala_mpi.user_code import provided
+
+if TYPE_CHECKING:
+    from gala_mpi.envs.kinds.kind import Kind
 
 RUN = "RUN"
 # Callables that a run got from Python, and that another process cannot import by their stored names.
@@ -83,11 +86,16 @@ def configuration(
     if unasked := [(option, value) for option, value in config.code if option not in named]:
         raise ConfigError.because(RUN, f"{options.run} uses your own code; {_remedy(unasked, keywords)}")
     config.environment.require_wrappers(_renamed(trained.wrapper, config.environment.wrapper))
-    before, now = trained.env_command, config.environment.env_command
-    # The program's own path varies with the working folder and the build.
-    if before and now and words_of(before)[1:] != words_of(now)[1:]:
-        log.warning("--env-command: its arguments differ from the run's, so the task may too; the run had %r", before)
+    if environment:
+        _kind_of(config.environment).warn_of_changes(options.run, trained)
     return config
+
+
+def _kind_of(environment: EnvironmentConfig) -> Kind:
+    # It imports Gymnasium, which takes a while.
+    from gala_mpi.envs.kinds.registry import kind_of
+
+    return kind_of(environment)
 
 
 def _stands_for(given: str, stored: str) -> bool:
@@ -117,11 +125,8 @@ def _renamed(trained: tuple[str, ...], given: tuple[str, ...]) -> tuple[str, ...
 
 def _environment(options: RunOptions, trained: EnvironmentConfig) -> EnvironmentConfig:
     env = options.env or trained.env
-    if env != trained.env and trained.env.startswith("ALE/") and not options.wrapper:
-        # It imports Gymnasium, which takes a while.
-        from gala_mpi.envs.atari.ids import current_id
-
-        env = current_id(env) or env
+    if env != trained.env and not options.wrapper:
+        env = _kind_of(trained).canonical_name(env)
     same = _stands_for(env, trained.env)
     if not same and provided(env) and trained.env_kwargs and not options.env_kwargs:
         log.warning("%s is not the run's %s, so it does not get %s", env, trained.env, " ".join(trained.env_kwargs))

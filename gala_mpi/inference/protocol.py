@@ -5,11 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from numbers import Integral
 from pathlib import Path
-from typing import Any
 
 from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
+from gala_mpi.config.environment import check_named_once
 from gala_mpi.config.marks import Positional
-from gala_mpi.envs.solvers.solver_command import warn_of_operators
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.inference.baseline_names import constant_of, label
 from gala_mpi.inference.options import RUN, RunOptions, configuration, stored_layout
@@ -82,8 +81,7 @@ class PlayOptions(RunOptions):
             raise ConfigError.because(RUN, "not given; name the folder of a run, or give --baseline and --env")
         if not (self.env or self.env_command):
             raise ConfigError.because("baseline", "it needs an environment; name a run, or give --env or --env-command")
-        if self.env_command and self.env not in (None, "solver"):
-            raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
+        check_named_once(self.env, self.env_command)
         of_run = {"policy": self.policy != (AUTO,), "network": self.network, "base_controller": self.base_controller}
         for name, given in of_run.items():
             if given:
@@ -111,7 +109,6 @@ def prepare(
     options: PlayOptions, *, keywords: bool = False, environment: bool = True, loaded: Learned | None = None
 ) -> Job:
     """Read the run, and its policies unless one is `loaded`. The flags are those of `configuration`."""
-    warn_of_operators(options.env_command)
     if options.run is None:
         return Job(options, TrainConfig(environment=_environment(options, _named_environment(options))), [])
     config = configuration(options, keywords=keywords, environment=environment)
@@ -136,21 +133,20 @@ def _is_current(loaded: Learned, run: Path, config: TrainConfig) -> bool:
 def _named_environment(options: PlayOptions) -> EnvironmentConfig:
     """That of an evaluation without a run."""
     # It imports Gymnasium, which takes a while.
-    from gala_mpi.envs.atari.ids import preprocessing_settings
+    from gala_mpi.envs.kinds.registry import kind_of
 
-    env = options.env or "solver"
     named = EnvironmentConfig(
-        env=env,
+        # A command replaces the name.
+        env=options.env or EnvironmentConfig.env,
         env_kwargs=options.env_kwargs,
         import_=options.import_,
         wrapper=options.wrapper,
         env_command=options.env_command,
         action_masks=options.action_masks,
-        # As in training, an MPI solver is one instance on each rank.
-        simulators=1 if env == "solver" and not options.env_command else EnvironmentConfig.simulators,
     )
-    older_atari: dict[str, Any] = preprocessing_settings(named, None)
-    return replace(named, **older_atari)
+    kind = kind_of(named)
+    named = replace(named, simulators=kind.evaluation_simulators or named.simulators)
+    return replace(named, **kind.canonical_settings(None))
 
 
 def _environment(options: PlayOptions, before: EnvironmentConfig) -> EnvironmentConfig:
@@ -159,10 +155,11 @@ def _environment(options: PlayOptions, before: EnvironmentConfig) -> Environment
     changed = {name: value for name, value in given.items() if value is not None}
     found = replace(before, clip_rewards=False, log_info=(*before.log_info, *options.log_info), **changed)
     # It imports Gymnasium, which takes a while.
-    from gala_mpi.envs.atari.emulators import is_atari
+    from gala_mpi.envs.kinds.registry import kind_of, other_kinds
 
-    if changed and not is_atari(before.env):
-        raise ConfigError.because(
-            next(iter(changed)), f"applies only to Atari games, not to {before.env}; leave it out"
-        )
+    kind_of(before).warn_of_settings()
+    for name in changed:
+        for kind in other_kinds(before):
+            if name in kind.settings:
+                raise ConfigError.because(name, f"applies only to {kind.title}, not to {before.env}; leave it out")
     return found

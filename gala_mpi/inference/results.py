@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from gala_mpi.envs.atari.emulators import is_atari
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.episode_means import info_means
 from gala_mpi.inference.estimates import Estimate, difference, estimate
 from gala_mpi.inference.games import Game, shortfalls
@@ -93,8 +93,9 @@ def _ignored_seeds(one: Evaluation, ranks: int) -> Iterator[str]:
 
 def caveats(job: Job, one: Evaluation, ranks: int = 1) -> Iterator[str]:
     """What makes the result, which so many `ranks` have played, say less than it seems to."""
-    # An Atari game uses its seed, though its first frames may not show that.
-    if not is_atari(job.config.environment.env):
+    kind = kind_of(job.config.environment)
+    # A simulator may use its seed though its first observations do not show that.
+    if not kind.resets_exactly:
         yield from _ignored_seeds(one, ranks)
     if one.update == 0 and job.config.run.init_from is None:
         yield f"{one.policy}: the checkpoint is of update 0, so this policy is untrained"
@@ -106,9 +107,9 @@ def caveats(job: Job, one: Evaluation, ranks: int = 1) -> Iterator[str]:
             yield f"{one.policy}: {text}"
     distinct = len({game.trace for game in one.episodes})
     if job.options.greedy and one.update is not None and distinct < len(one.episodes):
-        sticky = ", or add --sticky-actions 0.25" if is_atari(job.config.environment.env) else ""
+        other_remedy = f", or {kind.variety_hint}" if kind.variety_hint else ""
         remedy = "the simulator is deterministic, so let reset vary it" if one.deterministic else "leave out --greedy"
         yield (
             f"{one.policy}: episodes repeat: only {distinct:,} of {len(one.episodes):,} differ in actions or rewards, "
-            f"so the intervals cover few situations; {remedy}{sticky}"
+            f"so the intervals cover few situations; {remedy}{other_remedy}"
         )

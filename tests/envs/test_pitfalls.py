@@ -20,8 +20,9 @@ from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RunC
 from gala_mpi.config.keywords import keyword
 from gala_mpi.config.limits import check_limits
 from gala_mpi.envs.atari.ids import preprocessing_settings
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import adopt, layout_of
-from gala_mpi.envs.pictures import as_bytes, looking_at
+from gala_mpi.envs.pictures import as_bytes
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.envs.wrapper_chain import Chain
@@ -121,7 +122,7 @@ def test_workers_agree_on_the_order_and_render(tmp_path):
     with pytest.raises(ConfigError, match="flatten a Dict in different orders"):
         make_simulators(config_of("disagreeing", f"mark={tmp_path / 'b'}", workers=2, wrapper=FLATTEN), 2)
     config = config_of("Probe", workers=1)
-    seen = looking_at(config, make_simulators(config, 1, rendered=True))
+    seen = kind_of(config).view(make_simulators(config, 1, rendered=True))
     assert seen.look().shape == (8, 8, 3)
     seen.simulators.close()
 

@@ -7,14 +7,15 @@ import numpy as np
 import pytest
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.atari.emulators import make_atari, make_emulators
+from gala_mpi.envs.atari.emulators import make_emulators
 from gala_mpi.envs.atari.serial import SerialAtari, matches_ale
+from gala_mpi.envs.tasks import make_simulators
 
 
 def compare(game, steps, simulators=1, seed=7, **rules):
     """The numbers of terminated and of truncated episodes."""
     config = EnvironmentConfig(env=f"ALE/{game}-v5", simulators=simulators, **rules)
-    own, reference = make_atari(config, 1).groups[0], make_emulators(config, 1)
+    own, reference = make_simulators(config, 1).groups[0], make_emulators(config, 1)
     assert isinstance(own, SerialAtari)
     assert (own.observation_space, own.action_space) == (reference.observation_space, reference.action_space)
     np.testing.assert_equal(own.reset(seed=seed), reference.reset(seed=seed))
@@ -47,6 +48,6 @@ def test_pixels_rewards_ends_and_info_are_those_of_ale(game, steps, rules):
 
 
 def test_several_threads_and_other_builds_use_the_vector_of_ale(monkeypatch):
-    assert not isinstance(make_atari(EnvironmentConfig(simulators=2), 2).groups[0], SerialAtari)
+    assert not isinstance(make_simulators(EnvironmentConfig(simulators=2), 2).groups[0], SerialAtari)
     monkeypatch.setattr(ale_py, "__version__", "0.1")
-    assert not isinstance(make_atari(EnvironmentConfig(simulators=1), 1).groups[0], SerialAtari)
+    assert not isinstance(make_simulators(EnvironmentConfig(simulators=1), 1).groups[0], SerialAtari)

@@ -13,7 +13,7 @@ from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.eval.screens import find_display
 from gala_mpi.commands.eval.showing import Showing
 from gala_mpi.datasets.recording import record_evaluation
-from gala_mpi.envs.pictures import looking_at
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.inference.baselines import Baseline
 from gala_mpi.inference.fresh_simulators import FreshSimulators
 from gala_mpi.inference.games import Game, Rules, laid_out, longest_episode, rounds
@@ -67,7 +67,7 @@ class Contest:
         self.all_stored = True
         try:
             self._players = make_players(job, first, log.warning if self._speaks else log.debug)
-            self._showing = Showing(options, environment.env, looking_at(played, first)) if shows else None
+            self._showing = Showing(options, environment.env, kind_of(played).view(first)) if shows else None
             folder = options.record_transitions
             self._file = record_evaluation(job.config, first, folder, rank) if folder else None
         except BaseException:

@@ -10,7 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.envs.tasks import rules_of
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.episode_means import coverage
 from gala_mpi.inference.baseline_names import label
 from gala_mpi.inference.estimates import Estimate
@@ -44,7 +44,7 @@ def protocol(job: Job) -> dict[str, Any]:
         found["base_controller"] = environment.base_controller
     if environment.action_masks:
         found["action_masks"] = True
-    return found | rules_of(environment)
+    return found | kind_of(environment).rules()
 
 
 def as_csv(found: Sequence[Evaluation]) -> str:

@@ -16,6 +16,7 @@ from gala_mpi.commands.export.c_layers import ONLY_DENSE, Layers
 from gala_mpi.commands.export.fortran_module import module_fields
 from gala_mpi.commands.export.program import EXAMPLES, OBSERVATIONS, examples
 from gala_mpi.config import TrainConfig
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.files import write_file
@@ -81,8 +82,9 @@ def _fields(
         "LSTM": config.policy.core == "lstm",
         "CHOICES": sum(actions.choices),
         "MASKED": environment.action_masks,
-        "OF_SOLVER": environment.env == "solver" and not (environment.wrapper or environment.base_controller),
+        "OF_SOLVER": False,
         "MAX_EPISODE_STEPS": environment.max_episode_steps or 0,
+        **kind_of(environment).c_macros(),
     }
     arrays |= _of_actions(policy, actions, arrays["examples"].reshape(EXAMPLES, *seen.shape)) | layers.arrays
     return dict(

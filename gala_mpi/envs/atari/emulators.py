@@ -5,32 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 import gymnasium
-from gymnasium.vector import AutoresetMode
+from gymnasium.vector import AutoresetMode, VectorEnv
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.environments import FIRE, Simulators
+from gala_mpi.envs.environments import FIRE
 from gala_mpi.errors import ConfigError
-
-# What Gymnasium's environments alone have, and what stands in its place.
-NOT_FOR_ATARI = {
-    "env_kwargs": "use the Atari options, such as --frame-skip and --sticky-actions",
-    "wrapper": "they are preprocessed in C++; to wrap raw frames, use an id such as PongNoFrameskip-v4",
-    "max_episode_steps": "use --max-frames",
-    "workers": "they step in threads, so leave it out",
-}
 
 
 def is_atari(env: str) -> bool:
     """Whether a Gymnasium id is a game of the Arcade Learning Environment."""
     return env.startswith("ALE/")
-
-
-def check_atari(config: EnvironmentConfig) -> None:
-    """Raise ConfigError if the game is not known, or a setting is not for it."""
-    _game(config.env)
-    for name, remedy in NOT_FOR_ATARI.items():
-        if getattr(config, name):
-            raise ConfigError.because(name, f"not available for ALE/ ids: {remedy}")
 
 
 def describe_atari(config: EnvironmentConfig) -> str:
@@ -58,7 +42,7 @@ def make_emulators(config: EnvironmentConfig, threads: int, **frames: Any) -> An
 
     count = len(config.groups[0])
     return Emulators(
-        _game(config.env),
+        rom_of(config.env),
         count,
         num_threads=min(threads, count),
         max_num_frames_per_episode=config.max_frames,
@@ -74,30 +58,26 @@ def make_emulators(config: EnvironmentConfig, threads: int, **frames: Any) -> An
     )
 
 
-def make_atari(config: EnvironmentConfig, threads: int) -> Simulators:
-    """The emulators of one rank. Raises ConfigError if the game is not known."""
+def make_vector(config: EnvironmentConfig, threads: int) -> VectorEnv[Any, Any, Any]:
+    """The emulators of one group, in the fastest form for so many threads. Raises ConfigError."""
     from gala_mpi.envs.atari.serial import SerialAtari, matches_ale
 
     # A single ALE holds the interpreter's lock while it emulates: only ALE's vector can use several threads.
     serial = min(threads, len(config.groups[0])) == 1 and matches_ale()
     try:
-        groups: list[Any] = [
-            SerialAtari(_game(config.env), config) if serial else make_emulators(config, threads) for _ in config.groups
-        ]
+        return SerialAtari(rom_of(config.env), config) if serial else make_emulators(config, threads)
     except MemoryError as error:
         raise ConfigError.because("simulators", "the emulators do not fit into memory; use fewer") from error
-    actions = groups[0].action_set if serial else groups[0].ale.get_action_set()
-    fires = any(action.name == "FIRE" for action in actions[FIRE : FIRE + 1])
-    return Simulators(
-        *groups,
-        clip_rewards=config.clip_rewards,
-        episodic_life=config.episodic_life,
-        fire_after_life=config.episodic_life and fires,
-    )
 
 
-def _game(env: str) -> str:
-    """The ROM's name for an id such as ALE/MsPacman-v5."""
+def starts_with_fire(vector: Any) -> bool:
+    """Whether the game of what `make_vector` gave has the action FIRE, for which it may wait after a lost life."""
+    actions = vector.action_set if hasattr(vector, "action_set") else vector.ale.get_action_set()
+    return any(action.name == "FIRE" for action in actions[FIRE : FIRE + 1])
+
+
+def rom_of(env: str) -> str:
+    """The ROM's name for an id such as ALE/MsPacman-v5. Raises ConfigError if there is no such game."""
     import ale_py
 
     gymnasium.register_envs(ale_py)

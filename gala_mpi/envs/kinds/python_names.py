@@ -1,4 +1,4 @@
-"""What `--env` names: a Gymnasium id, `module:Id-v0`, or a class or function as `module:name`. Local."""
+"""The names of environments in Python: a Gymnasium id, `module:Id-v0`, or `module:callable`. Local."""
 
 from __future__ import annotations
 
@@ -102,8 +102,6 @@ def _factory(env: str) -> Any:
 
 def spec_of(env: str) -> EnvSpec:
     """Gymnasium's record of `env`, after `check_name`. That of a class or function holds only the entry point."""
-    if env == "solver":
-        return EnvSpec(env)
     factory = _factory(env)
     return gymnasium.spec(env.rpartition(":")[2]) if factory is None else EnvSpec("Unregistered", factory)
 

@@ -15,11 +15,10 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.info_values import DECLARED
 from gala_mpi.envs.instance import Instance, current_instance
 from gala_mpi.envs.solvers.solver_answers import Declaration, Result
-from gala_mpi.envs.solvers.solver_command import check_command, words_of
+from gala_mpi.envs.solvers.solver_command import words_of
 from gala_mpi.envs.solvers.solver_process import SolverProcess
-from gala_mpi.envs.solvers.solver_protocol import RESET, SOLVER, Channel, Kind, Pool, SolverError, message
+from gala_mpi.envs.solvers.solver_protocol import RESET, Channel, Kind, Pool, SolverError, message
 from gala_mpi.envs.spaces import Array
-from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import SimulatorError, note_progress
 
 # Seeds fit Fortran's default integer.
@@ -33,25 +32,9 @@ launched: Pool | None = None
 _starting: dict[Instance, Channel] = {}
 
 
-def check_solver(config: EnvironmentConfig, *, dry: bool = False) -> None:
-    """Raise ConfigError if the settings do not fit a solver, or, unless `dry`, the way the job was launched."""
-    if config.env_kwargs:
-        raise ConfigError.because("env_kwargs", "a solver takes none; pass arguments on its own command line")
-    if config.ranks_per_simulator > 1:
-        remedy = "a solver's ranks are divided evenly among the simulators, so set --simulators instead"
-        raise ConfigError.because("ranks_per_simulator", f"applies only to environments in Python; {remedy}")
-    if config.env_command is not None:
-        check_command(config.env_command)
-    elif launched is None and not dry:
-        remedy = "give --env-command ./solver, or launch it in this job: mpirun -n 4 gala-mpi ... : -n 16 ./solver"
-        raise ConfigError.because("env", f"the environment is a solver, but none is given; {remedy}")
-    elif config.workers:
-        raise ConfigError("workers", config.workers, "0 with an MPI solver: its instances already run in parallel")
-
-
 @contextlib.contextmanager
 def side_by_side(config: EnvironmentConfig, instances: Iterable[Instance]) -> Iterator[None]:
-    """If the environment is a solver, start these instances at once, for `make_solver` within the block.
+    """Start these instances at once, for `make_solver` within the block.
 
     Wrappers cannot tell: each is made only after its solver has declared its spaces. Those not taken are closed.
     """
@@ -59,7 +42,7 @@ def side_by_side(config: EnvironmentConfig, instances: Iterable[Instance]) -> It
     try:
         # `make_solver` will fail in the same way, where the error gets the simulator's name.
         with contextlib.suppress(Exception):
-            for instance in instances if config.env == SOLVER else ():
+            for instance in instances:
                 note_progress()
                 _starting[instance] = _start(config, instance)
                 own.append(instance)
@@ -71,7 +54,7 @@ def side_by_side(config: EnvironmentConfig, instances: Iterable[Instance]) -> It
 
 
 def make_solver(config: EnvironmentConfig) -> SolverEnv:
-    """The instance that is being constructed, after `check_solver`. Raises SimulatorError."""
+    """The instance that is being constructed. Raises SimulatorError."""
     instance = current_instance()
     channel = _starting.pop(instance, None) or _start(config, instance)
     return SolverEnv(channel, instance.index, instance.seed, os.fsencode(instance.folder), config.max_episode_steps)

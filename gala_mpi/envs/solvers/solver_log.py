@@ -11,13 +11,14 @@ import itertools
 import os
 import tempfile
 import threading
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
 from gala_mpi.envs.instance import is_temporary
 from gala_mpi.envs.solvers.crash_causes import cause_and_end
 from gala_mpi.envs.solvers.solver_protocol import SolverError, printable
+from gala_mpi.envs.workers.descendants import numbered
 
 # gala_solver_mpi.c writes the same.
 MARK = b"--- gala-mpi: the solver starts ---\n"
@@ -144,3 +145,13 @@ def _lasting(path: Path, end: bytes) -> str:
     except OSError:
         return "its log"
     return copy.name
+
+
+def writers_in(folders: Collection[Path]) -> list[int]:
+    """The processes of this node whose output goes into one of these folders, as that of an MPI solver's ranks does."""
+    found = []
+    for pid in numbered("/proc"):
+        with contextlib.suppress(OSError):
+            if Path(f"/proc/{pid}/fd/1").readlink().parent in folders:
+                found.append(pid)
+    return found

@@ -17,7 +17,7 @@ import torch
 
 from gala_mpi import _native
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.atari.emulators import is_atari
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.learning.policies.inputs import Inputs, PixelScaling, as_buffer
 from gala_mpi.learning.policies.networks import Policy
@@ -31,7 +31,8 @@ LEAST_DEVIATION = 8.0
 
 def pixels_of(config: EnvironmentConfig, observations: Observations) -> int:
     """The number of pixels that have statistics: those of one frame, or 0 if frames are not normalised."""
-    return math.prod(observations.shape[1:]) if config.normalise_frames and is_atari(config.env) else 0
+    normalised = config.normalise_frames and "normalise_frames" in kind_of(config).settings
+    return math.prod(observations.shape[1:]) if normalised else 0
 
 
 class NormalisedFrames(Inputs):

@@ -16,8 +16,9 @@ from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.seeding import seeds_of
-from gala_mpi.envs.tasks import is_mpi_solver, make_simulators
+from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.learning.algorithms.base import Context, Controls
@@ -30,8 +31,9 @@ from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.run_folder import complete_config
+from gala_mpi.train.assembly.declared_metrics import with_metrics
 from gala_mpi.train.assembly.device import choose_device, device_for
-from gala_mpi.train.assembly.instruments import make_gauges, open_records, setting_lines
+from gala_mpi.train.assembly.instruments import device_line, make_gauges, open_records
 from gala_mpi.train.assembly.model import (
     choose_precision,
     make_networks,
@@ -41,7 +43,6 @@ from gala_mpi.train.assembly.model import (
     within_memory,
 )
 from gala_mpi.train.assembly.replay import disk_lines, load_replay
-from gala_mpi.train.assembly.solvers import reserve_for_evaluation, solver_lines, with_metrics
 from gala_mpi.train.assembly.suitability import (
     action_warnings,
     check_controller,
@@ -64,7 +65,7 @@ from gala_mpi.train.checkpoints.checkpointer import (
 from gala_mpi.train.checkpoints.origin import Origin, find_resumption, go_on
 from gala_mpi.train.coordination.cores import threads_of
 from gala_mpi.train.coordination.handover import AttendedSimulators, Handover
-from gala_mpi.train.evaluation.evaluator import Evaluator, make_evaluator
+from gala_mpi.train.evaluation.evaluator import Evaluator, evaluating_ranks, make_evaluator
 from gala_mpi.train.process_state import take_process_back
 from gala_mpi.train.rank import Rank, Setup, file_timeout_s
 from gala_mpi.train.records.metrics import Metrics
@@ -114,6 +115,7 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
             _warn_of_spaces(config, comm, simulators)
             keep_layout(config, comm, setup.info, simulators)
             keep_controller(comm, setup.info, digests)
+            on_all_ranks(comm, lambda: kind_of(config.environment).store(setup.info.folder) if comm.rank == 0 else None)
         except (UsageError, RankFailureError):
             # Freeing is collective, and only these are raised on all ranks.
             windows.close()
@@ -128,9 +130,9 @@ def _simulators(config: TrainConfig, setup: Setup, threads: int, undo: ExitStack
     site = Site(rank * environment.simulators, seed, setup.info.folder)
     # By the rank's number in the whole job, as the launch has seeded it.
     stream = config.run.seed, rank * environment.ranks_per_simulator
-    # Only for an MPI solver would those threads call MPI.
-    apart = spec_for(config.learner.algorithm).replays and (may_call_from_threads() or not is_mpi_solver(environment))
-    reserve_for_evaluation(config, setup.comm.size)
+    kind = kind_of(environment)
+    apart = spec_for(config.learner.algorithm).replays and (may_call_from_threads() or not kind.calls_mpi)
+    kind.reserve_for_evaluation(evaluating_ranks(config, setup.comm.size))
     simulators = make_simulators(environment, threads, setup.make, stream=stream, site=site, apart=apart)
     undo.callback(simulators.close)
     return simulators
@@ -231,9 +233,9 @@ def _around(
     metrics = Metrics(recorder, config, flat, exchange, stopwatch, origin.time_s, review)
     gauges = make_gauges(config, comm, progress_thread, device, journal)
     chosen = [
-        *setting_lines(config, comm, device),
+        device_line(comm, device),
+        *kind_of(config.environment).first_lines(info.folder, comm.size, evaluating_ranks(config, comm.size)),
         *describe(config, comm.size, counted, simulators.agents, team),
-        *solver_lines(config, comm.size, info.folder),
         *precision,
         *stored,
     ]

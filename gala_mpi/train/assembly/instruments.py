@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from gala_mpi.config import TrainConfig
-from gala_mpi.envs.atari.emulators import describe_atari, is_atari
-from gala_mpi.envs.kinds.python_names import reward_threshold
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.gossip.exchange import Exchange
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.collective import on_all_ranks
@@ -40,7 +39,7 @@ def open_records(
     zero_s = time.monotonic() - origin.time_s
     about = _about(comm, info, parts.exchange, resumption, origin, comm.bcast(time.time()) - origin.time_s)
     about |= host(parts.flat.data.device, os.environ) | {"precision": str(dtype).removeprefix("torch.")}
-    if (threshold := reward_threshold(config.environment.env)) is not None:
+    if (threshold := kind_of(config.environment).reward_threshold()) is not None:
         about["reward_threshold"] = threshold
     recorder = on_all_ranks(comm, lambda: open_recorder(config, info, about))
     journal = Journal(recorder, comm.rank, zero_s, origin.update)
@@ -89,11 +88,10 @@ def make_gauges(
     return Gauges(journal, config.record.machine_every_s, devices if looks else None)
 
 
-def setting_lines(config: TrainConfig, comm: Intracomm, device: torch.device) -> list[str]:
-    """Lines on the devices of all ranks, and on the rules of an Atari game. Collective."""
+def device_line(comm: Intracomm, device: torch.device) -> str:
+    """A line on the devices of all ranks. Collective."""
     names = comm.allgather(f"cuda ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else device.type)
     kinds = list(dict.fromkeys(names))
     if len(kinds) > 1:
         kinds = [f"{kind} on {spans([rank for rank, name in enumerate(names) if name == kind])}" for kind in kinds]
-    atari = [describe_atari(config.environment)] if is_atari(config.environment.env) else []
-    return [f"device: {'; '.join(kinds)}", *atari]
+    return f"device: {'; '.join(kinds)}"

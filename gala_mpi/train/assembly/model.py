@@ -12,8 +12,8 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
-from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.envs.tasks import refused
 from gala_mpi.errors import UsageError
@@ -41,8 +41,7 @@ Networks = tuple[Policy, torch.nn.Module | None]
 def set_up_process(config: TrainConfig, threads: int) -> None:
     """Set what holds for the whole process, and take back what environments have set."""
     take_process_back()
-    # The threads of a network for flat observations wait for each other longer than they compute.
-    torch.set_num_threads(threads_asked_for() or (threads if is_atari(config.environment.env) else 1))
+    torch.set_num_threads(threads_asked_for() or kind_of(config.environment).network_threads(threads))
 
 
 def draw_networks(config: TrainConfig, simulators: Simulators) -> Networks:

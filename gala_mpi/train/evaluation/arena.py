@@ -8,8 +8,9 @@ from contextlib import AbstractContextManager
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.envs.instance import Site
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import Layout, adopt
-from gala_mpi.envs.tasks import MakeEnv, is_mpi_solver, make_one
+from gala_mpi.envs.tasks import MakeEnv, make_one
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.moments import NONE
 from gala_mpi.inference.corrected_policy import deployed
@@ -31,7 +32,8 @@ class Arena:
         self._config = config
         self._evaluations = 0
         environment = config.environment
-        played = laid_out(environment, config.run.eval_episodes, 1 if is_mpi_solver(environment) else None)
+        kind = kind_of(environment)
+        played = laid_out(environment, config.run.eval_episodes, kind.evaluation_simulators)
         self._rounds = rounds(config.run.eval_episodes, played.simulators)
         try:
             self.simulators = FreshSimulators(
@@ -41,7 +43,7 @@ class Arena:
                 stream=(config.run.seed, 0),
                 site=site,
                 # The other ranks of such a simulator make their parts only at the start.
-                kept=environment.ranks_per_simulator > 1,
+                kept=kind.calls_mpi,
                 own_process=environment.simulators == 1,
             )
         except UsageError as error:

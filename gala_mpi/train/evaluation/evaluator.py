@@ -15,9 +15,9 @@ from typing import Protocol
 from gala_mpi.config import TrainConfig
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import Layout, layout_of
 from gala_mpi.envs.seeding import seeds_of
-from gala_mpi.envs.tasks import is_mpi_solver
 from gala_mpi.inference.games import Game
 from gala_mpi.learning.policies.player import GAMES
 from gala_mpi.storage.checkpoint import Tensors
@@ -43,16 +43,23 @@ class Evaluator(Protocol):
         """Free the simulators."""
 
 
+def evaluating_ranks(config: TrainConfig, ranks: int) -> int:
+    """How many of the first ranks evaluate."""
+    if config.run.eval_every is None:
+        return 0
+    return ranks if config.exchange.exchange == "none" else 1
+
+
 def make_evaluator(config: TrainConfig, setup: Setup, simulators: Simulators, undo: ExitStack) -> Evaluator | None:
     """That of rank 0, or of each rank if they share nothing; `undo` closes it. Raises ConfigError."""
     comm, environment = setup.comm, config.environment
-    if config.run.eval_every is None or (comm.rank > 0 and config.exchange.exchange != "none"):
+    if comm.rank >= evaluating_ranks(config, comm.size):
         return None
     first = comm.size * environment.simulators + comm.rank * GAMES
     site = Site(first, seeds_of([config.run.seed, comm.size + comm.rank])[0], setup.info.folder, evaluation=True)
     layout = layout_of(simulators, environment)
     made: Evaluator | None = None
-    if comm.size > 1 and environment.ranks_per_simulator == 1 and not is_mpi_solver(environment):
+    if comm.size > 1 and not kind_of(environment).calls_mpi:
         try:
             made = ChildEvaluator(config, site, layout)
         except Exception as error:

@@ -14,11 +14,9 @@ from gala_mpi.config import TrainConfig, settings
 from gala_mpi.config.files import CONFIG_BYTES
 from gala_mpi.config.limits import check_limits
 from gala_mpi.config.sections import DERIVED_FROM
-from gala_mpi.envs.atari.emulators import is_atari
-from gala_mpi.envs.atari.ids import preprocessing_settings
 from gala_mpi.envs.controllers import find_controller
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.seeding import seed_at_start
-from gala_mpi.envs.solvers.solver_command import warn_of_operators
 from gala_mpi.envs.tasks import check_environment
 from gala_mpi.errors import ConfigError, at_home, reaching
 from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
@@ -42,20 +40,20 @@ def read_settings(
 ) -> Resolution:
     """What `resolve` gives, derived for a job of `size` ranks and checked. Raises ConfigError.
 
-    Its notes say what has changed since the run that it resumes. A `dry` run needs no MPI solver's ranks.
+    Its notes say what has changed since the run that it resumes. A `dry` run may lack what only a job has.
     """
     found = resolve(given, base)
     config, saved = found.settings.config, found.saved
     # The checks import the user's modules.
     seed_at_start(config.run.seed, 0)
-    if more := preprocessing_settings(config.environment, saved.environment.env if saved else None):
+    if more := kind_of(config.environment).canonical_settings(saved.environment.env if saved else None):
         found = resolve({**given, **more}, base)
         found.settings.take(more, f"derived from {config.environment.env}")
     now, folder, ranks = found.settings, config.run.resume, max(size // config.environment.ranks_per_simulator, 1)
     config = for_ranks(now.config, ranks)
     for warning in overridden(now.config, config) if folder is None else ():
         log.warning("%s", warning)
-    check_limits(config, saved)
+    check_limits(config, saved, kind_of(config.environment).most_simulators)
     config = check(config, size, dry=dry)
     now.values = settings.values(config)
     derived = DERIVED_FROM | {"env": "env_command"}
@@ -63,6 +61,7 @@ def read_settings(
     if folder is not None and saved is not None:
         config.environment.require_wrappers(saved.environment.wrapper)
         found.notes += [*check_changes(saved, config, folder), *dropped_arguments(saved, config)]
+        found.notes += kind_of(config.environment).check_resume(at_home("resume", folder))
     elif folder is not None:
         found.notes.append(f"{folder} holds no configuration: all settings are those given here, or the preset's")
     for warning in unused(given, config, ranks):
@@ -76,11 +75,8 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
     It names an edge list wherever the run may go on from.
     """
     name, per_simulator = config.exchange.topology, config.environment.ranks_per_simulator
-    if per_simulator > 1 and is_atari(config.environment.env):
-        raise ConfigError("ranks_per_simulator", per_simulator, "1 for an Atari game: the emulator does not use MPI")
-    if per_simulator > 1 and config.environment.workers:
-        allowed = "0 with --ranks-per-simulator: worker processes cannot use MPI"
-        raise ConfigError("workers", config.environment.workers, allowed)
+    kind = kind_of(config.environment)
+    kind.check_ranks()
     if size % per_simulator:
         raise ConfigError("ranks_per_simulator", per_simulator, f"a divisor of the job's number of ranks, {size}")
     make_topology(name, size // per_simulator)
@@ -97,7 +93,7 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
     _check_kept(config)
     _refuse_lost_statistics(config)
     check_environment(config.environment, dry=dry)
-    warn_of_operators(config.environment.env_command)
+    kind.warn_of_settings()
     if config.environment.base_controller:
         find_controller("base_controller", config.environment.base_controller)
     if config.record.tensorboard and find_spec("tensorboard") is None:

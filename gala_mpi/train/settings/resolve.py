@@ -1,7 +1,8 @@
 """Where each setting of a run comes from; docs/settings.md has the table. Local.
 
-Each layer goes over the one before: the defaults, the preset, what a stored run keeps, a file that extends the preset,
-and the flags or keywords. Values for a number of ranks (`scaling`) and for the spaces (`defaults`) are derived later.
+Each layer goes over the one before: the defaults, the preset, what a stored run keeps, the defaults of the kind of
+simulator, a file that extends the preset, and the flags or keywords. Values for a number of ranks (`scaling`) and for
+the spaces (`defaults`) are derived later.
 """
 
 from __future__ import annotations
@@ -14,8 +15,11 @@ from typing import Any
 
 from gala_mpi.config import TrainConfig, settings
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.config.environment import check_named_once
 from gala_mpi.config.files import Preset, load_preset, preset_names, read_preset
+from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.config.sourced import DEFAULT, MODIFIED_BY, Sourced
+from gala_mpi.envs.kinds.registry import kind_named_by
 from gala_mpi.errors import ConfigError, at_home, reaching
 from gala_mpi.legacy import migration
 from gala_mpi.legacy.old_presets import kept_from_release
@@ -39,8 +43,7 @@ class Resolution:
 
 def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolution:
     """The settings with the `given` flags or keywords on top. `base` takes the preset's place. Raises ConfigError."""
-    if given.get("env_command") and given.get("env", "solver") != "solver":
-        raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
+    check_named_once(given.get("env"), given.get("env_command"))
     given = dict(given)
     found = Resolution(Sourced(), saved=_saved(given["resume"]) if "resume" in given else None)
     if base is not None:
@@ -120,7 +123,19 @@ def _start_from_preset(found: Resolution, given: Mapping[str, Any]) -> None:
         # A requeued job needs the earlier run no more.
         run, source = (found.saved, RESUMED) if found.saved else (_trained(folder), TRAINED)
         now.choose(_of(run, INHERITED), source, built_in=True)
+    _take_defaults_of_kind(now, {**preset.values, **given} if preset.name != preset.built_in else given)
     preset.put_over(now)
+
+
+def _take_defaults_of_kind(now: Sourced, chosen: Mapping[str, Any]) -> None:
+    """Take what the kind of simulator prefers, for the settings that the user has not `chosen`."""
+    kind = kind_named_by({**now.values, **chosen})
+    defaults = {
+        name: value
+        for name, value in kind.default_settings().items()
+        if name not in chosen and DERIVED_FROM.get(name) not in chosen
+    }
+    now.choose(defaults, f"default for {kind.config.env}", built_in=True)
 
 
 def _start_from_config(found: Resolution, base: TrainConfig, given: Mapping[str, Any]) -> None:

@@ -10,9 +10,8 @@ from typing import Any
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.policy import MLP
-from gala_mpi.envs.atari.emulators import is_atari
+from gala_mpi.envs.kinds.registry import other_kinds
 from gala_mpi.learning.algorithms.schedule import is_limited
-from gala_mpi.storage.comparable import OF_ATARI
 from gala_mpi.train.settings.defaults import foreign_settings
 
 OF_RMSPROP, OF_ADAM = ("rmsprop_alpha", "rmsprop_epsilon"), ("adam_beta1", "adam_beta2", "adam_epsilon")
@@ -49,8 +48,8 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
         limit = f"the scaled rate is at --learning-rate-max, {learner.learning_rate_max:g}"
         starts_warmup = learner.learning_rate_warmup and not learner.warmup_from_zero
         yield ("learning_rate",), f"{limit}, once its warm-up is over" if starts_warmup else limit
-    if not is_atari(env):
-        yield OF_ATARI, f"{env} is not an Atari game"
+    for kind in other_kinds(config.environment):
+        yield kind.settings, f"{env} is not {kind.title}"
     if config.run.eval_every is None:
         yield ("eval_episodes", "eval_greedy"), "--eval-every is not given"
     if config.environment.base_controller is None:

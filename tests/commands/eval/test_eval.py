@@ -24,7 +24,7 @@ from gala_mpi.commands.eval.screens import Film, Window
 from gala_mpi.commands.export.command import report as export
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.pictures import looking_at
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.tasks import check_environment, make_simulators
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import UsageError
@@ -153,7 +153,7 @@ def test_each_simulator_plays_one_game_however_long() -> None:
 def test_an_atari_game_is_the_same_where_it_is_seen_in_colour() -> None:
     """Sticky actions, no-ops and FIRE after a lost life included: else the twin emulators would part."""
     config = EnvironmentConfig(env="ALE/Breakout-v5", simulators=1, sticky_actions=0.25, clip_rewards=False)
-    plain, seen = make_simulators(config, 1), looking_at(config, make_simulators(config, 1, rendered=True))
+    plain, seen = make_simulators(config, 1), kind_of(config).view(make_simulators(config, 1, rendered=True))
     assert np.array_equal(plain.reset(5), seen.simulators.reset(5))
     pictures = {seen.look().tobytes()}
     actions = np.random.default_rng(0).integers(0, 4, (400, 1, 1))
@@ -173,7 +173,7 @@ def test_an_atari_game_is_the_same_where_it_is_seen_in_colour() -> None:
 def test_pictures_of_real_numbers_are_seen() -> None:
     config = EnvironmentConfig(env="MinAtar/Breakout-v1", simulators=1)
     check_environment(config)
-    seen = looking_at(config, make_simulators(config, 1, rendered=True))
+    seen = kind_of(config).view(make_simulators(config, 1, rendered=True))
     seen.simulators.reset(0)
     assert seen.look().shape == (10, 10, 3) and seen.look().max() > 100
     seen.simulators.close()
@@ -240,7 +240,7 @@ def test_the_first_game_is_watched(evaluate: Any, monkeypatch: pytest.MonkeyPatc
         (("--sticky-actions", "2"), "--sticky-actions: invalid value 2.0; expected a"),
         (
             ("--sticky-actions", "0.25"),
-            "--sticky-actions: applies only to Atari games, not to Cart",
+            "--sticky-actions: applies only to an Atari game, not to Cart",
         ),
         (("--watch",), "--watch: there is no display"),
         (("--env", "Acrobot-v1"), "the run was trained on other observations or actions"),

@@ -1,0 +1,109 @@
+"""Kinds of simulator answer for themselves, so a new one needs one file and one line in the registry."""
+
+import os
+from contextlib import closing
+from pathlib import Path
+
+import numpy as np
+import pytest
+from room_kind import RoomKind
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.kinds import registry
+from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.errors import ConfigError
+from gala_mpi.train.settings.checks import read_settings
+
+EXAMPLE = "room_kind:RoomKind"
+PROGRAM = f"""
+import sys
+from pathlib import Path
+
+import gala_mpi
+from gala_mpi.envs.kinds.registry import KINDS
+
+sys.path.append({str(Path(__file__).parent)!r})
+KINDS.insert(0, {EXAMPLE!r})
+
+small = dict(batch_steps=128, hidden=(8,), learning_rate=0.01, eval_every=2048, eval_episodes=4)
+gala_mpi.train("hall.room", **small, total_steps=2048, out="run")
+gala_mpi.train(resume="run", total_steps=4096)
+policy = gala_mpi.evaluate("run", episodes=8, greedy=True, baseline=["zero"])
+assert [episode.length for episode in policy.episodes] == [10] * 8
+assert sum(policy.returns) > sum(policy.baselines["zero"].returns)
+
+Path("hall.room").write_text("0.5")
+try:
+    gala_mpi.train(resume="run", total_steps=8192)
+except gala_mpi.ConfigError as error:
+    assert "room has changed" in str(error), error
+else:
+    raise AssertionError("resumed in another room")
+"""
+
+
+@pytest.fixture
+def room(tmp_path, monkeypatch):
+    monkeypatch.setattr(registry, "KINDS", [EXAMPLE, *registry.KINDS])
+    path = tmp_path / "hall.room"
+    path.write_text("0.1")
+    return str(path)
+
+
+def test_a_new_kind_trains_resumes_and_evaluates(one_mpi, room, tmp_path):
+    done = one_mpi.run(1, "-c", PROGRAM, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.count("room: it loses 10%") == 2
+    assert (tmp_path / "run" / "trained.room").read_text() == "0.1"
+
+
+@pytest.mark.parametrize(
+    ("settings", "name"),
+    [
+        ({"env": "CartPole-v1"}, "Gymnasium"),
+        ({"env": "mpe2.simple_spread_v3:parallel_env"}, "Gymnasium"),
+        ({"env": "PongNoFrameskip-v4"}, "Gymnasium"),
+        ({"env": "ale_py:ALE/Pong-v5"}, "Atari"),
+        ({"env": "MinAtar/Breakout-v1"}, "MinAtar"),
+        ({"env": "flow:Channel", "ranks_per_simulator": 2}, "MpiGroup"),
+        ({"env_command": "./solver"}, "Solver"),
+        ({"env": "solver"}, "MpiSolver"),
+    ],
+)
+def test_each_name_has_its_kind(settings, name):
+    assert type(kind_of(EnvironmentConfig(**settings))).__name__ == name
+
+
+def test_the_defaults_of_a_kind_yield_to_flags_and_to_a_users_preset(room, tmp_path):
+    def simulators(**given):
+        settings = read_settings(given, 2).settings
+        return settings.values["simulators"], settings.sources["simulators"]
+
+    assert simulators(env=room) == simulators(env=room, preset="sac") == (4, f"default for {room}")
+    assert simulators(env=room, simulators=2) == (2, "flag")
+    assert simulators(env=room, total_simulators=6)[0] == 3
+    preset = tmp_path / "own.toml"
+    for first_line in ('extends = "ppo"', ""):
+        preset.write_text(f'{first_line}\n[environment]\nenv = "{room}"\nsimulators = 8\n')
+        assert simulators(preset=str(preset))[0] == 8
+        assert read_settings({"preset": str(preset)}, 2).settings.values["max_episode_steps"] == 10
+
+
+@pytest.mark.parametrize("env", ["ALE/Pong-v5", "MinAtar/Breakout-v1", None])
+def test_a_kind_that_takes_no_communicator_refuses_several_ranks(room, env):
+    with pytest.raises(ConfigError, match="no MPI communicator"):
+        read_settings({"env": env or room, "ranks_per_simulator": 2}, 2)
+
+
+def test_simulators_that_cannot_share_a_process_get_workers(room, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
+    config = EnvironmentConfig(env=room, simulators=3)
+    with closing(make_simulators(config, 1)) as together:
+        expected = together.reset(5)
+    monkeypatch.setattr(RoomKind, "most_per_process", 2)
+    with closing(make_simulators(config, 1)) as apart:
+        assert len(apart.groups[0]._workers) == 2
+        np.testing.assert_array_equal(apart.reset(5), expected)
+    with closing(make_simulators(EnvironmentConfig(env=room, simulators=2), 1)) as few:
+        assert len(few.groups[0].envs) == 2
