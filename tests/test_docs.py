@@ -104,6 +104,12 @@ def commands_on(page: Path) -> Iterator[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_every_row_belongs_to_a_table(page: Path) -> None:
+    for rows in re.findall(r"(?:^\|.*\n)+", page.read_text(), re.MULTILINE):
+        assert re.match(r".*\n\|[ :]*---", rows), rows
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_every_option_exists(page: Path) -> None:
     known = set().union(OTHERS, *map(options_of, COMMANDS))
     known |= options_in(*(ROOT / "analysis").rglob("*.py"))
