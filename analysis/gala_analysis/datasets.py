@@ -7,6 +7,7 @@ from pathlib import Path
 
 from gala_mpi.errors import UsageError
 from gala_mpi.storage.reader import RunError
+from gala_mpi.units import count_of
 
 
 def to_minari(run: Path, folder: Path) -> list[str]:
@@ -20,6 +21,5 @@ def to_minari(run: Path, folder: Path) -> list[str]:
         episodes, steps = write_dataset(run, folder)
     except (ValueError, UsageError) as error:
         raise RunError(str(error)) from error
-    return [
-        f"{folder}: {episodes:,} episodes, {steps:,} steps; open it with minari.MinariDataset({str(folder / DATA)!r})"
-    ]
+    size = f"{count_of(episodes, 'episode')}, {count_of(steps, 'step')}"
+    return [f"{folder}: {size}; open it with minari.MinariDataset({str(folder / DATA)!r})"]

@@ -106,6 +106,12 @@ def test_minari_opens_what_convert_writes(tmp_path, monkeypatch):
     assert (load(out, spaces, ALL)[0][CONTENT] == rows[CONTENT]).all()
 
 
+def test_convert_counts_one_episode_in_the_singular(tmp_path, capfd):
+    recorded(tmp_path, 2, simulators=1)
+    convert.main([str(tmp_path), "--to", "minari"])
+    assert "1 episode, 2 steps" in capfd.readouterr().out
+
+
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_a_dataset_of_minari_is_read_without_running_its_code(tmp_path, monkeypatch):
     monkeypatch.setenv("MINARI_DATASETS_PATH", str(tmp_path))
