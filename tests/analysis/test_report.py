@@ -147,6 +147,11 @@ def test_a_drop_in_a_run_of_seconds_is_not_judged(tmp_path: Path) -> None:
     assert verdicts.dropped(find(read_run(make(tmp_path, story)), "short")).tone == "unknown"
 
 
+def test_each_answer_on_a_single_rank_can_be_read_without_its_question(tmp_path: Path) -> None:
+    single = find(read_run(make(tmp_path, Story(ranks=1, minutes=0.1, episodes=40))), "single")
+    assert "lag" in verdicts.slow(single).head and "one policy" in verdicts.one_policy(single).head
+
+
 def test_a_solver_is_named_by_its_command(tmp_path: Path) -> None:
     config = TrainConfig(environment=EnvironmentConfig(env_command="./vessel n=2"))
     story = Story(ranks=1, rows=24, episodes=40, about={"config": config.as_dict(), "env_id": "solver"})

@@ -41,7 +41,7 @@ def slow(found: Findings) -> Verdict:
     if found.speed.empty:
         return Verdict("unknown", TOO_EARLY, "No update has been recorded yet.")
     if found.speed["rank"].nunique() < 2:
-        return Verdict("good", "The run has a single rank")
+        return Verdict("good", "A single rank cannot lag behind others")
     if profiled(found.speed)["rank"].nunique() < 2:
         return Verdict("unknown", "Too few records to compare ranks", "That takes a finished update of two ranks.")
     if found.last_s < SHORTEST_S:
@@ -136,7 +136,7 @@ def one_policy(found: Findings) -> Verdict:
     """Whether ranks stayed close to one another, beside the way that they went together."""
     data = found.consensus
     if found.run.size < 2:
-        return Verdict("good", "The run has a single rank")
+        return Verdict("good", "A single rank has one policy")
     if data.empty or data["instant"].nunique() < 3:
         return Verdict("unknown", TOO_EARLY, "Measuring consensus takes three snapshots of the parameters.")
     if data.groupby("rank")["update"].max().median() < 3:
