@@ -1,10 +1,13 @@
 """A run with long rollouts shows its steps as they happen, and keeps them over a signal or a time limit."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from gala_mpi.config import RunConfig
 from gala_mpi.tools.watch.view import number
+from gala_mpi.train.records.monitor import Monitor
 from gala_mpi.train.records.pace import Pace
 
 PROGRAM = str(Path(__file__).with_name("programs") / "chains.py")
@@ -36,3 +39,11 @@ def test_the_speed_is_true_between_steps_and_falls_when_they_cease(step_s):
 
 def test_watch_does_not_round_a_slow_speed_to_zero():
     assert [number(value) for value in (0.0042, 0.36, 9.14, 1234.4)] == ["0.0042", "0.36", "9.1", "1,234"]
+
+
+@pytest.mark.parametrize(("steps", "ending"), [(32, "0:00:10 left"), (64, "finishing"), (128, "finishing")])
+def test_the_progress_line_gives_no_time_for_an_update_that_goes_past_the_budget(steps, ending):
+    pace = Pace(0.0, 0, simulators=16)
+    pace.note(10.0, steps)
+    monitor = Monitor(RunConfig(total_steps=64), 1.0, 0.0, pace)
+    assert monitor.line(SimpleNamespace(agent_steps=steps, averaged=0, staleness=0), 10.0).endswith(ending)

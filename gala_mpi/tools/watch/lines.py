@@ -32,7 +32,7 @@ def summary(view: View) -> str:
         clock(view.time_s),
         view.state,
         steps_of_budget(view.steps, view.total_steps),
-        *([] if view.over else [f"{number(view.steps_per_s)} steps/s", f"{clock(view.left_s)} left"]),
+        *([] if view.over else [f"{number(view.steps_per_s)} steps/s", view.left_text]),
         games,
         *([view.metrics_text] if view.metrics else []),
         *(

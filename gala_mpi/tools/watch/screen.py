@@ -103,7 +103,7 @@ class Head(Widget):
         left = Text.assemble((view.name, "bold"), "  ", (view.task, "dim"))
         left.truncate(max(width - len(right) - 2, 0), overflow="ellipsis", pad=True)
         share = view.steps / max(view.total_steps, 1)
-        left_s = f", {clock(view.left_s)} left" if math.isfinite(view.left_s) and not view.over else ""
+        left_s = f", {view.left_text}" if math.isfinite(view.left_s) and not view.over else ""
         far = f"  {min(share, 1):4.0%}  {steps_of_budget(view.steps, view.total_steps)}{left_s}"
         done, rest = bar(share, max(width - len(far), 0))
         edge = ""

@@ -98,6 +98,11 @@ class View:
         needed_s = (self.total_steps - self.steps) / self.steps_per_s if self.steps_per_s > 0 else math.inf
         return max(min(needed_s, self.until_s - self.time_s), 0)
 
+    @property
+    def left_text(self) -> str:
+        """The time left. Past the budget it is not known, since ranks finish their updates."""
+        return "finishing" if self.steps >= self.total_steps else f"{clock(self.left_s)} left"
+
 
 def number(value: float, digits: int = 0) -> str:
     """A number for people; a dash for what is not known."""

@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from typing import TYPE_CHECKING
 
 from rich.console import Console
 from rich.live import Live
@@ -14,9 +15,11 @@ from rich.text import Text
 from gala_mpi import output
 from gala_mpi.config import RunConfig
 from gala_mpi.episode_means import coverage
-from gala_mpi.train.coordination.board import Overview
 from gala_mpi.train.records.pace import Pace
 from gala_mpi.units import count_of, legible, steps_of_budget
+
+if TYPE_CHECKING:
+    from gala_mpi.train.coordination.board import Overview
 
 LIVE_EVERY_S = 0.5
 
@@ -64,12 +67,12 @@ class Monitor:
             returns_line(overview),
             *filter(None, [self._note()]),
             f"staleness {overview.staleness}",
-            f"{self._left(steps, speed, now)} left",
+            "finishing" if steps >= self._total_steps else f"{self._left(steps, speed, now)} left",
         ]
         return "  |  ".join(parts)
 
     def _left(self, steps: int, speed: float, now: float) -> str:
-        seconds = max(self._total_steps - steps, 0) / speed if speed > 0 else float("inf")
+        seconds = (self._total_steps - steps) / speed if speed > 0 else float("inf")
         if self._time_limit_s is not None:
             seconds = min(seconds, max(self._time_limit_s - (now - self._begin_s), 0))
         return str(timedelta(seconds=round(seconds))) if seconds < 1e8 else "unknown time"
