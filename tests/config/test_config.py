@@ -367,3 +367,9 @@ def test_the_help_gives_the_defaults_that_an_algorithm_takes_for_its_own_setting
         ("kl-penalty N", "1.0"),
     ):
         assert text.partition(f"--{flag}")[2].partition("(default: ")[2].startswith(default), flag
+
+
+def test_the_help_says_how_to_see_the_defaults_of_sac_for_shared_settings():
+    assert "add --algorithm sac" in " ".join(help_text(["--help-all"]).split())
+    text = " ".join(help_text(["--help-all", "--algorithm", "sac"]).split())
+    assert text.partition("--activation {")[2].partition("(default: ")[2].startswith("relu")
