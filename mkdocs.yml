@@ -43,6 +43,7 @@ nav:
   - Results:
       - Summary: results/index.md
       - Task suite: results/suite.md
+      - Heuristics: results/heuristics.md
       - Time to a policy: results/time-to-policy.md
       - SAC: results/sac.md
       - Atari: results/atari.md

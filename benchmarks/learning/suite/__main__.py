@@ -15,34 +15,26 @@ from __future__ import annotations
 import argparse
 import json
 import math
-import os
-import shutil
-import subprocess
 import sys
-import tempfile
-import tomllib
-import zlib
-from importlib import metadata, resources
+from importlib import metadata
 from importlib.util import find_spec
-from itertools import groupby, product
+from itertools import product
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-from harness.host import launcher
-from harness.launch import ROOT, for_any_launcher
+from harness.launch import ROOT
 
-from gala_mpi import __version__
+from suite.jobs import make_runs, our_version
 from suite.peers import DROQ
-from suite.results import PEER, PEER_LABELS, Run, append, read, tables
-from suite.tasks import DISCRETE, SOLVERS, TASKS
+from suite.results import PEER, PEER_LABELS, Run, read, tables
+from suite.tasks import DISCRETE, TASKS
 
 GROUPS = {
     "tuning": [name for name, task in TASKS.items() if not task.held_out],
     "held-out": [name for name, task in TASKS.items() if task.held_out],
 }
 FIXED = {"env", "env_command", "total_steps", "seed", "exchange", "out", "verbose"}
-RUN_WITHIN_S = 3600
 
 
 def options() -> argparse.ArgumentParser:
@@ -59,12 +51,6 @@ def options() -> argparse.ArgumentParser:
     parser.add_argument("--budget-factor", type=float, default=1.0, help="multiplies every budget")
     parser.add_argument("--out", type=Path, default=ROOT / "runs" / "suite.jsonl")
     return parser
-
-
-def our_version(algorithm: str = "ppo") -> str:
-    """With a checksum of the default preset, so that a retuned one does not inherit results."""
-    preset = tomllib.loads((resources.files("gala_mpi") / f"config/presets/{algorithm}.toml").read_text())
-    return f"{__version__}, preset {zlib.crc32(json.dumps(preset, sort_keys=True).encode()):08x}"
 
 
 def missing(args: argparse.Namespace, tasks: list[str]) -> list[Run]:
@@ -105,53 +91,17 @@ def missing(args: argparse.Namespace, tasks: list[str]) -> list[Run]:
     return found
 
 
-def build(name: str, folder: Path) -> None:
-    """Compile a Fortran example. CMake takes further flags from FFLAGS. Raises ValueError."""
-    cmake = shutil.which("cmake", path=Path(sys.executable).parent) or "cmake"
-    library = f"-DGalaSolver_DIR={resources.files('gala_mpi') / 'solver'}"
-    source = ["-S", str(ROOT / "examples" / SOLVERS[name]), library]
-    try:
-        for words in ([*source, "-B", str(folder / name)], ["--build", str(folder / name), "--target", name]):
-            subprocess.run([cmake, *words], check=True, stdout=subprocess.DEVNULL, timeout=600)
-    except (OSError, subprocess.SubprocessError):
-        raise ValueError(f"cannot build {name}; install CMake and gfortran, or leave it out of --tasks") from None
-
-
-def launch(runs: list[Run], folder: Path, out: Path) -> int:
-    """Make runs of the same size in one job; returns its exit code."""
-    (folder / "plan.jsonl").write_text("")
-    for run in runs:
-        append(folder / "plan.jsonl", run)
-    command = [sys.executable, "-m", "suite.trainers", str(folder), str(out.resolve())]
-    if runs[0].ranks > 1:
-        command[:1] = launcher(), "-n", str(runs[0].ranks), sys.executable, "-m", "mpi4py"
-    variables = for_any_launcher()
-    paths = [str(ROOT / "benchmarks" / "learning"), str(ROOT / "benchmarks"), os.environ.get("PYTHONPATH")]
-    variables |= {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "OMP_NUM_THREADS": "1"}
-    timeout_s = RUN_WITHIN_S * len(runs) * max(runs[0].budget_factor, 1)
-    # -P: a checkout in the working directory must not hide the installed package.
-    command.insert(command.index(sys.executable) + 1, "-P")
-    return subprocess.run(command, env=variables, stdin=subprocess.DEVNULL, timeout=timeout_s, check=False).returncode
-
-
 def main() -> int:
     """Make the runs that are missing, and print the tables."""
     args = options().parse_args()
     tasks = [task for name in args.tasks for task in GROUPS.get(name, [name])]
     tasks = [task for task in tasks if args.algorithm == "ppo" or task not in DISCRETE]
-    with tempfile.TemporaryDirectory(prefix="suite-") as scratch:
-        try:
-            if runs := missing(args, tasks):
-                args.out.parent.mkdir(parents=True, exist_ok=True)
-                args.out.touch()
-            for name in SOLVERS.keys() & {TASKS[run.task].env for run in runs}:
-                build(name, Path(scratch))
-        except (ValueError, OSError, metadata.PackageNotFoundError) as error:
-            print(error, file=sys.stderr)
-            return 2
-        for _, job in groupby(runs, lambda run: (run.label, run.ranks)):
-            if code := launch(list(job), Path(scratch), args.out):
-                return code
+    try:
+        if code := make_runs(missing(args, tasks), args.out):
+            return code
+    except (ValueError, OSError, metadata.PackageNotFoundError) as error:
+        print(error, file=sys.stderr)
+        return 2
     shown = "\n\n".join(tables([run for run in read(args.out) if run.task in tasks]))
     print(shown or f"{args.out} has no results of these tasks; give --ranks or --peer")
     return 0

@@ -12,7 +12,7 @@ import numpy as np
 
 from gala_mpi.inference.estimates import PERCENTILES, RESAMPLES, interquartile_mean
 from suite.peers import DROQ
-from suite.tasks import TASKS
+from suite.tasks import TASKS, TASKS_AND_PROBES
 
 PEER = "stable-baselines3"
 # A run is a peer's if its label starts with one of these.
@@ -40,11 +40,11 @@ class Run:
 
     @property
     def budget(self) -> int:
-        return max(round(self.budget_factor * TASKS[self.task].steps), 1)
+        return max(round(self.budget_factor * TASKS_AND_PROBES[self.task].steps), 1)
 
     @property
     def score(self) -> float:
-        return FAILED_SCORE if self.mean_return is None else TASKS[self.task].score(self.mean_return)
+        return FAILED_SCORE if self.mean_return is None else TASKS_AND_PROBES[self.task].score(self.mean_return)
 
     @property
     def column(self) -> str:

@@ -9,7 +9,7 @@ import pkgutil
 import shlex
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +36,8 @@ class Task:
     baseline: float
     reference: float
     held_out: bool = False
+    init_from: str | None = None
+    """The task on which the policy is trained first."""
 
     def score(self, mean_return: float) -> float:
         """Not clipped: below 0 is worse than the baseline."""
@@ -77,6 +79,16 @@ TASKS = {
     "halfcheetah": Task("HalfCheetah-v5", 60_000, 4, -0.11972, 1500),
     "hopper": Task("Hopper-v5", 60_000, 10, 149.2, 1000, held_out=True),
 }
+# For ablations only.
+PROBES = {
+    "timedheater": replace(TASKS["heater"], env="suite.probes:TimedHeater"),
+    "redesign": replace(TASKS["design"], env="suite.probes:Redesign", init_from="design"),
+    "continuedpendulum": replace(TASKS["invertedpendulum"], init_from="invertedpendulum"),
+    "mountaincar": Task("MountainCar-v0", 80_000, 10, -200, -110),
+    "corridor": Task("suite.probes:Corridor", 20_000, 1, 0, 1),
+    "recall": Task("suite.probes:Recall", 4000, 20, -0.5, 0),
+}
+TASKS_AND_PROBES = TASKS | PROBES
 
 
 def solver(words: list[str]) -> gymnasium.Env[Any, Any]:

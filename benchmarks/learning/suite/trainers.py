@@ -19,9 +19,10 @@ import torch
 from harness.host import machine
 
 import gala_mpi
+from suite.ablation import CONSTANTS, overridden
 from suite.peers import DROQ, make_peer
 from suite.results import PEER_LABELS, Run, append, read
-from suite.tasks import TASKS, evaluate
+from suite.tasks import TASKS, TASKS_AND_PROBES, Task, evaluate
 
 EVALUATION_WITHIN_S = 3600
 
@@ -42,15 +43,34 @@ def meet() -> None:
         time.sleep(0.05)
 
 
+def pretrained(task: Task, run: Run, folder: Path) -> Path:
+    """The folder of a run on `task` with the defaults, which later runs of the same seed share. Collective."""
+    algorithm = run.settings.get("algorithm", "ppo")
+    out = folder / f"{algorithm}-{run.task}-{run.ranks}-{run.budget_factor}-{run.seed}"
+    exists = out.exists()
+    meet()
+    if not exists:
+        given = {"algorithm": algorithm, "total_steps": round(task.steps * run.budget_factor), "seed": run.seed}
+        gala_mpi.train(out=out, verbose=False, **task.keywords(folder), **given)
+    return out
+
+
 def train_ours(run: Run, folder: Path) -> Run | None:
     """The result, on rank 0. Collective."""
     from mpi4py.MPI import COMM_WORLD
 
     meet()
-    task, out, began_s = TASKS[run.task], folder / "run", processor_s()
+    task = TASKS_AND_PROBES[run.task]
+    out = folder / "run"
+    began_s = processor_s()
     given = task.keywords(folder) | {"total_steps": run.budget, "seed": run.seed, "exchange": run.exchange}
+    settings = dict(run.settings)
+    constants = settings.pop(CONSTANTS, {})
+    if task.init_from:
+        given["init_from"] = pretrained(TASKS[task.init_from], run, folder)
     try:
-        result = gala_mpi.train(out=out, verbose=False, **given, **run.settings)
+        with overridden(constants):
+            result = gala_mpi.train(out=out, verbose=False, **given, **settings)
     except gala_mpi.TrainingError as error:
         # Only divergence is a result of the settings. After another fault the run is to be repeated.
         if error.result is None or error.result.lost or not error.result.diverged:

@@ -1,0 +1,212 @@
+"""The heuristics of the default PPO. Each experiment has only tasks that its heuristic can affect."""
+
+from suite.ablation import Ablation
+
+PPO = "gala_mpi.learning.algorithms.ppo.heuristics:HEURISTICS"
+CENTRING = "gala_mpi.learning.policies.reward_centring:HEURISTICS"
+# As on 32 ranks, each of eight has one simulator and minibatches of eight steps.
+SMALL_SHARES = {"total_simulators": 8, "batch_steps": 512}
+NO_RELAY = SMALL_SHARES | {"relay_gradients": False}
+
+ABLATIONS = [
+    Ablation(
+        "interleaving",
+        "A rank that mixes once per rollout overfits its own samples. Classic PPO also lacks the relay, the action "
+        "penalty and the discount's warm-up.",
+        "gantry",
+        settings={"interleave": False, "epochs": 12, "minibatches": 8},
+        given=SMALL_SHARES,
+        ranks=8,
+        budget_factor=0.4,
+    ),
+    Ablation(
+        "uncentred advantages",
+        "The mean advantage of one short trajectory is signal, so advantages are only divided by a running scale.",
+        "gantry",
+        constants={f"{PPO}.advantage_scale_rows": 0},
+        given=SMALL_SHARES,
+        ranks=8,
+        budget_factor=0.4,
+    ),
+    Ablation(
+        "KL penalty",
+        "A penalty of 1 pulls a policy back, which the clip does not. It allows a clip range of 0.6 in place of 0.2.",
+        "gantry design ks pendulum lunarlander",
+        settings={"kl_penalty": 0.0, "clip_range": 0.2},
+    ),
+    Ablation(
+        "linearised ratio",
+        "Beyond a log ratio of 1 the ratio follows its tangent, so that no row dominates the KL penalty's gradient.",
+        "gantry",
+        constants={f"{PPO}.largest_log_ratio": 1e9},
+        given=NO_RELAY,
+        ranks=8,
+        budget_factor=0.4,
+    ),
+    Ablation(
+        "action penalty",
+        "A critic that sees part of the state can steer the mean action wrong. A pull towards 0 counters that.",
+        "gantry heater ks pendulum film",
+        settings={"action_penalty": 0.0},
+    ),
+    Ablation(
+        "discount warm-up",
+        "Quick effects are learned first: gamma rises from 0.9 over 20 updates.",
+        "gantry heater ks pendulum lunarlander",
+        settings={"gamma_warmup": 0},
+    ),
+    Ablation(
+        "faster critic",
+        "The critic must keep up with the policy, so it has four times the learning rate.",
+        "gantry heater ks pendulum",
+        settings={"critic_rate_factor": 1.0},
+    ),
+    Ablation(
+        "cap on the critic's rate",
+        "Scaling by ranks at most doubles the rate of a critic, which sees only its own rank's trajectories.",
+        "gantry",
+        constants={"gala_mpi.learning.algorithms.schedule:MOST_CRITIC_SCALING": 1e9},
+        given=NO_RELAY,
+        ranks=8,
+        budget_factor=0.4,
+    ),
+    Ablation(
+        "loose gradient clipping",
+        "Clipping the gradient of a few samples biases it, so the largest norm is 20 in place of 0.5.",
+        "gantry ks pendulum heater",
+        settings={"max_grad_norm": 0.5},
+    ),
+    Ablation(
+        "small first values",
+        "A random critic's slope can outweigh the rewards, so its last layer starts with a gain of 0.01.",
+        "gantry heater design ks pendulum",
+        settings={"initial_value_gain": 1.0},
+    ),
+    Ablation(
+        "random biases of the critic",
+        "With biases of 0, a tanh network is slow to learn a cost that grows on both sides of a set point.",
+        "gantry heater ks pendulum",
+        settings={"initial_value_bias": 0.0},
+    ),
+    Ablation(
+        "more noise after `--init-from`",
+        "A trained policy has too little noise to find another environment's optimum.",
+        "redesign",
+        settings={"initial_log_std": -10.0},
+    ),
+    Ablation(
+        "centred rewards",
+        "The critic learns only how states differ, and not their mean value.",
+        "gantry heater design ks",
+        settings={"centre_rewards": False},
+    ),
+    Ablation(
+        "centring for fixed lengths",
+        "If all episodes terminate at one length, the usual centring is noise to a critic that cannot see the time.",
+        "timedheater",
+        constants={f"{CENTRING}.centres_fixed_lengths": False},
+    ),
+    Ablation(
+        "novelty bonus",
+        "While all rewards are equal, unusual observations earn a bonus. The policy would else follow noise.",
+        "mountaincar",
+        constants={f"{CENTRING}.novelty": 0.0},
+    ),
+    Ablation(
+        "optimism",
+        "The same for observations that are not normalised: states look worse once they have been seen.",
+        "corridor",
+        constants={f"{CENTRING}.optimism": 0.0},
+        seeds=5,
+    ),
+    Ablation(
+        "inherited reward statistics",
+        "After `--init-from`, a policy that never fails would else have only noise to learn from.",
+        "continuedpendulum",
+        constants={f"{CENTRING}.inherits_statistics": False},
+    ),
+    Ablation(
+        "lower rate for wide networks",
+        "Adam moves a unit in proportion to its number of inputs. Measured with two layers of 256.",
+        "ks",
+        settings={"learning_rate": 0.001, "critic_rate_factor": 4.0},
+        given={"hidden": [256, 256]},
+    ),
+    Ablation(
+        "slower actor for many inputs",
+        "Beyond 16 inputs an actor fits the noise of its advantages.",
+        "film",
+        settings={"learning_rate": 0.001, "critic_rate_factor": 4.0},
+    ),
+    Ablation(
+        "more optimiser steps",
+        "Small dense networks can afford 12 epochs of 8 minibatches, in place of 8 of 4.",
+        "gantry ks pendulum",
+        settings={"epochs": 8, "minibatches": 4},
+    ),
+    Ablation(
+        "entropy bonus",
+        "A weight of 0.01 keeps discrete actions from becoming certain too early.",
+        "acrobot lunarlander reservoirs",
+        settings={"entropy_weight": 0.0},
+    ),
+    Ablation(
+        "normalised observations",
+        "Sensors come in any unit.",
+        "heater gantry",
+        settings={"normalise_observations": False},
+    ),
+    Ablation(
+        "smaller batches for small budgets",
+        "A batch is at most a 40th of the budget, which leaves enough updates.",
+        "design ks invertedpendulum",
+        settings={"batch_steps": 2048},
+    ),
+    Ablation(
+        "rate scaled by ranks",
+        "Without a relay, Adam divides a rank's gradient by its own noise, which grows with the root of the ranks.",
+        "gantry",
+        settings={"learning_rate_scaling": "none"},
+        given=NO_RELAY,
+        ranks=8,
+        budget_factor=0.4,
+    ),
+    Ablation(
+        "clip range scaled by ranks",
+        "In the tuned presets, a rank's distance from the consensus uses up part of a clip range of 0.2.",
+        "gantry",
+        settings={"clip_range_scaling": "none"},
+        given=NO_RELAY | {"kl_penalty": 0.0, "clip_range": 0.2, "clip_range_scaling": "ranks"},
+        ranks=8,
+        budget_factor=0.4,
+    ),
+    Ablation(
+        "relayed gradients",
+        "The ranks of a node learn much as one large batch would; [also measured on 32](suite.md#relayed-gradients).",
+        "gantry",
+        settings={"relay_gradients": False},
+        given=SMALL_SHARES,
+        ranks=8,
+        budget_factor=0.4,
+    ),
+    Ablation(
+        "fewer mixes in a single team",
+        "Ranks that share all gradients hardly part, and a mix with older parameters holds them back.",
+        "gantry",
+        constants={"gala_mpi.train.control.mixing:CHANCES_PER_MIX": 1},
+        given=SMALL_SHARES,
+        ranks=8,
+        budget_factor=0.4,
+    ),
+    Ablation(
+        "skipping slow mixes",
+        "Mixes of over 1 ms take at most a quarter of the time. This is for slow links, which the suite lacks.",
+    ),
+    Ablation(
+        "sequences of 16 steps",
+        "A recurrent core cannot learn to remember for longer than it is unrolled.",
+        "recall",
+        constants={f"{PPO}.shortest_sequence": 1},
+        given={"core": "gru", "core_size": 16, "hidden": [16], "total_simulators": 1, "batch_steps": 32, "epochs": 4},
+    ),
+]

@@ -1,0 +1,64 @@
+"""Environments that trigger a heuristic which no tuning task does. They count towards no score of the suite."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import gymnasium
+import numpy as np
+from gymnasium.spaces import Box, Discrete
+
+from suite.plants import Array, Design, Heater, Plant
+
+
+class TimedHeater(Heater):
+    """The heater as a batch process: its episodes terminate, all at one length."""
+
+    def step(self, action: Array) -> tuple[Array, float, bool, bool, dict[str, Any]]:
+        observation, reward, _, truncated, info = super().step(action)
+        return observation, reward, truncated, False, info
+
+
+class Redesign(Design):
+    """The design problem with its optimum on the opposite side."""
+
+    @staticmethod
+    def control(seen: Array) -> Array:
+        return -Design.control(seen)
+
+
+class Recall(Plant):
+    """A set point is shown once, and must be reproduced 11 steps later. The second input marks that step."""
+
+    observation_space = Box(-1, 1, (2,))
+    action_space = Box(-1, 1, (1,))
+    length = 12
+
+    def begin(self) -> Array:
+        self.set_point = float(self.np_random.choice([-0.5, 0.5]))
+        return np.array([self.set_point, 0.0])
+
+    def advance(self, action: Array) -> float:
+        self.state[:] = 0, self.steps == self.length - 1
+        return -abs(float(action[0]) - self.set_point) if self.steps == self.length else 0.0
+
+
+class Corridor(gymnasium.Env[int, int]):
+    """Only the last of 30 cells has a reward. Random play reaches it in about one of 200 episodes."""
+
+    cells = 30
+    length = 100
+    observation_space = Discrete(cells)
+    action_space = Discrete(2)
+
+    def reset(self, *, seed: int | None = None, options: Any = None) -> tuple[int, dict[str, Any]]:
+        super().reset(seed=seed)
+        self.cell = 0
+        self.steps = 0
+        return self.cell, {}
+
+    def step(self, action: int) -> tuple[int, float, bool, bool, dict[str, Any]]:
+        self.cell = max(self.cell + (1 if action else -1), 0)
+        self.steps += 1
+        arrived = self.cell == self.cells - 1
+        return self.cell, float(arrived), arrived, not arrived and self.steps >= self.length, {}
