@@ -43,7 +43,7 @@ class Recall(Plant):
         return -abs(float(action[0]) - self.set_point) if self.steps == self.length else 0.0
 
 
-class Corridor(gymnasium.Env[int, int]):
+class Corridor(gymnasium.Env[Any, Any]):
     """Only the last of 30 cells has a reward. Random play reaches it in about one of 200 episodes."""
 
     cells = 30
