@@ -25,7 +25,6 @@ BELOW_FLOOR = 1e-5
 # In float32, a constant so large may hide a signal.
 LARGE_CONSTANT = 1e4
 AS_FLOAT64 = "give observations as one Box of float64 and use --normalise-observations, or subtract the offset"
-REBUILD = "rebuild the solver with the library in `gala-mpi --solver-dir`, which sends float64"
 log = logging.getLogger(__name__)
 
 
@@ -77,16 +76,18 @@ class GivenSignals(_Ranges):
 
 
 class ShownSignals(_Ranges):
-    """The rows that the policy gets, `normalised` or not. `of_solver`: they come from a solver without wrappers.
+    """The rows that the policy gets, `normalised` or not.
 
-    `rounded_by` names a wrapper that has rounded them to float32. Like an old solver, it leaves only a constant to see.
+    `rounded_by` names a wrapper that has rounded them to float32. `float32_remedy` is the remedy if the simulator
+    itself may have done so. Either leaves only a constant to see.
     """
 
     def __init__(
-        self, observations: Observations, *, normalised: bool, of_solver: bool = False, rounded_by: str = ""
+        self, observations: Observations, *, normalised: bool, float32_remedy: str = "", rounded_by: str = ""
     ) -> None:
         super().__init__(observations)
-        self._normalised, self._of_solver = normalised, of_solver
+        self._normalised = normalised
+        self._float32_remedy = float32_remedy
         self._rounded_by = rounded_by
 
     def note(self, rows: Array) -> bool:
@@ -97,10 +98,10 @@ class ShownSignals(_Ranges):
 
     def _judge(self) -> None:
         if self._observations.dtype != np.float64:
-            remedy = REBUILD if self._of_solver else AS_FLOAT64
+            remedy = self._float32_remedy or AS_FLOAT64
             if self._rounded_by:
                 remedy = f"keep float64 in the wrapper {self._rounded_by}, or subtract the offset before it"
-            rounded_earlier = self._of_solver or bool(self._rounded_by)
+            rounded_earlier = bool(self._float32_remedy or self._rounded_by)
             if not self._warn(f"which float32 hardly resolves; if it matters, {remedy}") and rounded_earlier:
                 offset, span = self._sizes()
                 for at in np.flatnonzero((offset >= LARGE_CONSTANT) & (span == 0))[:1]:

@@ -9,6 +9,7 @@ from gymnasium import spaces
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, TrainConfig
 from gala_mpi.envs.faint_signals import STEPS, ShownSignals
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.train.assembly.suitability import watch_signals
@@ -75,7 +76,8 @@ def test_a_wrapper_that_rounds_is_named(caplog, kind):
 
 
 def test_a_large_constant_of_a_solver_that_rounds_by_itself_is_suspect(caplog):
-    signals = ShownSignals(Observations.of(SINGLE), normalised=True, of_solver=True)
+    remedy = kind_of(EnvironmentConfig(env_command="./solver")).float32_remedy
+    signals = ShownSignals(Observations.of(SINGLE), normalised=True, float32_remedy=remedy)
     while signals.note(np.float32([[300, 101325]])):
         assert not caplog.messages
     assert "observation[1]" in caplog.text and "--solver-dir" in caplog.text

@@ -22,7 +22,6 @@ from stable_baselines3.common.torch_layers import BaseFeaturesExtractor
 from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecEnv
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.envs.tasks import check_environment, make_one
 from gala_mpi.learning.policies.bodies import convolutions, fitting
 
@@ -63,7 +62,7 @@ def simulators(game: str, count: int, processes: bool) -> VecEnv:
         "vec_env_cls": SubprocVecEnv if processes else DummyVecEnv,
         "vec_env_kwargs": {"start_method": "forkserver"} if processes else {},
     }
-    if is_atari(game):
+    if game.startswith("ALE/"):
         return atari_simulators(game, count, **how)
     check_environment(EnvironmentConfig(env=game))
     return make_vec_env(partial(channels_first, game), count, **how)

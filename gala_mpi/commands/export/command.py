@@ -117,9 +117,11 @@ def report(args: list[str]) -> str:
 
 
 def _from_stored_spaces(options: ExportOptions) -> bool:
-    """Whether to do without the environment: it is a solver, or a callable that the command line cannot name."""
+    """Whether to do without the environment: it may not start here, or the command line cannot name its code."""
+    from gala_mpi.envs.kinds.registry import kind_of
+
     trained = trained_config(options.run, RUN).environment
-    apart = trained.env == "solver" or any(
+    apart = not kind_of(trained).starts_anywhere or any(
         ANONYMOUS.search(name) for option, name in trained.code if option != "--base-controller"
     )
     return apart and not options.names_environment and read_description(options.run) is not None
@@ -136,7 +138,7 @@ def _stored(config: TrainConfig, options: ExportOptions) -> tuple[Observations, 
 
 def _environment(config: TrainConfig, options: ExportOptions) -> tuple[Observations, Actions, list[str]]:
     """The run's spaces without masks, and what the file's user must do to feed it. Raises UsageError."""
-    from gala_mpi.envs.atari.emulators import describe_atari, is_atari
+    from gala_mpi.envs.kinds.registry import kind_of
     from gala_mpi.inference.policy import closed_simulator
 
     simulators, reordered = closed_simulator(options, config)
@@ -150,8 +152,7 @@ def _environment(config: TrainConfig, options: ExportOptions) -> tuple[Observati
     if given or classes:
         named = f"{given} (whole chain: {classes})" if given and classes else given or classes
         notes.append(f"the file lacks the wrappers {named}: apply them to the environment, in this order")
-    if is_atari(single.env):
-        notes.append(f"the file lacks the preprocessing. {describe_atari(single)}")
+    notes += kind_of(single).export_notes()
     return observations, simulators.actions, notes
 
 

@@ -12,22 +12,6 @@ from gala_mpi.envs.environments import FIRE
 from gala_mpi.errors import ConfigError
 
 
-def is_atari(env: str) -> bool:
-    """Whether a Gymnasium id is a game of the Arcade Learning Environment."""
-    return env.startswith("ALE/")
-
-
-def describe_atari(config: EnvironmentConfig) -> str:
-    """The preprocessing and the rules of a game, in one line."""
-    sticky = f"{config.sticky_actions:g}"
-    if not config.sticky_actions:
-        sticky = f"off ({config.env} registers 0.25: --sticky-actions 0.25)"
-    return (
-        f"Atari: 4 stacked grey frames of 84 x 84, frame skip {config.frame_skip}, up to {config.noop_max} no-op "
-        f"frames, sticky actions {sticky}"
-    )
-
-
 def make_emulators(config: EnvironmentConfig, threads: int, **frames: Any) -> Any:
     """ALE's vector, for a group of simulators; `frames` says what it shows otherwise than a policy sees.
 

@@ -13,11 +13,10 @@ import numpy as np
 from gymnasium.spaces import Box
 
 from gala_mpi.config import TrainConfig
-from gala_mpi.envs.atari.emulators import is_atari
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.faint_signals import ShownSignals, has_numbers
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import adopt, layout_of
-from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.envs.space_json import describe_spaces
 from gala_mpi.envs.spaces import PLACEHOLDER, UNBOUNDED, Actions, Array, Observations
 from gala_mpi.errors import ConfigError, UsageError
@@ -109,11 +108,11 @@ def watch_signals(config: TrainConfig, simulators: Simulators) -> None:
     """Have the first steps warn of a small signal on a large offset that the policy cannot see. Local."""
     environment, observations = config.environment, simulators.observations
     if has_numbers(observations):
-        of_solver = environment.env == SOLVER and not environment.wrapper
+        remedy = kind_of(environment).float32_remedy
         normalised = config.learner.normalise_observations
         rounded_by = simulators.chain.rounding
         simulators.signals = ShownSignals(
-            observations, normalised=normalised, of_solver=of_solver, rounded_by=rounded_by
+            observations, normalised=normalised, float32_remedy=remedy, rounded_by=rounded_by
         )
 
 
@@ -131,7 +130,7 @@ def action_warnings(config: TrainConfig, actions: Actions) -> Iterator[str]:
 
 def scale_warnings(config: TrainConfig, observations: Observations, first: Array) -> Iterator[str]:
     """Warnings on inputs that are too small to learn from, judged by the `first` observations (N, ...). Local."""
-    if is_atari(config.environment.env):
+    if kind_of(config.environment).scales_inputs:
         return
     rows = first.reshape(len(first), -1)
     largest = np.abs(np.array([rows.min(0), rows.max(0)], np.float64)).max(0)

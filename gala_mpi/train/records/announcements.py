@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from gala_mpi import __version__
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
-from gala_mpi.envs.atari.emulators import is_atari
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.exit_codes import EXIT_OK
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called
 from gala_mpi.stopwatch import profile_table
@@ -112,10 +112,10 @@ def _onward(result: TrainResult, new_steps: int, spent: bool) -> str:
 
 def cost(config: TrainConfig, steps: int, node_s: float, energies_j: Sequence[float]) -> str:
     """What the training of this start has taken: hours of nodes and, as far as it was measured, energy."""
-    atari = is_atari(config.environment.env)
-    millions = steps * (config.environment.frame_skip if atari else 1) / 1e6
+    work, unit = kind_of(config.environment).work_of(steps)
+    millions = work / 1e6
     parts = [f"{node_s / 3600:.3g} node hours"]
     for whose, energy_j in zip(("GPUs", "processors"), energies_j, strict=True):
         if energy_j > 0 and millions:
-            parts.append(f"{energy_j / millions:,.0f} J of the {whose} per million {'frames' if atari else 'steps'}")
+            parts.append(f"{energy_j / millions:,.0f} J of the {whose} per million {unit}")
     return ", ".join(parts)
