@@ -18,8 +18,8 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 
 from gala_mpi.envs import simulator_state
 from gala_mpi.envs.background import Background
+from gala_mpi.envs.checks.faint_signals import ShownSignals
 from gala_mpi.envs.failed_resets import FailedResets
-from gala_mpi.envs.faint_signals import ShownSignals
 from gala_mpi.envs.finite import LARGEST_REWARD, flaws, surely_fit
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.masks import HINT

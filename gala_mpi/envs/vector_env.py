@@ -15,7 +15,7 @@ import gymnasium
 import numpy as np
 from gymnasium.vector import AutoresetMode
 
-from gala_mpi.envs.faint_signals import GivenSignals, has_numbers
+from gala_mpi.envs.checks.faint_signals import GivenSignals, has_numbers
 from gala_mpi.envs.info_values import InfoValues
 from gala_mpi.envs.instance import Site, making
 from gala_mpi.envs.masks import offers_mask

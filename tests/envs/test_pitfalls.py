@@ -20,6 +20,7 @@ from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RunC
 from gala_mpi.config.keywords import keyword
 from gala_mpi.config.limits import check_limits
 from gala_mpi.envs.atari.ids import preprocessing_settings
+from gala_mpi.envs.checks.scales import scale_warnings
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import adopt, layout_of
 from gala_mpi.envs.pictures import as_bytes
@@ -35,7 +36,7 @@ from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.policies.normalisation import NormalisedInputs, Normaliser
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.storage.spaces_file import read_spaces
-from gala_mpi.train.assembly.suitability import checked_network, match_simulators, scale_warnings
+from gala_mpi.train.assembly.suitability import checked_network, match_simulators
 from gala_mpi.train.settings import checks
 
 WRAPPERS = ("pitfalls:unchanged", "pitfalls:also_unchanged")

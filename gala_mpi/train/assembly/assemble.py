@@ -13,6 +13,7 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.datasets.recording import record, transcribe
 from gala_mpi.datasets.spaces import Spaces
+from gala_mpi.envs.checks.scales import action_warnings, scale_warnings, watch_signals
 from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
@@ -44,13 +45,10 @@ from gala_mpi.train.assembly.model import (
 )
 from gala_mpi.train.assembly.replay import disk_lines, load_replay
 from gala_mpi.train.assembly.suitability import (
-    action_warnings,
     check_controller,
     keep_controller,
     keep_layout,
     match_simulators,
-    scale_warnings,
-    watch_signals,
 )
 from gala_mpi.train.assembly.trial import update_fault
 from gala_mpi.train.assembly.warm_start import adopt_layout, warm_start

@@ -1,0 +1,69 @@
+"""Warnings on observations and actions whose scale does not suit the run's settings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+from gymnasium.spaces import Box
+
+from gala_mpi.config import TrainConfig
+from gala_mpi.envs.checks.faint_signals import ShownSignals, has_numbers
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.spaces import PLACEHOLDER, UNBOUNDED, Actions, Array, Observations
+
+# Inputs below these hardly move a freshly initialised network: of an image after scaling, and of other values.
+DIM_IMAGE = 1 / 8
+TINY_VALUE = 1e-4
+WIDE_ACTION = 999
+
+
+def watch_signals(config: TrainConfig, simulators: Simulators) -> None:
+    """Have the first steps warn of a small signal on a large offset that the policy cannot see. Local."""
+    environment, observations = config.environment, simulators.observations
+    if has_numbers(observations):
+        remedy = kind_of(environment).float32_remedy
+        normalised = config.learner.normalise_observations
+        rounded_by = simulators.chain.rounding
+        simulators.signals = ShownSignals(
+            observations, normalised=normalised, float32_remedy=remedy, rounded_by=rounded_by
+        )
+
+
+def action_warnings(config: TrainConfig, actions: Actions) -> Iterator[str]:
+    """A warning on bounds so wide that they may be real, or stand for none. Local."""
+    box = actions.space
+    if config.environment.scale_actions and isinstance(box, Box):
+        reach = np.minimum(-box.low.astype(np.float64), box.high).ravel()
+        for size in reach[(reach >= WIDE_ACTION) & (reach < UNBOUNDED)][:1]:
+            if size < PLACEHOLDER:
+                yield f"actions are scaled to bounds of about {size:g}; if these mean none, pass --no-scale-actions"
+            else:
+                yield f"action bounds of about {size:g} count as none; if they are real, rescale actions in a --wrapper"
+
+
+def scale_warnings(config: TrainConfig, observations: Observations, first: Array) -> Iterator[str]:
+    """Warnings on inputs that are too small to learn from, judged by the `first` observations (N, ...). Local."""
+    if kind_of(config.environment).scales_inputs:
+        return
+    rows = first.reshape(len(first), -1)
+    largest = np.abs(np.array([rows.min(0), rows.max(0)], np.float64)).max(0)
+    images = [part for part in observations.parts if part.sides is not None]
+    if config.policy.image_scale is not None and not images:
+        yield "--image-scale: ignored because the observations contain no image"
+    for part in images if config.policy.image_scale is None else ():
+        if 0 < (brightest := largest[part.start : part.start + part.size].max()) < DIM_IMAGE * part.scale:
+            yield (
+                f"an image is divided by {part.scale:g}, but its first values reach only {brightest:g}; if they stay "
+                f"so small, as tile codes do, the policy will hardly learn: pass --image-scale {brightest:g}"
+            )
+    if not config.learner.normalise_observations and ":" not in config.policy.network:
+        numbers = observations.numbers
+        # One small value among others may be a body at rest, unless its bounds are small too.
+        sizes = np.minimum(np.abs(observations.bounds).max(0)[numbers], largest[numbers].max(initial=0) or np.inf)
+        for column in numbers[(sizes > 0) & (sizes < TINY_VALUE)][:1]:
+            yield (
+                f"{observations.element(column)} is below {TINY_VALUE:g}, too small for the network to notice: pass "
+                "--normalise-observations"
+            )
