@@ -15,7 +15,6 @@ import numpy.typing as npt
 from gymnasium import spaces
 
 KEY, METHOD = "action_mask", "action_masks"
-HINT = "the environment gives action masks, which are ignored; pass --action-masks to use them"
 
 
 class Masked(spaces.Tuple):  # type: ignore[type-arg]

@@ -23,6 +23,7 @@ from gala_mpi.envs.kinds.wrapping import find_wrapper
 from gala_mpi.envs.restarts import Restarts
 from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.envs.spaces import SpaceError
+from gala_mpi.envs.supervisor import Supervisor
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.envs.workers.reaper import own_reaper
 from gala_mpi.envs.workers.vector import WorkerVectorEnv
@@ -100,6 +101,7 @@ def make_simulators(
     cleanup = contextlib.ExitStack()
     cleanup.callback(kind.after_close, partial(shutil.rmtree, temporary, ignore_errors=True))
     marking = _reaped(kind, cleanup)
+    supervisor = Supervisor(Restarts(config.max_env_restarts, site), _advice(kind, site), marking, background)
     groups = [Group(numbers, site, threads, rendered, make_on_all_ranks=make) for numbers in config.groups]
     makers = [partial(_vector, kind, group, stream) for group in groups]
     in_this_process = range(0 if config.workers else config.simulators)
@@ -108,24 +110,20 @@ def make_simulators(
         try:
             with marking, kind.starting(map(site.instance, in_this_process)):
                 _make_all(vectors, makers, None if kind.calls_mpi else background)
-            simulators = Simulators(
-                *vectors,
-                scale_actions=config.scale_actions,
-                restarts=Restarts(config.max_env_restarts, site),
-                keys=() if site.first else config.log_info,
-                advice=_advice(kind, site),
-                **kind.learning_rules(vectors[0]),
-            )
+            rules = kind.learning_rules(vectors[0])
+            simulators = Simulators(*vectors, scale_actions=config.scale_actions, supervisor=supervisor, **rules)
         except (SimulatorError, SpaceError):
             for vector in vectors:
                 with contextlib.suppress(Exception):
                     vector.close()
             cleanup.close()
             raise
-    simulators.background = background
-    simulators.marking = marking
-    simulators.checks_flags = not (site.first or site.evaluation)
-    simulators.after_close = weakref.finalize(simulators, cleanup.close)
+    # Simulators that nobody closes are cleaned up too.
+    supervisor.clean_up = weakref.finalize(simulators, cleanup.close)
+    if not site.first:
+        simulators.checks.await_keys(config.log_info)
+        if not site.evaluation:
+            simulators.checks.watch_flags()
     return simulators
 
 

@@ -114,9 +114,7 @@ class FreshSimulators:
         # The first ones have given the warnings on cores and spaces.
         self._threads = max(self._threads, self._config.workers)
         self.current = self._make()
-        self.current.looks = 0
-        self.current.restarts = old.restarts
-        self.current.transcriber = old.transcriber
+        self.current.succeed(old)
         adopt(self.current, self._config, layout, "its first instance")
         self._used = False
 

@@ -18,7 +18,6 @@ import numpy as np
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Episode, Simulators, Step
 from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.envs.rows import RowVectorEnv
 from gala_mpi.envs.spaces import Array
 from gala_mpi.episode_means import SUCCESS, info_means
 from gala_mpi.inference.baselines import Baseline
@@ -159,7 +158,7 @@ class _Round:
 
     def play(self, around_step: AroundStep, show: Show | None, on_step: Callable[[Step], None] | None) -> list[Game]:
         simulators, longest = self._simulators, self._rules.max_steps
-        self._rest()
+        self._simulators.rest(self._resting)
         with around_step(0):
             observations, steps = simulators.reset(self._seed), 0
         each = np.split(observations, len(self._resting))
@@ -180,14 +179,8 @@ class _Round:
                 if episode.length >= longest:
                     self._note(episode, cut=True)
             if step.episodes or steps >= longest:
-                self._rest()
+                self._simulators.rest(self._resting)
         return [self._found[index] for index in range(len(self._numbers))]
-
-    def _rest(self) -> None:
-        (vector,) = self._simulators.groups
-        if isinstance(vector, RowVectorEnv):
-            vector.rest(np.flatnonzero(self._resting).tolist())
-        self._simulators.resting = self._resting.repeat(self._agents)
 
     def _step(self, observations: Array) -> Step:
         simulators, player = self._simulators, self._player

@@ -53,7 +53,7 @@ class Gauge(gymnasium.Env):
 def test_only_a_signal_that_is_lost_gets_a_warning(caplog, space, scale, given, normalised, said, masks):
     name = provide(lambda: Gauge(space, scale, given))
     with contextlib.closing(make_simulators(EnvironmentConfig(name, simulators=2, action_masks=masks), 1)) as made:
-        made.signals = ShownSignals(made.observations, normalised=normalised)
+        made.checks.watch_signals(ShownSignals(made.observations, normalised=normalised))
         made.reset(0)
         for _ in range(2 * STEPS):
             made.step(np.zeros((2, 1), np.int64))

@@ -16,7 +16,8 @@ from several import train_all
 from gala_mpi.commands.eval import command
 from gala_mpi.commands.export.command import report as export
 from gala_mpi.config import EnvironmentConfig, PolicyConfig
-from gala_mpi.envs.masks import HINT, Masked
+from gala_mpi.envs.checks.first_steps import UNUSED_MASKS
+from gala_mpi.envs.masks import Masked
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.evaluation import evaluate
@@ -57,7 +58,7 @@ def test_an_environment_that_raises_on_forbidden_actions_is_trained_and_evaluate
 
 
 def test_an_ignored_mask_gets_one_hint(runs):
-    assert (runs / "said.txt").read_text().count(HINT) == 1
+    assert (runs / "said.txt").read_text().count(UNUSED_MASKS) == 1
 
 
 @pytest.mark.parametrize(("core", "several"), [("none", False), ("none", True), ("lstm", True)])

@@ -8,7 +8,7 @@ import gymnasium
 from gymnasium.vector import AutoresetMode, VectorEnv
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.environments import FIRE
+from gala_mpi.envs.lives import FIRE
 from gala_mpi.errors import ConfigError
 
 

@@ -26,9 +26,8 @@ def watch_signals(config: TrainConfig, simulators: Simulators) -> None:
         remedy = kind_of(environment).float32_remedy
         normalised = config.learner.normalise_observations
         rounded_by = simulators.chain.rounding
-        simulators.signals = ShownSignals(
-            observations, normalised=normalised, float32_remedy=remedy, rounded_by=rounded_by
-        )
+        signals = ShownSignals(observations, normalised=normalised, float32_remedy=remedy, rounded_by=rounded_by)
+        simulators.checks.watch_signals(signals)
 
 
 def action_warnings(config: TrainConfig, actions: Actions) -> Iterator[str]:

@@ -233,7 +233,8 @@ class NormalisedSimulators(Simulators):
         self.raw, self.normaliser = simulators, normaliser
         self.groups, self.count = simulators.groups, simulators.count
         self.observations, self.actions = simulators.observations, simulators.actions
-        self.agents, self.restarts = simulators.agents, simulators.restarts
+        self.agents = simulators.agents
+        self.supervisor = simulators.supervisor
         # Absent agents and broken steps. Other rows that are not valid, as after a lost life, have real rewards.
         self._has_gaps = self.agents > 1 or self.restarts.limit > 0
 

@@ -138,8 +138,8 @@ def _simulators(config: TrainConfig, setup: Setup, threads: int, undo: ExitStack
 
 def _warn_of_spaces(config: TrainConfig, comm: Intracomm, simulators: Simulators) -> None:
     # What is wrong with a space is mostly so on all ranks. The first that has seen it tells it.
-    if any(comm.allgather(simulators.outside is not None)[: comm.rank]):
-        simulators.looks = 0
+    if any(comm.allgather(simulators.checks.outside_space is not None)[: comm.rank]):
+        simulators.checks.skip_bounds()
     if comm.rank == 0 and simulators.first is not None:
         watch_signals(config, simulators)
         inputs = scale_warnings(config, simulators.observations, simulators.first)

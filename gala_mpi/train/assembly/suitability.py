@@ -36,7 +36,8 @@ def match_simulators(config: TrainConfig, comm: Intracomm, info: RunInfo, simula
     stored = on_all_ranks(comm, lambda: read_spaces(info.folder) if comm.rank == 0 and info.segment else None)
     layout, whose = comm.bcast((stored, "the run") if stored else (layout_of(simulators, config.environment), "rank 0"))
 
-    simulators.hints = comm.rank == 0 and not config.environment.action_masks
+    if comm.rank == 0 and not config.environment.action_masks:
+        simulators.checks.watch_masks()
 
     def match() -> list[str]:
         chain = simulators.chain

@@ -74,7 +74,8 @@ def trial_update(config: TrainConfig, like: Simulators, device: torch.device, se
     config = replace(config, learner=learner, policy=replace(config.policy, initial_value_gain=1.0))
     vector = SerialVectorEnv([lambda: RandomEnv(like.observations, like.actions)] * SIMULATORS)
     with kept_generators(), closing(Simulators(vector)) as simulators:
-        model, simulators.looks = Model(*draw_networks(config, simulators), device), 0
+        simulators.checks.skip_bounds()
+        model = Model(*draw_networks(config, simulators), device)
         shown, statistics = with_statistics(config, simulators, model.actor)
         context = Context(config, 1, model, shown, statistics, lambda: RATE, Controls(), Stopwatch())
         algorithm, before = spec_for(learner.algorithm).build(context), model.flat.data.clone()

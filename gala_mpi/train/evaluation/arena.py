@@ -52,7 +52,7 @@ class Arena:
         self._rules = Rules(config.run.seed, config.run.eval_greedy, longest_episode(played, first))
         adopt(first, played, layout, "training")
         # The simulators of training give the warnings on spaces.
-        first.looks = 0
+        first.checks.skip_bounds()
 
     def play(self, tensors: Tensors, before_step: Callable[[], None]) -> list[Game]:
         """All episodes, by the policy in the tensors of a checkpoint. Raises SimulatorError."""
