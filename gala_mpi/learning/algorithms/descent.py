@@ -24,7 +24,8 @@ class Descent:
     """Scales a gradient down to `max_norm` if it is longer. `graphs`: by default, wherever the device is no CPU."""
 
     def __init__(self, optimiser: Optimiser, max_norm: float, graphs: bool | None = None) -> None:
-        self._optimiser, self._max_norm = optimiser, max_norm
+        self._optimiser = optimiser
+        self._max_norm = max_norm
         self.graphs = not optimiser.data.is_cpu if graphs is None else graphs
 
     def step(self, learning_rate: float, measure: bool = False) -> Terms:
@@ -32,7 +33,8 @@ class Descent:
         if self.graphs:
             self._rate.fill_(learning_rate)
             return self._graph.replay()
-        data, grad = self._optimiser.data, self._optimiser.grad
+        data = self._optimiser.data
+        grad = self._optimiser.grad
         grad_norm = math.sqrt(_native.squared_norm(self._grad))
         if grad_norm + 1e-6 > 0.99 * self._max_norm:
             # Far slower on a small network. But its rounding enters the step, and so the result that a seed gives.
@@ -62,6 +64,7 @@ class Descent:
 
     def _whole_step(self, optimiser: Optimiser) -> Terms:
         # Squares may be beyond float32.
-        grad_norm, before = torch.linalg.vector_norm(optimiser.grad, dtype=torch.float64), optimiser.data.clone()
+        grad_norm = torch.linalg.vector_norm(optimiser.grad, dtype=torch.float64)
+        before = optimiser.data.clone()
         optimiser.step_in_graph((self._max_norm / (grad_norm + 1e-6)).clamp(max=1), self._rate)
         return norms(grad_norm, optimiser.data, before)

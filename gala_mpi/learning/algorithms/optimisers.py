@@ -20,7 +20,8 @@ from gala_mpi.learning.rollout.engine import Array
 Number = TypeVar("Number", float, torch.Tensor)
 # The running means of a unit that gets no gradient sink to denormal numbers, where rounding keeps them for ever.
 # Intel's processors are many times slower with those.
-FLUSH_EVERY, TINY = 128, 1e-25
+FLUSH_EVERY = 128
+TINY = 1e-25
 # In float32, this share of a number changes nothing when it is added.
 ROUNDED_AWAY = 2.0**-25
 
@@ -32,7 +33,9 @@ class Optimiser(ABC):
     """The state by name, and the value that all of it has before the first step."""
 
     def __init__(self, data: torch.Tensor, grad: torch.Tensor, config: LearnerConfig) -> None:
-        self.data, self.grad, self._config = data, grad, config
+        self.data = data
+        self.grad = grad
+        self._config = config
         self.state = {name: torch.full_like(data, value) for name, value in self.beginning.items()}
         """Tensors (n,) by name."""
         self.steps = torch.zeros((), dtype=torch.int64, device=data.device)
@@ -109,7 +112,9 @@ class RMSprop(Optimiser):
             )
 
     def _step_in_graph(self, grad: torch.Tensor, learning_rate: torch.Tensor) -> None:
-        alpha, square, (inside, outside) = self._config.rmsprop_alpha, self.state["mean_square"], self._epsilons
+        alpha = self._config.rmsprop_alpha
+        square = self.state["mean_square"]
+        inside, outside = self._epsilons
         square.mul_(alpha).addcmul_(grad, grad, value=1 - alpha)
         self.data.addcdiv_(grad * learning_rate, square.add(inside).sqrt_().add_(outside), value=-1)
 
@@ -135,12 +140,15 @@ class Adam(Optimiser):
         return learning_rate * root / (1 - self._config.adam_beta1**steps), self._config.adam_epsilon * root
 
     def _step(self, scale: float, learning_rate: float) -> None:
-        config, (rate, epsilon) = self._config, self._corrected(learning_rate, float(self._steps[0]))
+        config = self._config
+        rate, epsilon = self._corrected(learning_rate, float(self._steps[0]))
         for (data, grad, mean, square), factor in self._arrays:
             _native.adam(data, grad, mean, square, scale, factor * rate, config.adam_beta1, config.adam_beta2, epsilon)
 
     def _step_in_graph(self, grad: torch.Tensor, learning_rate: torch.Tensor) -> None:
-        config, mean, square = self._config, self.state["mean"], self.state["mean_square"]
+        config = self._config
+        mean = self.state["mean"]
+        square = self.state["mean_square"]
         # In float32 one less a power of beta2 would have some four digits.
         rate, epsilon = self._corrected(learning_rate, self.steps.double())
         mean.mul_(config.adam_beta1).add_(grad, alpha=1 - config.adam_beta1)

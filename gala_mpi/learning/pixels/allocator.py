@@ -10,8 +10,10 @@ import os
 import platform
 
 # From malloc.h. The threshold for mmap is the largest that mallopt(3) allows.
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
-TRIM_BYTES, MMAP_BYTES = 2**30, 2**25
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
+TRIM_BYTES = 2**30
+MMAP_BYTES = 2**25
 USER_SETTINGS = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_")
 
 

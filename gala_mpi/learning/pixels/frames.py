@@ -85,5 +85,6 @@ class NormalisedFrames(Inputs):
 
 def normalise_frames(policy: Policy, observations: Observations, moments: npt.NDArray[np.float64]) -> None:
     """Give a policy normalised frames as its inputs, on its device and in the shape that it takes."""
-    device, as_numbers = next(policy.parameters()).device, len(policy.inputs.shape) == 1
+    device = next(policy.parameters()).device
+    as_numbers = len(policy.inputs.shape) == 1
     policy.inputs = NormalisedFrames(observations, moments, device, as_numbers=as_numbers)

@@ -72,7 +72,8 @@ class Centring:
     """
 
     def __init__(self, policy: Policy, moments: npt.NDArray[np.float64], newest: float) -> None:
-        self._layers, self._newest = _layers(policy), newest
+        self._layers = _layers(policy)
+        self._newest = newest
         self._count, self._means, self._squares = moments
         self._widths = [layer.weight.shape[1] for layer in self._layers]
 
@@ -84,14 +85,16 @@ class Centring:
         kept = (1 - self._newest) * self._count.round()
         # Those of parameters that are not finite would outlast them.
         np.copyto(self._means, kept * self._means + (1 - kept) * means, where=np.isfinite(means))
-        self._count[:], self._squares[:] = 1, 0
+        self._count[:] = 1
+        self._squares[:] = 0
 
     @cached_property
     def _arrays(self) -> list[list[npt.NDArray[np.float32]]]:
         """Each layer's weight, bias and their gradients for the kernel; none on a GPU, or in other memory formats."""
         found = []
         for layer in self._layers:
-            weight, bias = layer.weight, layer.get_parameter("bias")
+            weight = layer.weight
+            bias = layer.get_parameter("bias")
             assert weight.grad is not None and bias.grad is not None
             views = [_for_kernel(one.detach()) for one in (weight, bias, weight.grad, bias.grad)]
             if not all(view.is_cpu and view.is_contiguous() for view in views):
@@ -115,7 +118,8 @@ class Centring:
     def _by_torch(self) -> Iterator[None]:
         means = torch.split(torch.from_numpy(self._means).to(self._layers[0].weight), self._widths)
         for layer, mean in zip(self._layers, means, strict=True):
-            weight, bias = layer.weight.grad, layer.get_parameter("bias").grad
+            weight = layer.weight.grad
+            bias = layer.get_parameter("bias").grad
             assert weight is not None and bias is not None
             if weight.ndim == 2:
                 weight.addr_(bias, mean, alpha=-1)

@@ -25,7 +25,9 @@ BODIES = (CHAINS["gala-cnn"], CHAINS["nature-cnn"])
 KINDS = [*[nn.Conv2d, nn.ReLU] * 3, nn.Flatten, nn.Linear, nn.ReLU, nn.Linear]
 # Fitted to benchmarks/speed/frames.py. The first convolution costs by the share of pixels that change. The others cost
 # by the share of tiles with a change, so scattered pixels cost far more than as many in one sprite.
-FIXED_COST, COST_OF_PIXELS, COST_OF_TILES = 0.25, 2.0, 0.8
+FIXED_COST = 0.25
+COST_OF_PIXELS = 2.0
+COST_OF_TILES = 0.8
 TILE = 8
 # Nearer to 1 the gain is lost in switching between the paths, and both hold their memory.
 HIGHEST_COST = 0.75
@@ -70,7 +72,8 @@ def relative_cost(stacks: npt.NDArray[np.uint8], steps: int) -> float:
         pixels = COST_OF_PIXELS * np.count_nonzero(changed) + COST_OF_TILES * TILE**2 * np.count_nonzero(tiles)
         return float(pixels / changed.size)
 
-    in_time, between_simulators = cost(stacks[:, -1] != stacks[:, -2]), cost(stacks[:, -1] != stacks[0, -1])
+    in_time = cost(stacks[:, -1] != stacks[:, -2])
+    between_simulators = cost(stacks[:, -1] != stacks[0, -1])
     return FIXED_COST + (steps * in_time + between_simulators) / (steps + 1)
 
 
@@ -81,7 +84,8 @@ class DenseInputs:
     """
 
     def __init__(self, like: torch.Tensor) -> None:
-        self._pages, self._unused = mmap.mmap(-1, like.nbytes, mmap.MAP_PRIVATE), 0
+        self._pages = mmap.mmap(-1, like.nbytes, mmap.MAP_PRIVATE)
+        self._unused = 0
         self.tensor = torch.frombuffer(self._pages, dtype=like.dtype).as_strided(like.shape, like.stride())
 
     def begin(self, *, used: bool) -> None:
@@ -101,12 +105,16 @@ class SparseBody:
 
     def __init__(self, policy: Policy, steps: int, count: int, features: torch.Tensor, hidden: torch.Tensor) -> None:
         convolutions = [layer for layer in policy.body if isinstance(layer, nn.Conv2d)]
-        self._inputs, self._steps, self._count = policy.inputs, steps, count
+        self._inputs = policy.inputs
+        self._steps = steps
+        self._count = count
         _, height, width = policy.inputs.shape
-        self._shape, self._declined = (steps, count, height, width, _geometry(convolutions)), 0
+        self._shape = (steps, count, height, width, _geometry(convolutions))
+        self._declined = 0
         self._parameters = list(policy.body.parameters())
         self._values = [_in_memory_order(parameter) for parameter in self._parameters]
-        self._features, self._hidden = features.numpy(), hidden.numpy()
+        self._features = features.numpy()
+        self._hidden = hidden.numpy()
         self._by_features = np.empty_like(self._features[: steps * count])
         self._channels = [layer.in_channels for layer in convolutions]
         self._means = np.zeros(sum(self._channels), np.float32)
@@ -135,7 +143,8 @@ class SparseBody:
 
     def forward(self, turn: int, observations: torch.Tensor) -> None:
         """Compute the rows of a turn. Raises ValueError unless turns come in order, from 0 on."""
-        rows, scaling = slice(turn * len(observations), (turn + 1) * len(observations)), self._inputs.pixel_scaling
+        rows = slice(turn * len(observations), (turn + 1) * len(observations))
+        scaling = self._inputs.pixel_scaling
         assert scaling is not None
         *convolutions, weight, bias = self._values
         features = self._features[rows]

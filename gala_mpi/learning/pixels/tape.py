@@ -48,9 +48,11 @@ class _Layer:
         following: nn.Module | None,
         type_after: torch.dtype,
     ) -> None:
-        self.module, self.activation = module, activation
+        self.module = module
+        self.activation = activation
         self.inputs = inputs.flatten(1) if isinstance(module, nn.Linear) else inputs
-        self._weight, self._bias = self._parameters = module.weight.detach(), module.get_parameter("bias").detach()
+        self._parameters = module.weight.detach(), module.get_parameter("bias").detach()
+        self._weight, self._bias = self._parameters
         if inputs.dtype != torch.float32:
             # Of the same memory format.
             self._weight, self._bias = (parameter.to(inputs.dtype) for parameter in self._parameters)
@@ -95,10 +97,13 @@ class _Layer:
 
         None if this layer is the `first`, whose inputs need none.
         """
-        module, rows = self.module, len(grad)
-        weight, bias = module.weight.grad, module.get_parameter("bias").grad
+        module = self.module
+        rows = len(grad)
+        weight = module.weight.grad
+        bias = module.get_parameter("bias").grad
         assert weight is not None and bias is not None
-        inputs, outputs = self.inputs[:rows], self.outputs[:rows]
+        inputs = self.inputs[:rows]
+        outputs = self.outputs[:rows]
         grad = grad.view(outputs.shape)
         # In place: the gradient is that of the layer above, and nobody else's.
         if isinstance(self.activation, nn.ReLU):
@@ -158,13 +163,18 @@ class Tape(Engine):
     observations of a step may come in so many `groups`, one turn each.
     """
 
-    name, graphs = "tape", True
+    name = "tape"
+    graphs = True
 
     def __init__(
         self, policy: Policy, steps: int, count: int, dtype: torch.dtype = torch.float32, groups: int = 1
     ) -> None:
-        self._policy, self._steps, self._count = policy, steps, count
-        rows, chains, device = (steps + 1) * count, policy.chains, next(policy.parameters()).device
+        self._policy = policy
+        self._steps = steps
+        self._count = count
+        rows = (steps + 1) * count
+        chains = policy.chains
+        device = next(policy.parameters()).device
         if any(sum(isinstance(layer, WEIGHTED) for layer in layers) == 1 for layers in chains):
             dtype = torch.float32
         self._inputs = policy.inputs.make(rows, dtype, device)
@@ -290,12 +300,15 @@ def _layers(network: Sequence[nn.Module], inputs: torch.Tensor, outputs: torch.T
     """The layers of a network, from its inputs to its outputs, each working on what the one before it gives."""
     kept = [module for module in network if not isinstance(module, nn.Flatten)]
     places = [place for place, module in enumerate(kept) if isinstance(module, nn.Conv2d | nn.Linear)]
-    computes_in, gives = inputs.dtype, outputs.dtype
+    computes_in = inputs.dtype
+    gives = outputs.dtype
     for place, end in zip(places, [*places[1:], len(kept)], strict=True):
-        module, between = kept[place], kept[place + 1 : end]
+        module = kept[place]
+        between = kept[place + 1 : end]
         assert isinstance(module, nn.Conv2d | nn.Linear)
         following = kept[end] if end < len(kept) else None
-        activation, out = between[0] if between else None, None if following else outputs
+        activation = between[0] if between else None
+        out = None if following else outputs
         type_after = gives if end == places[-1] else computes_in
         layer = _Layer(module, activation, inputs, out, count, following, type_after)
         inputs = layer.outputs

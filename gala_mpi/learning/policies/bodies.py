@@ -26,7 +26,8 @@ CHAINS: dict[str, tuple[tuple[tuple[int, int, int], ...], int]] = {
     "nature-cnn": (((32, 8, 4), (64, 4, 2), (64, 3, 1)), 512),
     "small-cnn": (((16, 3, 1),), 128),
 }
-STAGES, IMPALA_UNITS = (16, 32, 32), 256
+STAGES = (16, 32, 32)
+IMPALA_UNITS = 256
 ACTIVATIONS: dict[str, type[nn.Module]] = {"tanh": nn.Tanh, "relu": nn.ReLU}
 
 
@@ -52,7 +53,8 @@ def convolutions(name: str, shape: tuple[int, ...], generator: torch.Generator) 
     """
     layers: list[nn.Module] = []
     if name == "impala":
-        channels, units = shape[0], IMPALA_UNITS
+        channels = shape[0]
+        units = IMPALA_UNITS
         for wider in STAGES:
             layers += [_Stage(channels, wider, generator)]
             channels = wider
@@ -87,7 +89,8 @@ class _Stage(nn.Module):
         def layer(before: int) -> nn.Module:
             return draw(nn.Conv2d(before, channels, 3, padding=1), math.sqrt(2), generator)
 
-        self.widen, self.halve = layer(inputs), nn.MaxPool2d(3, stride=2, padding=1)
+        self.widen = layer(inputs)
+        self.halve = nn.MaxPool2d(3, stride=2, padding=1)
         self.blocks = nn.ModuleList(
             nn.Sequential(nn.ReLU(), layer(channels), nn.ReLU(), layer(channels)) for _ in range(2)
         )
@@ -108,7 +111,8 @@ class SideBySide(nn.Module):
 
     def __init__(self, parts: Sequence[Part], name: str, generator: torch.Generator) -> None:
         super().__init__()
-        self._parts, self.width = parts, 0
+        self._parts = parts
+        self.width = 0
         self.images = nn.ModuleDict()
         for number, part in enumerate(parts):
             if part.sides is None:

@@ -62,8 +62,10 @@ class Categorical(Distribution):
 
     def __init__(self, choices: tuple[int, ...], floor: float = 0.0) -> None:
         super().__init__()
-        self._choices, self.floor = list(choices), floor
-        self.width = self.noise = sum(choices)
+        self._choices = list(choices)
+        self.floor = floor
+        self.width = sum(choices)
+        self.noise = self.width
 
     def draw(self, noise: torch.Tensor, generator: torch.Generator) -> None:
         """Logarithms of draws from Exp(1)."""
@@ -81,7 +83,8 @@ class Categorical(Distribution):
 
     def evaluate(self, outputs: torch.Tensor, actions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Sums over the components."""
-        log_probs, entropies = [], []
+        log_probs = []
+        entropies = []
         for component, logits in enumerate(torch.split(outputs, self._choices, -1)):
             log_policy = torch.log_softmax(logits, dim=-1)
             log_probs.append(log_policy.gather(-1, actions[..., component, None]).squeeze(-1))
@@ -102,7 +105,8 @@ class DiagonalGaussian(Distribution):
 
     def __init__(self, count: int, log_std: float = 0.0) -> None:
         super().__init__()
-        self.width = self.noise = count
+        self.width = count
+        self.noise = count
         self.log_std = nn.Parameter(torch.full((count,), log_std))
 
     def draw(self, noise: torch.Tensor, generator: torch.Generator) -> None:
@@ -128,11 +132,13 @@ class SquashedGaussian(Distribution):
     """The tanh of Gaussian numbers. Outputs are their means, then what gives logarithms of deviations from -5 to 1."""
 
     dtype = torch.float32
-    CENTRE, REACH = -2.0, 3.0
+    CENTRE = -2.0
+    REACH = 3.0
 
     def __init__(self, count: int) -> None:
         super().__init__()
-        self.width, self.noise = 2 * count, count
+        self.width = 2 * count
+        self.noise = count
 
     def draw(self, noise: torch.Tensor, generator: torch.Generator) -> None:
         """Standard normal numbers."""

@@ -151,7 +151,8 @@ class Fence:
 
     def _add(self, rows: Array) -> None:
         """Reservoir sampling with skips. Its draws depend on the row's number alone, so a seed repeats its run."""
-        first, size = self._rows, len(self._sample)
+        first = self._rows
+        size = len(self._sample)
         self._rows += len(rows)
         if first < size:
             self._sample[first : self._rows] = rows[: size - first]

@@ -16,7 +16,8 @@ class Model:
     """Moves the networks to `device`, and their parameters into `flat`. The actor's tensors keep their names."""
 
     def __init__(self, actor: Policy, auxiliary: nn.Module | None, device: torch.device) -> None:
-        self.actor, self.auxiliary = actor.to(device), auxiliary
+        self.actor = actor.to(device)
+        self.auxiliary = auxiliary
         whole = nn.ModuleDict(dict(actor.named_children()))
         for name, parameter in actor.named_parameters(recurse=False):
             whole.register_parameter(name, parameter)

@@ -54,7 +54,8 @@ class Policy(nn.Module):
         critic: bool = True,
     ) -> None:
         super().__init__()
-        self.inputs, self.critic = inputs, critic
+        self.inputs = inputs
+        self.critic = critic
         self.body = nn.Sequential(*body)
         self.core = core
         self.heads = nn.ModuleList(nn.Sequential(*head) for head in heads)
@@ -154,7 +155,8 @@ def _body(
     config: PolicyConfig, observations: Observations, inputs: Inputs, generator: torch.Generator
 ) -> tuple[list[nn.Module], int]:
     """Its layers and the features that they give; none for flat observations without a core: heads serve those."""
-    name, shape = config.network, inputs.shape
+    name = config.network
+    shape = inputs.shape
     if is_user_module(name):
         return make_user_module(name, observations.space, shape, generator)
     mixed = not observations.plain and any(part.sides is not None for part in observations.parts)
@@ -167,7 +169,8 @@ def _body(
             return convolutions(fitting(shape) if name == "auto" else name, shape, generator)
         if mixed:
             parts = SideBySide(observations.parts, name, generator)
-            first, width = [parts], parts.width
+            first = [parts]
+            width = parts.width
     except ValueError as error:
         raise ConfigError("network", name, str(error)) from error
     if not first and config.core == "none":

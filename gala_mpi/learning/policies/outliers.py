@@ -89,7 +89,8 @@ class ObservationOutliers:
 
     def update(self, rows: Array) -> None:
         """Take in the rows (N, n) of a step."""
-        fence, statistics = self._fence, self._statistics
+        fence = self._fence
+        statistics = self._statistics
         if fence.unused:
             fence.assume(statistics.count, statistics.mean, statistics.deviation * ~statistics.constant)
         rows = np.ascontiguousarray(rows, np.float64)
@@ -138,7 +139,8 @@ class RewardOutliers:
             ends = rewards[last]
             spoiled = self._last.take(ends) is not None
             self.found |= self._last.outliers(ends) is not None
-            rewards, ages = rewards[~last], ages[~last]
+            rewards = rewards[~last]
+            ages = ages[~last]
         if len(rewards):
             spoiled |= self._others.take(rewards) is not None
             if (beyond := self._others.outliers(rewards)) is not None:

@@ -22,8 +22,12 @@ class Player:
     """
 
     def __init__(self, policy: Policy, games: int, seed: int, *, greedy: bool, first: int = 0, agents: int = 1) -> None:
-        first, games, self._drawn = first * agents, games * agents, GAMES * agents
-        self._policy, self._games, self._greedy = policy, slice(first, first + games), greedy
+        first = first * agents
+        games = games * agents
+        self._drawn = GAMES * agents
+        self._policy = policy
+        self._games = slice(first, first + games)
+        self._greedy = greedy
         distribution = policy.distribution
         self._generator = torch.Generator().manual_seed(seed)
         self._noise = torch.zeros(max(self._drawn, first + games), distribution.noise, dtype=torch.float32)

@@ -72,7 +72,8 @@ class RewardCentring:
 
         One that is truncated, or outlasts those that have terminated, counts with a length of 0, and so as different.
         """
-        lengths, over = self.lengths[rows], step.terminated | step.truncated
+        lengths = self.lengths[rows]
+        over = step.terminated | step.truncated
         lengths += step.valid
         if over.any():
             if len(ended := np.column_stack((lengths * step.terminated, step.rewards))[over & step.valid]):
@@ -96,7 +97,8 @@ class RewardCentring:
     def centred(self, rewards: Array, terminated: Array, counted: Array | None = None) -> Array:
         """The rewards (N,) of a step, in float64, after its `counted` rows have entered the statistics."""
         rows = np.empty((len(rewards), 2))
-        rows[:, 0], rows[:, 1] = rewards, terminated
+        rows[:, 0] = rewards
+        rows[:, 1] = terminated
         if len(taken := rows if counted is None else rows[counted]):
             self._steps.update(taken)
         reward, ending = self._steps.mean.tolist()

@@ -25,19 +25,8 @@ from gala_mpi.stopwatch import Stopwatch
 
 COLUMNS = {"rewards": torch.float32, "terminated": torch.bool, "truncated": torch.bool, "valid": torch.bool}
 # In checkpoints: the buffers of a rollout under way, and its steps so far followed by its `Collector.kind`.
-ROLLOUT, STEPS = "rollout", "rollout.steps"
-
-
-def _within_its_words(stream: torch.Tensor) -> bool:
-    """Whether a CPU generator of this state reads its own words only: torch takes one that would read beyond.
-
-    After the seed come how many of its 624 words are left (int32), whether it is seeded (int32), and which is next
-    (int64): both always make 625, but for 1 and 0 of a new one.
-    """
-    if stream.dtype != torch.uint8 or stream.ndim != 1 or len(stream) < 24:
-        return False
-    left, following = int(stream[8:12].view(torch.int32)), int(stream[16:24].view(torch.int64))
-    return (left, following) == (1, 0) or (left + following == 625 and 1 <= following <= 624)
+ROLLOUT = "rollout"
+STEPS = "rollout.steps"
 
 
 def make_passes(
@@ -85,16 +74,21 @@ class Collector:
         kernels: Kernels | None = None,
         run: Onlooker | None = None,
     ) -> None:
-        self._simulators, self._policy, self._steps = simulators, policy, steps
+        self._simulators = simulators
+        self._policy = policy
+        self._steps = steps
         self._stopwatch = stopwatch or Stopwatch()
-        self._generator, self._run = generator, run or Onlooker()
+        self._generator = generator
+        self._run = run or Onlooker()
         self._device = next(policy.parameters()).device
         self._groups = len(simulators.groups)
         observations = simulators.reset(seed)
         # An environment may have changed it, and all buffers below are float32.
         torch.set_default_dtype(torch.float32)
-        self.distribution, self.choices = policy.distribution, simulators.actions.choices
-        distribution, width = policy.distribution, simulators.actions.count
+        self.distribution = policy.distribution
+        self.choices = simulators.actions.choices
+        distribution = policy.distribution
+        width = simulators.actions.count
         turns = steps * self._groups, simulators.count // self._groups
         self._actions = torch.zeros(steps, simulators.count, width, dtype=distribution.dtype, device=self._device)
         self._chosen = self._actions.view(*turns, width)
@@ -111,7 +105,8 @@ class Collector:
             self._staging: Staging = OnCpu(self._chosen)
         else:
             self._staging = OnGpu(self._chosen, graphs=self.passes.graphs)
-        self._rollouts, self._within_rollout = 0, False
+        self._rollouts = 0
+        self._within_rollout = False
         self._observations = self._show_all(observations)
         self.steps = 0
         """Whole steps of the latest rollout."""
@@ -145,7 +140,7 @@ class Collector:
         with contextlib.suppress(KeyError, RuntimeError, TypeError):
             # Another device's streams are of another kind.
             stream = torch.from_numpy(state["actions.stream"])
-            if self._device.type != "cpu" or _within_its_words(stream):
+            if self._device.type != "cpu" or unfinished.is_valid_stream(stream):
                 self._generator.set_state(stream)
         prefix = "simulators."
         saved = {name.removeprefix(prefix): values for name, values in state.items() if name.startswith(prefix)}
@@ -169,7 +164,8 @@ class Collector:
 
     @property
     def _buffers(self) -> dict[str, torch.Tensor]:
-        choices, columns = self._choices, {name: torch.from_numpy(one) for name, one in self._on_host.items()}
+        choices = self._choices
+        columns = {name: torch.from_numpy(one) for name, one in self._on_host.items()}
         own = {"noise": choices.noise, "actions": choices.actions, "log_probs": choices.log_probs}
         return self.rereading.buffers | own | columns | {"truncated_values": self._truncated_values}
 
@@ -196,14 +192,17 @@ class Collector:
             return
         for name, buffer in self._buffers.items():
             buffer.copy_(found[name])
-        self.steps, self._resumes, self._choices.drifting = steps, True, drifting
+        self.steps = steps
+        self._resumes = True
+        self._choices.drifting = drifting
         _, states, begins = self.rereading.seen
         begins[steps + 1 :] = 0
         if reset:
             last = self.transitions(steps - 1, steps)
             last.truncate(self.rereading.values_of)
             self._on_host["truncated"].reshape(self._steps, -1)[steps - 1] = last.truncated[0].cpu().numpy()
-            states[steps], begins[steps] = 0, 1
+            states[steps] = 0
+            begins[steps] = 1
 
     def _upload(self, array: object) -> torch.Tensor:
         return torch.from_numpy(np.asarray(array)).to(self._device)
@@ -217,20 +216,23 @@ class Collector:
 
         `after_step` is called with the number of steps taken, once the next actions are chosen. It may learn.
         """
-        self._within_rollout, self._choices.drifting = True, after_step is not None
+        self._within_rollout = True
+        self._choices.drifting = after_step is not None
         self._rollouts += 1
         number = self._rollouts
         episodes: list[Episode] = []
         lap = self._stopwatch.lap
         if not self._resumes:
             self._begin()
-        first, self._resumes = self.steps * self._groups, False
+        first = self.steps * self._groups
+        self._resumes = False
         lap("sampling")
         for group in range(self._groups):
             self._act(first + group)
         lap("forward")
         for turn in range(first, len(self._chosen)):
-            group, following = turn % self._groups, turn + self._groups
+            group = turn % self._groups
+            following = turn + self._groups
             actions = self._staging.down(turn)
             lap("sampling")
             step = self._simulators.step(actions, group)
@@ -328,7 +330,8 @@ class Collector:
 
     def _split(self, parts: int) -> Iterator[torch.Tensor]:
         """Rows (n,); if the policy remembers its games those of whole simulators, (T, n)."""
-        steps, count = self._steps, self._simulators.count
+        steps = self._steps
+        count = self._simulators.count
         together = self._policy.core is not None
         order = self.shuffled(count if together else steps * count)
         for part in order.tensor_split(parts):

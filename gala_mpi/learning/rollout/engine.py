@@ -86,7 +86,8 @@ class Engine(ABC):
     @torch.no_grad()
     def act(self, t: int, observations: torch.Tensor, choices: Choices) -> None:
         """See the observations of a turn and, unless the rollout is over, choose its actions."""
-        outputs, distribution = self.forward(t, observations)[0], self._policy.distribution
+        outputs = self.forward(t, observations)[0]
+        distribution = self._policy.distribution
         if t < len(choices.actions):
             distribution.choose(outputs, choices.noise[t], choices.actions[t])
             if choices.drifting:

@@ -65,12 +65,14 @@ class Fused(Recomputation):
 
     def __init__(self, policy: Policy, kernels: Kernels, steps: int, count: int, groups: int) -> None:
         super().__init__(policy, steps, count, policy.inputs.shape, torch.float32, groups=groups)
-        self.kernels, self._inputs = kernels, self._observations.numpy()
+        self.kernels = kernels
+        self._inputs = self._observations.numpy()
         self._images = any(part.sides is not None for part in policy.inputs.parts)
 
     def act(self, t: int, observations: torch.Tensor, choices: Choices) -> None:
         """Keep the inputs of a turn and, unless the rollout is over, write its actions and log-probabilities."""
-        inputs, (noise, actions, log_probs) = self._inputs[t], choices.arrays
+        inputs = self._inputs[t]
+        noise, actions, log_probs = choices.arrays
         shown = self._policy.inputs.of(observations) if self._images else observations
         inputs[:] = shown.numpy().reshape(inputs.shape)
         if t < len(noise):

@@ -40,13 +40,17 @@ class Recomputation(Engine):
         precision: torch.dtype = torch.float32,
         groups: int = 1,
     ) -> None:
-        self._policy, self._steps, self._count, self._precision = policy, steps, count, precision
+        self._policy = policy
+        self._steps = steps
+        self._count = count
+        self._precision = precision
         self._device = next(policy.parameters()).device
         self._groups = groups
         # A convolution whose weight has channels last would reorder its inputs in each pass, forward and backward.
         first = next(iter(policy.body), None)
         self._channels_last = isinstance(first, torch.nn.Conv2d) and not first.weight.is_contiguous()
-        turns, rows = (steps + 1) * groups, count // groups
+        turns = (steps + 1) * groups
+        rows = count // groups
         # torch chooses no rows of these. The policy makes float32 of them in any case.
         dtype = torch.float32 if dtype in (torch.uint16, torch.uint32, torch.uint64) else dtype
         self._observations = torch.zeros(turns, rows, *shape, dtype=dtype, device=self._device)
@@ -86,7 +90,8 @@ class Recomputation(Engine):
     def forward(self, t: int, observations: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Outputs (n, width) and values (n,) of the observations of turn `t`, without a gradient."""
         self._observations[t] = observations
-        states, following = self._states[t], t + self._groups
+        states = self._states[t]
+        following = t + self._groups
         features, self._states[following] = self._policy.remember(self._features(observations), states)
         outputs, self._values[t] = self._policy.judge(features)
         self._outputs[t] = self._policy.allowed(outputs, observations)

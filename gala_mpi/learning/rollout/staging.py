@@ -54,7 +54,9 @@ class OnGpu:
     """See `Staging`. With `graphs` the work of each turn is captured as a CUDA graph when it is first done."""
 
     def __init__(self, actions: torch.Tensor, *, graphs: bool) -> None:
-        self._actions, self._device, self._captures = actions, actions.device, graphs
+        self._actions = actions
+        self._device = actions.device
+        self._captures = graphs
         self._landed = torch.empty_like(actions, device="cpu", pin_memory=True)
         self._events = [torch.cuda.Event() for _ in actions]  # type: ignore[no-untyped-call]
         self._places: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}

@@ -27,9 +27,10 @@ def unpacked(prefix: str, state: Mapping[str, Array], like: Tensors, choices: tu
     for name, model in like.items():
         if (stored := state.get(f"{prefix}.{name}")) is None and model.numel():
             return None
-        found[name] = tensor = torch.zeros_like(model) if stored is None else torch.tensor(stored, device=model.device)
+        tensor = torch.zeros_like(model) if stored is None else torch.tensor(stored, device=model.device)
         if tensor.shape != model.shape or tensor.dtype != model.dtype or not tensor.isfinite().all():
             return None
+        found[name] = tensor
     actions = found["actions"]
     if choices and ((actions < 0) | (actions >= torch.tensor(choices, device=actions.device))).any():
         return None
@@ -43,3 +44,16 @@ def counts(state: Mapping[str, Array], name: str, length: int) -> list[int] | No
         return None
     found: list[int] = stored.tolist()
     return found
+
+
+def is_valid_stream(stream: torch.Tensor) -> bool:
+    """Whether a CPU generator of this state reads its own words only: torch takes one that would read beyond.
+
+    After the seed come how many of its 624 words are left (int32), whether it is seeded (int32), and which is next
+    (int64): both always make 625, but for 1 and 0 of a new one.
+    """
+    if stream.dtype != torch.uint8 or stream.ndim != 1 or len(stream) < 24:
+        return False
+    left = int(stream[8:12].view(torch.int32))
+    position = int(stream[16:24].view(torch.int64))
+    return (left, position) == (1, 0) or (left + position == 625 and 1 <= position <= 624)

@@ -73,8 +73,10 @@ class A2CLearner(Learner):
             return total, {name: term.detach() for name, term in zip(TERMS, terms, strict=True)}
 
         def minibatch() -> Minibatch:
-            values, valid = rollout.taken()[1], rollout.valid.numpy()
-            returns, rows = returns_of(rollout, config.gamma, config.gae_lambda, values), np.flatnonzero(valid)
+            values = rollout.taken()[1]
+            valid = rollout.valid.numpy()
+            returns = returns_of(rollout, config.gamma, config.gae_lambda, values)
+            rows = np.flatnonzero(valid)
             note(values, returns)
             weights = 1 / max(len(rows), 1), UNCLIPPED, config.value_weight, float(self._entropy_weight)
             return Minibatch([*rollout.arrays, (returns - values).numpy(), returns.numpy(), valid], rows, weights)

@@ -15,14 +15,18 @@ if TYPE_CHECKING:
 class A2C(ActorCritic):
     """One optimiser step for each rollout."""
 
-    shortest_rollout, fewest_updates, usual_updates = 5, 250, 10_000
+    shortest_rollout = 5
+    fewest_updates = 250
+    usual_updates = 10_000
 
     def build(self, context: Context) -> Algorithm:
         from gala_mpi.learning.algorithms.a2c.learner import A2CLearner
         from gala_mpi.learning.algorithms.on_policy.algorithm import OnPolicy
         from gala_mpi.learning.pixels.gradient_centring import Centring, rollout_weight
 
-        config, model, centring = context.config, context.model, None
+        config = context.config
+        model = context.model
+        centring = None
         if config.learner.centre_gradients:
             centring = Centring(model.actor, context.statistics, rollout_weight(config, context.ranks))
         learner = A2CLearner(

@@ -37,20 +37,35 @@ class OnPolicy(Algorithm):
         self._watch = StallWatch(context.config.record.record_every, max(context.simulators.actions.choices, default=1))
 
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
-        context, several, steps = self._context, self._learner.several, self._learner.config.rollout_steps
-        policy, flat, simulators = context.model.actor, context.model.flat, context.simulators
+        context = self._context
+        several = self._learner.several
+        steps = self._learner.config.rollout_steps
+        policy = context.model.actor
+        flat = context.model.flat
+        simulators = context.simulators
         if several and flat.data.is_cpu and any(part.sides for part in simulators.observations.parts):
             keep_freed_memory()
         fused = self._may_fuse and dtype == torch.float32 and can_fuse(policy, flat)
         kernels = Kernels(policy, flat, simulators.actions.choices) if fused else None
-        given = simulators, policy, steps, seed, generator, context.stopwatch, dtype
-        # An engine that serves several passes is never the tape.
-        several = several or self._uses_autograd
-        self._collector = Collector(*given, several=several, kernels=kernels, run=context.controls)
-        self.engine, self.keeps = self._collector.passes.name, self._collector.keeps
+        self._collector = Collector(
+            simulators,
+            policy,
+            steps,
+            seed,
+            generator,
+            context.stopwatch,
+            dtype,
+            # An engine that serves several passes is never the tape.
+            several=several or self._uses_autograd,
+            kernels=kernels,
+            run=context.controls,
+        )
+        self.engine = self._collector.passes.name
+        self.keeps = self._collector.keeps
 
     def advance(self, progress: float, *, measure: bool) -> Update:
-        controls, self._under_way = self._context.controls, True
+        controls = self._context.controls
+        self._under_way = True
         with controls.collecting():
             rollout = self._learner.collect(self._collector, progress, measure=measure)
         losses = self._learner.update(rollout, controls.progress(), measure=measure)
@@ -85,7 +100,8 @@ class OnPolicy(Algorithm):
         self._watch.note(update, **{name: metrics[name] for name in ("explained_variance", "entropy", "value_loss")})
 
     def speed_of_bfloat16(self) -> float:
-        config, simulators = self._context.config, self._context.simulators
+        config = self._context.config
+        simulators = self._context.simulators
         seen = simulators.observations
         policy = make_policy(config.policy, seen, simulators.actions, drawn_by(config.run.seed))
         blank = torch.from_numpy(np.zeros((simulators.count, *seen.shape), seen.dtype))

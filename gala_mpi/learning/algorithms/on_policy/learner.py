@@ -98,7 +98,8 @@ class Learner(ABC):
         """
 
     def _rate_at(self, progress: float) -> float:
-        config, rate = self.config, self.rate()
+        config = self.config
+        rate = self.rate()
         warming_up = self.updates < config.learning_rate_warmup
         if warming_up and config.warmup_from_zero:
             # A rate of exactly zero would waste the first rollout.

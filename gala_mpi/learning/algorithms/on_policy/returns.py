@@ -29,7 +29,8 @@ def lambda_returns(steps: Rollout | Transitions, gamma: float, trace: float, val
     """The same by `values` (T + 1, N), the last of which are of what follows the steps."""
     not_over = gamma * (~steps.terminated).float()
     cut = not_over * steps.truncated
-    returns, going_on = torch.addcmul(steps.rewards, cut, steps.truncated_values), not_over - cut
+    returns = torch.addcmul(steps.rewards, cut, steps.truncated_values)
+    going_on = not_over - cut
     # A step that a restart has broken is worth its own value: the episode was truncated before it.
     returns = torch.where(steps.truncated & ~steps.valid, values[:-1], returns)
     if returns.is_cpu and returns.dtype == values.dtype == torch.float32:

@@ -13,7 +13,8 @@ IMPLY_A2C = {"centre_gradients", "rmsprop_alpha", "rmsprop_epsilon"}
 class ActorCritic(Spec):
     """The value is an output of the policy, so it is exported too."""
 
-    family, preset = "actor-critic", "ppo"
+    family = "actor-critic"
+    preset = "ppo"
 
     def default_preset(self, given: Mapping[str, Any]) -> str:
         """The preset for the `given` settings: ppo, unless the environment has its own, or they ask for A2C."""
@@ -21,7 +22,8 @@ class ActorCritic(Spec):
         from gala_mpi.envs.kinds.registry import kind_named_by
 
         tuned = kind_named_by(given).tuned_presets
-        algorithm, network = given.get("algorithm"), given.get("network", "auto")
+        algorithm = given.get("algorithm")
+        network = given.get("network", "auto")
         of_a2c = algorithm == "a2c" or given.get("optimiser", "adam") != "adam" or given.keys() & IMPLY_A2C
         if not (of_a2c or tuned):
             return self.preset

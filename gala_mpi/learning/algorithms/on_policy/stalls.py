@@ -10,7 +10,9 @@ from collections.abc import Callable
 
 from gala_mpi.config.learner import LOWER_RATE
 
-MOST_ROWS, FEWEST_ROWS, UPDATES = 50, 10, 500
+MOST_ROWS = 50
+FEWEST_ROWS = 10
+UPDATES = 500
 BLIND_BELOW = 1e-4
 # A policy of this entropy (nat) takes another action than its first choice once in some 100,000 times.
 CERTAIN_BELOW = 1e-4
@@ -45,7 +47,9 @@ class _Sign:
 
     def __init__(self, length: int, below: float, why: Callable[[float], str]) -> None:
         self._last: deque[float] = deque(maxlen=length)
-        self._below, self._why, self._told = below, why, False
+        self._below = below
+        self._why = why
+        self._told = False
 
     def note(self, update: int, value: float, value_loss: float) -> None:
         last = self._last

@@ -33,7 +33,9 @@ from gala_mpi.learning.rollout.rollout import Rollout
 from gala_mpi.learning.rollout.transitions import Transitions
 
 # In checkpoints: the scale of advantages, the window, and the counters that belong to it.
-SCALE, WINDOW, COUNTERS = "advantage_scale", "window", "window.counters"
+SCALE = "advantage_scale"
+WINDOW = "window"
+COUNTERS = "window.counters"
 # On a CPU an array, which is much quicker to split and to hand to the kernels.
 Rows: TypeAlias = torch.Tensor | Array
 
@@ -70,14 +72,19 @@ class InterleavedLearner(ProximalLearner):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        steps, epochs = self.config.rollout_steps, self.config.epochs
+        steps = self.config.rollout_steps
+        epochs = self.config.epochs
         # The steps after which the window moves, each with its epochs: several if there are more of them than steps.
         self._moves = np.bincount([math.ceil(steps * (epoch + 1) / epochs) for epoch in range(epochs)]).tolist()
         self._epoch: Epoch | None = None
         self._window: Transitions | None = None
         self._waiting: deque[Rows] = deque()
-        # The step of this rollout with which the window ends, those to its next move, and minibatches to be drawn anew.
-        self._seen = self._steps_left = self._owed = 0
+        # The step of this rollout with which the window ends.
+        self._seen = 0
+        # The steps until the window's next move.
+        self._steps_left = 0
+        # The minibatches that were still to come at a checkpoint, and are drawn anew.
+        self._owed = 0
         self._scale = AdvantageScale(epochs)
 
     def state(self) -> dict[str, Array]:
@@ -85,7 +92,8 @@ class InterleavedLearner(ProximalLearner):
         if self._window is None or not self._collector.keeps:
             return {SCALE: self._scale.sums}
         counters = [len(self._window.rewards), self._seen, self._steps_left, self._owed or len(self._waiting)]
-        kind, window = self._collector.kind(self.mixes), unfinished.packed(WINDOW, vars(self._window))
+        kind = self._collector.kind(self.mixes)
+        window = unfinished.packed(WINDOW, vars(self._window))
         return {SCALE: self._scale.sums, COUNTERS: np.array([*counters, *kind], np.int64), **window}
 
     def restore(self, state: Mapping[str, Array]) -> None:
@@ -103,10 +111,13 @@ class InterleavedLearner(ProximalLearner):
             0 < steps <= self.config.rollout_steps and seen <= collector.steps and kind == collector.kind(self.mixes)
         ):
             return
-        like, choices = vars(collector.transitions(0, steps)), collector.choices
+        like = vars(collector.transitions(0, steps))
+        choices = collector.choices
         if (found := unfinished.unpacked(WINDOW, state, like, choices)) is not None:
             self._window = Transitions(**found)
-            self._seen, self._steps_left, self._owed = seen, steps_left, owed
+            self._seen = seen
+            self._steps_left = steps_left
+            self._owed = owed
             if reset and seen == collector.steps:
                 self._window.truncate(collector.rereading.values_of)
 
@@ -115,17 +126,21 @@ class InterleavedLearner(ProximalLearner):
         super().forget()
         self._scale.sums[:] = 0
         self._waiting.clear()
-        self._epoch, self._window, self._spoilt = None, None, True
+        self._epoch = None
+        self._window = None
+        self._spoilt = True
 
     def collect(self, collector: Collector, progress: float, *, measure: bool) -> Rollout:
         """Take a rollout, and learn meanwhile if it mixes."""
         self._open(progress, measure)
         self._gamma = self.discount(progress) if self.discount else self.config.gamma
-        self._collector, self._passes = collector, collector.rereading
+        self._collector = collector
+        self._passes = collector.rereading
         self._spoilt = False
         if self._window is not None and self._owed:
             self._assess(self._window)
-            self._waiting, self._owed = deque(self._minibatches()[: self._owed]), 0
+            self._waiting = deque(self._minibatches()[: self._owed])
+            self._owed = 0
         rollout = collector.collect(self._after_step if self.mixes else None)
         self._seen = 0
         if self._spoilt:
@@ -142,7 +157,8 @@ class InterleavedLearner(ProximalLearner):
             self._assess(self._window)
             self._waiting = deque(rows for _ in range(self._moves[step]) for rows in self._minibatches())
             ahead = self._moves[step + 1 :] + self._moves[1:]
-            self._seen, self._steps_left = step, next(steps for steps, moves in enumerate(ahead, 1) if moves)
+            self._seen = step
+            self._steps_left = next(steps for steps, moves in enumerate(ahead, 1) if moves)
         due = round(len(self._waiting) / max(self._steps_left, 1))
         self._steps_left -= 1
         for _ in range(due):
@@ -167,7 +183,8 @@ class InterleavedLearner(ProximalLearner):
     @torch.no_grad()
     def _assess(self, window: Transitions) -> None:
         """Begin an epoch on `window`, with the values of the current critic."""
-        config, values = self.config, self._passes.values_of(window.observations, window.states, window.begins)
+        config = self.config
+        values = self._passes.values_of(window.observations, window.states, window.begins)
         returns = lambda_returns(window, self._gamma, config.gae_lambda, values)
         advantages = self._scale.scaled((returns - values[:-1]) * window.valid, window.valid)
         valid_share = max(int(window.valid.sum()), 1) / advantages.numel()
@@ -177,16 +194,19 @@ class InterleavedLearner(ProximalLearner):
     def _minibatches(self) -> list[Rows]:
         """Rows (n,) of the window for one epoch; with a core sequences (L, n). A part of a window has fewer."""
         assert self._epoch is not None
-        window, shuffled = self._epoch.window, self._collector.shuffled
+        window = self._epoch.window
+        shuffled = self._collector.shuffled
         steps, count = window.rewards.shape
         parts = min(math.ceil(self.config.minibatches * steps / self.config.rollout_steps), steps * count)
         if not window.states.shape[-1]:
-            order, (size, longer) = shuffled(steps * count), divmod(steps * count, parts)
+            order = shuffled(steps * count)
+            size, longer = divmod(steps * count, parts)
             drawn = order.numpy() if order.is_cpu else order
             ends = [part * size + min(part, longer) for part in range(parts + 1)]
             return [drawn[begin:end] for begin, end in pairwise(ends)]
         pieces = sequences_per_trajectory(steps, count, parts)
-        length, order = math.ceil(steps / pieces), shuffled(pieces * count)
+        length = math.ceil(steps / pieces)
+        order = shuffled(pieces * count)
         firsts = (order // count * length).clamp(max=steps - length) * count + order % count
         rows = firsts + count * torch.arange(length, device=order.device)[:, None]
         return list(rows.tensor_split(min(parts, len(order)), 1))

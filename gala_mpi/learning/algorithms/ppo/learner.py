@@ -100,7 +100,8 @@ class ClassicLearner(ProximalLearner):
     def update(self, rollout: Rollout, progress: float, *, measure: bool) -> Losses:
         """All steps on `rollout`. Terms are means over them; `update_norm` is that of the whole change."""
         self._open(progress, measure)
-        config, (log_probs, values) = self.config, rollout.taken()
+        config = self.config
+        log_probs, values = rollout.taken()
         returns = returns_of(rollout, config.gamma, config.gae_lambda, values)
         taken = Taken(*(tensor.flatten() for tensor in (log_probs, values, returns, rollout.valid)))
         self._lap("loss")
@@ -112,7 +113,9 @@ class ClassicLearner(ProximalLearner):
         return self._close((values, returns, rollout.valid))
 
     def _minibatch(self, rollout: Rollout, taken: Taken, rows: torch.Tensor) -> Minibatch:
-        valid, returns, chosen = taken.valid.numpy(), taken.returns.numpy(), rows.numpy()
+        valid = taken.valid.numpy()
+        returns = taken.returns.numpy()
+        chosen = rows.numpy()
         chosen = chosen[valid[chosen]]
         with np.errstate(all="ignore"):
             advantages = returns - taken.values.numpy()

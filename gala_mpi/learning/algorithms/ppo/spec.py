@@ -32,14 +32,18 @@ class PPO(ActorCritic):
         "relay_gradients",
     )
     # Advantages of shorter rollouts would rest on the critic alone.
-    shortest_rollout, fewest_updates, usual_updates = 32, 25, 200
+    shortest_rollout = 32
+    fewest_updates = 25
+    usual_updates = 200
 
     def build(self, context: Context) -> Algorithm:
         from gala_mpi.learning.algorithms.on_policy.algorithm import OnPolicy
         from gala_mpi.learning.algorithms.ppo.interleaved import InterleavedLearner
         from gala_mpi.learning.algorithms.ppo.learner import ClassicLearner
 
-        config, controls, ranks = context.config, context.controls, context.ranks
+        config = context.config
+        controls = context.controls
+        ranks = context.ranks
 
         def factor() -> float:
             return clip_factor(config, controls.share() * ranks)
@@ -47,13 +51,15 @@ class PPO(ActorCritic):
         common = context.model.flat, config.learner, context.rate, controls, context.stopwatch
         if config.learner.interleave:
             batch = ranks * context.simulators.count * config.learner.rollout_steps
-            mixes, gamma = config.interleaves(ranks), partial(discount, config, batch)
+            mixes = config.interleaves(ranks)
+            gamma = partial(discount, config, batch)
             return OnPolicy(context, InterleavedLearner(*common, clip_factor=factor, mixes=mixes, discount=gamma))
         return OnPolicy(context, ClassicLearner(*common, clip_factor=factor))
 
     def check(self, config: TrainConfig) -> None:
         """Classic PPO must be able to split a rank's rollout."""
-        parts, simulators = config.learner.minibatches, config.environment.simulators
+        parts = config.learner.minibatches
+        simulators = config.environment.simulators
         if config.learner.interleave:
             return
         if config.policy.core != "none" and parts > simulators:
@@ -81,9 +87,9 @@ class PPO(ActorCritic):
 
     def describe(self, config: TrainConfig, ranks: int, rows: int) -> list[str]:
         learner = config.learner
-        return [
-            f"clip range {learner.clip_range * clip_factor(config, ranks):.2g}",
-            *[f"KL penalty {learner.kl_penalty:g}"] * bool(learner.kl_penalty),
-            f"{learner.epochs} epochs",
-            f"minibatches of {max(rows // learner.minibatches, 1):,} per rank",
-        ]
+        parts = [f"clip range {learner.clip_range * clip_factor(config, ranks):.2g}"]
+        if learner.kl_penalty:
+            parts.append(f"KL penalty {learner.kl_penalty:g}")
+        parts.append(f"{learner.epochs} epochs")
+        parts.append(f"minibatches of {max(rows // learner.minibatches, 1):,} per rank")
+        return parts
