@@ -43,7 +43,7 @@ class Descent:
             # Squares are beyond float32 long before the gradient is. The scale would be zero, and nothing learned.
             grad_norm = torch.linalg.vector_norm(grad, dtype=torch.float64).item()
         before = data.clone() if measure else None
-        # A norm that is not a number makes all of them so: no half of the parameters goes on.
+        # A norm that is not a number makes all of them so: the failure is never partial.
         self._optimiser.step(min(self._max_norm / (grad_norm + 1e-6), 1.0), learning_rate)
         return norms(grad_norm, data, before)
 

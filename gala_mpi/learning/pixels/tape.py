@@ -45,7 +45,7 @@ class _Layer:
         inputs: torch.Tensor,
         outputs: torch.Tensor | None,
         count: int,
-        following: nn.Module | None,
+        next_layer: nn.Module | None,
         type_after: torch.dtype,
     ) -> None:
         self.module = module
@@ -57,7 +57,7 @@ class _Layer:
             # Of the same memory format.
             self._weight, self._bias = (parameter.to(inputs.dtype) for parameter in self._parameters)
         if outputs is None:
-            last = torch.channels_last if isinstance(following, nn.Conv2d) else torch.contiguous_format
+            last = torch.channels_last if isinstance(next_layer, nn.Conv2d) else torch.contiguous_format
             shape = self._product(self.inputs[:1]).shape[1:]
             outputs = torch.empty(len(inputs), *shape, dtype=type_after, device=inputs.device, memory_format=last)
         self.outputs = outputs
@@ -249,7 +249,7 @@ class Tape(Engine):
         return (torch.cat(highest) == 0).float().mean() if highest else torch.tensor(torch.nan)
 
     @torch.no_grad()
-    def value(self, t: int, games: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
+    def value(self, t: int, ended: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
         """Values of the observations (n, ...)."""
         values: torch.Tensor = self._policy(observations)[1]
         return values
@@ -306,10 +306,10 @@ def _layers(network: Sequence[nn.Module], inputs: torch.Tensor, outputs: torch.T
         module = kept[place]
         between = kept[place + 1 : end]
         assert isinstance(module, nn.Conv2d | nn.Linear)
-        following = kept[end] if end < len(kept) else None
+        next_layer = kept[end] if end < len(kept) else None
         activation = between[0] if between else None
-        out = None if following else outputs
+        out = None if next_layer else outputs
         type_after = gives if end == places[-1] else computes_in
-        layer = _Layer(module, activation, inputs, out, count, following, type_after)
+        layer = _Layer(module, activation, inputs, out, count, next_layer, type_after)
         inputs = layer.outputs
         yield layer

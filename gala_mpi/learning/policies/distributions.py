@@ -16,7 +16,7 @@ from torch import nn
 
 from gala_mpi.envs.spaces import Actions
 
-# Of a Gaussian's entropy, for each component beside its log_std.
+# Of a Gaussian's entropy, for each action dimension beside its log_std.
 HALF_LOG_2_PI_E = 0.5 * math.log(2 * math.pi * math.e)
 HALF_LOG_2_PI = 0.5 * math.log(2 * math.pi)
 # The logit of a forbidden action. Its probability is exactly 0; with -inf, the entropy would be 0 * inf.
@@ -52,7 +52,7 @@ class Distribution(nn.Module, ABC):
 
 
 class Categorical(Distribution):
-    """One choice for each component, independent of the others; outputs are logits, side by side.
+    """One choice for each action dimension, independent of the others; outputs are logits, side by side.
 
     A saturated softmax gets no gradient from rewards or from its entropy. So for each allowed action whose probability
     is below `floor`, the entropy's gradient includes that of the action's log-probability. Its value is unchanged.
@@ -74,20 +74,20 @@ class Categorical(Distribution):
 
     def choose(self, outputs: torch.Tensor, noise: torch.Tensor, out: torch.Tensor) -> None:
         """The largest of the logits, each less the logarithm of a draw from Exp(1), is distributed as their softmax."""
-        for component, scores in enumerate(torch.split(outputs - noise, self._choices, 1)):
-            torch.argmax(scores, 1, out=out[:, component])
+        for dimension, scores in enumerate(torch.split(outputs - noise, self._choices, 1)):
+            torch.argmax(scores, 1, out=out[:, dimension])
 
     def mode(self, outputs: torch.Tensor) -> torch.Tensor:
         """The largest logits."""
         return torch.stack([logits.argmax(-1) for logits in torch.split(outputs, self._choices, -1)], -1)
 
     def evaluate(self, outputs: torch.Tensor, actions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Sums over the components."""
+        """Sums over the action dimensions."""
         log_probs = []
         entropies = []
-        for component, logits in enumerate(torch.split(outputs, self._choices, -1)):
+        for dimension, logits in enumerate(torch.split(outputs, self._choices, -1)):
             log_policy = torch.log_softmax(logits, dim=-1)
-            log_probs.append(log_policy.gather(-1, actions[..., component, None]).squeeze(-1))
+            log_probs.append(log_policy.gather(-1, actions[..., dimension, None]).squeeze(-1))
             entropies.append(-(log_policy.exp() * log_policy).sum(-1))
             if self.floor and logits.requires_grad:
                 rare = (log_policy < math.log(self.floor)) & (logits > FORBIDDEN)
@@ -171,5 +171,5 @@ class SquashedGaussian(Distribution):
 
 
 def distribution_for(actions: Actions, log_std: float = 0.0, floor: float = 0.0) -> Distribution:
-    """The distribution that serves a task's actions; `log_std` is for real numbers, and `floor` for choices."""
+    """The distribution that serves an environment's actions; `log_std` is for real numbers, and `floor` for choices."""
     return Categorical(actions.choices, floor) if actions.choices else DiagonalGaussian(actions.count, log_std)

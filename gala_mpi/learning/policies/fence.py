@@ -64,7 +64,7 @@ class Fence:
     """Around the usual values of so many `columns`, `reach` widths of their range below and above it.
 
     While a column's outliers would dominate its variance, its fence moves in to `near` widths: a spike is mostly
-    followed by smaller ones as it dies away. `report` is told of such a column, once. Rows are contiguous float64.
+    followed by smaller ones as it dies away. `report` is called for such a column, once. Rows are contiguous float64.
     """
 
     def __init__(
@@ -180,7 +180,7 @@ class Fence:
         if missed.any():
             self._note(known, missed)
         if self._steps >= self._report_at:
-            self.tell()
+            self.flush_reports()
         return missed.any(0) if missed.any() else None
 
     def _beyond(self, rows: Array) -> Array:
@@ -209,7 +209,7 @@ class Fence:
             delay = min(max(self._steps // 4, self._evidence), LONGEST_DELAY_STEPS)
             self._report_at = min(self._report_at, self._steps + delay)
 
-    def tell(self) -> None:
+    def flush_reports(self) -> None:
         """Report the outliers whose report is still delayed."""
         self._report_at = math.inf
         columns = np.flatnonzero(self._dominated & ~self._reported).tolist()

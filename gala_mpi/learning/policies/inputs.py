@@ -54,7 +54,7 @@ class Inputs:
         return torch.empty(rows, *self.shape, dtype=dtype, device=device, memory_format=layout)
 
     def observe(self, observations: list[torch.Tensor]) -> None:
-        """Be told what each group of simulators shows as a rollout begins. These inputs do not depend on it."""
+        """Note what each group of simulators shows as a rollout begins. These inputs do not depend on it."""
 
     def of(self, observations: torch.Tensor) -> torch.Tensor:
         """Those of observations (N, ...), in float32."""

@@ -81,5 +81,5 @@ def _unregistered(module: nn.Module, features: torch.Tensor) -> torch.Tensor | N
         leaf: torch.Tensor | None = getattr(node, "variable", None)
         if leaf is not None and id(leaf) not in registered:
             return leaf
-        pending += [following for following, _ in node.next_functions]
+        pending += [next_node for next_node, _ in node.next_functions]
     return None

@@ -61,7 +61,7 @@ class Policy(nn.Module):
         self.heads = nn.ModuleList(nn.Sequential(*head) for head in heads)
         self.distribution = distribution
         self.state_size = 0 if core is None else core.state_size
-        """Numbers that it remembers of a game."""
+        """Numbers that it remembers of an episode."""
         self.masked = False
         """Whether observations are flat rows that end with an action mask."""
 
@@ -71,13 +71,13 @@ class Policy(nn.Module):
         return [[*chain(self.body, head)] for head in self.heads]  # type: ignore[arg-type]
 
     def forward(self, observations: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Outputs (N, width) and values (N,) of observations (N, ...) with which games begin, if it has a core."""
+        """Outputs (N, width) and values (N,) of observations (N, ...) with which episodes begin, if it has a core."""
         # Not len: an exported policy takes any number.
         state = torch.zeros(observations.shape[0], self.state_size, device=observations.device)
         return self.step(observations, state)[:2]
 
     def step(self, observations: torch.Tensor, state: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Outputs, values and new states, of observations (N, ...) and of states (N, state_size) of their games."""
+        """Outputs, values and new states, of observations (N, ...) and of states (N, state_size) of their episodes."""
         features, state = self.remember(self.body(self.inputs.of(self.without_masks(observations))), state)
         outputs, values = self.judge(features)
         return self.allowed(outputs, observations), values, state
@@ -97,7 +97,7 @@ class Policy(nn.Module):
         return forbid(outputs, observations[:, -self.distribution.width :]) if self.masked else outputs
 
     def remember(self, features: torch.Tensor, state: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """What the core makes of features (N, F) and of states (N, state_size) of games; without one, the same."""
+        """What the core makes of features (N, F) and of states (N, state_size) of episodes; without one, the same."""
         return (features, state) if self.core is None else self.core(features, state)
 
     def judge(self, features: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
@@ -114,7 +114,7 @@ def make_policy(
     *,
     critic: bool = True,
 ) -> Policy:
-    """The policy that the configuration describes for a task, drawn from `generator`. Raises ConfigError."""
+    """The policy that the configuration describes for an environment, drawn from `generator`. Raises ConfigError."""
     if observations.inner is not None:
         policy = make_policy(config, observations.inner, actions, generator, critic=critic)
         policy.masked = True

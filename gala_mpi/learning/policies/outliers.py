@@ -47,7 +47,7 @@ class Warnings:
     def finish(self) -> None:
         """At the end of a run, name the outliers of its last steps, which no later step will report."""
         for fence in self.fences:
-            fence.tell()
+            fence.flush_reports()
 
     def _is_first(self, key: str) -> bool:
         first = key not in self._warned and self._is_first_rank(key)

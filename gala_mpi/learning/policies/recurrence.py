@@ -1,4 +1,4 @@
-"""Recurrent cores: what a policy remembers of a game, between the body and the heads of its networks."""
+"""Recurrent cores: what a policy remembers of an episode, between the body and the heads of its networks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Kind = Literal["gru", "lstm"]
 class Core(nn.Module):
     """A GRU or an LSTM cell: features (N, inputs) and states (N, state_size) to features (N, size) and new states.
 
-    A state of zeros is that of a game that begins. Weights are orthogonal, drawn from `generator`, biases zero.
+    A state of zeros is that of an episode that begins. Weights are orthogonal, drawn from `generator`, biases zero.
     """
 
     def __init__(self, kind: Kind, inputs: int, size: int, generator: torch.Generator) -> None:

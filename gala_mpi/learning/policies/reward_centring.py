@@ -1,6 +1,6 @@
 """--centre-rewards: the critic learns how values differ from their mean, and not the mean itself. Local.
 
-Subtracting the mean reward would change the task where the policy decides when episodes end. So a constant b is taken
+Subtracting the mean reward changes the problem if the policy decides when episodes end. So a constant b is taken
 from every *value* instead: a reward loses (1 - gamma) b, or all of b if its step terminates the episode. This is
 shaping with a constant potential, which leaves all advantages as they are. b makes the mean of the new rewards zero.
 
@@ -115,7 +115,7 @@ class RewardCentring:
         return found
 
     def exploring(self, terminated: Array, seen: Array) -> Array:
-        """Scaled rewards (N,) for as long as all centred ones were zero, as before a sparse task's first success.
+        """Scaled rewards (N,) for as long as all centred ones were zero, as before a sparse reward's first success.
 
         `seen` (N, n) are the normalised observations, and may be empty.
         """

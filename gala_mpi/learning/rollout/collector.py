@@ -49,7 +49,7 @@ def make_passes(
 
 
 class Collector:
-    """Steps a rank's simulators with its policy. The simulators go on where the last rollout ended.
+    """Steps a rank's simulators with its policy. The simulators continue where the last rollout ended.
 
     Where they are in G groups, each step has G turns: turn t is step t // G of group t % G. A group's next actions are
     chosen as soon as it has stepped, and a GPU does that while the other groups step. In memory, and so for a learner,
@@ -116,7 +116,7 @@ class Collector:
         """Whether `under_way` keeps a rollout."""
 
     def forget(self) -> None:
-        """Forget what a policy remembers of its games, as after parameters that were not finite."""
+        """Forget what a policy remembers of its episodes, as after parameters that were not finite."""
         self.passes.memory.zero_()
 
     @property
@@ -136,7 +136,7 @@ class Collector:
         return found
 
     def restore(self, state: Mapping[str, npt.NDArray[Any]]) -> bool:
-        """Take over what `state` gave; whether the simulators go on too, or stay as they began."""
+        """Take over what `state` gave; whether the simulators continue too, or stay as they began."""
         with contextlib.suppress(KeyError, RuntimeError, TypeError):
             # Another device's streams are of another kind.
             stream = torch.from_numpy(state["actions.stream"])
@@ -232,7 +232,7 @@ class Collector:
         lap("forward")
         for turn in range(first, len(self._chosen)):
             group = turn % self._groups
-            following = turn + self._groups
+            next_turn = turn + self._groups
             actions = self._staging.down(turn)
             lap("sampling")
             step = self._simulators.step(actions, group)
@@ -241,15 +241,15 @@ class Collector:
                 column[turn] = getattr(step, name)
             if step.final_observations is not None:
                 cut = self._upload(step.truncated)
-                values = self.passes.value(following, cut, self._upload(step.final_observations))
+                values = self.passes.value(next_turn, cut, self._upload(step.final_observations))
                 self._truncated_values[turn, cut] = values
                 lap("forward")
             if self._policy.state_size and step.over.any():
-                self.passes.restart(following, self._upload(step.over))
+                self.passes.restart(next_turn, self._upload(step.over))
             episodes += step.episodes
             self._observations[group] = self._staging.up(step.observations, group)
             lap("transfer")
-            self._act(following)
+            self._act(next_turn)
             lap("forward")
             self.steps = (turn + 1) // self._groups
             self._run.count(len(step.rewards), step.episodes)
@@ -329,7 +329,7 @@ class Collector:
         return self.passes.log_probs(self._choices).view(self._steps, -1), self.passes.taken()[1]
 
     def _split(self, parts: int) -> Iterator[torch.Tensor]:
-        """Rows (n,); if the policy remembers its games those of whole simulators, (T, n)."""
+        """Rows (n,); if the policy remembers its episodes those of whole simulators, (T, n)."""
         steps = self._steps
         count = self._simulators.count
         together = self._policy.core is not None

@@ -94,12 +94,12 @@ class Engine(ABC):
                 # Later the distribution's own parameters will have changed.
                 choices.log_probs[t] = distribution.evaluate(outputs, choices.actions[t])[0]
 
-    def restart(self, t: int, games: torch.Tensor) -> None:  # noqa: B027
-        """Clear the recurrent state, if any, where an episode begins with turn `t`: `games` is (n,), bool."""
+    def restart(self, t: int, ended: torch.Tensor) -> None:  # noqa: B027
+        """Clear the recurrent state, if any, where an episode begins with turn `t`: `ended` is (n,), bool."""
 
     @abstractmethod
-    def value(self, t: int, games: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
-        """Values of the final observations of those `games` (n,), bool, that end before turn `t`."""
+    def value(self, t: int, ended: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
+        """Values of the final observations of the episodes that have `ended` (n,), bool, before turn `t`."""
 
     def finish(self, choices: Choices) -> tuple[Array, ...]:
         """End the rollout; the first three columns of a `Minibatch`, if this engine reads those."""

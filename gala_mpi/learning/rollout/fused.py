@@ -31,7 +31,7 @@ def can_fuse(policy: Policy, flat: FlatParameters) -> bool:
 class Kernels:
     """The kernels on the live parameters and gradient of a policy that `can_fuse`.
 
-    `choices` has the options of each component of an action, and is empty for Gaussian actions.
+    `choices` has the options of each action dimension, and is empty for Gaussian actions.
     """
 
     def __init__(self, policy: Policy, flat: FlatParameters, choices: tuple[int, ...]) -> None:
@@ -101,7 +101,7 @@ class Fused(Recomputation):
     def _features(self, observations: torch.Tensor) -> torch.Tensor:
         return observations
 
-    def value(self, t: int, games: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
+    def value(self, t: int, ended: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
         """Values of the observations (n, ...)."""
         return self.kernels.values(self._policy.inputs.of(observations))
 

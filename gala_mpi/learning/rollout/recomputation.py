@@ -3,9 +3,9 @@
 Observations of a rollout are kept, and the policy sees them again for the loss, with a graph by autograd: once for A2C,
 in minibatches and several times for PPO. For A2C on chains of layers the `tape` gives the same without a second pass.
 
-A policy with a core goes through the rollout once more step by step, from the state that each game had when the rollout
+A policy with a core goes through the rollout again step by step, from the state that each episode had when the rollout
 began. `_states[t]` is what it remembers before the observations of turn t: written by the pass before, and by `restart`
-where a game begins. No pass reads what it writes itself, so making one twice, as for a CUDA graph, does no harm.
+where an episode begins. No pass reads what it writes itself, so making one twice, as for a CUDA graph, does no harm.
 """
 
 from __future__ import annotations
@@ -65,11 +65,11 @@ class Recomputation(Engine):
 
     @property
     def memory(self) -> torch.Tensor:
-        """What the policy remembers of each game (N, state_size) when the next rollout begins; may be written."""
+        """What the policy remembers of each episode (N, state_size) when the next rollout begins; may be written."""
         return self._by_step(self._states)[self._steps]
 
     def begin(self) -> None:
-        """Go on where the last rollout ended."""
+        """Continue where the last rollout ended."""
         self._by_step(self._states)[0] = self.memory
         begins = self._by_step(self._begins)
         begins[0] = begins[self._steps]
@@ -91,21 +91,24 @@ class Recomputation(Engine):
         """Outputs (n, width) and values (n,) of the observations of turn `t`, without a gradient."""
         self._observations[t] = observations
         states = self._states[t]
-        following = t + self._groups
-        features, self._states[following] = self._policy.remember(self._features(observations), states)
+        next_turn = t + self._groups
+        features, self._states[next_turn] = self._policy.remember(self._features(observations), states)
         outputs, self._values[t] = self._policy.judge(features)
         self._outputs[t] = self._policy.allowed(outputs, observations)
         return self._outputs[t], self._values[t]
 
-    def restart(self, t: int, games: torch.Tensor) -> None:
-        """Forget all before turn `t` where a game begins with it: `games` is (n,), bool."""
-        self._begins[t, :, 0] = games
-        self._states[t].masked_fill_(games[:, None], 0)
+    def restart(self, t: int, ended: torch.Tensor) -> None:
+        """Forget all before turn `t` where an episode begins with it: `ended` is (n,), bool."""
+        self._begins[t, :, 0] = ended
+        self._states[t].masked_fill_(ended[:, None], 0)
 
     @torch.no_grad()
-    def value(self, t: int, games: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
-        """Values of what those `games` (n,), bool, show last that end before turn `t`, ahead of any `restart` there."""
-        features, _ = self._policy.remember(self._features(observations), self._states[t, games])
+    def value(self, t: int, ended: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
+        """Values of the final observations of episodes that have `ended` (n,), bool, before turn `t`.
+
+        Call it before `restart`.
+        """
+        features, _ = self._policy.remember(self._features(observations), self._states[t, ended])
         return self._policy.judge(features)[1]
 
     def taken(self) -> tuple[torch.Tensor, torch.Tensor]:

@@ -30,10 +30,10 @@ class Transitions:
     @torch.no_grad()
     def truncate(self, values_of: Callable[[torch.Tensor, torch.Tensor, torch.Tensor], torch.Tensor]) -> None:
         """End all episodes with the last step, in place, as the simulators are reset. See `Recomputation.values_of`."""
-        going_on = ~(self.terminated[-1] | self.truncated[-1])
+        continuing = ~(self.terminated[-1] | self.truncated[-1])
         values = values_of(self.observations[-1:], self.states[-1:], self.begins[-1:])[0]
-        self.truncated_values[-1] = torch.where(going_on, values, self.truncated_values[-1])
-        self.truncated[-1] |= going_on
+        self.truncated_values[-1] = torch.where(continuing, values, self.truncated_values[-1])
+        self.truncated[-1] |= continuing
 
     def after(self, older: Transitions | None, steps: int) -> Transitions:
         """A copy, preceded by the last of the `older` steps, up to `steps` in all."""

@@ -19,9 +19,9 @@ def packed(prefix: str, tensors: Tensors) -> dict[str, Array]:
 
 
 def unpacked(prefix: str, state: Mapping[str, Array], like: Tensors, choices: tuple[int, ...]) -> Tensors | None:
-    """What `packed` was given, on the device of `like`. None unless it has their shapes and types, and is sound.
+    """What `packed` was given, on the device of `like`. None unless it has their shapes and types, and is valid.
 
-    `choices` has the options of each component of a discrete action.
+    `choices` has the options of each dimension of a discrete action.
     """
     found = {}
     for name, model in like.items():

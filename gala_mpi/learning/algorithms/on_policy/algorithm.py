@@ -82,11 +82,11 @@ class OnPolicy(Algorithm):
         self._learner.updates = saved.update
         # In another environment only the stream of actions continues.
         kept = {name: one for name, one in saved.of_rank.items() if saved.same_environment or name != "observations"}
-        goes_on = saved.own and self._collector.restore(kept)
+        continues = saved.own and self._collector.restore(kept)
         if saved.own and saved.current and saved.same_environment:
-            self._learner.resume(self._collector, saved.of_rank, reset=not goes_on)
+            self._learner.resume(self._collector, saved.of_rank, reset=not continues)
         self._under_way = self._collector.steps > 0
-        return goes_on
+        return continues
 
     @property
     def resumed_steps(self) -> int:

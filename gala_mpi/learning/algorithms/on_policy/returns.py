@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 def returns_of(rollout: Rollout, gamma: float, trace: float, values: torch.Tensor) -> torch.Tensor:
     """Discounted returns (T, N), bootstrapped from the value of the last observation of what was not over.
 
-    Termination ends the sum; truncation goes on from the value of the final observation.
+    Termination ends the sum; truncation continues from the value of the final observation.
 
     With a `trace` (lambda) of 1 they are n-step returns. With less, what follows a step is a mean of the value there,
     by `values` (T, N), and of the return, by its weight: returns less values are then the advantages of generalised
@@ -30,15 +30,15 @@ def lambda_returns(steps: Rollout | Transitions, gamma: float, trace: float, val
     not_over = gamma * (~steps.terminated).float()
     cut = not_over * steps.truncated
     returns = torch.addcmul(steps.rewards, cut, steps.truncated_values)
-    going_on = not_over - cut
+    continuing = not_over - cut
     # A step that a restart has broken is worth its own value: the episode was truncated before it.
     returns = torch.where(steps.truncated & ~steps.valid, values[:-1], returns)
     if returns.is_cpu and returns.dtype == values.dtype == torch.float32:
-        _native.lambda_returns(going_on.numpy(), values.numpy(), trace, returns.numpy())
+        _native.lambda_returns(continuing.numpy(), values.numpy(), trace, returns.numpy())
         return returns
-    following = values[-1]
+    next_return = values[-1]
     for t in reversed(range(len(returns))):
-        following = returns[t].addcmul_(going_on[t], following)
+        next_return = returns[t].addcmul_(continuing[t], next_return)
         if trace < 1:
-            following = torch.lerp(values[t], following, trace)
+            next_return = torch.lerp(values[t], next_return, trace)
     return returns

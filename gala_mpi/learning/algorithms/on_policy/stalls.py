@@ -1,4 +1,4 @@
-"""Watching for learning that has stopped, which nothing else would tell: a run goes on to its end, with exit code 0."""
+"""Warns of learning that has stopped. The run would else continue to its end in silence, with exit code 0."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from gala_mpi.config.learner import LOWER_RATE
 MOST_ROWS = 50
 FEWEST_ROWS = 10
 UPDATES = 500
-BLIND_BELOW = 1e-4
+COLLAPSED_BELOW = 1e-4
 # A policy of this entropy (nat) takes another action than its first choice once in some 100,000 times.
 CERTAIN_BELOW = 1e-4
-# Of the squared error: tasks whose returns are so large are beyond what values come to by steps of a usual size.
+# Of the squared error: returns so large are beyond what values come to by steps of a usual size.
 LARGE_LOSS = 1e8
 log = logging.getLogger(__name__)
 
@@ -24,38 +24,38 @@ log = logging.getLogger(__name__)
 class StallWatch:
     """Warns, once for each sign, when the last 50 rows have shown it, or as many as fall into 500 updates.
 
-    Blind: values do not vary with what is seen. Then the explained variance is zero to rounding; in a network that
-    works it is not, however little it explains, unless the return does not depend on what is seen. It tells of the
-    critic alone: an actor with a body of its own may be well. Certain: the policy has no doubt about any of its
+    A collapsed critic gives values that do not vary with the observation. Then the explained variance is zero to
+    rounding. In a network that works it is not, however little it explains, unless the return does not depend on the
+    observation. An actor with a body of its own may still be well. A certain policy has no doubt about any of its
     `actions`.
     """
 
     def __init__(self, record_every: int, actions: int) -> None:
         length = max(min(MOST_ROWS, UPDATES // record_every), FEWEST_ROWS)
-        self._blind = _Sign(length, BLIND_BELOW, _why_blind)
+        self._collapsed_critic = _Sign(length, COLLAPSED_BELOW, _why_collapsed)
         # One action alone leaves no doubt from the start, and the entropy of real numbers has no least value.
         self._certain = _Sign(length, CERTAIN_BELOW if actions > 1 else -math.inf, lambda _: CERTAIN)
 
     def note(self, update: int, *, explained_variance: float, entropy: float, value_loss: float) -> None:
         """Look at what was recorded of an update."""
-        self._blind.note(update, abs(explained_variance), value_loss)
+        self._collapsed_critic.note(update, abs(explained_variance), value_loss)
         self._certain.note(update, entropy, value_loss)
 
 
 class _Sign:
-    """A value whose median of the last rows has fallen below a bound: told once."""
+    """A value whose median of the last rows has fallen below a bound: it is logged once."""
 
     def __init__(self, length: int, below: float, why: Callable[[float], str]) -> None:
         self._last: deque[float] = deque(maxlen=length)
         self._below = below
         self._why = why
-        self._told = False
+        self._warned = False
 
     def note(self, update: int, value: float, value_loss: float) -> None:
         last = self._last
         last.append(value)
-        if not self._told and len(last) == last.maxlen and statistics.median(last) < self._below:
-            self._told = True
+        if not self._warned and len(last) == last.maxlen and statistics.median(last) < self._below:
+            self._warned = True
             log.warning("update %d: %s", update, self._why(value_loss))
 
 
@@ -65,7 +65,7 @@ CERTAIN = (
 )
 
 
-def _why_blind(value_loss: float) -> str:
+def _why_collapsed(value_loss: float) -> str:
     if value_loss > LARGE_LOSS:
         return (
             f"values explain nothing of the returns, which are far larger (squared error {value_loss:.2g}): rewards "

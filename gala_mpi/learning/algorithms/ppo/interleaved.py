@@ -78,26 +78,31 @@ class InterleavedLearner(ProximalLearner):
         self._moves = np.bincount([math.ceil(steps * (epoch + 1) / epochs) for epoch in range(epochs)]).tolist()
         self._epoch: Epoch | None = None
         self._window: Transitions | None = None
-        self._waiting: deque[Rows] = deque()
+        self._pending_minibatches: deque[Rows] = deque()
         # The step of this rollout with which the window ends.
-        self._seen = 0
+        self._window_end = 0
         # The steps until the window's next move.
-        self._steps_left = 0
+        self._steps_to_move = 0
         # The minibatches that were still to come at a checkpoint, and are drawn anew.
-        self._owed = 0
+        self._minibatches_to_redraw = 0
         self._scale = AdvantageScale(epochs)
 
     def state(self) -> dict[str, Array]:
         """The scale of advantages, and the window if the collector keeps rollouts."""
         if self._window is None or not self._collector.keeps:
             return {SCALE: self._scale.sums}
-        counters = [len(self._window.rewards), self._seen, self._steps_left, self._owed or len(self._waiting)]
+        counters = [
+            len(self._window.rewards),
+            self._window_end,
+            self._steps_to_move,
+            self._minibatches_to_redraw or len(self._pending_minibatches),
+        ]
         kind = self._collector.kind(self.mixes)
         window = unfinished.packed(WINDOW, vars(self._window))
         return {SCALE: self._scale.sums, COUNTERS: np.array([*counters, *kind], np.int64), **window}
 
     def restore(self, state: Mapping[str, Array]) -> None:
-        """Take over what `state` gave, if it is there and sound."""
+        """Take over what `state` gave, if it is there and valid."""
         found = state.get(SCALE)
         if found is not None and found.shape == (2,) and np.isfinite(found).all() and (found >= 0).all():
             self._scale.sums[:] = found
@@ -106,29 +111,31 @@ class InterleavedLearner(ProximalLearner):
         """The rollout under way, and the window with the minibatches that were still to come."""
         self._collector = collector
         collector.resume(state, drifting=self.mixes, reset=reset)
-        steps, seen, steps_left, owed, *kind = unfinished.counts(state, COUNTERS, 6) or [0] * 4
+        steps, window_end, steps_to_move, to_redraw, *kind = unfinished.counts(state, COUNTERS, 6) or [0] * 4
         if not (
-            0 < steps <= self.config.rollout_steps and seen <= collector.steps and kind == collector.kind(self.mixes)
+            0 < steps <= self.config.rollout_steps
+            and window_end <= collector.steps
+            and kind == collector.kind(self.mixes)
         ):
             return
         like = vars(collector.transitions(0, steps))
         choices = collector.choices
         if (found := unfinished.unpacked(WINDOW, state, like, choices)) is not None:
             self._window = Transitions(**found)
-            self._seen = seen
-            self._steps_left = steps_left
-            self._owed = owed
-            if reset and seen == collector.steps:
+            self._window_end = window_end
+            self._steps_to_move = steps_to_move
+            self._minibatches_to_redraw = to_redraw
+            if reset and window_end == collector.steps:
                 self._window.truncate(collector.rereading.values_of)
 
     def forget(self) -> None:
         """Also drop the window and the rest of this rollout, which a policy that was not finite may have filled."""
         super().forget()
         self._scale.sums[:] = 0
-        self._waiting.clear()
+        self._pending_minibatches.clear()
         self._epoch = None
         self._window = None
-        self._spoilt = True
+        self._discards_rollout = True
 
     def collect(self, collector: Collector, progress: float, *, measure: bool) -> Rollout:
         """Take a rollout, and learn meanwhile if it mixes."""
@@ -136,14 +143,14 @@ class InterleavedLearner(ProximalLearner):
         self._gamma = self.discount(progress) if self.discount else self.config.gamma
         self._collector = collector
         self._passes = collector.rereading
-        self._spoilt = False
-        if self._window is not None and self._owed:
-            self._assess(self._window)
-            self._waiting = deque(self._minibatches()[: self._owed])
-            self._owed = 0
+        self._discards_rollout = False
+        if self._window is not None and self._minibatches_to_redraw:
+            self._begin_epoch(self._window)
+            self._pending_minibatches = deque(self._minibatches()[: self._minibatches_to_redraw])
+            self._minibatches_to_redraw = 0
         rollout = collector.collect(self._after_step if self.mixes else None)
-        self._seen = 0
-        if self._spoilt:
+        self._window_end = 0
+        if self._discards_rollout:
             collector.forget()
         return rollout
 
@@ -152,18 +159,20 @@ class InterleavedLearner(ProximalLearner):
             self.forget()
 
     def _after_step(self, step: int) -> None:
-        if self._moves[step] and not self._spoilt:
-            self._window = self._collector.transitions(self._seen, step).after(self._window, self.config.rollout_steps)
-            self._assess(self._window)
-            self._waiting = deque(rows for _ in range(self._moves[step]) for rows in self._minibatches())
+        if self._moves[step] and not self._discards_rollout:
+            self._window = self._collector.transitions(self._window_end, step).after(
+                self._window, self.config.rollout_steps
+            )
+            self._begin_epoch(self._window)
+            self._pending_minibatches = deque(rows for _ in range(self._moves[step]) for rows in self._minibatches())
             ahead = self._moves[step + 1 :] + self._moves[1:]
-            self._seen = step
-            self._steps_left = next(steps for steps, moves in enumerate(ahead, 1) if moves)
-        due = round(len(self._waiting) / max(self._steps_left, 1))
-        self._steps_left -= 1
+            self._window_end = step
+            self._steps_to_move = next(steps for steps, moves in enumerate(ahead, 1) if moves)
+        due = round(len(self._pending_minibatches) / max(self._steps_to_move, 1))
+        self._steps_to_move -= 1
         for _ in range(due):
-            if self._waiting and self._learn(self._gradient(self._waiting.popleft())):
-                self._waiting.clear()
+            if self._pending_minibatches and self._learn(self._gradient(self._pending_minibatches.popleft())):
+                self._pending_minibatches.clear()
             self._mix()
         if not due:
             self._mix()
@@ -173,7 +182,7 @@ class InterleavedLearner(ProximalLearner):
         if not self.mixes:
             window = self._collector.transitions(0, self.config.rollout_steps)
             for _ in range(self.config.epochs):
-                self._assess(window)
+                self._begin_epoch(window)
                 gradients = map(self._gradient, self._minibatches())
                 if any(self._learn(terms, last=self.controls.should_stop()) for terms in gradients):
                     break
@@ -181,7 +190,7 @@ class InterleavedLearner(ProximalLearner):
         return self._close(None if epoch is None else (epoch.values, epoch.returns, epoch.window.valid))
 
     @torch.no_grad()
-    def _assess(self, window: Transitions) -> None:
+    def _begin_epoch(self, window: Transitions) -> None:
         """Begin an epoch on `window`, with the values of the current critic."""
         config = self.config
         values = self._passes.values_of(window.observations, window.states, window.begins)

@@ -56,8 +56,8 @@ class ProximalLearner(Learner):
         """Fix the schedules for an update."""
         config = self.config
         self._learning_rate = self._rate_at(progress)
-        self._before = self.flat.data.clone() if measure else None
-        self._found: list[Terms] = []
+        self._parameters_before = self.flat.data.clone() if measure else None
+        self._step_terms: list[Terms] = []
         self._coefficients = Coefficients(
             clip_range=self.clip_factor() * scheduled(config.clip_range, config.clip_range_final, progress),
             value_weight=config.value_weight,
@@ -75,21 +75,23 @@ class ProximalLearner(Learner):
         self._lap("backward")
         limit = self.config.target_divergence
         ends = self.controls.average_gradient(last or (limit is not None and float(terms["policy_divergence"]) > limit))
-        if not ends or not self._found:
+        if not ends or not self._step_terms:
             # A copy: on a GPU each step writes over the norm of the one before.
             terms["grad_norm"] = 1 * self._step(self._learning_rate, measure=False)["grad_norm"]
-            self._found.append(terms)
+            self._step_terms.append(terms)
             self._lap("optimiser")
         return ends
 
     def _close(self, fit: tuple[torch.Tensor, torch.Tensor, torch.Tensor] | None) -> Losses:
         """End the update: the means over its steps. `fit` has the values, returns and validity of its rows."""
         self.updates += 1
-        if not (found := self._found):
+        if not (step_terms := self._step_terms):
             return Losses(UNKNOWN, UNKNOWN, UNKNOWN, UNKNOWN)
-        means: Terms = {name: sum((terms[name] for terms in found), 0.0) / len(found) for name in found[0]}
-        if self._before is not None and fit is not None:
-            means["update_norm"] = torch.linalg.vector_norm(self.flat.data - self._before)
+        means: Terms = {
+            name: sum((terms[name] for terms in step_terms), 0.0) / len(step_terms) for name in step_terms[0]
+        }
+        if self._parameters_before is not None and fit is not None:
+            means["update_norm"] = torch.linalg.vector_norm(self.flat.data - self._parameters_before)
             means["explained_variance"] = explained_variance(*fit)
         return Losses(**means)
 
