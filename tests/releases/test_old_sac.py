@@ -7,7 +7,6 @@ import h5py
 import numpy as np
 import pytest
 import torch
-from gala_mpi.commands.status import status_of
 from test_old_runs import FOURTH, contents, newest, unpack
 from warm import analyse
 
@@ -19,6 +18,7 @@ from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.storage.comparisons import checkpoints_mark, read_comparisons
 from gala_mpi.storage.run_folder import saved_config
 from gala_mpi.storage.transitions import examine, transition_files
+from gala_mpi.tools.status import status_of
 
 
 @pytest.fixture
