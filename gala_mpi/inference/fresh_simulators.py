@@ -24,7 +24,6 @@ from gala_mpi.envs.seeding import save_globals, seed_at_start
 from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.tasks import MakeEnv, check_environment, make_one, make_simulators
 from gala_mpi.errors import UsageError
-from gala_mpi.files import first_line
 from gala_mpi.inference.baselines import Baseline, Bools
 from gala_mpi.inference.games import AroundStep, Game, Rules, Show, play
 from gala_mpi.learning.policies.networks import Policy
@@ -96,9 +95,9 @@ class FreshSimulators:
             self._config = replace(config, workers=1)
             try:
                 return self._make()
-            except UsageError as error:
+            except UsageError:
                 # A factory that cannot be pickled, or an id that a script has registered.
-                self.no_worker = first_line(error)
+                self.no_worker = "a new process cannot make it"
                 self._config = config
         return self._make()
 

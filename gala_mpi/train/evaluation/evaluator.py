@@ -86,7 +86,8 @@ class InlineEvaluator:
         if reason := self._arena.simulators.no_worker:
             log.warning(
                 "--eval-every puts a second simulator into this process, as a worker cannot hold it (%s); if the "
-                "model allows only one instance, leave --eval-every out and run gala-mpi eval instead",
+                "model allows only one instance, move an environment that your script defines into a module, or "
+                "leave --eval-every out and run gala-mpi eval instead",
                 reason,
             )
 

@@ -124,3 +124,4 @@ def test_evaluations_during_training_disturb_neither_each_other_nor_training(one
     assert len(scores) > 2 and np.ptp(scores) == 0
     assert trained == -10 and evaluated == [-10, -10]
     assert done.stderr.count("second simulator") == 1 and UNEQUAL not in done.stderr
+    assert "new process cannot make it" in done.stderr and "into a module" in done.stderr
