@@ -1,7 +1,7 @@
 """gala-mpi eval runs/pong: how well a run's policies and baselines play whole games, and what that looks like.
 
 options, configuration, parameters    read by rank 0, for all
-film, window                          rank 0: the first game of the first policy
+video, window                         rank 0: the first game of the first policy
 games                                 in rounds, dealt out over the ranks (see `games` and `fresh_simulators`)
 estimates, CSV, JSON, plot            rank 0
 """
@@ -28,7 +28,7 @@ from gala_mpi.mpi.waiting import Watchdog
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-    from gala_mpi.commands.eval.contest import Contest
+    from gala_mpi.commands.eval.rank_evaluation import RankEvaluation
     from gala_mpi.inference.games import Game
     from gala_mpi.inference.results import Evaluation
 
@@ -46,40 +46,40 @@ def run(args: list[str], comm: Intracomm) -> int:
     options, job = comm.bcast(on_all_ranks(comm, lambda: _prepare(args) if comm.rank == 0 else None))
     # Only now: torch takes seconds to import, and a bad option should be told at once.
     from gala_mpi.commands.eval import report
-    from gala_mpi.commands.eval.contest import Contest, starting
+    from gala_mpi.commands.eval.rank_evaluation import RankEvaluation, starting
     from gala_mpi.inference.comparison import store_comparison
     from gala_mpi.inference.results import caveats, summarise
 
     watchdog = Watchdog(f"[{comm.rank}/{comm.size}]")
 
-    def start() -> Contest:
+    def start() -> RankEvaluation:
         with starting(watchdog, job.config.environment.simulator_timeout_s):
-            return Contest(options, job, comm.rank, comm.size, watchdog)
+            return RankEvaluation(options, job, comm.rank, comm.size, watchdog)
 
-    contest = on_all_ranks(comm, start)
-    games, stored = comm.gather(_play(contest, comm)), comm.allgather(contest.all_stored)
+    evaluation = on_all_ranks(comm, start)
+    games, stored = comm.gather(_play(evaluation, comm)), comm.allgather(evaluation.all_stored)
     if games is None:
         return EXIT_OK
     played = [one for part in games for one in part]
     results = summarise(job, [[game for own, game in played if own == number] for number in range(len(job.players))])
     for warning in (text for one in results for text in caveats(job, one, comm.size)):
         log.warning("%s", warning)
-    told = replace(job, options=replace(options, max_episode_steps=contest.rules.max_steps))
+    told = replace(job, options=replace(options, max_episode_steps=evaluation.rules.max_steps))
     if options.json:
         output.say(report.as_json(told, results))
     else:
-        output.say(report.as_text(told, results, contest.shown, options.video, continuous=contest.continuous))
+        output.say(report.as_text(told, results, evaluation.shown, options.video, continuous=evaluation.continuous))
     store_comparison(job, results[0])
-    written = _write(options, results) and all(stored) and (contest.shown is not None or options.video is None)
+    written = _write(options, results) and all(stored) and (evaluation.shown is not None or options.video is None)
     return EXIT_OK if written else EXIT_UNWRITTEN
 
 
-def _play(contest: Contest, comm: Intracomm) -> list[tuple[int, Game]]:
+def _play(evaluation: RankEvaluation, comm: Intracomm) -> list[tuple[int, Game]]:
     """This rank's games. Collective: a refusal is raised on all ranks, while any other error ends the job at once."""
     played, refusal = [], None
-    with contextlib.closing(contest):
+    with contextlib.closing(evaluation):
         try:
-            played = contest.play()
+            played = evaluation.play()
         except UsageError as error:
             refusal = error
 

@@ -42,7 +42,7 @@ def find_display(*, needed: bool) -> None:
         return
     if needed:
         raise ConfigError.because("watch", "there is no display (DISPLAY is not set); record a --video instead")
-    # Tasks that are drawn by SDL or MuJoCo would look for one, and complain. Under SDL's dummy some draw nothing.
+    # What draws with SDL or MuJoCo would look for one, and complain. Under SDL's dummy some draw nothing.
     os.environ["SDL_VIDEODRIVER"] = "offscreen"
     os.environ.setdefault("MUJOCO_GL", "egl")
 
@@ -55,7 +55,7 @@ def enlarged(picture: Picture) -> Picture:
     return np.ascontiguousarray(picture[:height, :width])
 
 
-class Film(Screen):
+class Video(Screen):
     """A file that has its name once it is whole. Raises ConfigError if there can be none."""
 
     def __init__(self, path: Path, per_second: float) -> None:

@@ -1,11 +1,11 @@
-"""A game that is shown, in a film or a window, while it is played. Local."""
+"""A game that is shown, in a video or a window, while it is played. Local."""
 
 from __future__ import annotations
 
 import logging
 
 from gala_mpi.commands.eval.options import EvalOptions
-from gala_mpi.commands.eval.screens import Film, Screen, Window
+from gala_mpi.commands.eval.screens import Screen, Video, Window
 from gala_mpi.envs.pictures import Shown, resized
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import EndedProgramError, SimulatorError
@@ -32,7 +32,7 @@ class Showing:
             reason = f"{env}: {error}; it must support render_mode='rgb_array'"
             raise ConfigError.because("watch" if options.video is None else "video", reason) from error
         if options.video is not None:
-            self._screens.append(Film(options.video, per_second))
+            self._screens.append(Video(options.video, per_second))
         if options.watch:
             self._screens.append(Window(env, per_second))
 

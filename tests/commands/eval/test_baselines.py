@@ -19,8 +19,8 @@ from scipy import stats
 import gala_mpi
 from gala_mpi.commands import cli
 from gala_mpi.commands.eval import command
-from gala_mpi.commands.eval.contest import Contest
 from gala_mpi.commands.eval.options import EvalOptions
+from gala_mpi.commands.eval.rank_evaluation import RankEvaluation
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.envs.transitions import Transcriber, transition_type
@@ -267,8 +267,8 @@ def test_the_report_is_told_of_a_comparison_between_two_starts(own, other, flawe
 
 def played_by_ranks(job, size):
     for rank in range(size):
-        with closing(Contest(job.options, job, rank, size, Patient())) as contest:
-            yield contest.play()
+        with closing(RankEvaluation(job.options, job, rank, size, Patient())) as evaluation:
+            yield evaluation.play()
 
 
 @pytest.mark.parametrize("env", ["Tank", "Pair", "Stubborn"])

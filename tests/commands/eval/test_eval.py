@@ -20,7 +20,7 @@ from learned import Alone, Patient, learned_run
 from policies import policy_for
 
 from gala_mpi.commands.eval import command
-from gala_mpi.commands.eval.screens import Film, Window
+from gala_mpi.commands.eval.screens import Video, Window
 from gala_mpi.commands.export.command import report as export
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Simulators
@@ -198,7 +198,7 @@ def test_estimates_against_values_by_hand() -> None:
 def test_a_film_that_cannot_be_written_ends_nothing(tmp_path: Path) -> None:
     folder = tmp_path / "films"
     folder.mkdir()
-    film = Film(folder / "game.gif", 30)
+    film = Video(folder / "game.gif", 30)
     for _ in range(2):
         film.show(np.zeros((40, 40, 3), np.uint8))
     shutil.rmtree(folder)

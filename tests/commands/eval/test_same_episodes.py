@@ -16,8 +16,8 @@ from learned import Alone, Patient
 
 import gala_mpi
 from gala_mpi.commands.eval import command
-from gala_mpi.commands.eval.contest import Contest
 from gala_mpi.commands.eval.options import EvalOptions
+from gala_mpi.commands.eval.rank_evaluation import RankEvaluation
 from gala_mpi.inference.estimates import Estimate
 from gala_mpi.inference.protocol import prepare
 from gala_mpi.inference.results import summarise
@@ -34,8 +34,8 @@ def difference(env, size=1, workers=0, **given):
     job = replace(job, config=replace(job.config, environment=replace(job.config.environment, workers=workers)))
     played = []
     for rank in range(size):
-        with closing(Contest(job.options, job, rank, size, Patient())) as contest:
-            played += contest.play()
+        with closing(RankEvaluation(job.options, job, rank, size, Patient())) as evaluation:
+            played += evaluation.play()
     first, second = summarise(job, [[game for own, game in played if own == player] for player in range(2)])
     assert len(first.returns) == len(second.returns) == 11 and len(set(first.returns)) > 1
     return first.differences["0.0"]

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageSequence
 
-from gala_mpi.commands.eval.screens import Film
+from gala_mpi.commands.eval.screens import Video
 from gala_mpi.commands.eval.showing import Showing
 from gala_mpi.envs.pictures import Shown
 
@@ -22,7 +22,7 @@ def test_a_full_disk_keeps_the_earlier_video(name, whole, tmp_path, monkeypatch)
     limited.chmod(0o755)
     monkeypatch.setenv("IMAGEIO_FFMPEG_EXE", str(limited))
     (path := tmp_path / name).write_text("earlier")
-    film = Film(path, 30)
+    film = Video(path, 30)
     film.show(np.zeros((40, 40, 3), np.uint8))
     film.close(whole=whole)
     assert film.broken == whole and path.read_text() == "earlier" and set(tmp_path.iterdir()) == {limited, path}
@@ -34,7 +34,7 @@ def test_an_encoder_that_takes_no_frame_is_given_up(program, tmp_path, monkeypat
     ffmpeg.chmod(0o755)
     monkeypatch.setenv("IMAGEIO_FFMPEG_EXE", str(ffmpeg))
     monkeypatch.setattr("gala_mpi.commands.eval.encoder.TIMEOUT_S", 0.5)
-    film = Film(tmp_path / "game.mp4", 30)
+    film = Video(tmp_path / "game.mp4", 30)
     film.show(np.zeros((1000, 1000, 3), np.uint8))
     assert film.broken and list(tmp_path.iterdir()) == [ffmpeg]
 
@@ -56,7 +56,7 @@ def test_frames_of_changing_size_are_scaled_to_the_first(tmp_path):
     ("per_second", "frames", "delays_ms"), [(125, 10, [20] * 4), (125, 1, [20]), (20, 2, [50] * 2)]
 )
 def test_a_gif_lasts_as_long_as_the_episode(per_second, frames, delays_ms, tmp_path, capfd):
-    film = Film(tmp_path / "game.gif", per_second)
+    film = Video(tmp_path / "game.gif", per_second)
     for shade in range(frames):
         film.show(np.full((40, 40, 3), 20 * shade, np.uint8))
     film.close(whole=True)

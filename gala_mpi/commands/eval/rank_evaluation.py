@@ -36,8 +36,8 @@ def starting(watchdog: Watchdog, timeout_s: float) -> contextlib.AbstractContext
     return watchdog.limit(limit_s, complaint, renewed=True)
 
 
-class Contest:
-    """What rank `rank` of `size` has to play. Raises UsageError if the task cannot be played, or not be shown."""
+class RankEvaluation:
+    """What rank `rank` of `size` has to play. Raises UsageError if the environment cannot be played, or not be shown."""
 
     def __init__(self, options: EvalOptions, job: Job, rank: int, size: int, watchdog: Watchdog) -> None:
         environment = job.config.environment
