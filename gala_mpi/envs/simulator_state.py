@@ -2,7 +2,7 @@
 
 That is their `state`, a random stream, and the steps that a time limit has counted. Environments that keep state
 elsewhere (in a physics engine or an emulator) would go on wrongly with a part of it, and ALE's vector environment gives
-none out: both begin new games instead.
+none out: both begin new episodes instead.
 """
 
 from __future__ import annotations

@@ -34,8 +34,8 @@ class _Corrected(Baseline):
         self._policy, self._greedy, self._agents = policy, greedy, simulators.agents
 
     def begin(self, seed: int, rows: range) -> None:
-        games, first = len(rows) // self._agents, rows.start // self._agents
-        self._player = Player(self._policy, games, seed, greedy=self._greedy, first=first, agents=self._agents)
+        episodes, first = len(rows) // self._agents, rows.start // self._agents
+        self._player = Player(self._policy, episodes, seed, greedy=self._greedy, first=first, agents=self._agents)
         self._controllers.forget(np.ones(len(rows), np.bool_))
 
     def act(self, observations: Array, where: Bools) -> Array:

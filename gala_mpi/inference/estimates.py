@@ -30,7 +30,7 @@ ESTIMATES: dict[str, Callable[[Returns], float]] = {
 
 @dataclass(frozen=True)
 class Estimate:
-    """A value, and its confidence interval; that of a single game is not known."""
+    """A value, and its confidence interval; that of a single episode is not known."""
 
     value: float
     low: float | None
@@ -38,7 +38,7 @@ class Estimate:
 
 
 def estimate(returns: Sequence[float], seed: int) -> dict[str, Estimate]:
-    """All ESTIMATES of some returns, by percentiles over games that are drawn again with replacement."""
+    """All ESTIMATES of some returns, by percentiles over episodes that are drawn again with replacement."""
     values = np.asarray(returns, np.float64)
     points = {name: measure(values) for name, measure in ESTIMATES.items()}
     if len(values) < 2:

@@ -17,8 +17,8 @@ from gala_mpi.datasets.recording import check_unused, record_evaluation
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.calls import Code, Codes, baseline_name, call_from_python, one_policy, several
 from gala_mpi.inference.comparison import store_comparison
+from gala_mpi.inference.episodes import LONGEST_EPISODE, PlayedEpisode, Rules, laid_out, longest_episode, rounds
 from gala_mpi.inference.fresh_simulators import FreshSimulators
-from gala_mpi.inference.games import LONGEST_EPISODE, Game, Rules, laid_out, longest_episode, rounds
 from gala_mpi.inference.options import RUN
 from gala_mpi.inference.parameters import AUTO
 from gala_mpi.inference.players import make_players, needs_own_process, refusing_first_reset
@@ -124,7 +124,7 @@ def evaluate(
 def _play(job: Job, *, borrowed: bool) -> Evaluation:
     """All episodes of the job's players. A `borrowed` environment is a single one, in this process."""
     options, config = job.options, job.config
-    games: list[list[Game]] = [[] for _ in job.players]
+    by_player: list[list[PlayedEpisode]] = [[] for _ in job.players]
     played = laid_out(config.environment, options.episodes, options.simulators)
     if borrowed:
         played = replace(played, simulators=1, workers=0, max_env_restarts=0)
@@ -143,7 +143,7 @@ def _play(job: Job, *, borrowed: bool) -> Evaluation:
         if options.record_transitions:
             file = record_evaluation(config, first, options.record_transitions, 0)
             files.callback(file.close)
-        for player, own in zip(players, games, strict=True):
+        for player, own in zip(players, by_player, strict=True):
             simulators.renew()
             for block, places in rounds(options.episodes, played.simulators):
                 own.extend(simulators.play(player, rules, block, places, around_step))
@@ -152,7 +152,7 @@ def _play(job: Job, *, borrowed: bool) -> Evaluation:
             simulators.check_replay()
     if options.record_transitions and not file.close():
         raise ConfigError.because("record_transitions", "some could not be written; free disk space")
-    found = summarise(job, games)
+    found = summarise(job, by_player)
     for warning in (text for one in found for text in caveats(job, one)):
         log.warning("%s", warning)
     store_comparison(job, found[0], borrowed=borrowed)

@@ -25,7 +25,7 @@ from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.tasks import MakeEnv, check_environment, make_one, make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import Baseline, Bools
-from gala_mpi.inference.games import AroundStep, Game, Rules, Show, play
+from gala_mpi.inference.episodes import AroundStep, PlayedEpisode, Rules, Show, play
 from gala_mpi.learning.policies.networks import Policy
 
 OPENING_STEPS = 3
@@ -125,8 +125,8 @@ class FreshSimulators:
         places: range,
         around_step: AroundStep = nullcontext,
         show: Show | None = None,
-    ) -> list[Game]:
-        """The episodes of one of `games.rounds`. The other arguments and the errors are those of `games.play`."""
+    ) -> list[PlayedEpisode]:
+        """The episodes of one of `episodes.rounds`. The other arguments and the errors are those of `episodes.play`."""
         self._used = True
         on_step = None
         if self._first_round is None and not self._kind.resets_exactly:

@@ -1,4 +1,4 @@
-"""Which run it is, and what may be said anew about its task. Local."""
+"""Which run it is, and what may be said anew about its environment. Local."""
 
 from __future__ import annotations
 

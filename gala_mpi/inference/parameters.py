@@ -125,14 +125,14 @@ def _mean(run: Path) -> Learned:
 
 def _best(run: Path) -> Learned:
     """The policy of the best mean return while it was trained, over all ranks."""
-    # A run may have gone on with another task, in which some rank is not the best yet.
-    task = task_of(config := max(_members(run), key=lambda one: one.segment).config)
+    # A run may have resumed in another environment, in which some rank is not the best yet.
+    scoring = task_of(config := max(_members(run), key=lambda one: one.segment).config)
     found: list[tuple[float, Path]] = []
     for rank in ranks_with_checkpoints(run):
         path = CheckpointFolder(run, rank).path / BEST
         if path.exists():
             try:
-                if task_of((facts := read_facts(path)).config) == task:
+                if task_of((facts := read_facts(path)).config) == scoring:
                     found.append((facts.best_return, path))
             except NewerCheckpointError:
                 _usable(run, path)

@@ -15,7 +15,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.inference.baselines import Baseline, make_baseline
 from gala_mpi.inference.controller_digests import check_unedited
 from gala_mpi.inference.corrected_policy import deployed
-from gala_mpi.inference.games import AroundStep
+from gala_mpi.inference.episodes import AroundStep
 from gala_mpi.inference.policy import as_trained, make_again
 from gala_mpi.inference.protocol import Job
 from gala_mpi.learning.policies.networks import Policy

@@ -28,7 +28,7 @@ from gala_mpi.learning.policies.model import AUXILIARY
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import Policy, drawn_by
 from gala_mpi.learning.policies.normalisation import NormalisedInputs, reward_columns
-from gala_mpi.learning.policies.player import GAMES
+from gala_mpi.learning.policies.player import BLOCK_SIZE
 from gala_mpi.learning.policies.user_module import is_user_module
 from gala_mpi.storage.checkpoint import ranks_with_checkpoints
 from gala_mpi.storage.spaces_file import SPACES_FILE, read_description
@@ -43,7 +43,8 @@ def site_of(run: Path | None, config: TrainConfig, seed: int, before: int = 0) -
 
     The run may still be training and evaluating, so their indices follow all of its own.
     """
-    taken = (max(ranks_with_checkpoints(run), default=0) + 1) * (config.environment.simulators + GAMES) if run else 0
+    ranks = max(ranks_with_checkpoints(run), default=0) + 1 if run else 0
+    taken = ranks * (config.environment.simulators + BLOCK_SIZE)
     first_seed = int(np.random.SeedSequence(seed, spawn_key=SPAWN_KEY).generate_state(1)[0]) >> 2
     return Site(first=taken + before, seed=first_seed + before, evaluation=True)
 
@@ -89,7 +90,7 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
     """The policy, on the CPU, without gradients; it takes observations as the environment gives them.
 
     Under a base controller it has the `policy_spaces` of these.
-    Raises UsageError if the parameters are not those of this task.
+    Raises UsageError if the parameters are not those of this environment.
     """
     # An environment may have set another.
     torch.set_default_dtype(torch.float32)

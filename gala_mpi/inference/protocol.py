@@ -150,7 +150,7 @@ def _named_environment(options: PlayOptions) -> EnvironmentConfig:
 
 
 def _environment(options: PlayOptions, before: EnvironmentConfig) -> EnvironmentConfig:
-    """The run's environment under this evaluation's rules: returns are those of the game. Raises ConfigError."""
+    """The run's environment under this evaluation's rules: rewards are not clipped. Raises ConfigError."""
     given = {name: getattr(options, name) for name in ("noop_max", "sticky_actions")}
     changed = {name: value for name, value in given.items() if value is not None}
     found = replace(before, clip_rewards=False, log_info=(*before.log_info, *options.log_info), **changed)

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field, replace
 
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.episode_means import info_means
+from gala_mpi.inference.episodes import PlayedEpisode, shortfalls
 from gala_mpi.inference.estimates import Estimate, difference, estimate
-from gala_mpi.inference.games import Game, shortfalls
 from gala_mpi.inference.protocol import Job
 
 
@@ -29,7 +29,7 @@ class Evaluation:
 
     policy: str
     update: int | None
-    episodes: list[Game] = field(repr=False)
+    episodes: list[PlayedEpisode] = field(repr=False)
     estimates: dict[str, Estimate]
     baselines: dict[str, Evaluation] = field(default_factory=dict, repr=False)
     differences: dict[str, Estimate] = field(default_factory=dict)
@@ -37,7 +37,7 @@ class Evaluation:
     @property
     def returns(self) -> list[float]:
         """The unclipped return of each episode."""
-        return [game.episode_return for game in self.episodes]
+        return [episode.episode_return for episode in self.episodes]
 
     @property
     def mean_return(self) -> float:
@@ -47,29 +47,30 @@ class Evaluation:
     @property
     def deterministic(self) -> bool:
         """Whether there are several episodes, and all had the same observations, actions and rewards."""
-        return len(self.episodes) > 1 and len({(game.course, game.episode_return) for game in self.episodes}) == 1
+        outcomes = {(episode.course, episode.episode_return) for episode in self.episodes}
+        return len(self.episodes) > 1 and len(outcomes) == 1
 
     @property
     def info(self) -> dict[str, float]:
         """The mean of each `log_info` key over the episodes that gave it, and the share of all with `is_success`."""
-        return {key: mean.value for key, mean in info_means([game.values for game in self.episodes]).items()}
+        return {key: mean.value for key, mean in info_means([episode.values for episode in self.episodes]).items()}
 
     @property
     def info_episodes(self) -> dict[str, int]:
         """The number of episodes that gave each key of `info`."""
-        return {key: mean.episodes for key, mean in info_means([game.values for game in self.episodes]).items()}
+        return {key: mean.episodes for key, mean in info_means([episode.values for episode in self.episodes]).items()}
 
 
-def summarise(job: Job, games: Sequence[Iterable[Game]]) -> list[Evaluation]:
+def summarise(job: Job, by_player: Sequence[Iterable[PlayedEpisode]]) -> list[Evaluation]:
     """The evaluations of the job's `players`, from the episodes of each in any order.
 
     Each policy is compared with all baselines. Without a policy, the first baseline is compared with the others.
     """
     found, names = [], job.options.baseline
     updates = [*(one.update for one in job.policies), *(None for _ in names)]
-    for name, update, own in zip(job.players, updates, games, strict=True):
-        episodes = sorted(own, key=lambda game: game.number)
-        estimates = estimate([game.episode_return for game in episodes], job.options.seed)
+    for name, update, own in zip(job.players, updates, by_player, strict=True):
+        episodes = sorted(own, key=lambda episode: episode.number)
+        estimates = estimate([episode.episode_return for episode in episodes], job.options.seed)
         found.append(Evaluation(name, update, episodes, estimates))
     compared = len(job.policies) or 1
     baselines = dict(zip(names if job.policies else names[1:], found[compared:], strict=True))
@@ -81,9 +82,9 @@ def summarise(job: Job, games: Sequence[Iterable[Game]]) -> list[Evaluation]:
 
 def _ignored_seeds(one: Evaluation, ranks: int) -> Iterator[str]:
     """Signs that the start of an episode depends on the instance that plays it, and not on its seed."""
-    starts, remedy = [game.start for game in one.episodes], "make the simulator use the seed of reset"
+    starts, remedy = [episode.start for episode in one.episodes], "make the simulator use the seed of reset"
     for other in one.baselines.values():
-        if starts != [game.start for game in other.episodes]:
+        if starts != [episode.start for episode in other.episodes]:
             fault = "began differently with the same seeds, so their difference may be that of the starts"
             yield f"{one.policy} and {other.policy} {fault}; {remedy}"
     if ranks > 1 and 2 * (distinct := len(set(starts))) <= len(starts):
@@ -105,7 +106,7 @@ def caveats(job: Job, one: Evaluation, ranks: int = 1) -> Iterator[str]:
     for subject, text in shortfalls(one.episodes):
         if subject != "--max-episode-steps" or job.options.max_episode_steps is None:
             yield f"{one.policy}: {text}"
-    distinct = len({game.trace for game in one.episodes})
+    distinct = len({episode.trace for episode in one.episodes})
     if job.options.greedy and one.update is not None and distinct < len(one.episodes):
         other_remedy = f", or {kind.variety_hint}" if kind.variety_hint else ""
         remedy = "the simulator is deterministic, so let reset vary it" if one.deterministic else "leave out --greedy"

@@ -28,7 +28,7 @@ from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.envs.wrapper_chain import Chain
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.inference.games import laid_out
+from gala_mpi.inference.episodes import laid_out
 from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import find
 from gala_mpi.learning.policies.network_checks import flaw_of

@@ -8,7 +8,7 @@ import pytest
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.inference.games import LONGEST_EPISODE, longest_episode
+from gala_mpi.inference.episodes import LONGEST_EPISODE, longest_episode
 
 
 def config_of(name, *given, **settings):

@@ -23,7 +23,7 @@ from gala_mpi.envs.space_json import describe_spaces, spaces_from
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.inference.batches import observation_rows, unbatched
-from gala_mpi.inference.games import seeds
+from gala_mpi.inference.episodes import seeds
 
 SCRIPT = """
 import sys, gymnasium, torch, gala_mpi

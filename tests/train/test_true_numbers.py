@@ -13,7 +13,7 @@ from gala_analysis.curves import curves
 from gala_analysis.report import findings, learning, verdicts
 from gala_analysis.runs import read_run
 from gala_mpi.envs.environments import Step
-from gala_mpi.inference import games
+from gala_mpi.inference import episodes
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.storage.checkpoint import BEST, CheckpointFolder, read, read_facts
 from gala_mpi.tools.watch.observer import Observer
@@ -23,9 +23,9 @@ import json, shutil, gala_mpi
 from mpi4py import MPI
 from gala_mpi.envs.environments import Step
 from gala_mpi.learning.policies.normalisation import Normaliser
-from gala_mpi.inference import games
+from gala_mpi.inference import episodes
 from gala_mpi.train.control.tally import Tally
-games.LONGEST_EPISODE, rank = 50, MPI.COMM_WORLD.rank
+episodes.LONGEST_EPISODE, rank = 50, MPI.COMM_WORLD.rank
 
 def train(name, env, steps, given, **more):
     more = {"resume" if name == "resumed" else "out": name, "epochs": 1, "budget": "per-rank"} | more
@@ -122,7 +122,7 @@ def test_a_crash_is_no_cheap_episode(runs):
 
 
 def test_evaluations_keep_the_limit_of_the_run_and_warn_of_another(runs, monkeypatch, caplog):
-    monkeypatch.setattr(games, "LONGEST_EPISODE", 50)
+    monkeypatch.setattr(episodes, "LONGEST_EPISODE", 50)
     for name, score, cut in ("limited", -1, 0), ("cut", -0.5, 1):
         result, events = result_of(runs / name), read_run(runs / name).table("events")
         assert result["stopped"] is None and result["scores"][0] == pytest.approx([score, cut])

@@ -53,14 +53,14 @@ from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import MEMBERS, find
 from gala_mpi.inference.policy import make_again
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.policies.player import GAMES, Player
+from gala_mpi.learning.policies.player import BLOCK_SIZE, Player
 from gala_mpi.storage.checkpoint import ranks_with_checkpoints
 from gala_mpi.tools.topology.measures import gap_of
 
 # A mean return is that of so many episodes.
 EPISODES = 100
 LAST = 0.1
-# In which a unit must show that it lives, in each of GAMES games.
+# In which a unit must show that it lives, in each of BLOCK_SIZE episodes.
 STEPS = 250
 
 
@@ -130,7 +130,7 @@ def dead_units(folder: Path) -> float:
     if not ranks_with_checkpoints(folder):
         return math.nan
     config = configuration(RunOptions(folder))
-    simulators = make_simulators(replace(config.environment, simulators=GAMES, simulator_groups=1, workers=0), 1)
+    simulators = make_simulators(replace(config.environment, simulators=BLOCK_SIZE, simulator_groups=1, workers=0), 1)
     try:
         spaces = simulators.observations, simulators.actions
         policies = [make_again(config, *spaces, one) for one in find(folder, [MEMBERS], config)]
@@ -151,7 +151,7 @@ def share_of_dead(policy: Policy, simulators: Simulators) -> float:
     for layer in policy.modules():
         if isinstance(layer, nn.ReLU):
             layer.register_forward_hook(note)
-    player, observations = Player(policy, GAMES, 0, greedy=False), simulators.reset(0)
+    player, observations = Player(policy, BLOCK_SIZE, 0, greedy=False), simulators.reset(0)
     for _ in range(STEPS):
         step = simulators.step(player.act(observations))
         observations = step.observations

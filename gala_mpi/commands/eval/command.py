@@ -1,8 +1,8 @@
-"""gala-mpi eval runs/pong: how well a run's policies and baselines play whole games, and what that looks like.
+"""gala-mpi eval runs/pong: how well a run's policies and baselines play whole episodes, and what that looks like.
 
 options, configuration, parameters    read by rank 0, for all
-video, window                         rank 0: the first game of the first policy
-games                                 in rounds, dealt out over the ranks (see `games` and `fresh_simulators`)
+video, window                         rank 0: the first episode of the first policy
+episodes                              in rounds, dealt out over the ranks (see `episodes` and `fresh_simulators`)
 estimates, CSV, JSON, plot            rank 0
 """
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
     from gala_mpi.commands.eval.rank_evaluation import RankEvaluation
-    from gala_mpi.inference.games import Game
+    from gala_mpi.inference.episodes import PlayedEpisode
     from gala_mpi.inference.results import Evaluation
 
 HELP = "Measure the return of a run's policy, or of baselines, over whole episodes: gala-mpi eval runs/pong"
@@ -57,11 +57,13 @@ def run(args: list[str], comm: Intracomm) -> int:
             return RankEvaluation(options, job, comm.rank, comm.size, watchdog)
 
     evaluation = on_all_ranks(comm, start)
-    games, stored = comm.gather(_play(evaluation, comm)), comm.allgather(evaluation.all_stored)
-    if games is None:
+    by_rank = comm.gather(_play(evaluation, comm))
+    stored = comm.allgather(evaluation.all_stored)
+    if by_rank is None:
         return EXIT_OK
-    played = [one for part in games for one in part]
-    results = summarise(job, [[game for own, game in played if own == number] for number in range(len(job.players))])
+    played = [one for part in by_rank for one in part]
+    by_player = [[episode for own, episode in played if own == number] for number in range(len(job.players))]
+    results = summarise(job, by_player)
     for warning in (text for one in results for text in caveats(job, one, comm.size)):
         log.warning("%s", warning)
     told = replace(job, options=replace(options, max_episode_steps=evaluation.rules.max_steps))
@@ -74,8 +76,8 @@ def run(args: list[str], comm: Intracomm) -> int:
     return EXIT_OK if written else EXIT_UNWRITTEN
 
 
-def _play(evaluation: RankEvaluation, comm: Intracomm) -> list[tuple[int, Game]]:
-    """This rank's games. Collective: a refusal is raised on all ranks, while any other error ends the job at once."""
+def _play(evaluation: RankEvaluation, comm: Intracomm) -> list[tuple[int, PlayedEpisode]]:
+    """This rank's episodes. Collective: a refusal is raised on all ranks; any other error ends the job at once."""
     played, refusal = [], None
     with contextlib.closing(evaluation):
         try:

@@ -1,4 +1,4 @@
-"""The games of all policies and baselines: this rank's share of them, and the one that is shown. Local."""
+"""The episodes of all policies and baselines: this rank's share of them, and the one that is shown. Local."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from gala_mpi.commands.eval.showing import Showing
 from gala_mpi.datasets.recording import record_evaluation
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.inference.baselines import Baseline
+from gala_mpi.inference.episodes import PlayedEpisode, Rules, laid_out, longest_episode, rounds
 from gala_mpi.inference.fresh_simulators import FreshSimulators
-from gala_mpi.inference.games import Game, Rules, laid_out, longest_episode, rounds
 from gala_mpi.inference.players import make_players, needs_own_process, refusing_first_reset
 from gala_mpi.inference.policy import site_of
 from gala_mpi.inference.protocol import Job
@@ -37,7 +37,7 @@ def starting(watchdog: Watchdog, timeout_s: float) -> contextlib.AbstractContext
 
 
 class RankEvaluation:
-    """What rank `rank` of `size` has to play. Raises UsageError if the environment cannot be played, or not be shown."""
+    """What rank `rank` of `size` has to play. Raises UsageError if the environment cannot be played or shown."""
 
     def __init__(self, options: EvalOptions, job: Job, rank: int, size: int, watchdog: Watchdog) -> None:
         environment = job.config.environment
@@ -48,7 +48,7 @@ class RankEvaluation:
         # Constructors draw what they drew on rank 0 in training, whichever rank plays.
         played, stream = laid_out(environment, options.episodes, options.simulators), (job.config.run.seed, 0)
         # All players play a round on the same rank, as instances may differ by their index, seed and history. Full
-        # rounds come first, as they may alternate with short ones. The game that is shown stays the first of rank 0.
+        # rounds come first, as they may alternate with short ones. The episode that is shown stays the first of rank 0.
         self._rounds = sorted(rounds(options.episodes, played.simulators), key=lambda one: -len(one[1]))[rank::size]
         shows = self._speaks and bool(options.video or options.watch)
         if shows:
@@ -62,8 +62,8 @@ class RankEvaluation:
         self.rules = Rules(options.seed, options.greedy, longest, records=bool(options.plot or options.trace))
         self.continuous = not first.actions.choices
         self._around_step = refusing_first_reset(environment.env, self._step)
-        self.shown: Game | None = None
-        """The first game of the first policy, once it has been shown whole."""
+        self.shown: PlayedEpisode | None = None
+        """The first episode of the first policy, once it has been shown whole."""
         self.all_stored = True
         try:
             self._players = make_players(job, first, log.warning if self._speaks else log.debug)
@@ -74,13 +74,13 @@ class RankEvaluation:
             self._simulators.close()
             raise
 
-    def play(self) -> list[tuple[int, Game]]:
-        """This rank's games, each with the number of its player. Raises UsageError if one cannot play."""
+    def play(self) -> list[tuple[int, PlayedEpisode]]:
+        """This rank's episodes, each with the number of its player. Raises UsageError if one cannot play."""
         found = []
         for number, player in enumerate(self._players):
             self._renew()
             for block, places in self._rounds:
-                found += [(number, game) for game in self._round(player, block, places)]
+                found += [(number, episode) for episode in self._round(player, block, places)]
                 self._played = len(found)
         if self._speaks and len(self._players) > 1 and self._simulators.can_replay:
             self._renew()
@@ -91,11 +91,11 @@ class RankEvaluation:
         with starting(self._watchdog, self._timeout_s):
             self._simulators.renew()
 
-    def _round(self, policy: Policy | Baseline, block: int, places: range) -> list[Game]:
+    def _round(self, policy: Policy | Baseline, block: int, places: range) -> list[PlayedEpisode]:
         showing, self._showing = self._showing, None
         if showing is None:
             return self._simulators.play(policy, self.rules, block, places, self._around_step)
-        played: list[Game] = []
+        played: list[PlayedEpisode] = []
         try:
             played = self._simulators.play(policy, self.rules, block, places, self._around_step, showing.show)
         finally:
@@ -108,8 +108,8 @@ class RankEvaluation:
         """Around each step: each simulator's call must end, and now and then there is a word on how far all is."""
         if self._speaks and time.monotonic() > self._next_s:
             self._next_s = time.monotonic() + PROGRESS_EVERY_S
-            all_games = len(self._players) * sum(len(places) for _, places in self._rounds)
-            output.complain(f"{self._played:,} of {all_games:,} episodes of rank 0; {steps:,} steps into the next")
+            all_episodes = len(self._players) * sum(len(places) for _, places in self._rounds)
+            output.complain(f"{self._played:,} of {all_episodes:,} episodes of rank 0; {steps:,} steps into the next")
         complaint = f"a simulator: no answer within {self._timeout_s:g} s (the run's --simulator-timeout-s)"
         with self._watchdog.limit(self._timeout_s, complaint, renewed=True):
             yield

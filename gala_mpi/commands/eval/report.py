@@ -1,4 +1,4 @@
-"""What comes of the games: a table, JSON, and a row for each game. Local."""
+"""What comes of the episodes: a table, JSON, and a row for each episode. Local."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from typing import Any
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.episode_means import coverage
 from gala_mpi.inference.baseline_names import label
+from gala_mpi.inference.episodes import PlayedEpisode
 from gala_mpi.inference.estimates import Estimate
-from gala_mpi.inference.games import Game
 from gala_mpi.inference.protocol import Job
 from gala_mpi.inference.results import Evaluation
 from gala_mpi.storage.comparisons import outcome
@@ -25,7 +25,7 @@ GREEDY_HINT = "These actions are sampled, noise included. Add --greedy for the s
 
 
 def protocol(job: Job) -> dict[str, Any]:
-    """How the games were played."""
+    """How the episodes were played."""
     options, environment = job.options, job.config.environment
     found: dict[str, Any] = {
         "actions": "greedy" if options.greedy else "sampled",
@@ -34,7 +34,7 @@ def protocol(job: Job) -> dict[str, Any]:
     }
     if not job.policies:
         del found["actions"]
-    # What makes another game of it.
+    # What makes another environment of it.
     for name in ("env_kwargs", "wrapper"):
         if given := getattr(environment, name):
             found[name] = list(given)
@@ -48,27 +48,28 @@ def protocol(job: Job) -> dict[str, Any]:
 
 
 def as_csv(found: Sequence[Evaluation]) -> str:
-    """A row for each game."""
+    """A row for each episode."""
     text = io.StringIO()
     rows = csv.writer(text, lineterminator="\n")
     keys = _info_keys(found)
     # The prefix keeps a key apart from the other columns, and from a spreadsheet's formulas.
     rows.writerow([*COLUMNS, *(as_cell(f"info/{key}") for key in keys)])
     for one in found:
-        for game in one.episodes:
-            values = map(game.values.get, keys)
-            rows.writerow([as_cell(one.policy), game.number, game.episode_return, game.length, int(game.cut), *values])
+        for episode in one.episodes:
+            values = map(episode.values.get, keys)
+            totals = episode.number, episode.episode_return, episode.length, int(episode.cut)
+            rows.writerow([as_cell(one.policy), *totals, *values])
     return text.getvalue()
 
 
 def as_json(job: Job, found: Sequence[Evaluation]) -> str:
-    """The summary, without the single games."""
+    """The summary, without the single episodes."""
     players = [
         {
             "policy": one.policy,
             "update": one.update,
             "episodes": len(one.episodes),
-            "cut": sum(game.cut for game in one.episodes),
+            "cut": sum(episode.cut for episode in one.episodes),
             "deterministic": one.deterministic,
             **{name: asdict(value) for name, value in one.estimates.items()},
             **({"info": one.info, "info_episodes": one.info_episodes} if one.info else {}),
@@ -115,20 +116,20 @@ def _on_determinism(found: Sequence[Evaluation], compares: bool) -> Iterator[str
 
 
 def as_text(
-    job: Job, found: Sequence[Evaluation], shown: Game | None, video: Path | None, *, continuous: bool = False
+    job: Job, found: Sequence[Evaluation], shown: PlayedEpisode | None, video: Path | None, *, continuous: bool = False
 ) -> str:
     """The table, with the protocol above it and the comparison with baselines below. `continuous` is of the actions."""
-    # A limit that has ended no game is told with none; below, with those that it has.
+    # A limit that has ended no episode is told with none; below, with those that it has.
     told = {name: value for name, value in protocol(job).items() if name != "max_episode_steps"}
     rules = ", ".join(f"{name.replace('_', ' ')} {_words(value)}" for name, value in told.items())
-    cut = sum(game.cut for one in found for game in one.episodes)
-    played = _games(job.options.episodes, "" if cut else "whole ")
+    cut = sum(episode.cut for one in found for episode in one.episodes)
+    played = _episodes(job.options.episodes, "" if cut else "whole ")
     lines = [f"{job.config.environment.env}: {played}, unclipped returns; {rules}", ""]
     rows = [["policy", *(name.replace("_", " ") for name in found[0].estimates), "longest episode", "update"]]
     keys = _info_keys(found)
     rows[0] += [f"mean {key}" for key in keys]
     for one in found:
-        longest = max(game.length for game in one.episodes)
+        longest = max(episode.length for episode in one.episodes)
         update = "-" if one.update is None else f"{one.update:,}"
         rows.append([one.policy, *map(_with_interval, one.estimates.values()), f"{longest:,}", update])
         info, given = one.info, one.info_episodes
@@ -149,9 +150,8 @@ def as_text(
     if continuous and job.policies and not job.options.greedy:
         lines.append(GREEDY_HINT)
     if cut:
-        lines.append(
-            f"The limit of {job.options.max_episode_steps:,} steps truncated {_games(cut)}; the return so far counts."
-        )
+        limit = job.options.max_episode_steps
+        lines.append(f"The limit of {limit:,} steps truncated {_episodes(cut)}; the return so far counts.")
     if shown is not None:
         where = f" in {video}" if video is not None else ""
         lines.append(f"Shown{where}: an episode of {shown.length:,} steps with a return of {shown.episode_return:,g}.")
@@ -172,7 +172,7 @@ def _words(value: object) -> str:
     return " ".join(value) if isinstance(value, list) else str(value)
 
 
-def _games(count: int, kind: str = "") -> str:
+def _episodes(count: int, kind: str = "") -> str:
     return f"{count:,} {kind}episode{'s' if count != 1 else ''}"
 
 

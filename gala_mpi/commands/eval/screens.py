@@ -1,4 +1,4 @@
-"""Where a game is shown: in a file, or in a window. Local."""
+"""Where an episode is shown: in a file, or in a window. Local."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Screen(ABC):
 
     @abstractmethod
     def close(self, *, whole: bool) -> None:
-        """No more will come; `whole`: the game was played to its end."""
+        """No more will come; `whole`: the episode was played to its end."""
 
 
 def find_display(*, needed: bool) -> None:
@@ -105,7 +105,7 @@ class Video(Screen):
 
 
 class Window(Screen):
-    """A window, in which the game goes at its own speed. Raises ConfigError where there is no display."""
+    """A window, in which the episode goes at its own speed. Raises ConfigError where there is no display."""
 
     def __init__(self, title: str, per_second: float) -> None:
         os.environ.setdefault("PYGAME_HIDE_SUPPORT_PROMPT", "1")

@@ -1,4 +1,4 @@
-"""A game that is shown, in a video or a window, while it is played. Local."""
+"""An episode that is shown, in a video or a window, while it is played. Local."""
 
 from __future__ import annotations
 

@@ -11,13 +11,13 @@ import torch
 from gala_mpi.learning.policies.networks import Policy
 
 # Noise is drawn for so many episodes, however few are played: the first ones are the same then.
-GAMES = 8
+BLOCK_SIZE = 8
 
 
 class Player:
-    """Plays up to GAMES episodes side by side, by the likeliest actions if `greedy`, else by sampled ones.
+    """Plays up to BLOCK_SIZE episodes side by side, by the likeliest actions if `greedy`, else by sampled ones.
 
-    The same `seed` gives the same noise. `first` is the place of the first episode among the GAMES that share the seed.
+    The same `seed` gives the same noise. `first` is the place of the first episode in the block that shares the seed.
     Each episode has a row for each of its `agents`.
     """
 
@@ -27,7 +27,7 @@ class Player:
         self._policy = policy
         self._greedy = greedy
         self._rows = slice(first * agents, (first + episodes) * agents)
-        self._drawn_rows = GAMES * agents
+        self._drawn_rows = BLOCK_SIZE * agents
         self._generator = torch.Generator().manual_seed(seed)
         noise_rows = max(self._drawn_rows, self._rows.stop)
         self._noise = torch.zeros(noise_rows, policy.distribution.noise, dtype=torch.float32)

@@ -14,8 +14,8 @@ from gala_mpi.envs.tasks import MakeEnv, make_one
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.moments import NONE
 from gala_mpi.inference.corrected_policy import deployed
+from gala_mpi.inference.episodes import PlayedEpisode, Rules, laid_out, longest_episode, rounds
 from gala_mpi.inference.fresh_simulators import FreshSimulators
-from gala_mpi.inference.games import Game, Rules, laid_out, longest_episode, rounds
 from gala_mpi.inference.parameters import Learned
 from gala_mpi.inference.policy import make_again
 from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Tensors
@@ -54,7 +54,7 @@ class Arena:
         # The simulators of training give the warnings on spaces.
         first.checks.skip_bounds()
 
-    def play(self, tensors: Tensors, before_step: Callable[[], None]) -> list[Game]:
+    def play(self, tensors: Tensors, before_step: Callable[[], None]) -> list[PlayedEpisode]:
         """All episodes, by the policy in the tensors of a checkpoint. Raises SimulatorError."""
 
         def around_step(steps: int) -> AbstractContextManager[None]:

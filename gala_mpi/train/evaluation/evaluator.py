@@ -18,8 +18,8 @@ from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import Layout, layout_of
 from gala_mpi.envs.seeding import seeds_of
-from gala_mpi.inference.games import Game
-from gala_mpi.learning.policies.player import GAMES
+from gala_mpi.inference.episodes import PlayedEpisode
+from gala_mpi.learning.policies.player import BLOCK_SIZE
 from gala_mpi.storage.checkpoint import Tensors
 from gala_mpi.train.evaluation.arena import Arena
 from gala_mpi.train.evaluation.process import ChildEvaluator
@@ -36,7 +36,7 @@ class Evaluator(Protocol):
     def submit(self, tensors: Tensors) -> None:
         """Take the tensors of a checkpoint."""
 
-    def result(self, cancelled: Callable[[], bool], *, wait: bool) -> list[Game] | None:
+    def result(self, cancelled: Callable[[], bool], *, wait: bool) -> list[PlayedEpisode] | None:
         """Their episodes; None if these are not finished, or were `cancelled`. Raises what the simulators raise."""
 
     def close(self) -> None:
@@ -55,7 +55,7 @@ def make_evaluator(config: TrainConfig, setup: Setup, simulators: Simulators, un
     comm, environment = setup.comm, config.environment
     if comm.rank >= evaluating_ranks(config, comm.size):
         return None
-    first = comm.size * environment.simulators + comm.rank * GAMES
+    first = comm.size * environment.simulators + comm.rank * BLOCK_SIZE
     site = Site(first, seeds_of([config.run.seed, comm.size + comm.rank])[0], setup.info.folder, evaluation=True)
     layout = layout_of(simulators, environment)
     made: Evaluator | None = None
@@ -95,7 +95,7 @@ class InlineEvaluator:
         """Keep them."""
         self._tensors = tensors
 
-    def result(self, cancelled: Callable[[], bool], *, wait: bool) -> list[Game] | None:
+    def result(self, cancelled: Callable[[], bool], *, wait: bool) -> list[PlayedEpisode] | None:
         """Play now."""
 
         def before_step() -> None:

@@ -6,7 +6,7 @@ import logging
 from statistics import fmean
 
 from gala_mpi.episode_means import SUCCESS, info_means
-from gala_mpi.inference.games import Game, shortfalls
+from gala_mpi.inference.episodes import PlayedEpisode, shortfalls
 from gala_mpi.storage.checkpoint import Checkpoint
 from gala_mpi.train.callbacks.base import Callback, Dispatcher
 from gala_mpi.train.callbacks.state import TrainingState
@@ -75,7 +75,7 @@ class PeriodicEvaluation(Callback):
             snapshot, self._snapshot = self._snapshot, None
             self._record(snapshot, episodes)
 
-    def _record(self, snapshot: Checkpoint, episodes: list[Game]) -> None:
+    def _record(self, snapshot: Checkpoint, episodes: list[PlayedEpisode]) -> None:
         rank, facts = self._rank, snapshot.facts
         returns, lengths = tuple(one.episode_return for one in episodes), [one.length for one in episodes]
         means = info_means([one.values for one in episodes])

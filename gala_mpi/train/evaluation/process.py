@@ -28,8 +28,8 @@ from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import Layout
 from gala_mpi.envs.workers.child_process import follow_parent, start_python
 from gala_mpi.envs.workers.vector import CLOSE_WITHIN_S, WorkerError
-from gala_mpi.inference.games import Game
-from gala_mpi.learning.policies.player import GAMES
+from gala_mpi.inference.episodes import PlayedEpisode
+from gala_mpi.learning.policies.player import BLOCK_SIZE
 from gala_mpi.output import event
 from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Tensors
 from gala_mpi.train.evaluation.arena import Arena
@@ -49,7 +49,7 @@ class ChildEvaluator:
         # The script may have registered the id.
         specs = {name: spec for name, spec in gymnasium.registry.items() if name == config.environment.env}
         request = cloudpickle.dumps((PROVIDED, specs, partial(Arena, config, site, layout)))
-        self._timeout_s = GAMES * config.environment.simulator_timeout_s + 1
+        self._timeout_s = BLOCK_SIZE * config.environment.simulator_timeout_s + 1
         self._pipe, theirs = Pipe()
         with theirs:
             self._tree = start_python(PROGRAM, [theirs.fileno()])
@@ -68,7 +68,7 @@ class ChildEvaluator:
         with contextlib.suppress(ConnectionError):
             self._pipe.send({name: one for name, one in tensors.items() if name.startswith((PARAMETERS, MOMENTS))})
 
-    def result(self, cancelled: Callable[[], bool], *, wait: bool) -> list[Game] | None:
+    def result(self, cancelled: Callable[[], bool], *, wait: bool) -> list[PlayedEpisode] | None:
         """The episodes, if they are there. Raises SimulatorError if the child fails, ends or hangs."""
         if not wait and time.monotonic() < self._next_look_s:
             return None
@@ -78,12 +78,12 @@ class ChildEvaluator:
             self._pipe.poll(10 * LOOK_EVERY_S)
         return episodes
 
-    def _receive(self) -> list[Game] | None:
+    def _receive(self) -> list[PlayedEpisode] | None:
         # A child of its own may hold the pipe open.
         ended = self._process.poll() is not None
         while self._pipe.poll():
             try:
-                answer: list[Game] | tuple[str, str] | dict[str, str] | None = self._pipe.recv()
+                answer: list[PlayedEpisode] | tuple[str, str] | dict[str, str] | None = self._pipe.recv()
             except (EOFError, ConnectionError):
                 ended = True
                 break

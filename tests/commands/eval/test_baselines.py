@@ -27,8 +27,8 @@ from gala_mpi.envs.transitions import Transcriber, transition_type
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import make_baseline
 from gala_mpi.inference.comparison import store_comparison
+from gala_mpi.inference.episodes import PlayedEpisode, Rules, play, seeds
 from gala_mpi.inference.estimates import difference
-from gala_mpi.inference.games import Game, Rules, play, seeds
 from gala_mpi.inference.protocol import prepare
 from gala_mpi.inference.results import caveats, summarise
 from gala_mpi.storage import comparisons
@@ -260,7 +260,9 @@ def test_what_cannot_be_played_is_one_line(evaluate, args, setting):
 @pytest.mark.parametrize(("own", "other", "flawed"), [("aa", "aa", False), ("ab", "cd", False), ("aa", "bb", True)])
 def test_the_report_is_told_of_a_comparison_between_two_starts(own, other, flawed, run):
     job = prepare(EvalOptions(run, baseline=("random",)))
-    games = [[Game(n, n, 1, False, start=one.encode()) for n, one in enumerate(starts)] for starts in (own, other)]
+    games = [
+        [PlayedEpisode(n, n, 1, False, start=one.encode()) for n, one in enumerate(starts)] for starts in (own, other)
+    ]
     store_comparison(job, summarise(job, games)[0])
     assert [bool(one.changes) for one in stored(run)] == [flawed]
 

@@ -28,8 +28,8 @@ from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.tasks import check_environment, make_simulators
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import UsageError
+from gala_mpi.inference.episodes import Rules, play, seeds
 from gala_mpi.inference.estimates import estimate
-from gala_mpi.inference.games import Rules, play, seeds
 
 
 @pytest.fixture(scope="module")

@@ -1,8 +1,8 @@
-"""Whole games of a policy, so that the result depends neither on how long they take nor on who plays them. Local.
+"""Whole episodes of a policy, so that the result depends neither on how long they take nor on who plays them. Local.
 
-Games come in blocks of GAMES. A block has a seed, from which each of its games has its own. They are played side by
-side, in several rounds if there are fewer simulators. A round ends with its last game: short games count no more than
-long ones. Ranks share rounds, and any number of ranks and simulators plays the same games.
+Episodes come in blocks of BLOCK_SIZE. A block has a seed, from which each of its episodes has its own. They are played
+side by side, in several rounds if there are fewer simulators. A round ends with its last episode, so short episodes
+count no more than long ones. Ranks share rounds, and any number of ranks and simulators plays the same episodes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from gala_mpi.episode_means import SUCCESS, info_means
 from gala_mpi.inference.baselines import Baseline
 from gala_mpi.inference.trajectory import Trajectory
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.policies.player import GAMES, Player
+from gala_mpi.learning.policies.player import BLOCK_SIZE, Player
 
 # Agent steps of an episode without a known limit: half an hour of an Atari game.
 LONGEST_EPISODE = 27_000
@@ -32,13 +32,13 @@ Show = Callable[[], None]
 
 
 @dataclass(frozen=True)
-class Game:
-    """A game: its number among those of a policy, the sum of its unclipped rewards, and its length in agent steps.
+class PlayedEpisode:
+    """An episode: its number among those of a policy, the sum of its unclipped rewards, and its length in agent steps.
 
     `cut`: it was ended after the most steps that were allowed, and counts as it stood. `trace` is a digest of
-    its actions and rewards under --greedy: games that repeat each other have the same. `values` are those of the
-    logged info keys. Only the first game has a `trajectory`, and only if the rules ask for it. `start` is a digest of
-    its first observation, and `course` one of all its observations, actions and rewards.
+    its actions and rewards under --greedy: episodes that repeat each other have the same. `values` are those of the
+    logged info keys. Only the first episode has a `trajectory`, and only if the rules ask for it. `start` is a digest
+    of its first observation, and `course` one of all its observations, actions and rewards.
     """
 
     number: int
@@ -54,18 +54,18 @@ class Game:
 
 @dataclass(frozen=True)
 class Rules:
-    """How all games are played."""
+    """How all episodes are played."""
 
     seed: int
     greedy: bool
     max_steps: int
     records: bool = False
-    """Whether the first game keeps its trajectory."""
+    """Whether the first episode keeps its trajectory."""
 
 
 def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None = None) -> EnvironmentConfig:
     """The simulators and workers of a rank. By default no process holds more simulators than in training."""
-    count = min(simulators or trained.simulators, episodes, GAMES)
+    count = min(simulators or trained.simulators, episodes, BLOCK_SIZE)
     processes = min(trained.workers * trained.simulator_groups, trained.simulators)
     workers = max(processes, math.ceil(count * processes / trained.simulators))
     return replace(trained, simulators=count, simulator_groups=1, workers=min(workers, count))
@@ -76,24 +76,25 @@ def longest_episode(config: EnvironmentConfig, simulators: Simulators) -> int:
     return max(LONGEST_EPISODE, kind_of(config).longest_episode(), int(simulators.chain.step_limit))
 
 
-def shortfalls(games: Sequence[Game]) -> Iterator[tuple[str, str]]:
+def shortfalls(episodes: Sequence[PlayedEpisode]) -> Iterator[tuple[str, str]]:
     """Subject and text of a warning on episodes that were cut, and on each info key that only some gave."""
-    if cut := [game.length for game in games if game.cut]:
-        fault = f"{len(cut):,} of {len(games):,} episodes were cut after {cut[0]:,} steps"
+    if cut := [episode.length for episode in episodes if episode.cut]:
+        fault = f"{len(cut):,} of {len(episodes):,} episodes were cut after {cut[0]:,} steps"
         yield "--max-episode-steps", f"{fault}, and count with their return so far; raise --max-episode-steps"
-    for key, mean in info_means([game.values for game in games]).items():
-        if mean.episodes < len(games) and key != SUCCESS:
-            yield key, f"the mean of info[{key!r}] covers the {mean.episodes:,} of {len(games):,} episodes that gave it"
+    for key, mean in info_means([episode.values for episode in episodes]).items():
+        if mean.episodes < len(episodes) and key != SUCCESS:
+            covered = f"{mean.episodes:,} of {len(episodes):,} episodes"
+            yield key, f"the mean of info[{key!r}] covers the {covered} that gave it"
 
 
 def blocks(episodes: int) -> list[int]:
     """The number of episodes in each block."""
-    return [min(episodes - first, GAMES) for first in range(0, episodes, GAMES)]
+    return [min(episodes - first, BLOCK_SIZE) for first in range(0, episodes, BLOCK_SIZE)]
 
 
 def rounds(episodes: int, simulators: int) -> list[tuple[int, range]]:
-    """The block of each round that so many simulators need, and the places of its games in that block."""
-    return [(block, places) for block, games in enumerate(blocks(episodes)) for places in _split(0, games, simulators)]
+    """The block of each round that so many simulators need, and the places of its episodes in that block."""
+    return [(block, places) for block, size in enumerate(blocks(episodes)) for places in _split(0, size, simulators)]
 
 
 def _split(start: int, stop: int, simulators: int) -> list[range]:
@@ -113,32 +114,32 @@ def play(
     simulators: Simulators,
     rules: Rules,
     block: int,
-    games: int,
+    episodes: int,
     around_step: AroundStep = nullcontext,
     show: Show | None = None,
     start: int = 0,
     on_step: Callable[[Step], None] | None = None,
-) -> list[Game]:
-    """The first `games` games of a block, without those before place `start`.
+) -> list[PlayedEpisode]:
+    """So many of the first `episodes` of a block, without those before place `start`.
 
     Each reset and step is taken within `around_step(steps until then)`. `show` is called before each step of the
-    block's first game. `on_step` gets every step. Raises ConfigError if a baseline's controller fails.
+    block's first episode. `on_step` gets every step. Raises ConfigError if a baseline's controller fails.
     """
-    found: list[Game] = []
-    for places in _split(start, games, simulators.count // simulators.agents):
+    found: list[PlayedEpisode] = []
+    for places in _split(start, episodes, simulators.count // simulators.agents):
         shown = None if places.start else show
         found += _Round(policy, simulators, rules, block, places).play(around_step, shown, on_step)
     return found
 
 
 class _Round:
-    """The games at some places of a block, side by side. A simulator rests unless it is playing one of them."""
+    """The episodes at some places of a block, side by side. A simulator rests unless it is playing one of them."""
 
     def __init__(
         self, policy: Policy | Baseline, simulators: Simulators, rules: Rules, block: int, places: range
     ) -> None:
         self._simulators, self._rules, self._agents = simulators, rules, simulators.agents
-        self._numbers = [block * GAMES + place for place in places]
+        self._numbers = [block * BLOCK_SIZE + place for place in places]
         simulator_seed, noise_seed = seeds(rules.seed, block)
         self._seed, count = simulator_seed + places.start, simulators.count // self._agents
         self._player: Player | Baseline
@@ -153,10 +154,12 @@ class _Round:
         self._courses = [hashlib.blake2b(digest_size=8) for _ in places]
         self._trajectory = Trajectory.of(simulators) if rules.records and self._numbers[0] == 0 else None
         self._starts: list[bytes] = []
-        self._found: dict[int, Game] = {}
+        self._found: dict[int, PlayedEpisode] = {}
         self._resting = np.arange(count) >= len(places)
 
-    def play(self, around_step: AroundStep, show: Show | None, on_step: Callable[[Step], None] | None) -> list[Game]:
+    def play(
+        self, around_step: AroundStep, show: Show | None, on_step: Callable[[Step], None] | None
+    ) -> list[PlayedEpisode]:
         simulators, longest = self._simulators, self._rules.max_steps
         self._simulators.rest(self._resting)
         with around_step(0):
@@ -217,6 +220,6 @@ class _Round:
             totals = episode.episode_return, episode.length, cut
             trace, start = self._traces[index].digest(), self._starts[index]
             course = self._courses[index].digest()
-            self._found[index] = Game(
+            self._found[index] = PlayedEpisode(
                 self._numbers[index], *totals, trace, dict(episode.values), trajectory, start, course
             )
