@@ -26,7 +26,7 @@ from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.gossip.topology.teams import team_of
-from gala_mpi.learning.algorithms.sac.replay import capacity
+from gala_mpi.learning.algorithms.off_policy.replay import capacity
 from gala_mpi.legacy.old_presets import warn_of_format
 from gala_mpi.machine.libraries import launch
 from gala_mpi.storage.outcome import counted_steps

@@ -18,7 +18,7 @@ from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Earlier
-from gala_mpi.learning.algorithms.sac.replay import capacity
+from gala_mpi.learning.algorithms.off_policy.replay import capacity
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.resume import Resumption

@@ -21,7 +21,7 @@ from gala_mpi.envs.instance import Site
 from gala_mpi.envs.tasks import is_mpi_solver
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.envs.workers.descendants import descendants, numbered, read_proc
-from gala_mpi.learning.algorithms.sac.replay import LINK_BYTES
+from gala_mpi.learning.algorithms.off_policy.replay import LINK_BYTES
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.rank import Rank

@@ -17,8 +17,8 @@ from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Controls, Earlier, Saved
+from gala_mpi.learning.algorithms.off_policy.replay import Batch, Replay
 from gala_mpi.learning.algorithms.sac.gradients import Autograd, Fused, Weights
-from gala_mpi.learning.algorithms.sac.replay import Batch, Replay
 from gala_mpi.learning.algorithms.sac.schedule import one_step_share, scheduled_for
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.train.settings.resolve import resolve

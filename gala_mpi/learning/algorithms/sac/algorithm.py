@@ -21,9 +21,9 @@ from gala_mpi.envs.environments import Episode, Step
 from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.transitions import Transcriber, transition_type
 from gala_mpi.learning.algorithms.base import Algorithm, Context, Earlier, Saved, Update
+from gala_mpi.learning.algorithms.off_policy.replay import Replay, capacity
+from gala_mpi.learning.algorithms.off_policy.scales import Scales
 from gala_mpi.learning.algorithms.sac.learner import Learner
-from gala_mpi.learning.algorithms.sac.replay import Replay, capacity
-from gala_mpi.learning.algorithms.sac.scales import Scales
 from gala_mpi.learning.algorithms.sac.schedule import Quota
 from gala_mpi.learning.policies.normalisation import NormalisedSimulators
 

@@ -10,8 +10,8 @@ from torch import nn
 
 from gala_mpi import _native
 from gala_mpi.envs.spaces import Array
+from gala_mpi.learning.algorithms.off_policy.replay import Batch
 from gala_mpi.learning.algorithms.sac.networks import Auxiliary, widths_of
-from gala_mpi.learning.algorithms.sac.replay import Batch
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.learning.policies.model import Model
 

@@ -13,11 +13,11 @@ from gala_mpi import _native
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.base import Context
 from gala_mpi.learning.algorithms.descent import Descent
+from gala_mpi.learning.algorithms.off_policy.replay import Batch, Replay
+from gala_mpi.learning.algorithms.off_policy.scales import Scales
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS, Adam
 from gala_mpi.learning.algorithms.sac.gradients import Weights, gradients_for
 from gala_mpi.learning.algorithms.sac.networks import Auxiliary
-from gala_mpi.learning.algorithms.sac.replay import Batch, Replay
-from gala_mpi.learning.algorithms.sac.scales import Scales
 from gala_mpi.learning.algorithms.sac.schedule import batch_rows, one_step_share, scheduled_for
 from gala_mpi.learning.algorithms.schedule import critic_factor, decayed
 

@@ -11,7 +11,7 @@ import math
 import numpy as np
 
 from gala_mpi.envs.spaces import Actions, Array
-from gala_mpi.learning.algorithms.sac.replay import Batch
+from gala_mpi.learning.algorithms.off_policy.replay import Batch
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.learning.policies.outliers import RewardOutliers
 from gala_mpi.learning.policies.reward_centring import fits

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from gala_mpi.learning.algorithms.sac.scales import Scales
+from gala_mpi.learning.algorithms.off_policy.scales import Scales
 from gala_mpi.learning.policies.normalisation import Normaliser
 
 ROW = [("observation", float), ("reward", float), ("terminated", bool), ("truncated", bool)]
