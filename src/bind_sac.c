@@ -10,8 +10,8 @@ PyDoc_STRVAR(sac_doc,
 "sac_gradient(networks, of_actor, batch, noise, weights, /)\n--\n\n"
 "Write the gradient of SAC's actor, or of its critics. Returns the loss, and the entropy or the mean value.\n\n"
 "networks: the widths of the actor and of a critic, int64, inputs first; then parameters, targets and gradient.\n"
-"batch: observations, actions, rewards, discounts and following observations. noise: as large as the actions.\n"
-"All of these are float32. weights: temperature, target entropy, pessimism and action penalty. Releases the GIL.\n"
+"batch: observations, actions, rewards, discounts and next observations. noise: as large as the actions.\n"
+"All of these are float32. weights: the five numbers of `losses.Weights`. Releases the GIL.\n"
 "Raises TypeError for a wrong type, ValueError for a wrong size, layout or overlap. Local.");
 
 static int take_widths(struct held *held, PyObject *object, struct perceptron *net)
@@ -43,7 +43,8 @@ static int take_batch(struct held *held, PyObject **given, size_t features, size
     if ((batch->observations = take_exactly(held, given[0], "observations", "f", count * features, READ)) == NULL ||
         (batch->actions = take_exactly(held, given[1], "actions", "f", count * components, READ)) == NULL ||
         (batch->discounts = take_exactly(held, given[3], "discounts", "f", count, READ)) == NULL ||
-        (batch->following = take_exactly(held, given[4], "following", "f", count * features, READ)) == NULL ||
+        (batch->next_observations = take_exactly(held, given[4], "next observations", "f", count * features,
+                                                 READ)) == NULL ||
         (batch->noise = take_exactly(held, given[5], "noise", "f", count * components, READ)) == NULL)
         return -1;
     return 0;
@@ -60,9 +61,9 @@ static PyObject *py_sac_gradient(PyObject *Py_UNUSED(module), PyObject *args)
     int of_actor;
 
     begin(&held);
-    if (!PyArg_ParseTuple(args, "(OOOOO)p(OOOOO)O(ffff)", nets, nets + 1, nets + 2, nets + 3, nets + 4, &of_actor, rows,
-                          rows + 1, rows + 2, rows + 3, rows + 4, rows + 5, &sac.temperature, &sac.target_entropy,
-                          &sac.pessimism, &sac.action_penalty) ||
+    if (!PyArg_ParseTuple(args, "(OOOOO)p(OOOOO)O(fffff)", nets, nets + 1, nets + 2, nets + 3, nets + 4, &of_actor, rows,
+                          rows + 1, rows + 2, rows + 3, rows + 4, rows + 5, &sac.temperature, &sac.entropy_baseline,
+                          &sac.target_pessimism, &sac.actor_pessimism, &sac.action_penalty) ||
         take_widths(&held, nets[0], &sac.actor) < 0 || take_widths(&held, nets[1], &sac.critic) < 0)
         return finish(&held, NULL);
     int64_t components = sac.critic.widths[0] - sac.actor.widths[0];

@@ -42,7 +42,8 @@ static void gather(const struct block *block, size_t width, const float *rows, f
             x[i * ROWS + r] = rows[(block->first + r) * width + i];
 }
 
-/* Samples actions. Leaves their distances to the means in `deviations`, and the tanh of the actor's second half. */
+/* `SquashedGaussian.sample`. Leaves the samples' distances to the means in `deviations`, and the tanh of the actor's
+ * second half. */
 static void act(const struct sac *sac, struct block *block, const float *observations, const float *noise)
 {
     size_t half = block->components * ROWS;
@@ -73,24 +74,33 @@ static void judge(const struct sac *sac, struct block *block, const float *data)
     }
 }
 
+/* `losses.pessimistic_value` */
+static float pessimistic_value(float first, float second, float pessimism)
+{
+    return 0.5f * (first + second - pessimism * fabsf(first - second));
+}
+
+/* `Autograd.of_critics` */
 void sac_critics(const struct sac *sac, const struct replayed *batch, double means[2], float *scratch)
 {
     size_t begin = parameters_of(&sac->actor), each = parameters_of(&sac->critic);
     float weight = 0.5f / (float)batch->count, targets[ROWS] = {0};
     for (size_t first = 0; first < batch->count; first += ROWS) {
         struct block block = block_at(sac, first, batch->count, scratch);
-        act(sac, &block, batch->following, batch->noise);
+        act(sac, &block, batch->next_observations, batch->noise);
         judge(sac, &block, sac->targets);
         for (size_t r = 0; r < block.count; r++) {
-            float one = block.values[0][r], other = block.values[1][r];
-            float value = 0.5f * (one + other - sac->pessimism * fabsf(one - other));
-            value -= sac->temperature * (block.log_probs[r] + sac->target_entropy);
+            /* `losses.soft_value` */
+            float value = pessimistic_value(block.values[0][r], block.values[1][r], sac->target_pessimism);
+            value -= sac->temperature * (block.log_probs[r] + sac->entropy_baseline);
+            /* `losses.bellman_target` */
             targets[r] = batch->rewards[first + r] + batch->discounts[first + r] * value;
         }
         gather(&block, block.features, batch->observations, block.actor);
         gather(&block, block.components, batch->actions, block.actions);
         judge(sac, &block, sac->data + begin);
         for (size_t c = 0, at = begin; c < 2; c++, at += each) {
+            /* `losses.critic_loss`. Its derivative replaces each value. */
             for (size_t r = 0; r < ROWS; r++) {
                 float value = r < block.count ? block.values[c][r] : 0.0f;
                 float error = r < block.count ? value - targets[r] : 0.0f;
@@ -104,6 +114,7 @@ void sac_critics(const struct sac *sac, const struct replayed *batch, double mea
     }
 }
 
+/* `Autograd.of_actor` */
 void sac_actor(const struct sac *sac, const struct replayed *batch, double means[2], float *scratch)
 {
     size_t begin = parameters_of(&sac->actor), each = parameters_of(&sac->critic);
@@ -113,18 +124,24 @@ void sac_actor(const struct sac *sac, const struct replayed *batch, double means
         float warmth[ROWS];
         act(sac, &block, batch->observations, batch->noise);
         judge(sac, &block, sac->data + begin);
+        /* `losses.actor_loss`, without the action penalty. Its derivative replaces each value. */
         for (size_t r = 0; r < ROWS; r++) {
+            float first_value = block.values[0][r], second_value = block.values[1][r];
+            float tilt = sac->actor_pessimism * (float)((first_value > second_value) - (first_value < second_value));
             float weight = r < block.count ? 1.0f / (float)batch->count : 0.0f;
             warmth[r] = weight * sac->temperature;
-            means[0] += warmth[r] * block.log_probs[r] - 0.5f * weight * (block.values[0][r] + block.values[1][r]);
+            means[0] += warmth[r] * block.log_probs[r];
+            means[0] -= weight * pessimistic_value(first_value, second_value, sac->actor_pessimism);
             means[1] -= weight * block.log_probs[r];
-            block.values[0][r] = block.values[1][r] = -0.5f * weight;
+            block.values[0][r] = -0.5f * weight * (1.0f - tilt);
+            block.values[1][r] = -0.5f * weight * (1.0f + tilt);
         }
         for (size_t c = 0, at = begin; c < 2; c++, at += each)
             backward(&sac->critic, sac->data + at, block.values[c], (struct gradient){0}, block.components, block.spare);
         for (size_t i = 0; i < half; i++) {
             float action = block.actions[i], bounded = block.outputs[half + i];
             float by_action = block.critics[0][seen + i] + block.critics[1][seen + i];
+            /* `losses.action_penalty`, whose derivative is the pull. */
             float mean = block.outputs[i] - block.deviations[i], pull = warmth[i % ROWS] * sac->action_penalty * mean;
             float by_sample = by_action * (1.0f - action * action) + 2.0f * warmth[i % ROWS] * action;
             means[0] += 0.5f * pull * mean;

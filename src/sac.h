@@ -1,5 +1,5 @@
-/* The gradients of SAC's two losses, for an actor and two critics that are perceptrons. `Autograd` in
- * learning/algorithms/sac/gradients.py defines the losses. */
+/* The gradients of SAC's two losses, for an actor and two critics that are perceptrons. The functions in
+ * gala_mpi/learning/algorithms/sac/losses.py define the losses, and test_sac_losses.py fails if these differ. */
 #ifndef GALA_MPI_SAC_H
 #define GALA_MPI_SAC_H
 
@@ -25,13 +25,14 @@ struct sac {
     struct perceptron actor, critic;
     const float *data, *targets;
     float *grad;
-    float temperature, target_entropy, pessimism, action_penalty;
+    /* `losses.Weights` */
+    float temperature, entropy_baseline, target_pessimism, actor_pessimism, action_penalty;
 };
 
 /* `count` rows of each. `noise` has a standard normal number for each component of each action. */
 struct replayed {
     size_t count;
-    const float *observations, *actions, *rewards, *discounts, *following, *noise;
+    const float *observations, *actions, *rewards, *discounts, *next_observations, *noise;
 };
 
 /* Floats of scratch memory for a call below. */

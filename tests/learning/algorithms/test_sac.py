@@ -19,7 +19,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Controls, Earlier, Saved
 from gala_mpi.learning.algorithms.off_policy.replay import Batch, Replay
 from gala_mpi.learning.algorithms.sac.gradients import Autograd, Fused, Weights
-from gala_mpi.learning.algorithms.sac.schedule import one_step_share, scheduled_for
+from gala_mpi.learning.algorithms.sac.heuristics import caution, one_step_share
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.train.settings.resolve import resolve
 
@@ -57,7 +57,9 @@ def test_the_kernel_agrees_with_autograd(part):
     for kind in (Autograd, Fused):
         model.flat.grad.fill_(7)
         engine = kind(model, torch.from_numpy(algorithm.state()["targets"]))
-        found.append(np.append(getattr(engine, part)(Batch(*batch), noise, Weights(0.2, -1, 0.3, 4)), model.flat.grad))
+        found.append(
+            np.append(getattr(engine, part)(Batch(*batch), noise, Weights(0.2, -1, 0.3, 0.6, 4)), model.flat.grad)
+        )
     np.testing.assert_allclose(*found, rtol=1e-4, atol=1e-5)
     assert algorithm.engine == Fused.name and started(activation="tanh")[0].engine == Autograd.name
 
@@ -95,13 +97,13 @@ def test_returns_follow_a_trajectory_up_to_an_end_or_a_gap(seed):
                 chain.append(row)
         assert batch.rewards[place] == pytest.approx(sum(row["reward"] / 2**n for n, row in enumerate(chain)))
         expected = (0, 0) if chain[-1]["terminated"] else (0.5 ** len(chain), chain[-1]["next_observation"])
-        assert (batch.discounts[place], batch.following[place]) == expected
+        assert (batch.discounts[place], batch.next_observations[place]) == expected
 
 
 @pytest.mark.parametrize(("components", "steps"), [(1, 2500), (3, 7500), (6, 15_000), (17, 15_000)])
 def test_caution_ends_sooner_with_fewer_components(components, steps):
     config = configured()
-    before, after = (scheduled_for(config, 0.0, transitions, components) for transitions in (steps - 1, steps))
+    before, after = (caution(config, 0.0, transitions, components) for transitions in (steps - 1, steps))
     assert after == (0.99, -0.5, 0.0)
     assert before.gamma < after.gamma and before.target_entropy > after.target_entropy and before.action_penalty > 0
 
@@ -115,7 +117,7 @@ def test_only_a_trained_critic_of_terminations_has_no_targets_of_one_step(env, c
     for _ in range(300):
         algorithm.advance(0.0, measure=False)
     # The first batches were drawn from fewer transitions.
-    batches = [Batch(*algorithm._learner._draw()[1:]) for _ in range(40)][8:]
+    batches = [algorithm._learner._next_batch()[0] for _ in range(40)][8:]
     assert np.mean([batch.discounts == 0.5 for batch in batches]) == pytest.approx(share, abs=0.05)
 
 

@@ -7,24 +7,23 @@ from typing import NamedTuple
 import numpy as np
 
 from gala_mpi.envs.spaces import Array
+from gala_mpi.learning.algorithms.off_policy import heuristics
 from gala_mpi.learning.policies.outliers import RewardOutliers
 
 LINK_BYTES = 8
 FEWEST_ROWS = 64
 # Ages are counted up to this, in a byte.
 OLDEST = 255
-# Of the draws. It keeps the critics from forgetting early failures.
-UNIFORM_SHARE = 0.2
 
 
 class Batch(NamedTuple):
-    """The target of a row's value is its `rewards`, plus its `discounts` times the value of what is `following`."""
+    """The target of a row's value is its `rewards`, plus its `discounts` times the value of its next observation."""
 
     observations: Array
     actions: Array
     rewards: Array
     discounts: Array
-    following: Array
+    next_observations: Array
 
 
 def capacity(row: np.dtype[np.void], megabytes: float) -> int:
@@ -85,11 +84,14 @@ class Replay:
         """
         held = len(self) - self.pinned
         drawn = generator.random(shape)
-        ages = (held * np.where(generator.random(shape) < UNIFORM_SHARE, drawn, 1 - (1 - drawn) ** 0.25)).astype(int)
+        ages = (
+            held
+            * np.where(generator.random(shape) < heuristics.HEURISTICS.uniform_share, drawn, 1 - (1 - drawn) ** 0.25)
+        ).astype(int)
         places: Array = self.pinned + (self.added - 1 - ages) % self._ring
         if not self.pinned:
             return places
-        weight = min(self.pinned, max(held, few))
+        weight = min(self.pinned, max(held, few)) if heuristics.HEURISTICS.limits_prior_data else self.pinned
         return np.where(
             generator.random(shape) * (weight + held) < weight, generator.integers(self.pinned, size=shape), places
         )
@@ -104,10 +106,10 @@ class Replay:
             goes_on = last != (last := np.where(summed < lengths, self._next[last], last))
             rewards += goes_on * discounts * self._rewards(last, outliers)
             discounts *= np.where(goes_on, gamma, 1)
-        ended, following = rows["terminated"][last], rows["next_observation"][last]
+        ended, next_observations = rows["terminated"][last], rows["next_observation"][last]
         # What follows a termination need not be finite.
-        discounts[ended], following[ended] = 0, 0
-        return Batch(rows["observation"][places], rows["action"][places], rewards, discounts, following)
+        discounts[ended], next_observations[ended] = 0, 0
+        return Batch(rows["observation"][places], rows["action"][places], rewards, discounts, next_observations)
 
     def _rewards(self, places: Array, outliers: RewardOutliers | None) -> Array:
         rewards: Array = self._rows["reward"][places]

@@ -11,19 +11,16 @@ import math
 import numpy as np
 
 from gala_mpi.envs.spaces import Actions, Array
+from gala_mpi.learning.algorithms.off_policy import heuristics
 from gala_mpi.learning.algorithms.off_policy.replay import Batch
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.learning.policies.outliers import RewardOutliers
 from gala_mpi.learning.policies.reward_centring import fits
 from gala_mpi.learning.policies.running_statistics import RunningStatistics
 
-# Of the rewards that critics see.
-DEVIATION = 0.2
 # Rewards that vary by less than this share of their mean count as constant.
 ROUNDING = 1e-7
 LONGEST_HORIZON = 1e4
-# So many rewards decide whether inherited statistics fit. One alone often misleads.
-EVIDENCE = 64
 
 
 class Scales:
@@ -47,8 +44,8 @@ class Scales:
         self._normaliser.observe(rows["observation"])
         rewards, ended = self._without_outliers(rows, ages), rows["terminated"]
         if self._inherited is not None:
-            self._evidence = np.append(self._evidence[-EVIDENCE:], rewards)
-            if len(self._evidence) >= EVIDENCE and self._evidence.any():
+            self._evidence = np.append(self._evidence[-heuristics.HEURISTICS.rewards_to_judge_statistics :], rewards)
+            if len(self._evidence) >= heuristics.HEURISTICS.rewards_to_judge_statistics and self._evidence.any():
                 if fits(self._evidence, *self._inherited[:, 0]):
                     self._moments[:] = self._inherited
                 self._inherited, self._evidence = None, np.empty(0)
@@ -77,11 +74,15 @@ class Scales:
         moments = self._moments if self._inherited is None or self._evidence.any() else self._inherited
         (count, *_), (reward, ended, both), (squares, *_) = moments.tolist()
         centre = reward / max(1 - gamma * (1 - ended), 1 / LONGEST_HORIZON)
+        if not heuristics.HEURISTICS.centres_values:
+            centre = 0.0
         # A termination forfeits the centre.
         loss = gamma * centre
         variance = squares / max(count, 1e-9) + loss**2 * ended * (1 - ended) - 2 * loss * (both - reward * ended)
         deviation = math.sqrt(max(variance, 0))
-        return centre, (deviation if deviation > ROUNDING * abs(reward) else abs(reward) or 1.0) / DEVIATION
+        return centre, (
+            deviation if deviation > ROUNDING * abs(reward) else abs(reward) or 1.0
+        ) / heuristics.HEURISTICS.reward_deviation
 
     def batch(self, raw: Batch, gamma: float) -> Batch:
         """All in float32."""
@@ -91,5 +92,5 @@ class Scales:
             self._actions.encode(raw.actions).clip(-1, 1),
             ((raw.rewards - centre * (1 - raw.discounts)) / unit).astype(np.float32),
             raw.discounts.astype(np.float32),
-            self.observations(raw.following),
+            self.observations(raw.next_observations),
         )

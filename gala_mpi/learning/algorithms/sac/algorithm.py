@@ -21,6 +21,7 @@ from gala_mpi.envs.environments import Episode, Step
 from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.transitions import Transcriber, transition_type
 from gala_mpi.learning.algorithms.base import Algorithm, Context, Earlier, Saved, Update
+from gala_mpi.learning.algorithms.off_policy import heuristics
 from gala_mpi.learning.algorithms.off_policy.replay import Replay, capacity
 from gala_mpi.learning.algorithms.off_policy.scales import Scales
 from gala_mpi.learning.algorithms.sac.learner import Learner
@@ -30,12 +31,8 @@ from gala_mpi.learning.policies.normalisation import NormalisedSimulators
 # In checkpoints: the target networks, the steps that are yet to be learned from, and a checksum of each prior source.
 TARGETS, BACKLOG, SOURCES = "targets", "backlog", "sources"
 # In gradient steps.
-MIX_EVERY, TRADE_EVERY, CATCH_UP = 8, 16, 128
-# Beyond the floor, a rank that steps its simulators itself learns for at most this share of their time.
-SPARE_SHARE = 0.25
+CATCH_UP = 128
 IDLE_S = 0.05
-# Transitions that are read from disk count for gradient steps up to so many.
-MOST_CREDITED = 10_000
 RECENT_REWARDS = 256
 
 
@@ -48,6 +45,7 @@ class SoftActorCritic(Algorithm):
         self._attended, self._simulators = shown.raw, context.unattended or shown.raw
         row = transition_type(shown.observations, shown.actions)
         self._transcriber = self._simulators.transcriber = self._simulators.transcriber or Transcriber(row, shown.count)
+        self._heuristics = heuristics.HEURISTICS
         self._nothing = np.zeros(0, row)
         self._replay = Replay(row, capacity(row, config.learner.replay_mb))
         self._scales = Scales(shown.normaliser, context.statistics, shown.actions)
@@ -83,7 +81,9 @@ class SoftActorCritic(Algorithm):
     def _credit(self, new: Earlier) -> None:
         """Owe gradient steps for the transitions on disk that no checkpoint has learned from."""
         self._uncounted, steps = new, new.unlearned + sum(map(len, new.prior))
-        self._quota.estimated = self._quota.received = credited = max(min(steps, self._earlier, MOST_CREDITED), 0)
+        self._quota.estimated = self._quota.received = credited = max(
+            min(steps, self._earlier, self._heuristics.most_credited_steps), 0
+        )
         self._uncredited = self._earlier - credited
         self._caught_up_at = self._quota.must if self._earlier >= self._config.learning_starts else 0
 
@@ -159,7 +159,9 @@ class SoftActorCritic(Algorithm):
     def _take_turns(self) -> None:
         actions, simulators, began_s = self._act(), self._attended, time.monotonic()
         steps = [simulators.step(actions[simulators.rows(group)], group) for group in range(len(simulators.groups))]
-        until_s = (1 + SPARE_SHARE) * time.monotonic() - SPARE_SHARE * began_s
+        until_s = (
+            1 + self._heuristics.spare_time_share
+        ) * time.monotonic() - self._heuristics.spare_time_share * began_s
         self._absorb(steps)
         self._learn(lambda: time.monotonic() < until_s)
 
@@ -209,10 +211,10 @@ class SoftActorCritic(Algorithm):
         if self._transitions < self._config.learning_starts:
             return
         while not self._ends and (learner.steps < min(quota.must, until) or (learner.steps < quota.may and has_time())):
-            if self._mixes and learner.steps % MIX_EVERY == 0 and controls.mix():
+            if self._mixes and learner.steps % self._heuristics.mix_every == 0 and controls.mix():
                 self.forget()
             self._ends = learner.step()
-            if learner.steps % TRADE_EVERY == 0 and not self._in_step:
+            if learner.steps % self._heuristics.share_every == 0 and not self._in_step:
                 self._trade(self._nothing)
                 self._ends = controls.should_stop()
 

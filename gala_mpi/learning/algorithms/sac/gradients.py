@@ -1,4 +1,4 @@
-"""SAC's losses and their gradients: by autograd, which defines them, and by a kernel for built-in networks. Local."""
+"""The gradients of `losses`: by autograd for any networks, and by a kernel for the built-in ones. Local."""
 
 from __future__ import annotations
 
@@ -11,93 +11,113 @@ from torch import nn
 from gala_mpi import _native
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.off_policy.replay import Batch
+from gala_mpi.learning.algorithms.sac import losses
+from gala_mpi.learning.algorithms.sac.losses import Weights
 from gala_mpi.learning.algorithms.sac.networks import Auxiliary, widths_of
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.learning.policies.model import Model
 
 
-class Weights(NamedTuple):
-    """At a `pessimism` of 0 targets take the mean of both critics, and at 1 the lower one."""
+class _Sample(NamedTuple):
+    """Actions (N, k) that the actor has drawn, with its encoded `inputs` and the `means` of its Gaussians."""
 
-    temperature: float
-    target_entropy: float
-    pessimism: float
-    action_penalty: float
+    inputs: torch.Tensor
+    means: torch.Tensor
+    actions: torch.Tensor
+    log_probs: torch.Tensor
 
 
 class Autograd:
-    """Each call writes its own part of the flat gradient. `targets` (n,) are laid out as the critics are."""
+    """Each call writes its own part of the flat gradient. `targets` (n,) are laid out as the critics' parameters."""
 
     name = "autograd"
 
     def __init__(self, model: Model, targets: torch.Tensor) -> None:
-        self._model, self._critics = model, cast(Auxiliary, model.auxiliary).critics
+        self._model = model
+        self._critics = cast(Auxiliary, model.auxiliary).critics
         first = model.part(self._critics)[0].storage_offset()
-        self._targets = [
+        self._target_parameters = [
             {
-                name: targets.as_strided(one.shape, one.stride(), one.storage_offset() - first)
-                for name, one in critic.named_parameters()
+                name: targets.as_strided(parameter.shape, parameter.stride(), parameter.storage_offset() - first)
+                for name, parameter in critic.named_parameters()
             }
             for critic in self._critics
         ]
 
-    def _act(self, observations: Array, noise: Array) -> tuple[torch.Tensor, ...]:
-        """Inputs, means, actions and log-probabilities."""
+    def of_critics(self, batch: Batch, noise: Array, weights: Weights) -> tuple[float, float]:
+        """Return the critics' loss and their mean value. `noise` (N, k) is standard normal."""
+        with torch.no_grad():
+            sample = self._sample(batch.next_observations, noise)
+            next_values = losses.soft_value(self._target_values(sample), sample.log_probs, weights)
+            rewards = torch.from_numpy(batch.rewards)
+            targets = losses.bellman_target(rewards, torch.from_numpy(batch.discounts), next_values)
+        inputs = self._model.actor.inputs.of(torch.from_numpy(batch.observations))
+        values = self._values(inputs, torch.from_numpy(batch.actions))
+        loss = losses.critic_loss(values, targets)
+        self._differentiate(loss, self._critics)
+        return loss.item(), values.mean().item()
+
+    def of_actor(self, batch: Batch, noise: Array, weights: Weights) -> tuple[float, float]:
+        """Return the actor's loss and its entropy. `noise` (N, k) is standard normal."""
+        sample = self._sample(batch.observations, noise)
+        values = self._values(sample.inputs, sample.actions)
+        loss = losses.actor_loss(values, sample.log_probs, sample.means, weights)
+        self._differentiate(loss, self._model.actor)
+        return loss.item(), -sample.log_probs.mean().item()
+
+    def _sample(self, observations: Array, noise: Array) -> _Sample:
         actor = self._model.actor
         inputs = actor.inputs.of(torch.from_numpy(observations))
         outputs = actor.heads[0](actor.body(inputs))
-        sampled = cast(SquashedGaussian, actor.distribution).sample(outputs, torch.from_numpy(noise))
-        return inputs, outputs.chunk(2, 1)[0], *sampled
+        actions, log_probs = cast(SquashedGaussian, actor.distribution).sample(outputs, torch.from_numpy(noise))
+        return _Sample(inputs, outputs.chunk(2, 1)[0], actions, log_probs)
 
-    def _differentiate(self, loss: torch.Tensor, module: nn.Module) -> float:
-        self._model.part(module)[1].zero_()
+    def _values(self, inputs: torch.Tensor, actions: torch.Tensor) -> torch.Tensor:
+        return torch.stack([critic(inputs, actions) for critic in self._critics])
+
+    def _target_values(self, sample: _Sample) -> torch.Tensor:
+        values = [
+            torch.func.functional_call(critic, parameters, (sample.inputs, sample.actions))
+            for critic, parameters in zip(self._critics, self._target_parameters, strict=True)
+        ]
+        return torch.stack(values)
+
+    def _differentiate(self, loss: torch.Tensor, module: nn.Module) -> None:
+        _, gradient = self._model.part(module)
+        gradient.zero_()
         torch.autograd.backward(loss, inputs=list(module.parameters()))
-        return loss.item()
-
-    def of_critics(self, batch: Batch, noise: Array, weights: Weights) -> tuple[float, float]:
-        """Returns their loss and their mean value. `noise` (N, k) is standard normal."""
-        with torch.no_grad():
-            inputs, _, actions, log_probs = self._act(batch.following, noise)
-            pairs = zip(self._critics, self._targets, strict=True)
-            one, other = (torch.func.functional_call(*pair, (inputs, actions)) for pair in pairs)
-            value = (one + other - weights.pessimism * (one - other).abs()) / 2
-            # The bonus is zero at the target entropy, so it pays neither to end an episode nor to drag it out.
-            value -= weights.temperature * (log_probs + weights.target_entropy)
-            returns = torch.from_numpy(batch.rewards) + torch.from_numpy(batch.discounts) * value
-        inputs = self._model.actor.inputs.of(torch.from_numpy(batch.observations))
-        values = torch.stack([critic(inputs, torch.from_numpy(batch.actions)) for critic in self._critics])
-        return self._differentiate((values - returns).square().mean(), self._critics), values.mean().item()
-
-    def of_actor(self, batch: Batch, noise: Array, weights: Weights) -> tuple[float, float]:
-        """Returns its loss and its entropy."""
-        inputs, means, actions, log_probs = self._act(batch.observations, noise)
-        values = torch.stack([critic(inputs, actions) for critic in self._critics])
-        cost = log_probs + weights.action_penalty * means.square().sum(1) / 2
-        loss = weights.temperature * cost.mean() - values.mean()
-        return self._differentiate(loss, self._model.actor), -log_probs.mean().item()
 
 
 class Fused:
-    """As `Autograd`, to rounding."""
+    """Gives the results of `Autograd`, up to rounding, by the kernel in `src/sac.c`."""
 
     name = "fused kernels"
 
     def __init__(self, model: Model, targets: torch.Tensor) -> None:
-        networks = model.actor.heads[0], cast(Auxiliary, model.auxiliary).get_submodule("critics.0.head")
-        # The last parameter is the temperature.
-        arrays = model.flat.data.numpy()[:-1], targets.numpy(), model.flat.grad.numpy()[:-1]
-        self._networks = *(np.array(widths_of(one), np.int64) for one in networks), *arrays
+        critic = cast(Auxiliary, model.auxiliary).get_submodule("critics.0.head")
+        # The last parameter is the temperature, which the kernel does not see.
+        self._networks = (
+            np.array(widths_of(model.actor.heads[0]), np.int64),
+            np.array(widths_of(critic), np.int64),
+            model.flat.data.numpy()[:-1],
+            targets.numpy(),
+            model.flat.grad.numpy()[:-1],
+        )
 
     def of_critics(self, batch: Batch, noise: Array, weights: Weights) -> tuple[float, float]:
+        """See `Autograd.of_critics`."""
         return _native.sac_gradient(self._networks, False, batch, noise, weights)
 
     def of_actor(self, batch: Batch, noise: Array, weights: Weights) -> tuple[float, float]:
+        """See `Autograd.of_actor`."""
         return _native.sac_gradient(self._networks, True, batch, noise, weights)
 
 
 def gradients_for(model: Model, targets: torch.Tensor) -> Autograd | Fused:
-    """The kernel wherever it serves the networks."""
+    """Choose the kernel wherever it serves the networks."""
     actor = model.actor
-    plain = not len(actor.body) and all(part.scale == 1 for part in actor.inputs.parts)
-    relu = any(isinstance(layer, nn.ReLU) for layer in actor.modules())
-    return (Fused if plain and relu else Autograd)(model, targets)
+    takes_plain_vectors = not len(actor.body) and all(part.scale == 1 for part in actor.inputs.parts)
+    layers = {type(layer) for layer in actor.modules()}
+    if takes_plain_vectors and {nn.LayerNorm, nn.ReLU} <= layers:
+        return Fused(model, targets)
+    return Autograd(model, targets)

@@ -13,31 +13,33 @@ from torch import nn
 from gala_mpi.config import PolicyConfig
 from gala_mpi.config.policy import MLP
 from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.learning.algorithms.sac import heuristics
 from gala_mpi.learning.policies.bodies import ACTIVATIONS, SideBySide
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.user_module import is_user_module, make_user_module
 
-# Without a bias, a layer norm would hide the size of the inputs.
-FIRST_BIAS = 1.5
-OUTPUT_GAIN = 0.01
-INITIAL_TEMPERATURE = 0.05
-
 
 def perceptron(widths: Sequence[int], activation: str, generator: torch.Generator) -> list[nn.Module]:
-    """Layers from the first width to the last, with a layer norm before each activation."""
+    """Make the layers from the first width to the last, with a layer norm before each activation."""
+    chosen = heuristics.HEURISTICS
     layers: list[nn.Module] = []
-    for number, (inputs, outputs) in enumerate(pairwise(widths), 2):
-        linear, gain = nn.Linear(inputs, outputs), OUTPUT_GAIN if number == len(widths) else 1.0
+    for depth, (inputs, outputs) in enumerate(pairwise(widths)):
+        is_last = depth == len(widths) - 2
+        gain = chosen.output_gain if is_last else 1.0
+        linear = nn.Linear(inputs, outputs)
         nn.init.normal_(linear.weight, 0, gain / math.sqrt(inputs), generator)
-        nn.init.normal_(linear.bias, 0, 0 if layers else FIRST_BIAS, generator)
-        layers += [linear, nn.LayerNorm(outputs, elementwise_affine=False), ACTIVATIONS[activation]()]
-    return layers[:-2]
+        nn.init.normal_(linear.bias, 0, chosen.first_bias_deviation if depth == 0 else 0, generator)
+        layers.append(linear)
+        if not is_last:
+            layers.append(nn.LayerNorm(outputs, elementwise_affine=False) if chosen.layer_norms else nn.Identity())
+            layers.append(ACTIVATIONS[activation]())
+    return layers
 
 
 def widths_of(network: nn.Module) -> list[int]:
-    """The inverse of `perceptron`."""
+    """Return the widths from which `perceptron` has made this network."""
     layers = [layer for layer in network.children() if isinstance(layer, nn.Linear)]
     return [layers[0].in_features, *(layer.out_features for layer in layers)]
 
@@ -45,23 +47,24 @@ def widths_of(network: nn.Module) -> list[int]:
 def make_actor(
     config: PolicyConfig, observations: Observations, actions: Actions, generator: torch.Generator
 ) -> Policy:
-    """The policy. Raises ConfigError if the user's network is flawed."""
+    """Make the policy. Raises ConfigError if the user's network is flawed."""
     observations = observations.with_image_scale(config.image_scale)
     inputs = Inputs(observations, as_numbers=not is_user_module(config.network))
-    body, features = list[nn.Module](), math.prod(inputs.shape)
+    body: list[nn.Module] = []
+    features = math.prod(inputs.shape)
     if is_user_module(config.network):
         body, features = make_user_module(config.network, observations.space, inputs.shape, generator)
     elif not observations.plain and any(part.sides for part in observations.parts):
         body = [SideBySide(observations.parts, MLP, generator)]
     distribution = SquashedGaussian(actions.count)
     head = perceptron([features, *config.hidden, distribution.width], config.activation, generator)
-    first = math.atanh((config.initial_log_std - distribution.CENTRE) / distribution.REACH)
-    nn.init.constant_(head[-1].get_parameter("bias")[actions.count :], first)
+    log_std_bias = math.atanh((config.initial_log_std - distribution.CENTRE) / distribution.REACH)
+    nn.init.constant_(head[-1].get_parameter("bias")[actions.count :], log_std_bias)
     return Policy(inputs, body, [head], distribution, critic=False)
 
 
 class Critic(nn.Module):
-    """The value of an action."""
+    """Estimates the value of an action, given an observation."""
 
     def __init__(self, config: PolicyConfig, actor: Policy, generator: torch.Generator) -> None:
         super().__init__()
@@ -70,15 +73,15 @@ class Critic(nn.Module):
         self.head = nn.Sequential(*perceptron([inputs, *config.critic_hidden, 1], config.activation, generator))
 
     def forward(self, inputs: torch.Tensor, actions: torch.Tensor) -> torch.Tensor:
-        """(N,), of the actor's inputs (N, ...) and actions (N, k)."""
+        """Return the values (N,) of the actor's inputs (N, ...) and actions (N, k)."""
         values: torch.Tensor = self.head(torch.cat([self.body(inputs), actions], 1))
         return values[:, 0]
 
 
 class Auxiliary(nn.Module):
-    """What follows the actor in the flat buffer."""
+    """The critics and the temperature, which follow the actor in the flat buffer."""
 
     def __init__(self, config: PolicyConfig, actor: Policy, generator: torch.Generator) -> None:
         super().__init__()
         self.critics = nn.ModuleList(Critic(config, actor, generator) for _ in range(2))
-        self.log_temperature = nn.ParameterList([torch.tensor([math.log(INITIAL_TEMPERATURE)])])
+        self.log_temperature = nn.ParameterList([torch.tensor([math.log(heuristics.HEURISTICS.initial_temperature)])])

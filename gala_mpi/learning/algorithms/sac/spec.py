@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from gala_mpi.config.policy import MLP
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.sac.schedule import batch_rows
+from gala_mpi.learning.algorithms.off_policy.heuristics import batch_rows
 from gala_mpi.learning.algorithms.spec import Spec
 
 if TYPE_CHECKING:

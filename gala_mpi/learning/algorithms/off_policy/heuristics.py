@@ -1,0 +1,56 @@
+"""The heuristics that all off-policy learners share, each with its reason and the value that switches it off. Local.
+
+docs/results/heuristics.md has their measured effects. An ablation replaces `HEURISTICS` before a run begins, so read it
+through this module.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from gala_mpi.config import TrainConfig
+
+# The kernels take as long for fewer rows.
+BLOCK_ROWS = 32
+
+
+@dataclass(frozen=True)
+class Heuristics:
+    """Choices about the replay, its scales and the pace of learning. They are no settings: users have no flags."""
+
+    uniform_share: float = 0.2
+    """This share of the draws is uniform, so that critics remember early failures. The others favour recent
+    transitions, which are closer to the present policy. Off: 1."""
+    limits_prior_data: bool = True
+    """Data of --replay-from fills at most half of a batch, so that it cannot drown the run's own. Off: False."""
+    centres_values: bool = True
+    """Critics learn a value's distance from the mean value, so an offset of the rewards costs no time. Off: False."""
+    reward_deviation: float = 0.2
+    """Rewards are scaled to this deviation, so that their sums stay near a new network's outputs. Off: 1."""
+    rewards_to_judge_statistics: int = 64
+    """After --init-from, so many rewards decide whether the inherited statistics fit. One often misleads. Off: 1."""
+    divides_batch: bool = True
+    """Ranks divide --replay-batch among them, since mixing averages their steps. Off: False."""
+    mix_every: int = 8
+    """Ranks mix their parameters once in so many gradient steps, since a mix costs about as much as one. Off: 1."""
+    share_every: int = 16
+    """While it learns, a rank takes in the others' transitions once in so many gradient steps. Off: 1."""
+    spare_time_share: float = 0.25
+    """Beyond the floor of the replay ratio, a rank that steps its simulators itself learns for at most this share of
+    their time. Off: 0."""
+    most_credited_steps: int = 10_000
+    """Up to so many stored transitions earn gradient steps before the first new one is collected. The limit keeps a
+    large dataset from holding up the simulators. Off: 0."""
+
+
+HEURISTICS = Heuristics()
+
+
+def batch_rows(config: TrainConfig, ranks: int) -> int:
+    """Return the number of transitions in one rank's gradient step."""
+    batch = config.learner.replay_batch
+    if not HEURISTICS.divides_batch:
+        return batch
+    blocks = math.ceil(batch / config.sharing(ranks) / BLOCK_ROWS)
+    return min(batch, BLOCK_ROWS * blocks)
