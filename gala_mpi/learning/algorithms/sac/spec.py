@@ -44,7 +44,7 @@ class SAC(Spec):
     fewest_updates = usual_updates = 100
 
     def build(self, context: Context) -> Algorithm:
-        from gala_mpi.learning.algorithms.sac.algorithm import SoftActorCritic
+        from gala_mpi.learning.algorithms.off_policy.algorithm import SoftActorCritic
 
         return SoftActorCritic(context)
 

@@ -22,10 +22,10 @@ from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.transitions import Transcriber, transition_type
 from gala_mpi.learning.algorithms.base import Algorithm, Context, Earlier, Saved, Update
 from gala_mpi.learning.algorithms.off_policy import heuristics
+from gala_mpi.learning.algorithms.off_policy.pace import Quota
 from gala_mpi.learning.algorithms.off_policy.replay import Replay, capacity
 from gala_mpi.learning.algorithms.off_policy.scales import Scales
 from gala_mpi.learning.algorithms.sac.learner import Learner
-from gala_mpi.learning.algorithms.sac.schedule import Quota
 from gala_mpi.learning.policies.normalisation import NormalisedSimulators
 
 # In checkpoints: the target networks, the steps that are yet to be learned from, and a checksum of each prior source.
