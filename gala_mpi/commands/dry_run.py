@@ -26,7 +26,6 @@ from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.gossip.topology.teams import team_of
-from gala_mpi.learning.algorithms.off_policy.replay import capacity
 from gala_mpi.legacy.old_presets import warn_of_format
 from gala_mpi.machine.libraries import launch
 from gala_mpi.storage.outcome import counted_steps
@@ -80,11 +79,11 @@ def _nearest_existing(config: TrainConfig) -> Path:
 
 def _check_folders(config: TrainConfig) -> list[str]:
     """Raise ConfigError for a folder that cannot serve on any node. Returns warnings on what may differ by node."""
-    if config.run.replay_from and spec_for(config.learner.algorithm).replays:
+    if sources := spec_for(config.learner.algorithm).prior_sources(config):
         # It imports h5py.
         from gala_mpi.datasets.loading import check_source
 
-        for source in filter(os.path.exists, config.run.replay_from):
+        for source in filter(os.path.exists, sources):
             check_source(Path(source))
     if not (place := _nearest_existing(config)).is_dir():
         raise ConfigError.because("out", f"{place} is a file, so no folder can be made in it; choose another path")
@@ -98,19 +97,20 @@ def _read_spaces(found: Resolution, ranks: int, done: int) -> int:
     now, config = found.settings, found.settings.config
     with closing(make_simulators(replace(config.environment, simulators=1, simulator_groups=1, workers=0), 1)) as raw:
         one = corrected(config.environment, raw)
-        spec_for(config.learner.algorithm).check_spaces(config, one.observations, one.actions)
+        spec = spec_for(config.learner.algorithm)
+        spec.check_spaces(config, one.observations, one.actions)
         now.sources |= dict.fromkeys(config.learner.from_spaces, "derived from the spaces")
         now.derive(for_spaces(config, one.observations, one.actions), "derived from the spaces")
         now.derive(for_ranks(now.config, ranks, one.agents), f"derived from batch_steps, for {one.agents} agents")
         warn_of_format(found, raw)
-        spaces, replays = Spaces.of(one), spec_for(config.learner.algorithm).replays
-        if replays or config.record.record_transitions:
+        spaces = Spaces.of(one)
+        if spec.records_transitions(config):
             # It imports torch.
-            from gala_mpi.train.assembly.replay import disk_lines, load_prior
+            from gala_mpi.train.assembly.replay import disk_lines, load_prior, room_of
 
             found.notes += disk_lines(config, spaces, _nearest_existing(config), done)
-            if replays:
-                found.notes += load_prior(config, spaces, capacity(spaces.row, config.learner.replay_mb) // 2)[1]
+            if spec.prior_sources(config):
+                found.notes += load_prior(config, spaces, room_of(config, spaces) // 2)[1]
         return one.agents
 
 

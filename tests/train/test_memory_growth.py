@@ -76,10 +76,8 @@ class Clock(threading.Event):
 @pytest.fixture
 def rank(monkeypatch):
     monkeypatch.setattr(memory_growth, "GROWTH_BYTES", 15e6)
-    simulators = SimpleNamespace(observations=Observations.of(Box(0, 1, (1000,))), actions=Actions.of(Box(0, 1, (1,))))
-    return SimpleNamespace(
-        config=TrainConfig(), simulators=simulators, position=SimpleNamespace(paid_steps=0, metrics={})
-    )
+    parts = SimpleNamespace(algorithm=SimpleNamespace(growing_bytes=0))
+    return SimpleNamespace(config=TrainConfig(), parts=parts, position=SimpleNamespace(paid_steps=0))
 
 
 def warnings_of(rank, step, caplog):
@@ -103,12 +101,12 @@ def test_a_leak_of_a_program_below_the_rank_gets_one_warning(rank, caplog):
 
 @pytest.mark.parametrize("is_replay", [True, False])
 def test_a_replay_that_fills_is_no_leak(rank, caplog, is_replay):
-    row = transition_type(rank.simulators.observations, rank.simulators.actions)
+    row = transition_type(Observations.of(Box(0, 1, (1000,))), Actions.of(Box(0, 1, (1,))))
     replay = Replay(row, 20_000)
 
     def step():
         replay.add(np.ones(800, row))
-        rank.position.metrics = {"replay_transitions": len(replay)} if is_replay else {}
+        rank.parts.algorithm.growing_bytes = replay.used_bytes if is_replay else 0
 
     assert ["its own process" in said for said in warnings_of(rank, step, caplog)] == ([] if is_replay else [True])
 

@@ -139,6 +139,11 @@ class Algorithm(ABC):
         """Fill the replay before `start`, if `Spec.replays`."""
 
     @property
+    def growing_bytes(self) -> int:
+        """Memory that it fills by design as the run goes on, which is no leak. Another thread reads this."""
+        return 0
+
+    @property
     def behind(self) -> bool:
         """Whether its next update only learns from transitions on disk. It gets that even if the budget is spent."""
         return False
@@ -164,6 +169,21 @@ class Algorithm(ABC):
         """Drop all that came from the parameters so far: they were not finite, and a neighbour's have replaced them."""
         for optimiser in self.optimisers.values():
             optimiser.reset()
+
+    def interruption_lines(self) -> list[str]:
+        """Say what has become of the steps of an update that was interrupted."""
+        if self.keeps:
+            return ["unfinished rollouts are in the checkpoints; a resume on as many ranks continues them"]
+        return ["warning: unfinished rollouts are dropped; a resume says how many steps that is"]
+
+    def why_steps_are_lost(self, *, exited_cleanly: bool) -> str:
+        """Say why a resume counts fewer steps than the last start had taken, and what helps."""
+        if exited_cleanly:
+            return (
+                "an unfinished rollout continues only with the same environment, ranks and batch, "
+                "and if it is not too large"
+            )
+        return "they are newer than its checkpoints; a shorter --checkpoint-every-s loses fewer"
 
     def review(self, update: int, metrics: Mapping[str, float]) -> None:  # noqa: B027
         """Warn if the metrics, of every --record-every updates, show that learning has stalled."""

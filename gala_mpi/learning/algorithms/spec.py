@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from gala_mpi.config.learner import LOWER_RATE
 from gala_mpi.errors import ConfigError
 
 if TYPE_CHECKING:
+    import numpy as np
     import torch
 
-    from gala_mpi.config import LearnerConfig, TrainConfig
+    from gala_mpi.config import LearnerConfig, PolicyConfig, TrainConfig
     from gala_mpi.envs.spaces import Actions, Observations
     from gala_mpi.learning.algorithms.base import Algorithm, Context
     from gala_mpi.learning.policies.networks import Policy
+
+# The names of some settings, and why they change nothing.
+IdleSettings = tuple[tuple[str, ...], str]
 
 
 class Spec(ABC):
@@ -28,8 +33,16 @@ class Spec(ABC):
     """Its own settings, whose flags get a warning under other algorithms."""
     ignores: tuple[str, ...] = ()
     """General settings that it has no use for, whose flags get a warning."""
+    adam_settings: tuple[str, ...] = ("adam_beta1", "adam_beta2", "adam_epsilon")
+    """The settings that it reads only with --optimiser adam."""
+    untuned_defaults: tuple[str, ...] = ()
+    """Settings that only its `preset` tunes. A user's preset that omits one gets a warning."""
+    fewer_steps_with: str | None = "sac"
+    """The algorithm that a hint names if the simulators are slow, and if that one could take the run."""
+    asynchronous_simulators = False
+    """Whether it can step each worker or solver at its own pace, through `Simulators.background`."""
     replays = False
-    """Whether it learns from a replay. Transitions are then stored and shared, and simulators may step apart."""
+    """Whether it learns from a replay."""
     gpus = True
     """Whether --device auto may choose one."""
     shortest_rollout = 1
@@ -57,6 +70,10 @@ class Spec(ABC):
         """Networks that only training needs, such as critics. They are exchanged and saved with the actor."""
         return None
 
+    def hidden_widths(self, policy: PolicyConfig) -> tuple[int, ...]:
+        """Return the widths of --hidden that its actor has. By default a user's network replaces them."""
+        return () if ":" in policy.network else policy.hidden
+
     def statistics(self, config: LearnerConfig, actor: Policy) -> int:
         """The number of running statistics of its own. Raises ConfigError."""
         if config.centre_gradients:
@@ -72,6 +89,34 @@ class Spec(ABC):
     def budget_fault(self, config: TrainConfig, fewest_steps: int) -> str | None:
         """A warning, with its remedy, if a setting of its own wastes the budget. The batch needs `fewest_steps`."""
         return None
+
+    def idle_settings(self, config: TrainConfig, ranks: int) -> Iterator[IdleSettings]:
+        """Yield the settings that it reads in general, but not in this configuration on so many learning ranks."""
+        return iter(())
+
+    def remedies_for_decline(self, config: TrainConfig) -> list[str]:
+        """Return what a user may try if the mean return falls, with the most promising first."""
+        return [LOWER_RATE if config.learner.learning_rate_max else "a lower --learning-rate"]
+
+    def records_transitions(self, config: TrainConfig) -> bool:
+        """Return whether the run stores its transitions."""
+        return config.record.record_transitions
+
+    def shares_transitions(self, config: TrainConfig) -> bool:
+        """Return whether `Controls.trade` needs mailboxes between the ranks."""
+        return False
+
+    def prior_sources(self, config: TrainConfig) -> Sequence[str]:
+        """Return the folders of earlier data that it learns from."""
+        return ()
+
+    def room_for_transitions(self, config: TrainConfig, row_type: np.dtype[np.void]) -> int:
+        """Return how many transitions `Algorithm.refill` can take from disk."""
+        return 0
+
+    def surviving_steps(self, checkpointed: Callable[[], int], stored: Callable[[], int]) -> int:
+        """Count the steps that a resume goes on from: by the checkpoints alone, or with the stored transitions."""
+        return checkpointed()
 
     def fewest_simulators(self, config: TrainConfig) -> float:
         """The least that a rank gets of --total-simulators."""

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.datasets.loading import has_spaces, joined, load, newest
 from gala_mpi.datasets.recording import AGENT_BITS
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Earlier
-from gala_mpi.learning.algorithms.off_policy.replay import capacity
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.resume import Resumption
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 # Under all-reduce each rank replays a part, which is dealt out in stretches of so many steps.
 STRETCH = 32
 # MPI counts the bytes of a message in an int.
-MOST_LOADED_MB = 2000
+MOST_LOADED_BYTES = 2 * 10**9
 log = logging.getLogger(__name__)
 
 
@@ -55,7 +55,8 @@ def load_replay(
 
     Collective. Raises UsageError on all ranks.
     """
-    comm, room = setup.comm, capacity(spaces.row, min(config.learner.replay_mb, MOST_LOADED_MB))
+    comm = setup.comm
+    room = room_of(config, spaces)
     prior, lines = comm.bcast(
         on_all_ranks(comm, lambda: load_prior(config, spaces, room // 2) if comm.rank == 0 else None)
     )
@@ -80,6 +81,12 @@ def load_replay(
     resumption = count_stored_steps(resumption, stored, setup.info.folder, comm.rank, in_step=in_step)
     jobs = comm.size if config.exchange.exchange == "none" else 1
     return Earlier(prior, own.rows, own.steps, max(unsaved, 0) // jobs), resumption, lines
+
+
+def room_of(config: TrainConfig, spaces: Spaces) -> int:
+    """Return the most transitions that are read from disk. Local."""
+    room = spec_for(config.learner.algorithm).room_for_transitions(config, spaces.row)
+    return min(room, MOST_LOADED_BYTES // spaces.row.itemsize)
 
 
 def _shared_out(comm: Intracomm, read: Callable[[int], RankProgress], size: int) -> list[RankProgress]:

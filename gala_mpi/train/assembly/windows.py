@@ -89,14 +89,14 @@ def open_windows(
 def open_stream(
     config: TrainConfig, comm: Intracomm, progress_thread: ProgressThread, row: np.dtype[np.void]
 ) -> Stream | None:
-    """What ranks share their transitions by, if they do: an all-reduce averages over all replays anyway. Collective."""
+    """What ranks share their transitions by, if they do. Collective."""
     if not _streams(config, comm):
         return None
     return Stream(comm.rank, comm.size, row, Mailboxes(comm, progress_thread, Circulant(comm.size), message_bytes(row)))
 
 
 def _streams(config: TrainConfig, comm: Intracomm) -> bool:
-    return spec_for(config.learner.algorithm).replays and config.exchange.exchange == "gossip" and comm.size > 1
+    return comm.size > 1 and spec_for(config.learner.algorithm).shares_transitions(config)
 
 
 def look_ahead(comm: Intracomm, nbytes: int, folder: Path) -> None:

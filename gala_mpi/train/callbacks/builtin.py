@@ -150,22 +150,23 @@ class Forecast(_OfRank):
 
 
 class SlowStepsHint(_OfRank):
-    """Rank 0 points to SAC, once."""
+    """Rank 0 points to an algorithm that needs fewer steps, once."""
 
     _done = False
 
     def on_poll(self, state: TrainingState) -> None:
-        """If the last steps were all slow, and SAC could take this run."""
+        """If the last steps were all slow, and that algorithm could take this run."""
         simulators, step_s = self._rank.simulators, min(self._rank.handover.step_s)
         if self._done or state.rank or step_s < SLOW_STEP_S * simulators.count / len(simulators.groups):
             return
-        self._done, sac = True, spec_for("sac")
+        self._done = True
+        if (name := spec_for(state.config.learner.algorithm).fewer_steps_with) is None:
+            return
         with suppress(ConfigError):
-            sac.check(state.config)
-            sac.check_spaces(state.config, simulators.observations, simulators.actions)
-            if not spec_for(state.config.learner.algorithm).replays:
-                cost = step_cost(step_s, simulators.count // len(simulators.groups), simulators.agents)
-                output.say(f"hint: {cost}; --algorithm sac often needs far fewer steps")
+            spec_for(name).check(state.config)
+            spec_for(name).check_spaces(state.config, simulators.observations, simulators.actions)
+            cost = step_cost(step_s, simulators.count // len(simulators.groups), simulators.agents)
+            output.say(f"hint: {cost}; --algorithm {name} often needs far fewer steps")
 
 
 def step_cost(together_s: float, rows: int, agents: int) -> str:

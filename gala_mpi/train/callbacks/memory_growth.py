@@ -19,9 +19,7 @@ import numpy as np
 
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.tasks import is_mpi_solver
-from gala_mpi.envs.transitions import transition_type
 from gala_mpi.envs.workers.descendants import descendants, numbered, read_proc
-from gala_mpi.learning.algorithms.off_policy.replay import LINK_BYTES
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.rank import Rank
@@ -94,7 +92,7 @@ class Growth:
 
 
 class MemoryGrowthWarning(Callback):
-    """Samples only while the rank takes steps, and leaves out what a replay holds."""
+    """Samples only while the rank takes steps, and leaves out what the algorithm fills by design."""
 
     def __init__(self, rank: Rank) -> None:
         self._rank = rank
@@ -127,7 +125,7 @@ class MemoryGrowthWarning(Callback):
             steps = position.paid_steps
             own = private_bytes(os.getpid())
             children = sum(map(private_bytes, {*descendants(os.getpid()), *solver_ranks}))
-            if grown := growth.add(now_s, own - self._replay_bytes(), children):
+            if grown := growth.add(now_s, own - self._rank.parts.algorithm.growing_bytes, children):
                 log.warning(
                     "this rank's memory keeps growing: %s. It is at %s, and all ranks of this node may use %s. A "
                     "simulator or callback may leak: free what each step or episode allocates, or resume the run in "
@@ -137,12 +135,6 @@ class MemoryGrowthWarning(Callback):
                     in_units(limit),
                 )
                 return
-
-    def _replay_bytes(self) -> float:
-        if not (held := float(self._rank.position.metrics.get("replay_transitions", 0))):
-            return 0
-        simulators = self._rank.simulators
-        return held * (transition_type(simulators.observations, simulators.actions).itemsize + LINK_BYTES)
 
     def _solver_ranks(self) -> list[int]:
         """Those of an MPI solver that serve this rank on its node. They are the launcher's children."""

@@ -1,4 +1,4 @@
-"""What every algorithm must do. It runs over the registry, and over the manual's example of a new one."""
+"""What every algorithm must do. It runs over the registry, and over the manual's examples of new ones."""
 
 import math
 from collections import Counter
@@ -25,14 +25,16 @@ from gala_mpi.learning.algorithms.base import Controls
 from gala_mpi.storage.checkpoint import CheckpointFolder, read
 from gala_mpi.train.assembly.device import device_for
 
-EXAMPLE = {"reinforce": "reinforce:ReinforceSpec"}
-VARIANTS = {name: {"algorithm": name, "interleave": False} for name in ALGORITHMS | EXAMPLE}
+EXAMPLES = {"reinforce": "reinforce:ReinforceSpec", "ddpg": "ddpg:DDPG"}
+VARIANTS = {name: {"algorithm": name, "interleave": False} for name in ALGORITHMS | EXAMPLES}
 VARIANTS |= {
     f"{name}-interleaved": {"algorithm": name, "interleave": True}
     for name in ALGORITHMS
     if "interleave" in spec_for(name).settings
 }
-VARIANTS["sac"] |= {"learning_starts": 0, "replay_ratio": 0.25, "replay_batch": 32}
+OFF_POLICY = ("sac", "ddpg")
+for variant in OFF_POLICY:
+    VARIANTS[variant] |= {"learning_starts": 0, "replay_ratio": 0.25, "replay_batch": 32}
 # Everything that has a schedule changes between two updates.
 SCHEDULES = {"learning_rate_decay": "linear", "entropy_weight_final": 0.5, "clip_range_final": 0.01}
 CASES = {
@@ -44,7 +46,7 @@ CASES = {
 PROGRAM = f"""
 import gala_mpi
 from gala_mpi.config.algorithms import ALGORITHMS
-ALGORITHMS.update({EXAMPLE})
+ALGORITHMS.update({EXAMPLES})
 
 small = dict(simulators=8, rollout_steps=4, epochs=2, minibatches=2, hidden=(8,), learning_rate=0.01, budget="per-rank")
 for name, variant in {VARIANTS}.items():
@@ -61,7 +63,8 @@ else:
 
 @pytest.fixture(params=VARIANTS)
 def name(request, monkeypatch):
-    monkeypatch.setitem(ALGORITHMS, *next(iter(EXAMPLE.items())))
+    for example, spec in EXAMPLES.items():
+        monkeypatch.setitem(ALGORITHMS, example, spec)
     return request.param
 
 
@@ -170,6 +173,11 @@ def test_it_learns_on_two_ranks_resumes_evaluates_and_exports(name, one_mpi, onc
     assert any(all(np.array_equal(resumed.tensors[key], one[2].tensors[key]) for key in learned) for one in ranks)
     assert all(np.array_equal(last.tensors[key], other.tensors[key]) for key in learned)
     said = export.report([str(run), "--env", "untidy:Follow", "--out", str(tmp_path / "policy.pt2")])
-    assert "gives actions" in said and ("gives values" in said) == (name not in {*EXAMPLE, "sac"})
+    assert "gives actions" in said and ("gives values" in said) == (name not in {*EXAMPLES, "sac"})
     found = find(read_run(run), name)
-    assert page([found]) and (("scalars", "loss") in found.metrics) == (name in EXAMPLE)
+    assert page([found]) and (("scalars", "loss") in found.metrics) == (name in EXAMPLES)
+    if name in OFF_POLICY:
+        # Each rank takes 1,600 steps before the resume and 3,200 after it. The resume deals out all stored ones.
+        sizes = read_run(run).table("scalars").query("name == 'replay_transitions'")
+        held = sizes.groupby(["segment", "rank"]).value.max()
+        assert (held[0] > 1600).all() and held[1].sum() == 9600

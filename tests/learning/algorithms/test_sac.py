@@ -1,4 +1,4 @@
-"""SAC in one process: its gradients, its replay, its pace, and what it refuses."""
+"""SAC in one process: its replay, its pace, and what it refuses."""
 
 import time
 from contextlib import closing
@@ -17,8 +17,7 @@ from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Controls, Earlier, Saved
-from gala_mpi.learning.algorithms.off_policy.replay import Batch, Replay
-from gala_mpi.learning.algorithms.sac.gradients import Autograd, Fused, Weights
+from gala_mpi.learning.algorithms.off_policy.replay import FEW_NEW_ROWS, Replay
 from gala_mpi.learning.algorithms.sac.heuristics import caution, one_step_share
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.train.settings.resolve import resolve
@@ -48,22 +47,6 @@ def started(controls=None, **given):
     return *make_algorithm(config, simulators, controls), simulators
 
 
-@pytest.mark.parametrize("part", ["of_critics", "of_actor"])
-def test_the_kernel_agrees_with_autograd(part):
-    algorithm, model, _ = started(hidden=(9, 40), critic_hidden=(33, 7, 64))
-    rng, found = np.random.default_rng(0), []
-    model.flat.data.add_(0.2 * torch.from_numpy(rng.standard_normal(model.flat.size, "f")))
-    *batch, noise = (rng.standard_normal((45, *shape), "f") for shape in ([3], [1], [], [], [3], [1]))
-    for kind in (Autograd, Fused):
-        model.flat.grad.fill_(7)
-        engine = kind(model, torch.from_numpy(algorithm.state()["targets"]))
-        found.append(
-            np.append(getattr(engine, part)(Batch(*batch), noise, Weights(0.2, -1, 0.3, 0.6, 4)), model.flat.grad)
-        )
-    np.testing.assert_allclose(*found, rtol=1e-4, atol=1e-5)
-    assert algorithm.engine == Fused.name and started(activation="tanh")[0].engine == Autograd.name
-
-
 def test_the_density_of_actions_is_that_of_their_samples():
     distribution, outputs, actions = SquashedGaussian(1), torch.tensor([0.4, 0.5]), torch.empty(100_000, 1)
     grid = torch.linspace(-1, 1, 2001)[1:-1]
@@ -83,7 +66,7 @@ def test_returns_follow_a_trajectory_up_to_an_end_or_a_gap(seed):
     replay.pin(rows[:20])
     for part in np.array_split(rows[20:], 37):
         replay.add(part)
-    drawn, lengths = replay.draw(rng, (20_000,), 1), rng.integers(1, 5, 20_000)
+    drawn, lengths = replay.draw(rng, (20_000,)), rng.integers(1, 5, 20_000)
     batch = replay.returns(drawn, lengths, 0.5)
     firsts, places = np.unique(batch.observations.astype(int), return_index=True)
     assert firsts.tolist() == [*range(20), *range(250, 300)]
@@ -117,7 +100,7 @@ def test_only_a_trained_critic_of_terminations_has_no_targets_of_one_step(env, c
     for _ in range(300):
         algorithm.advance(0.0, measure=False)
     # The first batches were drawn from fewer transitions.
-    batches = [algorithm._learner._next_batch()[0] for _ in range(40)][8:]
+    batches = [algorithm.learner._next_batch()[0] for _ in range(40)][8:]
     assert np.mean([batch.discounts == 0.5 for batch in batches]) == pytest.approx(share, abs=0.05)
 
 
@@ -127,11 +110,11 @@ def test_many_actuators_with_terminations_never_have_targets_of_one_step():
 
 
 def test_earlier_data_takes_at_most_half_of_a_batch():
-    replay, rng = Replay(ROW, 2000), np.random.default_rng(0)
+    replay, rng = Replay(ROW, 3000), np.random.default_rng(0)
     replay.pin(np.zeros(1000, ROW))
-    assert replay.draw(rng, (1000,), 8).max() < 1000
-    replay.add(np.zeros(10, ROW))
-    assert (replay.draw(rng, (10_000,), 8) < 1000).mean() == pytest.approx(0.5, abs=0.02)
+    assert replay.draw(rng, (1000,)).max() < 1000
+    replay.add(np.zeros(FEW_NEW_ROWS, ROW))
+    assert (replay.draw(rng, (10_000,)) < 1000).mean() == pytest.approx(0.5, abs=0.02)
 
 
 @pytest.mark.parametrize(("rewards", "new"), [([], 0), ([1], 0), ([2], 30)])
@@ -147,6 +130,7 @@ def test_a_resume_learns_and_counts_only_what_is_new(rewards, new):
     second.refill(Earlier([rows(30, one) for one in rewards], rows(20, 0), 20, 5))
     second.restore(Saved(1, first.state(), {}, True, True))
     second.advance(0.0, measure=False)
+    assert second.growing_bytes > (20 + 30 * len(rewards)) * rows(0, 0).itemsize
     assert second.optimisers["critics"].steps / 2 == second._context.statistics[0, 0] == 5 + new
 
 

@@ -12,85 +12,106 @@ import numpy as np
 
 from gala_mpi.envs.spaces import Actions, Array
 from gala_mpi.learning.algorithms.off_policy import heuristics
-from gala_mpi.learning.algorithms.off_policy.replay import Batch
+from gala_mpi.learning.algorithms.off_policy.replay import Batch, ends_episode
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.learning.policies.outliers import RewardOutliers
 from gala_mpi.learning.policies.reward_centring import fits
 from gala_mpi.learning.policies.running_statistics import RunningStatistics
 
+# The columns of the statistics.
+REWARD, TERMINATED, TERMINAL_REWARD = range(3)
 # Rewards that vary by less than this share of their mean count as constant.
 ROUNDING = 1e-7
+# In steps. It keeps the centre finite at a discount of 1.
 LONGEST_HORIZON = 1e4
 
 
 class Scales:
-    """`moments` (3, 3) are those of the reward, of `terminated`, and of their product."""
+    """`moments` (3, 3) are the count, mean and sum of squares of the reward, of `terminated`, and of their product."""
 
     def __init__(self, normaliser: Normaliser, moments: Array, actions: Actions) -> None:
-        self._normaliser, self._moments, self._actions = normaliser, moments, actions
-        self._inherited: Array | None = None
-        self._evidence: Array = np.empty(0)
+        self._normaliser = normaliser
+        self._moments = moments
+        self._actions = actions
         self._statistics = RunningStatistics(moments, "relative")
+        self._inherited_moments: Array | None = None
+        self._first_rewards: Array = np.empty(0)
         self.outliers = RewardOutliers(normaliser.warnings)
 
     def change_environment(self) -> None:
         """Set the statistics aside. They return if the first rewards fit them, as those of a `Normaliser` do."""
-        self._inherited = self._moments.copy()
+        self._inherited_moments = self._moments.copy()
         self._moments[:] = 0
         self.outliers = RewardOutliers(self._normaliser.warnings)
 
     def count(self, rows: Array, ages: Array) -> None:
-        """Take in new transitions (n,), each of which follows so many steps of its episode as `ages` (n,) says."""
+        """Take in new transitions (n,), with the `ages` (n,) that `Replay.add` has given them."""
         self._normaliser.observe(rows["observation"])
-        rewards, ended = self._without_outliers(rows, ages), rows["terminated"]
-        if self._inherited is not None:
-            self._evidence = np.append(self._evidence[-heuristics.HEURISTICS.rewards_to_judge_statistics :], rewards)
-            if len(self._evidence) >= heuristics.HEURISTICS.rewards_to_judge_statistics and self._evidence.any():
-                if fits(self._evidence, *self._inherited[:, 0]):
-                    self._moments[:] = self._inherited
-                self._inherited, self._evidence = None, np.empty(0)
-        self._statistics.update(np.column_stack([rewards, ended, rewards * ended]))
+        rewards = self._without_outliers(rows, ages)
+        if self._inherited_moments is not None:
+            self._judge(self._inherited_moments, rewards)
+        terminated = rows["terminated"]
+        self._statistics.update(np.column_stack([rewards, terminated, rewards * terminated]))
 
     def _without_outliers(self, rows: Array, ages: Array) -> Array:
-        own, last = self._statistics, rows["terminated"] | rows["truncated"]
+        statistics = self._statistics
         if self.outliers.unused:
-            self.outliers.assume(own.count[:1], own.mean[:1], (own.deviation * ~own.constant)[:1])
-        if self.outliers.take(rows["reward"], last, ages):
-            own.restart([0, 2])
-        return self.outliers.clipped(rows["reward"], last, ages)
+            deviation = statistics.deviation * ~statistics.constant
+            self.outliers.assume(statistics.count[[REWARD]], statistics.mean[[REWARD]], deviation[[REWARD]])
+        ends = ends_episode(rows)
+        if self.outliers.take(rows["reward"], ends, ages):
+            statistics.restart([REWARD, TERMINAL_REWARD])
+        return self.outliers.clipped(rows["reward"], ends, ages)
+
+    def _judge(self, inherited: Array, rewards: Array) -> None:
+        """Once there are enough rewards, and not all are zero, take the `inherited` moments back or drop them."""
+        needed = heuristics.HEURISTICS.rewards_to_judge_statistics
+        self._first_rewards = np.append(self._first_rewards[-needed:], rewards)
+        if len(self._first_rewards) < needed or not self._first_rewards.any():
+            return
+        if fits(self._first_rewards, *inherited[:, REWARD]):
+            self._moments[:] = inherited
+        self._inherited_moments = None
+        self._first_rewards = np.empty(0)
 
     @property
     def terminates(self) -> bool:
         """Whether an episode has ended other than by truncation."""
-        return bool(self._moments[1, 1] > 0)
+        return bool(self._statistics.mean[TERMINATED] > 0)
 
     def observations(self, raw: Array) -> Array:
-        """As the networks see them, float32."""
+        """Return observations as the networks see them, in float32."""
         return self._normaliser.normalise(raw).astype(np.float32, copy=False)
 
     def of_values(self, gamma: float) -> tuple[float, float]:
-        """The centre and the unit."""
+        """Return the centre and the unit of values at this discount."""
+        moments = self._moments
         # Rewards of zero fit any unit.
-        moments = self._moments if self._inherited is None or self._evidence.any() else self._inherited
-        (count, *_), (reward, ended, both), (squares, *_) = moments.tolist()
-        centre = reward / max(1 - gamma * (1 - ended), 1 / LONGEST_HORIZON)
-        if not heuristics.HEURISTICS.centres_values:
-            centre = 0.0
-        # A termination forfeits the centre.
-        loss = gamma * centre
-        variance = squares / max(count, 1e-9) + loss**2 * ended * (1 - ended) - 2 * loss * (both - reward * ended)
-        deviation = math.sqrt(max(variance, 0))
-        return centre, (
-            deviation if deviation > ROUNDING * abs(reward) else abs(reward) or 1.0
-        ) / heuristics.HEURISTICS.reward_deviation
+        if self._inherited_moments is not None and not self._first_rewards.any():
+            moments = self._inherited_moments
+        counts, means, squares = moments.tolist()
+        mean_reward = means[REWARD]
+        termination_rate = means[TERMINATED]
+        centre = 0.0
+        if heuristics.HEURISTICS.centres_values:
+            centre = mean_reward / max(1 - gamma * (1 - termination_rate), 1 / LONGEST_HORIZON)
+        # A termination forfeits the centre, so the unit is the deviation of (reward - forfeit * terminated).
+        forfeit = gamma * centre
+        reward_variance = squares[REWARD] / max(counts[REWARD], 1e-9)
+        forfeit_variance = forfeit**2 * termination_rate * (1 - termination_rate)
+        covariance = means[TERMINAL_REWARD] - mean_reward * termination_rate
+        deviation = math.sqrt(max(reward_variance + forfeit_variance - 2 * forfeit * covariance, 0))
+        if not deviation > ROUNDING * abs(mean_reward):
+            deviation = abs(mean_reward) or 1.0
+        return centre, deviation / heuristics.HEURISTICS.reward_deviation
 
     def batch(self, raw: Batch, gamma: float) -> Batch:
-        """All in float32."""
+        """Return a batch as the networks see it, in float32. Actions are between -1 and 1."""
         centre, unit = self.of_values(gamma)
         return Batch(
-            self.observations(raw.observations),
-            self._actions.encode(raw.actions).clip(-1, 1),
-            ((raw.rewards - centre * (1 - raw.discounts)) / unit).astype(np.float32),
-            raw.discounts.astype(np.float32),
-            self.observations(raw.next_observations),
+            observations=self.observations(raw.observations),
+            actions=self._actions.encode(raw.actions).clip(-1, 1),
+            rewards=((raw.rewards - centre * (1 - raw.discounts)) / unit).astype(np.float32),
+            discounts=raw.discounts.astype(np.float32),
+            next_observations=self.observations(raw.next_observations),
         )
