@@ -77,3 +77,16 @@ def test_an_edit_of_a_term_ends_that_agreement(differentiate, monkeypatch, name,
 def test_the_kernel_serves_only_the_built_in_networks():
     assert started()[0].engine == Fused.name
     assert started(activation="tanh")[0].engine == Autograd.name
+
+
+@pytest.mark.parametrize(("switch", "has_effect"), [("0", False), ("1", True)])
+def test_an_edited_loss_changes_training_with_the_switch_for_autograd(monkeypatch, switch, has_effect):
+    def trained():
+        algorithm, model, _ = started()
+        algorithm.advance(0.0, measure=False)
+        return model.flat.data
+
+    monkeypatch.setenv("GALA_MPI_AUTOGRAD", switch)
+    usual = trained()
+    monkeypatch.setattr(losses, "bellman_target", lambda rewards, discounts, next_values: rewards + 1)
+    assert torch.equal(trained(), usual) != has_effect

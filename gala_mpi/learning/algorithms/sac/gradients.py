@@ -16,6 +16,7 @@ from gala_mpi.learning.algorithms.sac.losses import Weights
 from gala_mpi.learning.algorithms.sac.networks import Auxiliary, widths_of
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.learning.policies.model import Model
+from gala_mpi.learning.rollout.engine import autograd_requested
 
 
 class _Sample(NamedTuple):
@@ -114,10 +115,10 @@ class Fused:
 
 
 def gradients_for(model: Model, targets: torch.Tensor) -> Autograd | Fused:
-    """Choose the kernel wherever it serves the networks."""
+    """Choose the kernel wherever it serves the networks, unless GALA_MPI_AUTOGRAD forbids it. Raises ConfigError."""
     actor = model.actor
     takes_plain_vectors = not len(actor.body) and all(part.scale == 1 for part in actor.inputs.parts)
     layers = {type(layer) for layer in actor.modules()}
-    if takes_plain_vectors and {nn.LayerNorm, nn.ReLU} <= layers:
+    if takes_plain_vectors and {nn.LayerNorm, nn.ReLU} <= layers and not autograd_requested():
         return Fused(model, targets)
     return Autograd(model, targets)

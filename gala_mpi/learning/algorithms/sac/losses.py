@@ -27,7 +27,7 @@ class Weights(NamedTuple):
 
 def pessimistic_value(values: torch.Tensor, pessimism: float) -> torch.Tensor:
     """Combine both critics into (N,): their mean at a `pessimism` of 0, and their minimum at 1."""
-    first, second = values
+    first, second = values.unbind()
     return (first + second - pessimism * (first - second).abs()) / 2
 
 
