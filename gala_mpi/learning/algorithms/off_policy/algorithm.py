@@ -12,9 +12,9 @@ import torch
 from gala_mpi.envs.environments import Episode, Step
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.base import Algorithm, Context, Earlier, Saved, Update
-from gala_mpi.learning.algorithms.off_policy import heuristics
 from gala_mpi.learning.algorithms.off_policy.collection import Collection
 from gala_mpi.learning.algorithms.off_policy.credit import Credit
+from gala_mpi.learning.algorithms.off_policy.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.off_policy.learner import OffPolicyLearner
 from gala_mpi.learning.algorithms.off_policy.pace import Pace
 from gala_mpi.learning.algorithms.off_policy.replay import Replay, capacity
@@ -121,7 +121,7 @@ class OffPolicyAlgorithm(Algorithm):
 
     def _gradient_step(self) -> None:
         learner = self.learner
-        if self._mixes and learner.steps % heuristics.HEURISTICS.mix_every == 0 and self._controls.mix():
+        if self._mixes and learner.steps % HEURISTICS.mix_every == 0 and self._controls.mix():
             self.forget()
         if len(self._replay):
             learner.differentiate()
@@ -133,7 +133,7 @@ class OffPolicyAlgorithm(Algorithm):
         learner.descend()
         learner.steps += 1
         self._context.stopwatch.lap("optimiser")
-        if learner.steps % heuristics.HEURISTICS.share_every == 0 and not self._uses_allreduce:
+        if learner.steps % HEURISTICS.share_every == 0 and not self._uses_allreduce:
             self.receive()
             self._stop_requested = self._controls.should_stop()
 

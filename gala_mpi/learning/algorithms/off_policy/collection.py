@@ -16,7 +16,7 @@ from gala_mpi.envs.environments import Step
 from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.transitions import Transcriber, transition_type
 from gala_mpi.learning.algorithms.base import Context
-from gala_mpi.learning.algorithms.off_policy import heuristics
+from gala_mpi.learning.algorithms.off_policy.heuristics import HEURISTICS
 from gala_mpi.learning.policies.normalisation import NormalisedSimulators
 
 # A rank with nothing to learn polls at this interval.
@@ -82,7 +82,7 @@ class Collection:
         began_s = time.monotonic()
         steps = [simulators.step(actions[simulators.rows(group)], group) for group in range(len(simulators.groups))]
         ended_s = time.monotonic()
-        learn_until_s = ended_s + heuristics.HEURISTICS.spare_time_share * (ended_s - began_s)
+        learn_until_s = ended_s + HEURISTICS.spare_time_share * (ended_s - began_s)
         self._agent.take_steps(steps)
         self._agent.learn(lambda: time.monotonic() < learn_until_s)
 

@@ -1,7 +1,7 @@
 """The heuristics that all off-policy learners share, each with its reason and the value that switches it off. Local.
 
-docs/results/heuristics.md has their measured effects. An ablation replaces `HEURISTICS` before a run begins, so read it
-through this module.
+docs/results/heuristics.md has their measured effects.
+`benchmarks/learning/suite/ablations/sac.py` switches each of them off.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gala_mpi.config import TrainConfig
-from gala_mpi.learning.algorithms.off_policy import heuristics
+from gala_mpi.learning.algorithms.off_policy.heuristics import HEURISTICS
 
 
 def replay_ratios(config: TrainConfig) -> tuple[float, float]:
@@ -35,7 +35,7 @@ class Pace:
 
     def begin(self, stored: int, unlearned: int) -> None:
         """Begin with so many `stored` transitions, and owe gradient steps for the `unlearned` ones among them."""
-        credited = max(min(unlearned, stored, heuristics.HEURISTICS.most_credited_steps), 0)
+        credited = max(min(unlearned, stored, HEURISTICS.most_credited_steps), 0)
         self._estimated_transitions = credited
         self._received_transitions = credited
         self._uncredited_transitions = stored - credited

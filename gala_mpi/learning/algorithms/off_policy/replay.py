@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 
 from gala_mpi.envs.spaces import Array
-from gala_mpi.learning.algorithms.off_policy import heuristics
+from gala_mpi.learning.algorithms.off_policy.heuristics import HEURISTICS
 from gala_mpi.learning.policies.outliers import RewardOutliers
 
 # What the replay keeps beside each row.
@@ -125,12 +125,12 @@ class Replay:
         in_ring = len(self) - self.pinned
         uniform = generator.random(shape)
         recent = 1 - (1 - uniform) ** 0.25
-        depths = np.where(generator.random(shape) < heuristics.HEURISTICS.uniform_share, uniform, recent)
+        depths = np.where(generator.random(shape) < HEURISTICS.uniform_share, uniform, recent)
         places = self._place_of(self._added - 1 - (in_ring * depths).astype(int))
         if not self.pinned:
             return places
         pinned_weight = self.pinned
-        if heuristics.HEURISTICS.limits_prior_data:
+        if HEURISTICS.limits_prior_data:
             pinned_weight = min(self.pinned, max(in_ring, FEW_NEW_ROWS))
         is_pinned = generator.random(shape) * (pinned_weight + in_ring) < pinned_weight
         return np.where(is_pinned, generator.integers(self.pinned, size=shape), places)

@@ -11,7 +11,7 @@ import math
 import numpy as np
 
 from gala_mpi.envs.spaces import Actions, Array
-from gala_mpi.learning.algorithms.off_policy import heuristics
+from gala_mpi.learning.algorithms.off_policy.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.off_policy.replay import Batch, ends_episode
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.learning.policies.outliers import RewardOutliers
@@ -65,7 +65,7 @@ class Scales:
 
     def _judge(self, inherited: Array, rewards: Array) -> None:
         """Once there are enough rewards, and not all are zero, take the `inherited` moments back or drop them."""
-        needed = heuristics.HEURISTICS.rewards_to_judge_statistics
+        needed = HEURISTICS.rewards_to_judge_statistics
         self._first_rewards = np.append(self._first_rewards[-needed:], rewards)
         if len(self._first_rewards) < needed or not self._first_rewards.any():
             return
@@ -93,7 +93,7 @@ class Scales:
         mean_reward = means[REWARD]
         termination_rate = means[TERMINATED]
         centre = 0.0
-        if heuristics.HEURISTICS.centres_values:
+        if HEURISTICS.centres_values:
             centre = mean_reward / max(1 - gamma * (1 - termination_rate), 1 / LONGEST_HORIZON)
         # A termination forfeits the centre, so the unit is the deviation of (reward - forfeit * terminated).
         forfeit = gamma * centre
@@ -103,7 +103,7 @@ class Scales:
         deviation = math.sqrt(max(reward_variance + forfeit_variance - 2 * forfeit * covariance, 0))
         if not deviation > ROUNDING * abs(mean_reward):
             deviation = abs(mean_reward) or 1.0
-        return centre, deviation / heuristics.HEURISTICS.reward_deviation
+        return centre, deviation / HEURISTICS.reward_deviation
 
     def batch(self, raw: Batch, gamma: float) -> Batch:
         """Return a batch as the networks see it, in float32. Actions are between -1 and 1."""

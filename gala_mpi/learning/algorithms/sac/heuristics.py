@@ -1,7 +1,7 @@
 """Where our SAC departs from the paper's: each heuristic, its reason, and the value that switches it off. Local.
 
-docs/results/heuristics.md has their measured effects, and `off_policy.heuristics` those of the replay. An ablation
-replaces `HEURISTICS` before a run begins, so read it through this module.
+docs/results/heuristics.md has their measured effects, and `off_policy.heuristics` those of the replay.
+`benchmarks/learning/suite/ablations/sac.py` switches each of them off.
 """
 
 from __future__ import annotations

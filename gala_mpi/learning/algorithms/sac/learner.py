@@ -17,8 +17,8 @@ from gala_mpi.learning.algorithms.off_policy.learner import OffPolicyLearner
 from gala_mpi.learning.algorithms.off_policy.replay import Batch, Replay
 from gala_mpi.learning.algorithms.off_policy.scales import Scales
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS, Adam
-from gala_mpi.learning.algorithms.sac import heuristics
 from gala_mpi.learning.algorithms.sac.gradients import gradients_for
+from gala_mpi.learning.algorithms.sac.heuristics import HEURISTICS, caution, one_step_share
 from gala_mpi.learning.algorithms.sac.losses import Weights, temperature_gradient
 from gala_mpi.learning.algorithms.sac.networks import Auxiliary
 from gala_mpi.learning.algorithms.schedule import critic_factor, decayed
@@ -35,7 +35,6 @@ class SACLearner(OffPolicyLearner):
     def __init__(self, context: Context, replay: Replay, scales: Scales) -> None:
         super().__init__(context, replay, scales)
         self._config = context.config.learner
-        self._heuristics = heuristics.HEURISTICS
         self._action_dimensions = context.model.actor.distribution.noise
 
         model = context.model
@@ -43,7 +42,7 @@ class SACLearner(OffPolicyLearner):
         optimiser = OPTIMISERS[self._config.optimiser]
         actor = optimiser(*model.part(model.actor), self._config)
         critics = optimiser(*model.part(auxiliary.critics), self._config)
-        temperature_config = replace(self._config, adam_beta1=self._heuristics.temperature_momentum)
+        temperature_config = replace(self._config, adam_beta1=HEURISTICS.temperature_momentum)
         temperature = Adam(*model.part(auxiliary.log_temperature), temperature_config)
         self.optimisers = {"actor": actor, "critics": critics, "temperature": temperature}
         self._actor_descent = Descent(actor, self._config.max_grad_norm)
@@ -66,22 +65,22 @@ class SACLearner(OffPolicyLearner):
         rate = self.context.rate()
         self._actor_rate = decayed(rate, self._config.learning_rate_decay, progress)
         self._critic_rate = self._actor_rate * critic_factor(config, rate)
-        self._caution = heuristics.caution(config, progress, transitions, self._action_dimensions)
+        self._caution = caution(config, progress, transitions, self._action_dimensions)
         terminates = self.scales.terminates
-        self._one_step_share = heuristics.one_step_share(config, transitions, self._action_dimensions, terminates)
+        self._one_step_share = one_step_share(config, transitions, self._action_dimensions, terminates)
 
     @property
     def _trains_actor(self) -> bool:
-        return self.steps % self._heuristics.actor_every == 0
+        return self.steps % HEURISTICS.actor_every == 0
 
     def differentiate(self) -> None:
         batch, (critic_noise, actor_noise) = self._next_batch()
         target_entropy = self._action_dimensions * self._caution.target_entropy
         weights = Weights(
             temperature=math.exp(self._log_temperature[0]),
-            entropy_baseline=target_entropy if self._heuristics.centres_entropy_bonus else 0.0,
-            target_pessimism=self._heuristics.target_pessimism,
-            actor_pessimism=self._heuristics.actor_pessimism,
+            entropy_baseline=target_entropy if HEURISTICS.centres_entropy_bonus else 0.0,
+            target_pessimism=HEURISTICS.target_pessimism,
+            actor_pessimism=HEURISTICS.actor_pessimism,
             action_penalty=self._caution.action_penalty,
         )
         self.metrics["temperature"] = weights.temperature
@@ -124,11 +123,11 @@ class SACLearner(OffPolicyLearner):
         return next(self._drawn)
 
     def _step_temperature(self) -> None:
-        self.optimisers["temperature"].step(1.0, self._heuristics.temperature_rate)
-        lowest, highest = self._heuristics.log_temperature_bounds
+        self.optimisers["temperature"].step(1.0, HEURISTICS.temperature_rate)
+        lowest, highest = HEURISTICS.log_temperature_bounds
         self._log_temperature[0] = min(max(self._log_temperature[0], lowest), highest)
 
     def _step_targets(self) -> None:
         # --tau is the share for one step of the critics.
-        share = 1 - (1 - self._config.tau) ** self._heuristics.actor_every
+        share = 1 - (1 - self._config.tau) ** HEURISTICS.actor_every
         _native.approach(self._target_parameters, self._critic_parameters, share)

@@ -13,7 +13,7 @@ from torch import nn
 from gala_mpi.config import PolicyConfig
 from gala_mpi.config.policy import MLP
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.learning.algorithms.sac import heuristics
+from gala_mpi.learning.algorithms.sac.heuristics import HEURISTICS
 from gala_mpi.learning.policies.bodies import ACTIVATIONS, SideBySide
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.learning.policies.inputs import Inputs
@@ -23,17 +23,16 @@ from gala_mpi.learning.policies.user_module import is_user_module, make_user_mod
 
 def perceptron(widths: Sequence[int], activation: str, generator: torch.Generator) -> list[nn.Module]:
     """Make the layers from the first width to the last, with a layer norm before each activation."""
-    chosen = heuristics.HEURISTICS
     layers: list[nn.Module] = []
     for depth, (inputs, outputs) in enumerate(pairwise(widths)):
         is_last = depth == len(widths) - 2
-        gain = chosen.output_gain if is_last else 1.0
+        gain = HEURISTICS.output_gain if is_last else 1.0
         linear = nn.Linear(inputs, outputs)
         nn.init.normal_(linear.weight, 0, gain / math.sqrt(inputs), generator)
-        nn.init.normal_(linear.bias, 0, chosen.first_bias_deviation if depth == 0 else 0, generator)
+        nn.init.normal_(linear.bias, 0, HEURISTICS.first_bias_deviation if depth == 0 else 0, generator)
         layers.append(linear)
         if not is_last:
-            layers.append(nn.LayerNorm(outputs, elementwise_affine=False) if chosen.layer_norms else nn.Identity())
+            layers.append(nn.LayerNorm(outputs, elementwise_affine=False) if HEURISTICS.layer_norms else nn.Identity())
             layers.append(ACTIVATIONS[activation]())
     return layers
 
@@ -84,4 +83,4 @@ class Auxiliary(nn.Module):
     def __init__(self, config: PolicyConfig, actor: Policy, generator: torch.Generator) -> None:
         super().__init__()
         self.critics = nn.ModuleList(Critic(config, actor, generator) for _ in range(2))
-        self.log_temperature = nn.ParameterList([torch.tensor([math.log(heuristics.HEURISTICS.initial_temperature)])])
+        self.log_temperature = nn.ParameterList([torch.tensor([math.log(HEURISTICS.initial_temperature)])])
