@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import takewhile
 from pathlib import Path
 
@@ -36,11 +36,13 @@ def checkpointed_steps(folder: Path) -> int:
     return next((facts.total_steps for facts in _newest_facts(folder)), 0)
 
 
-def stored_steps_count(facts: Facts) -> bool:
-    """Whether this checkpoint's algorithm learns from stored transitions, so that their steps outlast a kill."""
+def _surviving_steps(facts: Facts, checkpointed: Callable[[], int], stored: Callable[[], int]) -> int:
+    """Have this checkpoint's algorithm choose how its steps are counted. Those of an unknown one are checkpointed."""
     learner = facts.config.get("learner")
     name = learner.get("algorithm") if isinstance(learner, dict) else None
-    return isinstance(name, str) and name in ALGORITHMS and spec_for(name).replays
+    if not isinstance(name, str) or name not in ALGORITHMS:
+        return checkpointed()
+    return spec_for(name).surviving_steps(checkpointed, stored)
 
 
 def counted_steps(folder: Path) -> int:
@@ -51,8 +53,11 @@ def counted_steps(folder: Path) -> int:
     last = _last_checkpoints(folder)
     if not last:
         return 0
-    if not stored_steps_count(last[0]):
-        return _resumed_steps(folder, last)
+    return _surviving_steps(last[0], lambda: _resumed_steps(folder, last), lambda: _stored_steps(folder, last))
+
+
+def _stored_steps(folder: Path, last: list[Facts]) -> int:
+    """Steps of all ranks that the `last` checkpoint of each or the stored transitions hold."""
     # h5py is slow to import.
     from gala_mpi.storage.stored_steps import Listing, stored_progress
 
@@ -104,13 +109,16 @@ def steps_at_end(end: End, folder: Path) -> int:
         return counted_steps(folder)
     if end.code != EXIT_ERROR and not end.unwritten:
         return end.steps
+    reported = end.steps
+
+    def checkpointed() -> int:
+        return min(reported, counted_steps(folder)) if end.unwritten else reported
+
     last = _last_checkpoints(folder)
-    if last and stored_steps_count(last[0]):
-        # After an error, steps under way are stored though the run has not counted them.
-        return counted_steps(folder)
-    if not end.unwritten:
-        return end.steps
-    return min(end.steps, counted_steps(folder))
+    if not last:
+        return checkpointed()
+    # After an error, steps under way are stored though the run has not counted them.
+    return _surviving_steps(last[0], checkpointed, lambda: _stored_steps(folder, last))
 
 
 def state_at_end(end: End, folder: Path, total_steps: int) -> str:

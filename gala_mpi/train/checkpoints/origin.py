@@ -15,7 +15,7 @@ from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.base import Algorithm
 from gala_mpi.storage.checkpoint import LARGEST_COUNT
 from gala_mpi.storage.lease import End
-from gala_mpi.storage.outcome import outdated_after_s, recorded_steps, stored_steps_count
+from gala_mpi.storage.outcome import outdated_after_s, recorded_steps
 from gala_mpi.storage.resume import Resumption, find_checkpoints
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Parts, expect, largest_bytes
@@ -101,7 +101,7 @@ def go_on(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer: 
     paid = comm.bcast((info.before.steps or recorded_steps(info.folder, info.segment - 1)) if comm.rank == 0 else 0)
     # Fewer may come from dealing the steps out to the ranks.
     if (lost := paid - board.total_steps) >= comm.size:
-        lines += [f"{WARNING}{lost:,} steps of the last start are lost: {_why_lost(info.before, resumption)}"]
+        lines += [f"{WARNING}{lost:,} steps of the last start are lost: {_why_lost(info.before, parts.algorithm)}"]
     if anew := [rank for rank, whether in enumerate(go_on) if not whether]:
         which = "all ranks" if len(anew) == comm.size else spans(anew)
         lines += [f"simulators and their wrappers are reset on {which}"]
@@ -124,15 +124,8 @@ def _sources(resumption: Resumption) -> str:
     return f"checkpoints of updates {min(updates):,} to {max(updates):,}"
 
 
-def _why_lost(before: End, resumption: Resumption) -> str:
+def _why_lost(before: End, algorithm: Algorithm) -> str:
     """Why a resume counts fewer steps than the last start had taken, and what helps."""
     if before.unwritten:
         return NOT_WRITTEN
-    if stored_steps_count(resumption.learner.facts):
-        return "their transitions are not on disk; a shorter --flush-every-s loses fewer"
-    if before.ended:
-        return (
-            "an unfinished rollout continues only with the same environment, ranks and batch, "
-            "and if it is not too large"
-        )
-    return "they are newer than its checkpoints; a shorter --checkpoint-every-s loses fewer"
+    return algorithm.why_steps_are_lost(exited_cleanly=bool(before.ended))

@@ -87,24 +87,23 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
 
 
 def _check_family(found: Resolution) -> None:
-    """Settings that are tuned for a replay, or for none, would silently cripple the other kind. Raises ConfigError."""
-    name, preset = found.settings.values["algorithm"], found.preset
+    """Refuse another family's networks, and its preset, which would silently cripple the run. Raises ConfigError."""
+    name = found.settings.values["algorithm"]
     spec = spec_for(name)
-    if (run := found.settings.values["init_from"]) and spec_for(
-        other := _trained(run).learner.algorithm
-    ).family != spec.family:
-        remedy = f"give --algorithm {other}" + ", or use its transitions with --replay-from" * spec.replays
-        raise ConfigError.because("init_from", f"{run} has the networks of {other}, not of {name}; {remedy}")
-    if (
-        preset
-        and preset.built_in
-        and spec_for(other := load_preset(preset.built_in).learner.algorithm).replays != spec.replays
-    ):
-        raise ConfigError.because(
-            "preset",
-            f"{preset.built_in} is for {other}, not {name}; use {spec.preset}, and name the environment with --env",
-        )
-    if spec.replays and found.settings.sources["replay_ratio"] == DEFAULT:
+    if run := found.settings.values["init_from"]:
+        other = _trained(run).learner.algorithm
+        if spec_for(other).family != spec.family:
+            remedy = f"give --algorithm {other}"
+            if "replay_from" in spec.settings:
+                remedy += ", or use its transitions with --replay-from"
+            raise ConfigError.because("init_from", f"{run} has the networks of {other}, not of {name}; {remedy}")
+    if found.preset and (preset := found.preset.built_in):
+        other = load_preset(preset).learner.algorithm
+        # An algorithm may borrow the default preset of another family, and then that family's other presets.
+        if spec_for(other).family != spec_for(load_preset(spec.preset).learner.algorithm).family:
+            remedy = f"use {spec.preset}, and name the environment with --env"
+            raise ConfigError.because("preset", f"{preset} is for {other}, not {name}; {remedy}")
+    if any(found.settings.sources[setting] == DEFAULT for setting in spec.untuned_defaults):
         found.notes.append(
             f'warning: what the preset omits is not tuned for {name}; begin it with extends = "{spec.preset}"'
         )

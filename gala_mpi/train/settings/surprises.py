@@ -14,14 +14,14 @@ from gala_mpi.envs.kinds.registry import other_kinds
 from gala_mpi.learning.algorithms.schedule import is_limited
 from gala_mpi.train.settings.defaults import foreign_settings
 
-OF_RMSPROP, OF_ADAM = ("rmsprop_alpha", "rmsprop_epsilon"), ("adam_beta1", "adam_beta2", "adam_epsilon")
+OF_RMSPROP = ("rmsprop_alpha", "rmsprop_epsilon")
 log = logging.getLogger(__name__)
 
 
 def unused(given: Mapping[str, Any], config: TrainConfig, ranks: int) -> Iterator[str]:
     """Warnings on the `given` settings that change nothing on so many learning ranks."""
     left = dict(given)
-    if given.get("record_transitions") is False and spec_for(config.learner.algorithm).replays:
+    if given.get("record_transitions") is False and spec_for(config.learner.algorithm).records_transitions(config):
         yield "--no-record-transitions: ignored because a resume refills the replay from them"
     for names, why in _idle(config, ranks):
         if flags := [f"--{name.replace('_', '-')}" for name in names if left.pop(name, False) is not False]:
@@ -38,10 +38,9 @@ def ignored(config: TrainConfig, ranks: int) -> dict[str, str]:
 
 def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], str]]:
     env, policy, learner = config.environment.env, config.policy, config.learner
+    spec = spec_for(learner.algorithm)
     yield foreign_settings(learner.algorithm), f"--algorithm is {learner.algorithm}"
-    # SAC's temperature always has Adam, with a momentum of its own.
-    of_adam = ("adam_beta1",) if spec_for(learner.algorithm).replays else OF_ADAM
-    yield OF_RMSPROP if learner.optimiser == "adam" else of_adam, f"--optimiser is {learner.optimiser}"
+    yield OF_RMSPROP if learner.optimiser == "adam" else spec.adam_settings, f"--optimiser is {learner.optimiser}"
     if learner.learning_rate_scaling == "none":
         yield ("learning_rate_max",), "--learning-rate-scaling is none"
     if is_limited(config, ranks):
