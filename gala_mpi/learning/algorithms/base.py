@@ -135,8 +135,8 @@ class Algorithm(ABC):
     def change_environment(self) -> None:  # noqa: B027
         """After --init-from, drop those of `Context.statistics` that may not hold in another environment."""
 
-    def refill(self, earlier: Earlier) -> None:  # noqa: B027
-        """Fill the replay before `start`, if `Spec.replays`."""
+    def refill(self, load: Callable[[], Earlier]) -> None:  # noqa: B027
+        """Before `start`, call `load` if transitions on disk are of use. That is collective, and makes them count."""
 
     @property
     def growing_bytes(self) -> int:

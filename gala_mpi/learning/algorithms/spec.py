@@ -41,8 +41,6 @@ class Spec(ABC):
     """The algorithm that a hint names if the simulators are slow, and if that one could take the run."""
     asynchronous_simulators = False
     """Whether it can step each worker or solver at its own pace, through `Simulators.background`."""
-    replays = False
-    """Whether it learns from a replay."""
     gpus = True
     """Whether --device auto may choose one."""
     shortest_rollout = 1

@@ -43,7 +43,7 @@ from gala_mpi.train.assembly.model import (
     with_statistics,
     within_memory,
 )
-from gala_mpi.train.assembly.replay import disk_lines, load_replay
+from gala_mpi.train.assembly.replay import StoredTransitions, disk_lines
 from gala_mpi.train.assembly.suitability import (
     check_controller,
     keep_controller,
@@ -129,7 +129,8 @@ def _simulators(config: TrainConfig, setup: Setup, threads: int, undo: ExitStack
     # By the rank's number in the whole job, as the launch has seeded it.
     stream = config.run.seed, rank * environment.ranks_per_simulator
     kind = kind_of(environment)
-    apart = spec_for(config.learner.algorithm).replays and (may_call_from_threads() or not kind.calls_mpi)
+    may_use_threads = may_call_from_threads() or not kind.calls_mpi
+    apart = spec_for(config.learner.algorithm).asynchronous_simulators and may_use_threads
     kind.reserve_for_evaluation(evaluating_ranks(config, setup.comm.size))
     simulators = make_simulators(environment, threads, setup.make, stream=stream, site=site, apart=apart)
     undo.callback(simulators.close)
@@ -162,7 +163,7 @@ def _around(
     device = on_all_ranks(comm, lambda: choose_device(comm, device_for(config, networks), trial))
     model = on_all_ranks(comm, lambda: within_memory(lambda: Model(*networks, device)))
     spec, spaces = spec_for(config.learner.algorithm), Spaces.of(simulators)
-    if spec.replays or config.record.record_transitions:
+    if spec.records_transitions(config):
         on_all_ranks(comm, lambda: transcribe(config, simulators, info.segment, comm.rank))
     policy, flat, poller = model.actor, model.flat, Poller()
     attended = cast("Simulators", AttendedSimulators(simulators, handover))
@@ -204,10 +205,10 @@ def _around(
         stream += [info.segment, resumption.learner.facts.update]
         # The first observations are seen by them.
         restore_moments(moments, resumption)
-    stored = list[str]()
-    if spec.replays:
-        earlier, resumption, stored = load_replay(config, setup, spaces, resumption)
-        algorithm.refill(earlier)
+    on_disk = StoredTransitions(config, setup, spaces, resumption)
+    algorithm.refill(on_disk.load)
+    resumption = on_disk.resumption
+    stored = on_disk.lines
 
     dtype, precision = choose_precision(config, comm, algorithm, device)
     on_all_ranks(comm, lambda: start(config, algorithm, stream, device, dtype))

@@ -48,39 +48,49 @@ class _Own(NamedTuple):
     """The rows of the whole job, less those found damaged."""
 
 
-def load_replay(
-    config: TrainConfig, setup: Setup, spaces: Spaces, resumption: Resumption | None
-) -> tuple[Earlier, Resumption | None, list[str]]:
-    """What the replay starts with; the resumption with the steps stored since its checkpoints; and lines on both.
+class StoredTransitions:
+    """The run's own transitions on disk and those of --replay-from, which are read only if the algorithm asks."""
 
-    Collective. Raises UsageError on all ranks.
-    """
-    comm = setup.comm
-    room = room_of(config, spaces)
-    prior, lines = comm.bcast(
-        on_all_ranks(comm, lambda: load_prior(config, spaces, room // 2) if comm.rank == 0 else None)
-    )
-    pinned = sum(map(len, prior))
-    if not setup.info.segment:
-        return Earlier(prior, joined([], spaces), 0, 0), resumption, lines
-    listing = comm.bcast(on_all_ranks(comm, lambda: Listing.of(setup.info.folder) if comm.rank == 0 else None))
-    # Each file is examined once, so that a damaged one gets one warning.
-    examine_once = cache(examine)
-    own = _own(config, setup, spaces, room - pinned, listing, examine_once)
-    if resumption is None:
-        return Earlier(prior, own.rows, own.steps, own.steps), None, lines
-    stored = stored_progress(listing, examine_once, partial(_shared_out, comm))
-    unsaved = stored.steps - sum(resumption.agent_steps)
-    line = f"replay: refilled from {own.sound:,} stored transitions"
-    if unsaved > 0:
-        line += f"; {unsaved:,} steps are newer than the checkpoints"
-    lines.append(line)
-    if unsaved < 0 and setup.info.before.unwritten and comm.rank == 0:
-        log.warning("the replay lacks the transitions of %s steps that count: %s", f"{-unsaved:,}", NOT_WRITTEN)
-    in_step = config.exchange.exchange == "allreduce"
-    resumption = count_stored_steps(resumption, stored, setup.info.folder, comm.rank, in_step=in_step)
-    jobs = comm.size if config.exchange.exchange == "none" else 1
-    return Earlier(prior, own.rows, own.steps, max(unsaved, 0) // jobs), resumption, lines
+    def __init__(self, config: TrainConfig, setup: Setup, spaces: Spaces, resumption: Resumption | None) -> None:
+        self._config = config
+        self._setup = setup
+        self._spaces = spaces
+        self.resumption = resumption
+        """After `load` it includes the steps that were stored since its checkpoints."""
+        self.lines: list[str] = []
+        """What the run's first lines say of the loaded transitions."""
+
+    def load(self) -> Earlier:
+        """Read as many as the algorithm has room for. Collective. Raises UsageError on all ranks."""
+        comm = self._setup.comm
+        info = self._setup.info
+        room = room_of(self._config, self._spaces)
+        read = partial(load_prior, self._config, self._spaces, room // 2)
+        prior, self.lines = comm.bcast(on_all_ranks(comm, lambda: read() if comm.rank == 0 else None))
+        if not info.segment:
+            return Earlier(prior, joined([], self._spaces), 0, 0)
+        listing = comm.bcast(on_all_ranks(comm, lambda: Listing.of(info.folder) if comm.rank == 0 else None))
+        # Each file is examined once, so that a damaged one gets one warning.
+        examine_once = cache(examine)
+        own = _own(self._config, self._setup, self._spaces, room - sum(map(len, prior)), listing, examine_once)
+        if self.resumption is None:
+            return Earlier(prior, own.rows, own.steps, own.steps)
+        stored = stored_progress(listing, examine_once, partial(_shared_out, comm))
+        unsaved = stored.steps - sum(self.resumption.agent_steps)
+        self._report(own, unsaved)
+        exchange = self._config.exchange.exchange
+        in_step = exchange == "allreduce"
+        self.resumption = count_stored_steps(self.resumption, stored, info.folder, comm.rank, in_step=in_step)
+        jobs = comm.size if exchange == "none" else 1
+        return Earlier(prior, own.rows, own.steps, max(unsaved, 0) // jobs)
+
+    def _report(self, own: _Own, unsaved: int) -> None:
+        line = f"replay: refilled from {own.sound:,} stored transitions"
+        if unsaved > 0:
+            line += f"; {unsaved:,} steps are newer than the checkpoints"
+        self.lines.append(line)
+        if unsaved < 0 and self._setup.info.before.unwritten and self._setup.comm.rank == 0:
+            log.warning("the replay lacks the transitions of %s steps that count: %s", f"{-unsaved:,}", NOT_WRITTEN)
 
 
 def room_of(config: TrainConfig, spaces: Spaces) -> int:

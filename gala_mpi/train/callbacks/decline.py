@@ -8,7 +8,6 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
 from gala_mpi.config.algorithms import spec_for
-from gala_mpi.config.learner import LOWER_RATE
 from gala_mpi.train.callbacks.base import Callback
 
 if TYPE_CHECKING:
@@ -49,13 +48,7 @@ def has_declined(first: Overview, now: Overview, deviation: float) -> bool:
 
 def remedies(config: TrainConfig) -> str:
     """What to try, given what the run has."""
-    learner = config.learner
-    if spec_for(learner.algorithm).replays:
-        return "--return-steps 10 if actions take effect late, or --algorithm ppo"
-    found = ["--kl-penalty 1"] * (learner.interleave and not learner.kl_penalty)
-    found += ["--normalise-rewards"] * (not learner.normalise_rewards)
-    found += ["--gamma 0.95 if actions take effect within 20 steps"] * (learner.gamma > 0.95)
-    return ", or ".join([*found, LOWER_RATE if learner.learning_rate_max else "a lower --learning-rate"])
+    return ", or ".join(spec_for(config.learner.algorithm).remedies_for_decline(config))
 
 
 class DeclineWarning(Callback):

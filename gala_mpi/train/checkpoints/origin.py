@@ -128,4 +128,4 @@ def _why_lost(before: End, algorithm: Algorithm) -> str:
     """Why a resume counts fewer steps than the last start had taken, and what helps."""
     if before.unwritten:
         return NOT_WRITTEN
-    return algorithm.why_steps_are_lost(exited_cleanly=bool(before.ended))
+    return algorithm.why_steps_are_lost(exited_cleanly=before.ended)

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from gala_mpi import __version__
 from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import spec_for
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.exit_codes import EXIT_OK
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called
@@ -24,12 +23,6 @@ from gala_mpi.user_code import provided
 
 if TYPE_CHECKING:
     from mpi4py import MPI
-
-# By whether the algorithm keeps them.
-UNFINISHED = {
-    True: "unfinished rollouts are in the checkpoints; a resume on as many ranks continues them",
-    False: "warning: unfinished rollouts are dropped; a resume says how many steps that is",
-}
 
 
 def opening(rank: Rank, changes: Sequence[str]) -> str:
@@ -92,8 +85,8 @@ def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[floa
         f"{returns_line(rank.parts.board.overview())}, {cost(config, new_steps, nodes * result.seconds, energy_j)}"
     )
     onward = "" if rank.setup.lease.lost or not result.folder.is_dir() else _onward(result, new_steps, spent)
-    if rank.parts.board.interrupted and not spec_for(config.learner.algorithm).replays:
-        lines += [UNFINISHED[rank.parts.algorithm.keeps]]
+    if rank.parts.board.interrupted:
+        lines += rank.parts.algorithm.interruption_lines()
     return "\n".join([*lines, *result.faults, summary, f"metrics in {result.folder}{onward}"])
 
 

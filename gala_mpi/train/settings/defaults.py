@@ -52,8 +52,7 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
     custom, images = ":" in policy.network, any(part.sides is not None for part in observations.parts)
     # Most pixels of boolean planes are rarely set. On many ranks a dense network learns little from them as they are.
     dense_planes = images and policy.network == MLP
-    # Only SAC puts hidden layers behind a custom network.
-    hidden = () if custom and not spec_for(learner.algorithm).replays else policy.hidden
+    hidden = spec_for(learner.algorithm).hidden_widths(policy)
     width = max(*hidden, REFERENCE_WIDTH, 0 if policy.core == "none" else policy.core_size)
     if custom or images:
         width = max(width, LARGE_WIDTH)

@@ -9,7 +9,6 @@ from typing import Any
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
-from gala_mpi.config.policy import MLP
 from gala_mpi.envs.kinds.registry import other_kinds
 from gala_mpi.learning.algorithms.schedule import is_limited
 from gala_mpi.train.settings.defaults import foreign_settings
@@ -55,27 +54,9 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
         yield ("max_correction",), "--base-controller is not given"
     if policy.core == "none":
         yield ("core_size",), "--core is none"
-    if spec_for(learner.algorithm).replays:
-        if config.exchange.exchange == "allreduce":
-            yield ("replay_ratio_max",), "--exchange allreduce fixes the ratio"
-        if config.run.init_from:
-            yield ("cautious_steps",), "the critic of --init-from is trained"
-        return
-    if not learner.learning_rate_warmup:
-        yield ("warmup_from_zero",), "--learning-rate-warmup is 0"
-    if ":" in policy.network:
+    if not spec.hidden_widths(policy):
         yield ("hidden", "activation"), f"--network is {policy.network}"
-    if policy.core != "none" or policy.network not in ("auto", MLP):
-        yield ("critic_rate_factor", "initial_value_bias"), "actor and critic share their layers"
-    if not learner.interleave:
-        yield ("action_penalty", "gamma_warmup", "relay_gradients"), "--interleave is off"
-    if config.run.init_from:
-        yield ("gamma_warmup",), "the critic of --init-from is trained"
-    if ranks > 1 and (not config.relays(ranks) or config.run.device == "cuda"):
-        yield (
-            ("relay_gradients",),
-            "it needs gossip on CPUs, --topology auto, and --learning-rate-scaling ranks or none",
-        )
+    yield from spec.idle_settings(config, ranks)
 
 
 def dropped_arguments(saved: TrainConfig, config: TrainConfig) -> Iterator[str]:

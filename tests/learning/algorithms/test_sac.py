@@ -125,9 +125,9 @@ def test_a_resume_learns_and_counts_only_what_is_new(rewards, new):
         return found
 
     (first, _, simulators), (second, *_) = started(), started()
-    first.refill(Earlier([rows(30, 1)], rows(0, 0), 0, 0))
+    first.refill(lambda: Earlier([rows(30, 1)], rows(0, 0), 0, 0))
     assert first.advance(0.0, measure=False).steps == 0 and not first.behind
-    second.refill(Earlier([rows(30, one) for one in rewards], rows(20, 0), 20, 5))
+    second.refill(lambda: Earlier([rows(30, one) for one in rewards], rows(20, 0), 20, 5))
     second.restore(Saved(1, first.state(), {}, True, True))
     second.advance(0.0, measure=False)
     assert second.growing_bytes > (20 + 30 * len(rewards)) * rows(0, 0).itemsize

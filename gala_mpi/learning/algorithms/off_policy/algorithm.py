@@ -57,8 +57,8 @@ class OffPolicyAlgorithm(Algorithm):
         self._unreported_steps = 0
         self._unreported_episodes: list[Episode] = []
 
-    def refill(self, earlier: Earlier) -> None:
-        self._credit = Credit(earlier, self._replay)
+    def refill(self, load: Callable[[], Earlier]) -> None:
+        self._credit = Credit(load(), self._replay)
         self._pace.begin(self._credit.stored_steps, self._credit.unlearned_steps)
 
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:

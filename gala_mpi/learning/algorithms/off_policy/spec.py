@@ -30,7 +30,6 @@ class OffPolicy(Spec):
     """Learns from a replay, on CPUs, for bounded continuous actions. A subclass gives its networks and its learner."""
 
     preset = "sac"
-    replays = True
     gpus = False
     asynchronous_simulators = True
     fewer_steps_with = None
