@@ -77,7 +77,15 @@ class Site:
         return Instance(self.first + number, seed % 2**31, self.evaluation, restarts, self.root or Path())
 
 
-_current: ContextVar[Instance] = ContextVar("instance")
+@dataclass
+class Making:
+    """The simulator that is being made, and whether it has `asked` which one it is."""
+
+    instance: Instance
+    asked: bool = False
+
+
+_current: ContextVar[Making] = ContextVar("making")
 
 
 def current_instance() -> Instance:
@@ -91,14 +99,24 @@ def current_instance() -> Instance:
     """
     if (found := _current.get(None)) is None and within_user_code():
         raise RuntimeError("call current_instance() in the environment's constructor or factory, and keep the result")
-    return found or Instance()
+    if found is None:
+        return Instance()
+    found.asked = True
+    return found.instance
+
+
+def instance_being_made() -> Instance:
+    """As `current_instance`, for gala-mpi's own use: the environment has not `asked`."""
+    found = _current.get(None)
+    return found.instance if found else Instance()
 
 
 @contextlib.contextmanager
-def making(instance: Instance) -> Iterator[None]:
+def making(instance: Instance) -> Iterator[Making]:
     """Let `current_instance` give this one."""
-    token = _current.set(instance)
+    made = Making(instance)
+    token = _current.set(made)
     try:
-        yield
+        yield made
     finally:
         _current.reset(token)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import gymnasium
@@ -68,6 +69,7 @@ class SerialVectorEnv(RowVectorEnv):
         self.envs = [CLOSED] * len(makers)
         self._makers, self._first, self._site, self._tolerant = makers, first, site or Site(), tolerant
         self._spaces: Sequence[Any] = []
+        self._knows_instance = False
         self.resting: set[int] | None = None
         """None until the first call of `rest`."""
         self.reports_failed_resets = False
@@ -95,7 +97,8 @@ class SerialVectorEnv(RowVectorEnv):
         watched = not (first or self._site.first or self._site.evaluation) and self._dtype != np.float64
         self._given = GivenSignals(self.observations) if watched and has_numbers(self.observations) else None
         self._teams = isinstance(self.envs[0], Team)
-        self.spec, self.chain = self.envs[0].spec, Chain.of(self.envs[0])
+        self.spec = self.envs[0].spec
+        self.chain = replace(Chain.of(self.envs[0]), knows_instance=self._knows_instance)
         self._values = InfoValues((*keys, *self.chain.metrics))
         self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
 
@@ -103,8 +106,10 @@ class SerialVectorEnv(RowVectorEnv):
         name = self._name(index)
         note_progress()
         try:
-            with making(self._site.instance(self._first + index, restarts)), user_code(lambda: f"making {name}"):
+            instance = self._site.instance(self._first + index, restarts)
+            with making(instance) as made, user_code(lambda: f"making {name}"):
                 env = self._makers[index]()
+                self._knows_instance |= made.asked
                 claim(env, self)
                 self.envs[index] = env
                 spaces = env.observation_space, env.action_space, len(env.names) if isinstance(env, Team) else 1

@@ -44,6 +44,8 @@ class Chain:
     metrics: tuple[str, ...] = ()
     rounding: str = ""
     signals: Signals = field(default_factory=Signals)
+    knows_instance: bool = False
+    """Whether the environment has asked for its index, seed or folder, by which instances may then differ."""
 
     @classmethod
     def of(cls, env: Any) -> Chain:

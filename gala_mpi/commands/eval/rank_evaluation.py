@@ -11,7 +11,9 @@ from collections.abc import Iterator
 from gala_mpi import output
 from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.eval.screens import find_display
+from gala_mpi.commands.eval.shares import share_of
 from gala_mpi.commands.eval.showing import Showing
+from gala_mpi.config.keywords import has_placeholder
 from gala_mpi.datasets.recording import record_evaluation
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.inference.baselines import Baseline
@@ -47,9 +49,6 @@ class RankEvaluation:
         threads = len(os.sched_getaffinity(0)) if size == 1 else 1
         # Constructors draw what they drew on rank 0 in training, whichever rank plays.
         played, stream = laid_out(environment, options.episodes, options.simulators), (job.config.run.seed, 0)
-        # All players play a round on the same rank, as instances may differ by their index, seed and history. Full
-        # rounds come first, as they may alternate with short ones. The episode that is shown stays the first of rank 0.
-        self._rounds = sorted(rounds(options.episodes, played.simulators), key=lambda one: -len(one[1]))[rank::size]
         shows = self._speaks and bool(options.video or options.watch)
         if shows:
             find_display(needed=options.watch)
@@ -58,6 +57,9 @@ class RankEvaluation:
             played, threads, stream=stream, site=site, rendered=shows, own_process=needs_own_process(job)
         )
         first = self._simulators.current
+        each = rounds(options.episodes, played.simulators)
+        knows_instance = first.chain.knows_instance or any(map(has_placeholder, played.env_kwargs))
+        self._share = share_of(each, len(job.players), rank, size, same_rank=knows_instance)
         longest = options.max_episode_steps or longest_episode(played, first)
         self.rules = Rules(options.seed, options.greedy, longest, records=bool(options.plot or options.trace))
         self.continuous = not first.actions.choices
@@ -77,10 +79,10 @@ class RankEvaluation:
     def play(self) -> list[tuple[int, PlayedEpisode]]:
         """This rank's episodes, each with the number of its player. Raises UsageError if one cannot play."""
         found = []
-        for number, player in enumerate(self._players):
+        for number, series in self._share:
             self._renew()
-            for block, places in self._rounds:
-                found += [(number, episode) for episode in self._round(player, block, places)]
+            for block, places in series:
+                found += [(number, episode) for episode in self._round(self._players[number], block, places)]
                 self._played = len(found)
         if self._speaks and len(self._players) > 1 and self._simulators.can_replay:
             self._renew()
@@ -108,7 +110,7 @@ class RankEvaluation:
         """Around each step: each simulator's call must end, and now and then there is a word on how far all is."""
         if self._speaks and time.monotonic() > self._next_s:
             self._next_s = time.monotonic() + PROGRESS_EVERY_S
-            all_episodes = len(self._players) * sum(len(places) for _, places in self._rounds)
+            all_episodes = sum(len(places) for series in self._share for _, places in series.rounds)
             output.complain(f"{self._played:,} of {all_episodes:,} episodes of rank 0; {steps:,} steps into the next")
         complaint = f"a simulator: no answer within {self._timeout_s:g} s (the run's --simulator-timeout-s)"
         with self._watchdog.limit(self._timeout_s, complaint, renewed=True):

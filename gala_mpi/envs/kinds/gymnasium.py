@@ -7,6 +7,7 @@ Gymnasium's classic control always go one after the other, so that their state c
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from typing import Any
 
 import gymnasium
@@ -14,7 +15,7 @@ import gymnasium
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.config.keywords import has_placeholder
 from gala_mpi.envs.atari.ids import current_id, preprocessing_settings
-from gala_mpi.envs.instance import current_instance, making
+from gala_mpi.envs.instance import instance_being_made, making
 from gala_mpi.envs.kinds.kind import Env, Group, Kind, Vector
 from gala_mpi.envs.kinds.python_names import check_name, make_named, reward_threshold, spec_of
 from gala_mpi.envs.kinds.wrapping import wrapped
@@ -58,7 +59,7 @@ class Gymnasium(Kind):
 
     def make_one(self, **given: Any) -> Env:
         """The step limit is an option here, as it must replace a registered one."""
-        options = self.options_of(current_instance()) | given
+        options = self.options_of(instance_being_made()) | given
         if self.step_limit is not None:
             options["max_episode_steps"] = self.step_limit
         return wrapped(self.make(options), self.config, options.get("max_episode_steps"))
@@ -90,13 +91,15 @@ class Gymnasium(Kind):
         if config.max_episode_steps is not None:
             options["max_episode_steps"] = config.max_episode_steps
         try:
-            with making(instance):
-                return OwnVectorEnv.make(config.env, len(group.numbers), options, config.log_info)
+            with making(instance) as made:
+                vector = OwnVectorEnv.make(config.env, len(group.numbers), options, config.log_info)
         except SimulatorError as error:
             if spec.entry_point is None or isinstance(error, EndedProgramError):
                 raise
             log.warning("the simulators step one after the other: %s", error)
             return None
+        vector.chain = replace(vector.chain, knows_instance=made.asked)
+        return vector
 
     @property
     def may_share_state(self) -> bool:

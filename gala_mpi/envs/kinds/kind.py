@@ -19,7 +19,7 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.config.keywords import keyword
 from gala_mpi.config.limits import SIMULATORS
 from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.instance import Instance, Site, current_instance
+from gala_mpi.envs.instance import Instance, Site, instance_being_made
 from gala_mpi.envs.kinds.wrapping import wrapped
 from gala_mpi.envs.pictures import Shown, rendered_view
 from gala_mpi.envs.vector_env import SerialVectorEnv
@@ -126,7 +126,7 @@ class Kind:
     def make_one(self, **given: Any) -> Env:
         """One simulator with its step limit and its wrappers. It is `given` these options beside --env-kwargs."""
         limit = self.step_limit
-        env = self.make(self.options_of(current_instance()) | given)
+        env = self.make(self.options_of(instance_being_made()) | given)
         if limit is not None and isinstance(env, gymnasium.Env):
             env = gymnasium.wrappers.TimeLimit(env, limit)
         return wrapped(env, self.config, limit)

@@ -30,6 +30,13 @@ class Clock(gymnasium.Env):
         return np.zeros(1, np.float32), self.time, self.steps == 4, False, {}
 
 
+class Anonymous(Clock):
+    """It does not ask which instance it is."""
+
+    def __init__(self, start=0):
+        self.time = start + np.random.random()  # noqa: NPY002
+
+
 class Library(Clock):
     """Its time lies in the module, and no constructor restores it."""
 

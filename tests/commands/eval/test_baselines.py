@@ -288,8 +288,7 @@ def test_a_callers_instance_that_ignores_its_seeds_is_warned_of(caplog):
     assert "began differently" in caplog.text
 
 
-# Both players play a round on the same rank, so `most` is twice the episodes of the rank with the most.
-@pytest.mark.parametrize(("simulators", "size", "most"), [(1, 32, 2), (1, 4, 6), (3, 8, 6), (8, 4, 16), (6, 3, 12)])
+@pytest.mark.parametrize(("simulators", "size", "most"), [(1, 32, 1), (1, 4, 5), (3, 8, 3), (8, 4, 8), (6, 3, 8)])
 def test_ranks_with_few_simulators_share_the_same_episodes_evenly(simulators, size, most, run):
     def shares(simulators, size):
         options = EvalOptions(run, episodes=10, simulators=simulators, baseline=("random",), max_episode_steps=30)
@@ -309,7 +308,7 @@ def test_ranks_share_the_baselines_and_the_failure_of_one(one_mpi, evaluate, tmp
     done = one_mpi.run(*start, *given, "--csv", "all.csv", "--trace", "steps.csv", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert rows_of("all.csv") == rows_of("alone.csv") and rows_of("steps.csv") == rows_of("alone-steps.csv")
-    # Only rank 0 has a round to play.
+    # Only rank 1 plays the second.
     failing = "--baseline", "zero", "--baseline", "ledgers:fails_at_price_one", "--episodes", "8"
     done = one_mpi.run(*start, *TANK, *failing, cwd=tmp_path)
     assert done.returncode == 2 and done.stderr.count("ZeroDivisionError") == 1 and "Traceback" not in done.stderr

@@ -47,6 +47,10 @@ def difference(env, size=1, workers=0, **given):
         ("Clock", {}),
         ("Clock", {"size": 3, "simulators": 2}),
         ("Clock", {"size": 5}),
+        ("Clock", {"size": 4, "workers": 1, "simulators": 2}),
+        ("Anonymous", {"size": 3, "simulators": 2}),
+        ("Anonymous", {"size": 4, "simulators": 2}),
+        ("Anonymous", {"size": 4, "env_kwargs": ("start={index}",)}),
         ("Library", {"workers": 1, "simulators": 2}),
         ("Licensed", {"simulators": 2}),
         ("OnlyOnce", {"simulators": 1}),
@@ -54,6 +58,13 @@ def difference(env, size=1, workers=0, **given):
 )
 def test_a_constant_equals_itself(env, given, caplog):
     assert difference(f"clocks:{env}", **given) == NOTHING and not caplog.messages
+
+
+@pytest.mark.parametrize(("start", "players"), [("3", [1]), ("{index}", [])])
+def test_players_spread_over_ranks_unless_simulators_know_their_index(start, players):
+    job = prepare(EvalOptions(env="clocks:Anonymous", env_kwargs=(f"start={start}",), baseline=SAME, episodes=1))
+    with closing(RankEvaluation(job.options, job, 1, 2, Patient())) as evaluation:
+        assert [player for player, _ in evaluation.play()] == players
 
 
 def test_so_it_does_on_a_solver(tmp_path, caplog):
