@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from gala_mpi.envs.tasks import MakeEnv
     from gala_mpi.gossip.transport.progress_thread import ProgressThread
     from gala_mpi.learning.policies.networks import Policy
+    from gala_mpi.learning.policies.outliers import Warnings
     from gala_mpi.mpi.waiting import Watchdog
     from gala_mpi.storage.lease import Lease
     from gala_mpi.storage.recorder import Recorder, TableFile
@@ -100,6 +101,7 @@ class Rank:
     chosen: list[str]
     """Lines on what was chosen: devices, Atari's rules, the precision."""
     transitions: TableFile | None = None
+    outlier_warnings: Warnings | None = None
 
     @property
     def files(self) -> list[TableFile]:

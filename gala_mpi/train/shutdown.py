@@ -66,6 +66,8 @@ class Shutdown:
                 # After an error the steps under way are still stored.
                 with self._rank.handover:
                     background.settle()
+            if self._rank.outlier_warnings:
+                self._rank.outlier_warnings.finish()
             with contextlib.suppress(RuntimeError):
                 trainer.saver.write_row()
             with self._catching():

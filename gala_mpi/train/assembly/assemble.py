@@ -25,7 +25,7 @@ from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.learning.algorithms.base import Context, Controls
 from gala_mpi.learning.algorithms.schedule import rate_of_share
 from gala_mpi.learning.policies.model import Model
-from gala_mpi.learning.policies.normalisation import change_environment, moments_of
+from gala_mpi.learning.policies.normalisation import NormalisedSimulators, change_environment, moments_of
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
 from gala_mpi.mpi.window import may_call_from_threads
 from gala_mpi.poller import Poller
@@ -241,4 +241,5 @@ def _around(
     return Rank(
         config, setup, simulators, evaluator, policy, progress_thread, handover, parts,
         checkpointer, recorder, metrics, journal, gauges, origin, position, chosen, transitions,
+        shown.normaliser.warnings if isinstance(shown, NormalisedSimulators) else None,
     )  # fmt: skip

@@ -170,6 +170,20 @@ def test_ranks_that_mix_before_they_know_an_outlier_recover(kind):
         assert deviations(one)[:3] == pytest.approx([1, 1, 1], abs=0.5)
 
 
+LATE = """
+import gala_mpi, gymnasium, itertools
+def make():
+    steps = itertools.count()
+    return gymnasium.wrappers.TransformReward(gymnasium.make("Pendulum-v1"), lambda r: r - 1e9 * (next(steps) == 126))
+gala_mpi.train(make, simulators=1, batch_steps=64, total_steps=128, out="run")
+"""
+
+
+def test_a_run_names_an_outlier_of_its_last_steps(one_mpi, tmp_path):
+    done = one_mpi.run(1, "-c", LATE, cwd=tmp_path)
+    assert done.returncode == 0 and done.stderr.count("the reward has outliers") == 1, done.stderr
+
+
 PROGRAM = """
 import json, sys, gala_mpi
 for name, settings in json.loads(sys.argv[2]).items():
