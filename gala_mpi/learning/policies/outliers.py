@@ -26,7 +26,7 @@ REWARD_NEAR = (5, 1000)
 # outweigh the costs of a whole episode many times: MountainCarContinuous pays over 1,000 times the cost of a step.
 LAST_REWARD_REACH = (1000, 100_000)
 LAST_REWARD_NEAR = (100, 1000)
-# Outliers in the first steps of an episode are the start's and not the policy's. They return with every episode.
+# Outliers that mostly come in the first steps of an episode are the start's, and not the policy's.
 START_STEPS = 10
 log = logging.getLogger(__name__)
 
@@ -71,8 +71,8 @@ class Warnings:
         """With `which` rewards they are, a `Report` of them."""
         if self._is_first("rewards"):
             log.warning(
-                "%s has outliers: %.6g, where it is usually from %.6g to %.6g. They are clipped for learning, but not "
-                "in the recorded returns; if they are meant, bring them closer to the other rewards",
+                "%s has outliers: %.6g, where it is usually from %.6g to %.6g. Learning limits their size, but the "
+                "recorded returns have them whole; if they are meant, bring them closer to the other rewards",
                 *(which, value, low, high),
             )
 
@@ -117,7 +117,8 @@ class RewardOutliers:
         self._last = Fence(1, LAST_REWARD_REACH, LAST_REWARD_NEAR, of_ends, LEAST_EVIDENCE)
         if warnings:
             warnings.fences += self._others, self._last
-        self._starts_impulsively = False
+        # By how many the outliers in the first steps of episodes outnumber the later ones.
+        self._start_surplus = 0
         self.found = False
         """Whether there has been an outlier. Until then `clipped` changes nothing."""
 
@@ -145,7 +146,8 @@ class RewardOutliers:
             spoiled |= self._others.take(rewards) is not None
             if (beyond := self._others.outliers(rewards)) is not None:
                 self.found = True
-                self._starts_impulsively |= bool((ages[beyond[:, 0]] < START_STEPS).any())
+                early = ages[beyond[:, 0]] < START_STEPS
+                self._start_surplus += int(early.sum()) - int((~early).sum())
         self.found |= spoiled
         return spoiled
 
@@ -153,9 +155,13 @@ class RewardOutliers:
         """The rewards to learn from."""
         if not self.found:
             return rewards
-        others = self._others
-        found = np.clip(rewards, others.lower[0], others.upper[0])
-        if self._starts_impulsively and others.high[0] > others.low[0]:
-            found = np.where(ages < START_STEPS, np.clip(rewards, others.low[0], others.high[0]), found)
+        found = rewards
+        low = self._others.low[0]
+        high = self._others.high[0]
+        if high > low:
+            # Even a bonus that is too rare to dominate keeps this much.
+            found = np.clip(rewards, self._others.lower[0], high + REWARD_NEAR[1] * (high - low))
+            if self._start_surplus > 0:
+                found = np.where(ages < START_STEPS, np.clip(rewards, low, high), found)
         ends = np.clip(rewards, self._last.lower[0], self._last.upper[0])
         return np.where(last, ends, found).astype(rewards.dtype)

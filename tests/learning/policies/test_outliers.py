@@ -11,7 +11,7 @@ import gala_mpi
 from gala_mpi.envs.environments import Step
 from gala_mpi.gossip.moments import merge
 from gala_mpi.learning.policies.normalisation import Normaliser
-from gala_mpi.learning.policies.outliers import Warnings
+from gala_mpi.learning.policies.outliers import RewardOutliers, Warnings
 
 LENGTH = 50
 
@@ -74,6 +74,18 @@ def test_a_huge_last_reward_of_one_of_few_episodes_is_clipped_and_named(episode,
         earn(normaliser, [-1e12 if ends and step // LENGTH == episode else rng.normal()], terminated=ends)
     assert deviations(normaliser)[2] < 15
     assert [message.partition(" has outliers")[0] for message in caplog.messages] == ["the last reward of an episode"]
+
+
+def test_a_rare_bonus_keeps_its_size_even_when_it_comes_early():
+    outliers, rng = RewardOutliers(), np.random.default_rng(5)
+    no = np.zeros(1, bool)
+    for step in range(40_000):
+        if step in (39_030, 39_540, 39_905):
+            bonus, age = np.array([150.0]), np.array([step % LENGTH])
+            outliers.take(bonus, no, age)
+            assert outliers.found and outliers.clipped(bonus, no, age) == 150
+        elif step % 100 == 0:
+            outliers.take(rng.random(100), np.zeros(100, bool), np.arange(100) % LENGTH)
 
 
 def test_a_sensor_that_wakes_with_a_spike_is_seen_afterwards():
