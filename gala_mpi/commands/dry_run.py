@@ -13,13 +13,14 @@ import numpy as np
 from gymnasium.spaces import Box
 
 from gala_mpi import output
+from gala_mpi.commands.solvers import launch_defaults
 from gala_mpi.commands.train_options import DryRunOptions, TrainOptions
 from gala_mpi.config import TrainConfig, arguments, settings
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.policy import MLP, NETWORKS
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.corrected import corrected
-from gala_mpi.envs.solvers.solver_protocol import SOLVER
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Actions, Observations, Space
 from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError, UsageError
@@ -30,7 +31,7 @@ from gala_mpi.legacy.old_presets import warn_of_format
 from gala_mpi.machine.libraries import launch
 from gala_mpi.storage.outcome import counted_steps
 from gala_mpi.train.settings.checks import read_settings
-from gala_mpi.train.settings.defaults import FEW_INPUTS, SET_SIMULATORS, for_spaces
+from gala_mpi.train.settings.defaults import FEW_INPUTS, for_spaces
 from gala_mpi.train.settings.resolve import Resolution
 from gala_mpi.train.settings.scaling import budget_warning, describe, for_ranks, ranks_that_count
 from gala_mpi.train.settings.surprises import ignored
@@ -45,15 +46,15 @@ def report(args: list[str]) -> str:
     given = arguments.read(TrainOptions, "train", args)
     size = DryRunOptions(given.pop("dry_run"), given.pop("ranks", None)).ranks or launch(os.environ).size
     output.log_as(0, size)
-    single = given.get("env") == SOLVER and not given.keys() & {"env_command", *SET_SIMULATORS}
-    found = read_settings(given | ({"simulators": 1} if single else {}), size, dry=True)
+    of_launch = launch_defaults(given)
+    found = read_settings(given | of_launch, size, dry=True)
     now, ranks = found.settings, size // found.settings.values["ranks_per_simulator"]
-    if single:
-        now.sources["simulators"] = "default beside an MPI solver"
+    now.sources |= dict.fromkeys(of_launch, "default beside an MPI solver")
     found.notes += _check_folders(now.config)
     done = counted_steps(now.config.run.resume) if now.config.run.resume else 0
+    can_start = kind_of(now.config.environment).starts_anywhere and ranks == size
     try:
-        agents = 1 if now.config.environment.env == SOLVER or ranks != size else _read_spaces(found, ranks, done)
+        agents = _read_spaces(found, ranks, done) if can_start else 1
     except (UsageError, SimulatorError) as error:
         # The fault may be this node's alone, and the settings are still of use.
         output.say("\n".join(_table(found, ranks)))

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
 
 from gala_mpi import output
 from gala_mpi.commands.job import refuse
 from gala_mpi.config import TrainConfig, arguments
-from gala_mpi.envs.solvers.solver_launch import Launch
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.train.settings.defaults import SET_SIMULATORS
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
+
+# Without one of these, each rank has one instance of an MPI solver.
+SET_SIMULATORS = {"simulators", "total_simulators", "preset", "resume"}
+
+
+def launch_defaults(given: Mapping[str, Any]) -> dict[str, int]:
+    """The settings that a launch beside an MPI solver would add to the `given` ones, if these name such a solver."""
+    beside_solver = given.get("env") == SOLVER and "env_command" not in given
+    return {"simulators": 1} if beside_solver and SET_SIMULATORS.isdisjoint(given) else {}
 
 
 def on_learners(
@@ -25,6 +32,9 @@ def on_learners(
     run: Callable[[list[str], Intracomm], int],
 ) -> int:
     """The exit code of `run` on the ranks that belong to no solver. Collective. `at_end` will close the solver."""
+    # Its import starts MPI, which a dry run does without.
+    from gala_mpi.envs.solvers.solver_launch import Launch
+
     launch = Launch(world)
     if launch.pool is None:
         return run(args, world)

@@ -204,8 +204,3 @@ def _in_worker(
     seed_at_start(*own_stream)
     with kind.starting(map(site.instance, numbers, restarts or [0] * len(numbers))):
         return kind.serial_vector(Group(numbers, site, rendered=rendered, restarts=restarts))
-
-
-def is_mpi_solver(config: EnvironmentConfig) -> bool:
-    """Whether the environment is a solver that was launched beside gala-mpi."""
-    return config.env == "solver" and config.env_command is None

@@ -6,20 +6,18 @@ libraries and shared windows only seem to grow, as their pages are first touched
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import threading
 import time
 from array import array
-from collections.abc import Collection
 from pathlib import Path
 
 import numpy as np
 
 from gala_mpi.envs.instance import Site
-from gala_mpi.envs.tasks import is_mpi_solver
-from gala_mpi.envs.workers.descendants import descendants, numbered, read_proc
+from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.workers.descendants import descendants, read_proc
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.rank import Rank
@@ -45,16 +43,6 @@ def private_bytes(pid: int) -> int:
     """The anonymous memory of a process; 0 if it has ended."""
     lines = read_proc(pid, "status").splitlines()
     return 1024 * sum(int(line.split()[1]) for line in lines if line.startswith((b"RssAnon:", b"VmSwap:")))
-
-
-def writers_in(folders: Collection[Path]) -> list[int]:
-    """The processes of this node whose output goes into one of these folders, as that of an MPI solver's ranks does."""
-    found = []
-    for pid in numbered("/proc"):
-        with contextlib.suppress(OSError):
-            if Path(f"/proc/{pid}/fd/1").readlink().parent in folders:
-                found.append(pid)
-    return found
 
 
 class Growth:
@@ -113,7 +101,7 @@ class MemoryGrowthWarning(Callback):
         position = self._rank.position
         limit = memory_limit(Path("/proc/self/cgroup"), CGROUPS)
         growth = Growth(min(GROWTH_BYTES, LIMIT_SHARE * limit))
-        solver_ranks = self._solver_ranks()
+        outside = self._outside_processes()
         steps = position.paid_steps
         began_s = time.monotonic()
         interval_s = SHORTEST_INTERVAL_S
@@ -124,7 +112,7 @@ class MemoryGrowthWarning(Callback):
                 continue
             steps = position.paid_steps
             own = private_bytes(os.getpid())
-            children = sum(map(private_bytes, {*descendants(os.getpid()), *solver_ranks}))
+            children = sum(map(private_bytes, {*descendants(os.getpid()), *outside}))
             if grown := growth.add(now_s, own - self._rank.parts.algorithm.growing_bytes, children):
                 log.warning(
                     "this rank's memory keeps growing: %s. It is at %s, and all ranks of this node may use %s. A "
@@ -136,13 +124,9 @@ class MemoryGrowthWarning(Callback):
                 )
                 return
 
-    def _solver_ranks(self) -> list[int]:
-        """Those of an MPI solver that serve this rank on its node. They are the launcher's children."""
+    def _outside_processes(self) -> list[int]:
+        """Those that serve this rank's simulators on its node, but are the launcher's children."""
         environment = self._rank.config.environment
-        if not is_mpi_solver(environment):
-            return []
         setup = self._rank.setup
         site = Site(setup.comm.rank * environment.simulators, root=setup.info.folder)
-        with contextlib.suppress(OSError):
-            return writers_in({site.instance(number).folder.resolve() for number in range(environment.simulators)})
-        return []
+        return kind_of(environment).outside_processes(site)

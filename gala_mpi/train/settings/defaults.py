@@ -26,8 +26,6 @@ FEW_INPUTS, MOST_SLOWING = 16, 4
 # Of actor and critic. With more, a full team reads over 12 MB per rank and step.
 MOST_RELAYED_WEIGHTS = 100_000
 FEWEST_BATCHES = 40
-# Without one of these, each rank has one instance of an MPI solver.
-SET_SIMULATORS = {"simulators", "total_simulators", "preset", "resume"}
 
 
 def default_preset(given: Mapping[str, Any]) -> str:
