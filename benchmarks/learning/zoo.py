@@ -38,7 +38,7 @@ def make_a2c(env_id: str, seed: int) -> Any:
     from stable_baselines3.common.sb2_compat.rmsprop_tf_like import RMSpropTFLike
 
     from gala_mpi.config import EnvironmentConfig
-    from gala_mpi.envs.tasks import check_environment, make_one
+    from gala_mpi.envs.making import check_environment, make_one
 
     torch.set_num_threads(1)
     # These two save time. They change only the rounding.

@@ -44,7 +44,7 @@ from harness.host import machine
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RecordConfig, TrainConfig
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.files import load_preset, read_config
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import NONE
 from gala_mpi.learning.algorithms.base import Context, Controls

@@ -26,7 +26,7 @@ import torch
 from gala_mpi.config import EnvironmentConfig, PolicyConfig
 from gala_mpi.envs.atari.emulators import make_emulators
 from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.pixels.frames import normalise_frames
 from gala_mpi.learning.pixels.sparse import SparseBody, relative_cost

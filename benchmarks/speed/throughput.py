@@ -157,7 +157,7 @@ def run_emulator(game: str, simulators: int, seconds: float) -> float:
     import numpy as np
 
     from gala_mpi.config import EnvironmentConfig
-    from gala_mpi.envs.tasks import make_simulators
+    from gala_mpi.envs.making import make_simulators
 
     made = make_simulators(EnvironmentConfig(env=game, simulators=simulators), 1)
     rng, steps = np.random.default_rng(0), 0
@@ -190,7 +190,7 @@ def operations(game: str, algorithm: Algorithm, network: str) -> float:
     from torch.utils.flop_counter import FlopCounterMode
 
     from gala_mpi.config import EnvironmentConfig, PolicyConfig
-    from gala_mpi.envs.tasks import make_simulators
+    from gala_mpi.envs.making import make_simulators
     from gala_mpi.learning.policies.networks import make_policy
 
     made = make_simulators(EnvironmentConfig(env=game, simulators=1), 1)

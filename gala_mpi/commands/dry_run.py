@@ -21,8 +21,8 @@ from gala_mpi.config.policy import MLP, NETWORKS
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.spaces import Actions, Observations, Space
-from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.gossip.topology.mixing import effective_neighbours

@@ -20,9 +20,9 @@ from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import adopt, layout_of
+from gala_mpi.envs.making import MakeEnv, check_environment, make_one, make_simulators
 from gala_mpi.envs.seeding import save_globals, seed_at_start
 from gala_mpi.envs.spaces import Array
-from gala_mpi.envs.tasks import MakeEnv, check_environment, make_one, make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import Baseline, Bools
 from gala_mpi.inference.episodes import AroundStep, PlayedEpisode, Rules, Show, play

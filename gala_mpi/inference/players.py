@@ -10,7 +10,7 @@ import torch
 
 from gala_mpi.envs.corrected import policy_spaces
 from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.tasks import refused
+from gala_mpi.envs.making import refused
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.baselines import Baseline, make_baseline
 from gala_mpi.inference.controller_digests import check_unedited

@@ -16,9 +16,9 @@ from gala_mpi.envs.corrected import policy_spaces
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import Layout, adopt
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.space_json import spaces_from
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line
 from gala_mpi.inference.options import RunOptions, stored_layout

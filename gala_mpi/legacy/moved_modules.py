@@ -9,6 +9,7 @@ from types import ModuleType
 
 MOVED = {
     "gala_mpi.cli": "gala_mpi.commands.cli",
+    "gala_mpi.envs.tasks": "gala_mpi.envs.making",
     "gala_mpi.job": "gala_mpi.commands.job",
     "gala_mpi.topology": "gala_mpi.gossip.topology.topology",
 }

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 from gala_mpi import output
 from gala_mpi.config import TrainConfig
+from gala_mpi.envs.making import MakeEnv, make_one
 from gala_mpi.envs.seeding import seed_at_start
-from gala_mpi.envs.tasks import MakeEnv, make_one
 from gala_mpi.errors import UsageError
 from gala_mpi.legacy.old_presets import warn_of_format
 from gala_mpi.machine.libraries import launch, singletons

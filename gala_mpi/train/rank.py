@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from gala_mpi.config import TrainConfig
     from gala_mpi.envs.environments import Simulators
-    from gala_mpi.envs.tasks import MakeEnv
+    from gala_mpi.envs.making import MakeEnv
     from gala_mpi.gossip.transport.progress_thread import ProgressThread
     from gala_mpi.learning.policies.networks import Policy
     from gala_mpi.learning.policies.outliers import Warnings

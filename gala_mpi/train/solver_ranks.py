@@ -35,8 +35,8 @@ from mpi4py import MPI
 from gala_mpi import output
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import current_instance, making
+from gala_mpi.envs.making import MakeEnv, check_environment, make_one
 from gala_mpi.envs.seeding import seed_globals
-from gala_mpi.envs.tasks import MakeEnv, check_environment, make_one
 from gala_mpi.envs.teams import Team
 from gala_mpi.envs.workers.reaper import own_reaper
 from gala_mpi.errors import UsageError

@@ -16,7 +16,7 @@ from scripted import ScriptedEnv, vector
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Episode, Simulators, Step
-from gala_mpi.envs.tasks import check_environment, make_simulators
+from gala_mpi.envs.making import check_environment, make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import SimulatorError
 

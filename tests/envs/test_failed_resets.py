@@ -12,7 +12,7 @@ from solver_programs import compile_probe
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import Site, current_instance
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.transitions import Transcriber, transition_type
 from gala_mpi.user_code import SimulatorError
 

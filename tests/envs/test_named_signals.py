@@ -11,7 +11,7 @@ from gymnasium import spaces, wrappers
 from gala_mpi import ConfigError, Signal, Signals, UsageError
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.corrected import Correction
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.wrapper_chain import Chain
 from gala_mpi.storage.signals import SIGNALS_FILE, read_signals, write_signals
 from gala_mpi.user_code import provide, withdraw

@@ -23,9 +23,9 @@ from gala_mpi.envs.atari.ids import preprocessing_settings
 from gala_mpi.envs.checks.scales import scale_warnings
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import adopt, layout_of
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.pictures import as_bytes
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.envs.wrapper_chain import Chain
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.inference.episodes import laid_out

@@ -7,7 +7,7 @@ from mpe2 import simple_spread_v4
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig
 from gala_mpi.envs.environments import Episode
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.policies.networks import drawn_by, make_policy

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.episodes import LONGEST_EPISODE, longest_episode
 

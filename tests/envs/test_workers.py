@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from test_tasks import ODD, assert_same, play
 
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.workers.descendants import descendants
 from gala_mpi.envs.workers.vector import WorkerVectorEnv
 from gala_mpi.user_code import SimulatorError
@@ -67,7 +67,7 @@ def start_rank(fault: str, then: str) -> subprocess.Popen[str]:
     """A process, with a group of its own, that makes simulators `made` of which one has this fault."""
     code = (
         "import dataclasses, test_workers, test_tasks\n"
-        "from gala_mpi.envs.tasks import make_simulators\n"
+        "from gala_mpi.envs.making import make_simulators\n"
         f"made = make_simulators(dataclasses.replace(test_workers.FAULTY, env_kwargs=('fault={fault}',)), 1)\n"
     )
     paths = sys.path

@@ -17,8 +17,8 @@ from gala_mpi.commands.eval import command
 from gala_mpi.commands.export.command import report as export
 from gala_mpi.config import EnvironmentConfig, PolicyConfig
 from gala_mpi.envs.checks.first_steps import UNUSED_MASKS
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.masks import Masked
-from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.evaluation import evaluate
 from gala_mpi.inference.trained import load_policy

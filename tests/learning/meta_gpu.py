@@ -27,7 +27,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.on_policy.learner import Learner
 from gala_mpi.learning.policies.networks import make_policy

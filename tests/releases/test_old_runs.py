@@ -24,7 +24,7 @@ from gala_mpi.commands.export import command as export
 from gala_mpi.commands.train import parse
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.files import load_preset, read_config
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.parameters import find
 from gala_mpi.inference.policy import make_again

@@ -13,8 +13,8 @@ from solver_programs import assert_all_ended, built_probe, noted, probe_of_the_n
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import Site, current_instance
+from gala_mpi.envs.making import check_environment, make_simulators
 from gala_mpi.envs.solvers.solver_command import warn_of_operators
-from gala_mpi.envs.tasks import check_environment, make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import SimulatorError, provide, withdraw
 

@@ -15,7 +15,7 @@ import json, numpy as np, gala_mpi
 from pathlib import Path
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import Site
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 
 with gala_mpi.beside_solvers() as comm:
     config = EnvironmentConfig(env="solver", simulators=2, scale_actions=False)

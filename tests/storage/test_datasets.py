@@ -20,8 +20,8 @@ from gala_mpi.datasets.minari import write_dataset
 from gala_mpi.datasets.recording import record, transcribe
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.corrected import corrected
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.train.assembly.replay import load_prior
 

@@ -16,7 +16,7 @@ from gala_mpi.config import EnvironmentConfig, TrainConfig
 from gala_mpi.datasets.loading import load
 from gala_mpi.datasets.recording import record_evaluation
 from gala_mpi.datasets.spaces import Spaces
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.storage import recorder
 from gala_mpi.storage.transitions import TransitionFile, transition_files

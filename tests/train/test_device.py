@@ -10,7 +10,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from gala_mpi.config import EnvironmentConfig, PolicyConfig
 from gala_mpi.config.files import load_preset
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.learning.algorithms.optimisers import Optimiser
 from gala_mpi.train.assembly import trial
 from gala_mpi.train.assembly.device import device_for

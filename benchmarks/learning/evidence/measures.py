@@ -48,7 +48,7 @@ from gala_analysis import ball, consensus, gradients
 from gala_analysis.learning_curves import curve
 from gala_analysis.runs import Run, read_run
 from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import MEMBERS, find
 from gala_mpi.inference.policy import make_again

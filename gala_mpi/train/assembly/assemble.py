@@ -18,8 +18,8 @@ from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.seeding import seeds_of
-from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.learning.algorithms.base import Context, Controls

@@ -14,8 +14,8 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.making import refused
 from gala_mpi.envs.seeding import seeds_of
-from gala_mpi.envs.tasks import refused
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.learning.algorithms.base import Algorithm

@@ -10,7 +10,7 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import Layout, adopt
-from gala_mpi.envs.tasks import MakeEnv, make_one
+from gala_mpi.envs.making import MakeEnv, make_one
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.moments import NONE
 from gala_mpi.inference.corrected_policy import deployed

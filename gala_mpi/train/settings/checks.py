@@ -16,8 +16,8 @@ from gala_mpi.config.limits import check_limits
 from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.envs.controllers import find_controller
 from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.making import check_environment
 from gala_mpi.envs.seeding import seed_at_start
-from gala_mpi.envs.tasks import check_environment
 from gala_mpi.errors import ConfigError, at_home, reaching
 from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
 from gala_mpi.storage.resume import check_changes

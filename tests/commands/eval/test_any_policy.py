@@ -15,7 +15,7 @@ from several import train_all
 
 from gala_mpi.commands.eval import command
 from gala_mpi.commands.export.command import report as export
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import find
 from gala_mpi.inference.policy import make_again

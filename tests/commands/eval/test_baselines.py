@@ -22,7 +22,7 @@ from gala_mpi.commands.eval import command
 from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.eval.rank_evaluation import RankEvaluation
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.transitions import Transcriber, transition_type
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import make_baseline

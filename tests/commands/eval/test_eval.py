@@ -25,7 +25,7 @@ from gala_mpi.commands.export.command import report as export
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.envs.tasks import check_environment, make_simulators
+from gala_mpi.envs.making import check_environment, make_simulators
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.episodes import Rules, play, seeds

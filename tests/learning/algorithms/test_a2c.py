@@ -23,7 +23,7 @@ from test_rollout import rollout_of
 from gala_mpi import _native
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, TrainConfig
 from gala_mpi.envs.environments import Simulators, Step
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.a2c.learner import A2CLearner
 from gala_mpi.learning.algorithms.a2c.losses import actor_critic_loss

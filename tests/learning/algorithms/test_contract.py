@@ -19,7 +19,7 @@ from gala_analysis.runs import read_run
 from gala_mpi.commands.export import command as export
 from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, TrainConfig
 from gala_mpi.config.algorithms import ALGORITHMS, spec_for
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Controls
 from gala_mpi.storage.checkpoint import CheckpointFolder, read

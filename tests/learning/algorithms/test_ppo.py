@@ -15,7 +15,7 @@ from test_a2c import Remembering, every_edge, small_learner
 from test_rollout import rollout_of
 
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.algorithms.ppo.learner import Taken, proximal_loss

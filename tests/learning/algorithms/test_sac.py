@@ -12,8 +12,8 @@ from gymnasium.wrappers import TransformObservation, TransformReward
 from learners import make_algorithm
 
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Controls, Earlier, Saved

@@ -17,7 +17,7 @@ from torch import nn
 from gala_mpi.commands.train import parse
 from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.config.algorithms import spec_for
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.pixels.gradient_centring import NEWEST, Centring, means_of, rollout_weight

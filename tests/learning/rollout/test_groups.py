@@ -18,7 +18,7 @@ from test_tasks import ODD
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Simulators, Step
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.rollout import collector as rollout_module

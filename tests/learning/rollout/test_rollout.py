@@ -14,7 +14,7 @@ from test_environments import LIVES, MODES, TERMINATES, TRUNCATES
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Episode, Simulators
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.networks import Policy
