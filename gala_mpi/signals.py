@@ -7,12 +7,28 @@ from __future__ import annotations
 
 import math
 import numbers
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 
 def printable(text: str) -> str:
     """The text on one line: line breaks, terminal codes and the like are written as Python's escapes."""
     return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
+
+
+def distinct(names: Sequence[str], reserved: Iterable[str]) -> list[str]:
+    """The names, with a number such as _2 behind each that is reserved or has come before."""
+    given, taken, found = set(names), set(reserved), []
+    for plain in names:
+        name = plain
+        number = 1
+        # A numbered name must not be that of another signal.
+        while name in taken or (number > 1 and name in given):
+            number += 1
+            name = f"{plain}_{number}"
+        taken.add(name)
+        found.append(name)
+    return found
 
 
 @dataclass(frozen=True)

@@ -19,6 +19,7 @@ from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.spaces import Actions, Array, Observations, Space, has_bounds
 from gala_mpi.envs.transitions import Transcriber
 from gala_mpi.errors import ConfigError
+from gala_mpi.signals import Signal
 
 SETTING, KEY = "base_controller", "base_action"
 
@@ -43,9 +44,7 @@ class Correction:
         self.actions = Actions.of(spaces.Box(np.asarray(-reach), reach, box.shape, box.dtype.type), scaled=True)
         self.actions = replace(self.actions, signals=actions.signals)
         if observations.signals:
-            base = (actions.signal(index) for index in range(actions.count))
-            shown = (*observations.signals, *(replace(one, name=f"base controller's {one.name}") for one in base))
-            self.observations = replace(self.observations, signals=shown)
+            self.observations = replace(self.observations, signals=(*observations.signals, *base_signals(actions)))
 
     @cached_property
     def controller(self) -> Controller:
@@ -65,6 +64,11 @@ class Correction:
         """The environment's actions (n, ...), of the controller's and of the policy's rows (n, k)."""
         taken: Array = np.clip(base + self.actions.decode(rows), self._box.low, self._box.high)
         return taken
+
+
+def base_signals(actions: Actions) -> list[Signal]:
+    """The names and units of the base controller's action."""
+    return [replace(one, name=f"base_{one.name}") for one in map(actions.signal, range(actions.count))]
 
 
 def _with_action(seen: Space, box: spaces.Box) -> Space:

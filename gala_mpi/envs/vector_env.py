@@ -95,10 +95,12 @@ class SerialVectorEnv(RowVectorEnv):
         self._dtype: np.dtype[Any] = self.observations.dtype
         # The job's first simulator stands for all.
         watched = not (first or self._site.first or self._site.evaluation) and self._dtype != np.float64
-        self._given = GivenSignals(self.observations) if watched and has_numbers(self.observations) else None
         self._teams = isinstance(self.envs[0], Team)
         self.spec = self.envs[0].spec
         self.chain = replace(Chain.of(self.envs[0]), knows_instance=self._knows_instance)
+        named = replace(self.observations.unmasked, signals=self.chain.signals.observations)
+        named = replace(self.observations, inner=named) if self.observations.inner else named
+        self._given = GivenSignals(named) if watched and has_numbers(named) else None
         self._values = InfoValues((*keys, *self.chain.metrics))
         self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
 

@@ -8,6 +8,7 @@ import numpy as np
 
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.spaces import Array
+from gala_mpi.signals import Signals
 
 # Of an observation: a whole flow field in each step would fill the memory, and no table or plot could show it.
 MOST_OBSERVATIONS = 1000
@@ -19,6 +20,7 @@ class Trajectory:
 
     Each of `steps` is (agents, observations + actions + 1), float64: the observation before the action, the action and
     its reward. The row of an agent that did not act is NaN. `left_out` counts the numbers beyond MOST_OBSERVATIONS.
+    `signals` are what the environment declares; the names of `observations` and `actions` include their units.
     """
 
     observations: list[str]
@@ -27,6 +29,7 @@ class Trajectory:
     columns: Array
     left_out: int
     steps: list[Array] = field(default_factory=list)
+    signals: Signals = field(default_factory=Signals)
 
     @classmethod
     def of(cls, simulators: Simulators) -> Trajectory:
@@ -34,10 +37,10 @@ class Trajectory:
         seen = simulators.observations.unmasked
         columns = np.flatnonzero(np.concatenate([np.full(part.size, part.sides is None) for part in seen.parts]))
         kept = columns[:MOST_OBSERVATIONS]
-        actions = [f"action[{index}]" for index in range(simulators.actions.count)]
-        return cls(
-            [seen.element(column) for column in kept], actions, simulators.agents, kept, len(columns) - len(kept)
-        )
+        actions = [simulators.actions.signal(index).label for index in range(simulators.actions.count)]
+        observations = [seen.element(column) for column in kept]
+        left_out = len(columns) - len(kept)
+        return cls(observations, actions, simulators.agents, kept, left_out, signals=simulators.chain.signals)
 
     def note(self, observations: Array, acting: Array, step: Step) -> None:
         """Add the `step` that followed `observations` (N, ...), in which the rows `acting` (N,) took part."""

@@ -53,7 +53,7 @@ def test_a_warning_names_the_signal_on_one_line(caplog):
     correction = Correction(EnvironmentConfig(), simulators.observations, simulators.actions)
     assert [correction.observations.element(column) for column in (0, 2)] == [
         "drum.p [bar]",
-        "base controller's valve [%]",
+        "base_valve [%]",
     ]
 
 
