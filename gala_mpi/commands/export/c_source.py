@@ -1,9 +1,10 @@
-"""A policy as C source, with a header and a Fortran module. No text of the user's enters them but the prefix. Local."""
+"""A policy as C source, with a header and a Fortran module. The user's names enter only comments. Local."""
 
 from __future__ import annotations
 
 import math
 import textwrap
+from collections.abc import Mapping
 from importlib import resources
 from pathlib import Path
 from string import Template
@@ -15,6 +16,7 @@ from gymnasium.spaces import Box
 from gala_mpi.commands.export.c_layers import ONLY_DENSE, Layers
 from gala_mpi.commands.export.fortran_module import module_fields
 from gala_mpi.commands.export.program import EXAMPLES, OBSERVATIONS, examples
+from gala_mpi.commands.export.signal_comments import signal_fields
 from gala_mpi.config import TrainConfig
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Actions, Array, Observations
@@ -35,21 +37,30 @@ C_TYPES = {"observation": "const double", "action": "double", "state": "float", 
 
 
 def write_sources(
-    out: Path, prefix: str, config: TrainConfig, policy: Policy, seen: Observations, actions: Actions
+    out: Path,
+    prefix: str,
+    config: TrainConfig,
+    policy: Policy,
+    seen: Observations,
+    actions: Actions,
+    period_s: float | None = None,
 ) -> list[Path]:
     """Write `out`, and the other two files beside it. Raises ConfigError, rather than replace the user's code."""
-    if is_user_module(config.policy.network):
-        raise ConfigError.because("out", ONLY_DENSE)
-    fields = _fields(prefix, config, policy, seen, actions)
-    header, source, alone, module = (
-        Template(_template(name)).substitute(fields) for name in ("policy.h", "policy.c", "alone.c", "policy.f90")
-    )
+    fields = policy_fields(prefix, config, policy, seen, actions)
+    fields.update(signal_fields(prefix, seen, actions, period_s))
+    header, source, alone, module = (filled(name, fields) for name in ("policy.h", "policy.c", "alone.c", "policy.f90"))
     files = {
         out: header + source + alone,
         out.with_suffix(".h"): header,
         out.with_name(f"{out.stem}_module.f90"): module,
     }
-    with reaching("out", str(out)):
+    write_unless_foreign(files)
+    return list(files)
+
+
+def write_unless_foreign(files: Mapping[Path, str]) -> None:
+    """Write these texts, which begin with MARK. Raises ConfigError, rather than replace a file that does not."""
+    with reaching("out", str(next(iter(files)))):
         for path in filter(Path.exists, files):
             if not (path.is_file() and MARK.encode() in path.read_bytes()[:80]):
                 raise ConfigError.because(
@@ -57,16 +68,23 @@ def write_sources(
                 )
         for path, text in files.items():
             write_file(path, text.encode())
-    return list(files)
+
+
+def filled(name: str, fields: Mapping[str, object]) -> str:
+    """The text of a template, such as "policy.c", with these fields."""
+    return Template(_template(name)).substitute(fields)
 
 
 def _template(name: str) -> str:
     return (resources.files(__package__) / "templates" / f"{name}.in").read_text("utf-8")
 
 
-def _fields(
+def policy_fields(
     prefix: str, config: TrainConfig, policy: Policy, seen: Observations, actions: Actions
 ) -> dict[str, object]:
+    """The fields of the templates for a policy with these spaces. Raises ConfigError if C cannot hold it."""
+    if is_user_module(config.policy.network):
+        raise ConfigError.because("out", ONLY_DENSE)
     layers, environment = Layers(policy, seen), config.environment
     counts = math.prod(seen.shape), actions.count, policy.state_size, sum(actions.choices) * environment.action_masks
     sizes = {name: count for name, count in zip(C_TYPES, counts, strict=True) if count}
@@ -98,7 +116,7 @@ def _fields(
         seen="float" if seen.dtype == np.float32 else "double",
         examples=EXAMPLES,
         defines="\n".join(f"#define {name} {int(value)}" for name, value in defines.items()),
-        arrays="\n".join(_array(*item) for item in arrays.items()),
+        arrays="\n".join(array_definition(*item) for item in arrays.items()),
         layers="\n    ".join(layers.statements),
         outputs=layers.outputs,
         **module_fields(prefix, shapes, _template("shaped.f90")),
@@ -139,8 +157,8 @@ def _of_actions(policy: Policy, actions: Actions, observations: Array) -> dict[s
     }
 
 
-def _array(name: str, values: Array) -> str:
-    """With all digits. Infinity becomes the largest number."""
+def array_definition(name: str, values: Array) -> str:
+    """A static array of C, with all digits. Infinity becomes the largest number."""
     kind, form = {"f": ("float", "{:.8e}f"), "d": ("double", "{!r}")}.get(values.dtype.char, ("int", "{}"))
     numbers = ", ".join(map(form.format, np.nan_to_num(values).ravel().tolist()))
     return "\n    ".join(textwrap.wrap(f"static const {kind} {name}[] = {{{numbers}}};", 116, break_on_hyphens=False))

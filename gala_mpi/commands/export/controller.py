@@ -1,0 +1,110 @@
+"""A policy as a sampled controller with named ports: what the FMU and the Modelica block have in common. Local."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+from gymnasium.spaces import Box
+
+from gala_mpi.commands.export.c_source import array_definition, filled, policy_fields
+from gala_mpi.config import TrainConfig
+from gala_mpi.envs.corrected import base_signals, policy_spaces
+from gala_mpi.envs.spaces import UNBOUNDED, Actions, Array, Observations
+from gala_mpi.errors import ConfigError
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.signals import Signal, distinct
+
+PREFIX = "policy"
+INT32 = np.iinfo(np.int32)
+
+
+@dataclass(frozen=True)
+class Port:
+    """An input or an output. `kind` is Real, Integer or Boolean. An output holds `start` until the first sample."""
+
+    signal: Signal
+    kind: str = "Real"
+    start: float = 0.0
+    low: float | None = None
+    high: float | None = None
+    name: str = ""
+    """Its name in the file, once `Controller.named` has given it one."""
+
+
+@dataclass(frozen=True)
+class Controller:
+    """The ports of a controller, and its C source, in which all functions are static.
+
+    `base_inputs` are the action of the base controller, if the policy corrects one; outputs are then the corrected
+    action. `fields` are those of the templates.
+    """
+
+    period_s: float
+    measurements: tuple[Port, ...]
+    base_inputs: tuple[Port, ...]
+    masks: tuple[Port, ...]
+    outputs: tuple[Port, ...]
+    fields: dict[str, object]
+    source: str
+
+    @classmethod
+    def of(
+        cls, config: TrainConfig, policy: Policy, seen: Observations, actions: Actions, period_s: float
+    ) -> Controller:
+        """That of a policy in an environment with these spaces. Raises ConfigError if C cannot hold it."""
+        corrects = config.environment.base_controller is not None
+        fields = policy_fields(PREFIX, config, policy, *policy_spaces(config.environment, seen, actions))
+        fields["period"] = repr(period_s)
+        low, high = _bounds(actions)
+        source = f"static int {PREFIX}_act({fields['parameters']});\nstatic int {PREFIX}_self_test(void);\n"
+        source += filled("policy.c", fields) + f"\n#define CORRECTS {int(corrects)}\n"
+        if corrects:
+            source += f"{array_definition('lowest', low)}\n{array_definition('highest', high)}\n"
+        mask_width = sum(actions.choices) if config.environment.action_masks else 0
+        return cls(
+            period_s,
+            measurements=tuple(Port(seen.signal(column)) for column in range(math.prod(seen.shape))),
+            base_inputs=tuple(map(Port, base_signals(actions))) if corrects else (),
+            masks=tuple(Port(Signal(f"action_mask[{index}]"), "Boolean", 1) for index in range(mask_width)),
+            outputs=tuple(_output(actions, index, low[index], high[index]) for index in range(actions.count)),
+            fields=fields,
+            source=source + filled("sample.c", fields),
+        )
+
+    @property
+    def inputs(self) -> tuple[Port, ...]:
+        """All inputs, in the order of the C function's arguments."""
+        return (*self.measurements, *self.base_inputs, *self.masks)
+
+    def named(self, spell: Callable[[str], str], reserved: Iterable[str]) -> Controller:
+        """The same with a unique name for each port, which `spell` makes of its signal's. Namesakes are numbered."""
+        # Outputs come first: an action that is also observed keeps its name.
+        groups = {side: getattr(self, side) for side in ("outputs", "measurements", "base_inputs", "masks")}
+        spelled = [spell(port.signal.name) for ports in groups.values() for port in ports]
+        names = iter(distinct(spelled, reserved))
+        renamed: dict[str, Any] = {
+            side: tuple(replace(port, name=next(names)) for port in ports) for side, ports in groups.items()
+        }
+        return replace(self, **renamed)
+
+
+def _bounds(actions: Actions) -> tuple[Array, Array]:
+    """The least and the greatest value (k,) of each action dimension, float64."""
+    if isinstance(actions.space, Box):
+        return actions.space.low.ravel().astype(float), actions.space.high.ravel().astype(float)
+    first = np.ravel(getattr(actions.space, "start", 0)) * np.ones(actions.count)
+    return first, first + np.array(actions.choices) - 1
+
+
+def _output(actions: Actions, index: int, low: float, high: float) -> Port:
+    signal, start = actions.signal(index), float(np.clip(0, low, high))
+    if not actions.choices:
+        least, greatest = (float(bound) if abs(bound) < UNBOUNDED else None for bound in (low, high))
+        return Port(signal, "Real", start, least, greatest)
+    if low < INT32.min or high > INT32.max:
+        raise ConfigError.because("out", f"{actions.element(index)} exceeds an integer of 32 bits; export to C instead")
+    return Port(signal, "Integer", int(start), int(low), int(high))
