@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from mkdocs.structure.files import File
 
 from gala_mpi import exit_codes
+from gala_mpi.commands.check.command import CheckOptions
 from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.export.command import ExportOptions
 from gala_mpi.commands.train_options import TrainOptions, defaults
@@ -61,6 +62,7 @@ def configuration() -> Iterator[str]:
     yield about
     commands = (
         ("train", TrainOptions),
+        ("check", CheckOptions),
         ("doctor", DoctorOptions),
         ("status", StatusOptions),
         ("watch", WatchOptions),

@@ -23,6 +23,8 @@ HELP_OF_ALL = """usage: gala-mpi [COMMAND] [OPTIONS]
 commands, each with a --help that lists its settings:
   train      train a policy; the command may be left out
              mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/pong
+  check      play a few steps of a simulator, and show its costs, ranges and faults
+             gala-mpi check --env Pendulum-v1
   doctor     examine MPI, the nodes and the file system before a run
              mpirun -n 4 gala-mpi doctor
   status     show whether runs are active, or how they ended
@@ -161,6 +163,15 @@ def evaluate(args: list[str]) -> int:
     return _beside_solvers("eval", args, evaluation.run, [])
 
 
+def check(args: list[str]) -> int:
+    """Play a few steps of a simulator; returns the exit code. Collective over all ranks of the job."""
+    from gala_mpi.commands.check import command as checker
+
+    # There is nothing to save.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    return _beside_solvers("check", args, checker.run, [])
+
+
 def export(args: list[str]) -> int:
     """Write a run's policy to a file; returns the exit code. Local: without MPI."""
     from gala_mpi.commands.export import command as exporter
@@ -212,6 +223,7 @@ def bench(args: list[str]) -> int:
 
 COMMANDS: dict[str, Callable[[list[str]], int]] = {
     "train": train,
+    "check": check,
     "status": status,
     "watch": watch,
     "report": report,
@@ -224,7 +236,7 @@ COMMANDS: dict[str, Callable[[list[str]], int]] = {
 }
 # The module with the `help_text` of a command, where it has another name.
 # The module that has each command's help.
-MODULES = {name: f"commands.{name}.command" for name in ("eval", "export", "jobs")}
+MODULES = {name: f"commands.{name}.command" for name in ("check", "eval", "export", "jobs")}
 MODULES |= {name: f"tools.{name}.command" for name in ("bench", "doctor", "topology", "watch")}
 MODULES |= {"status": "tools.status", "train": "commands.train_options"}
 
