@@ -84,7 +84,7 @@ def check(args: list[str], watchdog: Watchdog, clock: Callable[[], float] = time
     from gala_mpi.commands.check.findings import findings
     from gala_mpi.commands.check.report import measurements
     from gala_mpi.commands.check.trials import Trials
-    from gala_mpi.envs.tasks import make_simulators, refused
+    from gala_mpi.envs.making import make_simulators, refused
 
     config = _environment(given)
     timeout_s = config.simulator_timeout_s

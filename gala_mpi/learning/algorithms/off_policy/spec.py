@@ -93,7 +93,7 @@ class OffPolicy(Spec):
             raise self.refusal("algorithm", fault)
         bounded = has_bounds(actions.space)
         if not bounded.all():
-            fault = f"needs bounded actions, but action {bounded.argmin()} is not; give it real bounds"
+            fault = f"needs bounded actions, but {actions.element(int(bounded.argmin()))} is not; give it real bounds"
             raise self.refusal("algorithm", fault)
 
     def budget_fault(self, config: TrainConfig, fewest_steps: int) -> str | None:
