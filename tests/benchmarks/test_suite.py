@@ -1,12 +1,10 @@
 """The suite's scores mean what they say, and its command trains all sides once."""
 
 import pkgutil
-import re
 import subprocess
 import sys
 from dataclasses import replace
 from importlib.util import find_spec
-from statistics import median
 
 import pytest
 from conftest import ROOT
@@ -14,13 +12,10 @@ from harness.launch import clean_environment
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "benchmarks" / "learning")
-    from suite.peers import DROQ
     from suite.results import PEER, Run, aggregate, append, read, tables
-    from suite.tasks import DISCRETE, TASKS, baseline, evaluate
+    from suite.tasks import TASKS, baseline, evaluate
 
 RUN = Run("default", 1, "gossip", 1.0, "gantry", 1, {}, "earlier", processor_s=2)
-# Raw file and label of the peers' PPO, SAC and DroQ.
-PEER_SIDES = [("suite", PEER), ("suite-sac-long", f"{PEER} SAC"), ("suite-droq", DROQ)]
 
 
 def suite(out, *words):
@@ -47,57 +42,6 @@ def test_tables_keep_held_out_tasks_apart_and_hide_no_failure_or_gap():
     tuning, held_out = tables([RUN, *solved, replace(solved[0], ranks=8)])
     assert "| gantry | failed | not run |" in tuning and "| **IQM** | 0.00 | incomplete |" in tuning
     assert "hopper" not in tuning and "| **IQM** | 1.00 |" in held_out
-
-
-@pytest.mark.parametrize(
-    ("name", "page"), [("suite", "suite"), ("suite-ranks", "suite"), ("suite-sac-long", "sac"), ("suite-droq", "sac")]
-)
-def test_the_pages_have_the_scores_of_the_raw_files(name, page):
-    lines = (ROOT / "docs" / "results" / f"{page}.md").read_text("utf-8").splitlines()
-    runs = read(ROOT / "benchmarks" / "results" / f"{name}.jsonl")
-    rows = [row for table in tables(runs) for row in table.splitlines()[2:]]
-    scores = [row for row in rows if not row.startswith(("| runs", "| processor"))]
-    assert scores and [row for row in scores if row not in lines] == []
-
-
-def held_out_scores(name, label, ranks=1, without=DISCRETE):
-    """Each task's seeds, by default of the continuous tasks."""
-    runs = read(ROOT / "benchmarks" / "results" / f"{name}.jsonl")
-    tasks = [task for task in TASKS if TASKS[task].held_out and task not in without]
-    return [[run.score for run in runs if (run.task, run.label, run.ranks) == (task, label, ranks)] for task in tasks]
-
-
-def best_of(*sides):
-    """For each task, the highest of their medians."""
-    return [[max(map(median, task))] for task in zip(*(held_out_scores(*side) for side in sides), strict=True)]
-
-
-def test_the_page_on_sac_has_the_best_peer_for_each_task():
-    page = (ROOT / "docs" / "results" / "sac.md").read_text("utf-8")
-    for chosen in (PEER_SIDES[:2], PEER_SIDES):
-        assert f"is {aggregate(best_of(*chosen))}," in page
-    assert aggregate(held_out_scores("suite-sac", "default SAC", 8)).partition("(")[2].rstrip(")") in page
-
-
-def test_the_page_on_sac_has_both_scores_with_a_tenth_of_the_steps():
-    page = (ROOT / "docs" / "results" / "sac.md").read_text("utf-8")
-    sides = held_out_scores("suite-sac", "default SAC", 8), held_out_scores("suite-sac", f"{PEER} SAC")
-    assert re.findall(r"; \*(-?\d\.\d\d)\* \|", page) == [aggregate(scores).split()[0] for scores in sides]
-
-
-def test_the_readme_has_the_scores_of_the_raw_files():
-    readme = (ROOT / "README.md").read_text("utf-8")
-    ours = [("suite", "default", 1), ("suite", "default", 8)]
-    ppo, sac, droq = PEER_SIDES
-    lines = [
-        [held_out_scores(*side, without=()) for side in (*ours, ppo)],
-        [held_out_scores(*side) for side in (*ours, droq, sac)],
-        [held_out_scores("suite-sac", "default SAC", 8), held_out_scores(*droq)],
-        [best_of(ppo, sac, droq)],
-    ]
-    found = [re.findall(r"\d\.\d\d", line) for line in readme.splitlines()]
-    for line in lines:
-        assert [aggregate(scores).split()[0] for scores in line] in found
 
 
 @pytest.mark.parametrize(("words", "named"), [("--ranks 1", "--label"), ('--settings {"seed":1}', "--settings")])

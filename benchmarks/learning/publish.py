@@ -1,0 +1,266 @@
+"""Write the results of the suite and of time_to_policy.py from their raw files into the README and docs/results.
+
+    python benchmarks/learning/publish.py
+
+A page asks for a table or a figure by a comment such as `<!-- generated: headline -->`. The table below that comment,
+or the figure directly after it, is replaced by what `GENERATED` makes under that name. The text around them stays as
+it is, so read each page that changes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import json
+import re
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import Any, NamedTuple
+
+from suite.peers import DROQ
+from suite.results import PEER, aggregate, read, tables
+from suite.tasks import DISCRETE, TASKS
+
+ROOT = Path(__file__).resolve().parents[2]
+RESULTS = ROOT / "benchmarks" / "results"
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "results").glob("*.md"))]
+MARKED = re.compile(
+    r"(?P<comment><!-- generated: (?P<name>[^>]+?) -->(?:\n\n)?)"
+    r"(?:\|.*(?:\n\|.*)*|-?\d+\.\d+(?: to -?\d+\.\d+)?)?"
+)
+SEEDS = (1, 2, 3)
+
+HELD_OUT = [name for name, task in TASKS.items() if task.held_out]
+CONTINUOUS = [name for name in HELD_OUT if name not in DISCRETE]
+
+
+class Side(NamedTuple):
+    """The runs of one program in a raw file of the suite."""
+
+    file: str
+    label: str
+    ranks: int = 1
+
+    def scores(self, tasks: Iterable[str]) -> list[list[float]]:
+        """For each task, the scores of its seeds in their order."""
+        runs = sorted(read(RESULTS / f"{self.file}.jsonl"), key=lambda run: run.seed)
+        own = [run for run in runs if (run.label, run.ranks) == (self.label, self.ranks)]
+        return [[run.score for run in own if run.task == task] for task in tasks]
+
+    def iqm(self, tasks: Iterable[str]) -> str:
+        """The interquartile mean over these tasks, without its interval."""
+        return aggregate(self.scores(tasks)).split()[0]
+
+    def film_cost(self) -> str:
+        """The range over the seeds of the film's cost, in per cent of the uncontrolled cost."""
+        film = TASKS["film"]
+        (scores,) = self.scores(["film"])
+        shares = [1 + score * (film.reference / film.baseline - 1) for score in scores]
+        return f"{100 * min(shares):.0f} to {max(shares):.0%}"
+
+
+PPO = Side("suite", "default")
+PPO_ON_8 = Side("suite", "default", 8)
+SAC_ON_8 = Side("suite-sac", "default SAC", 8)
+PEER_PPO = Side("suite", PEER)
+PEER_SAC = Side("suite-sac-long", f"{PEER} SAC")
+PEER_SHORT_SAC = Side("suite-sac", f"{PEER} SAC")
+PEER_DROQ = Side("suite-droq", DROQ)
+
+# The name and the ranks of each program of time_to_policy.py, by its title.
+OURS = {"gala-mpi's SAC": ("sac", 32), "gala-mpi's PPO": ("ppo", 32), "gala-mpi's SAC, one simulator": ("sac", 1)}
+PEERS = {
+    "SBX's DroQ": ("sbx-droq", 1),
+    "SBX's TQC": ("sbx-tqc", 1),
+    "SBX's SAC": ("sbx-sac", 1),
+    "stable-baselines3's SAC": ("sb3-sac", 1),
+}
+
+
+def markdown(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """A table."""
+    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
+
+
+def suite_table(file: str, index: int) -> str:
+    """One of the tables that the suite prints for a raw file."""
+    return _suite_tables(file)[index]
+
+
+@functools.cache
+def _suite_tables(file: str) -> list[str]:
+    return list(tables(read(RESULTS / f"{file}.jsonl")))
+
+
+def sac_table() -> str:
+    """Our SAC with a tenth of the steps, beside the peer's with as many and our PPO with all."""
+    tasks = [name for name in TASKS if name not in DISCRETE]
+    tuning = [name for name in tasks if name not in HELD_OUT]
+    rows = []
+    for task in tasks:
+        ours, peer, ppo = (side.scores([task])[0] for side in (SAC_ON_8, PEER_SHORT_SAC, PPO_ON_8))
+        seeds = ", ".join(f"{score:z.2f}" for score in ours)
+        rows.append([f"*{task}*" if task in HELD_OUT else task, seeds, f"{median(peer):z.2f}", f"{median(ppo):z.2f}"])
+    means = [f"{side.iqm(tuning)}; *{side.iqm(CONTINUOUS)}*" for side in (SAC_ON_8, PEER_SHORT_SAC, PPO_ON_8)]
+    header = [
+        "task",
+        "SAC on 8 ranks",
+        "stable-baselines3's SAC with as many steps, median",
+        "PPO on 8 ranks with ten times the steps, median",
+    ]
+    return markdown(header, [*rows, ["**IQM**, tuning; *held-out*", *means]])
+
+
+def best_of(*sides: Side) -> str:
+    """The interquartile mean over the continuous held-out tasks of the best median that any of `sides` has on each."""
+    tasks = zip(*(side.scores(CONTINUOUS) for side in sides), strict=True)
+    return aggregate([[max(map(median, task))] for task in tasks])
+
+
+def interval(side: Side) -> str:
+    """The interval of the interquartile mean over the continuous held-out tasks."""
+    return aggregate(side.scores(CONTINUOUS)).partition("(")[2].rstrip(")")
+
+
+def timed_runs(program: tuple[str, int], task: str, step_s: float, **settings: Any) -> list[dict[str, Any]]:
+    """The rows of time_to_policy.py for `SEEDS`. Of a repeated run, the last one counts."""
+    rows = map(json.loads, (RESULTS / "time-to-policy.jsonl").read_text("utf-8").splitlines())
+    wanted = {"program": program[0], "ranks": program[1], "task": task, "step_s": step_s, **settings}
+    by_seed = {row["run"]["seed"]: row for row in rows if row["run"] == wanted | {"seed": row["run"]["seed"]}}
+    return [by_seed[seed] for seed in SEEDS]
+
+
+def seconds(run: dict[str, Any]) -> str:
+    """A run's time, with halves rounded up. That of a run that was given up is only a lower bound."""
+    return f"{'' if run['reached'] else 'over '}{int(run['seconds'] + 0.5):,}"
+
+
+def median_run(runs: list[dict[str, Any]]) -> dict[str, Any]:
+    """The run with the median time. It counts as given up if the order depends on a run that was."""
+    ordered = sorted(runs, key=lambda run: run["seconds"])
+    middle = len(ordered) // 2
+    return ordered[middle] | {"reached": all(run["reached"] for run in ordered[: middle + 1])}
+
+
+def _listed(runs: list[dict[str, Any]]) -> str:
+    return "; ".join(map(seconds, runs))
+
+
+def _median_steps(runs: list[dict[str, Any]]) -> str:
+    return f"{median(run['steps'] for run in runs):,}"
+
+
+def time_table(task: str) -> str:
+    """Every program's times on a task."""
+    rows = []
+    for title, program in (OURS | PEERS).items():
+        slow = timed_runs(program, task, 1.0)
+        rows.append([title, _listed(slow), _listed(timed_runs(program, task, 0.1)), _median_steps(slow)])
+    return markdown(["Program", "Seconds at 1 s a step", "Seconds at 100 ms a step", "Median steps, at 1 s"], rows)
+
+
+def straggler_table() -> str:
+    """PPO's times on Pendulum if one rank is half as fast as the others."""
+    rows = []
+    for title, settings in (("gossip", {}), ("all-reduce", {"exchange": "allreduce"})):
+        runs = timed_runs(("ppo", 32), "pendulum", 0.1, straggler=2, **settings)
+        rows.append([title, _listed(runs), _median_steps(runs)])
+    return markdown(["Exchange", "Seconds, seeds 1 to 3", "Median steps"], rows)
+
+
+def race(task: str, step_s: float) -> list[str]:
+    """The median time of our SAC, and that of the fastest peer."""
+    ours = median_run(timed_runs(("sac", 32), task, step_s))
+    peers = {title: median_run(timed_runs(program, task, step_s)) for title, program in PEERS.items()}
+    fastest = min(peers, key=lambda title: peers[title]["seconds"])
+    return [f"SAC: {seconds(ours)} s", f"{fastest}: {seconds(peers[fastest])} s"]
+
+
+def headline() -> str:
+    """The README's table."""
+    rows = [
+        [
+            "[Score on five held-out tasks](docs/results/suite.md); 0 is no control, 1 a reference",
+            f"PPO: {PPO.iqm(HELD_OUT)} on one rank, {PPO_ON_8.iqm(HELD_OUT)} on eight",
+            f"stable-baselines3's PPO: {PEER_PPO.iqm(HELD_OUT)}",
+        ],
+        [
+            "[The four continuous ones](docs/results/sac.md#the-peers-sac-with-the-whole-budget)",
+            f"PPO: {PPO.iqm(CONTINUOUS)} on one rank, {PPO_ON_8.iqm(CONTINUOUS)} on eight",
+            f"SBX's DroQ: {PEER_DROQ.iqm(CONTINUOUS)}, with a tenth of the steps; "
+            f"stable-baselines3's SAC: {PEER_SAC.iqm(CONTINUOUS)}, with all 60,000",
+        ],
+        [
+            "[The same four, with a tenth of the steps](docs/results/sac.md#sbxs-droq)",
+            f"SAC: {SAC_ON_8.iqm(CONTINUOUS)} on eight ranks",
+            f"SBX's DroQ: {PEER_DROQ.iqm(CONTINUOUS)}, a tie",
+        ],
+        [
+            "[Time to solve Pendulum](docs/results/time-to-policy.md) with 32 simulators, at 1 s a step",
+            *race("pendulum", 1.0),
+        ],
+        ["The same at 100 ms a step, where two cores bound our 32 ranks", *race("pendulum", 0.1)],
+        ["Time to balance a double pendulum, at 1 s a step", *race("doublependulum", 1.0)],
+        ["The same at 100 ms a step", *race("doublependulum", 0.1)],
+        [
+            "[Cost of the waves on a falling film](docs/results/suite.md#the-falling-film), a Fortran solver, "
+            "after 50,000 steps",
+            f"PPO on one rank: {PPO.film_cost()} of the uncontrolled cost",
+            f"stable-baselines3's PPO: {PEER_PPO.film_cost()}",
+        ],
+    ]
+    return markdown(["Measurement", "gala-mpi", "Best peer"], rows)
+
+
+GENERATED: dict[str, Callable[[], str]] = {
+    "headline": headline,
+    "suite, tuning": partial(suite_table, "suite", 0),
+    "suite, held out": partial(suite_table, "suite", 1),
+    "32 ranks, tuning": partial(suite_table, "suite-ranks", 0),
+    "32 ranks, held out": partial(suite_table, "suite-ranks", 1),
+    "SAC": sac_table,
+    "SAC's interval": partial(interval, SAC_ON_8),
+    "DroQ": partial(suite_table, "suite-droq", 0),
+    "peer's SAC, tuning": partial(suite_table, "suite-sac-long", 0),
+    "peer's SAC, held out": partial(suite_table, "suite-sac-long", 1),
+    "peer's PPO, continuous": partial(PEER_PPO.iqm, CONTINUOUS),
+    "PPO, continuous": partial(PPO.iqm, CONTINUOUS),
+    "PPO on 8, continuous": partial(PPO_ON_8.iqm, CONTINUOUS),
+    "best of stable-baselines3": partial(best_of, PEER_PPO, PEER_SAC),
+    "best of all peers": partial(best_of, PEER_PPO, PEER_SAC, PEER_DROQ),
+    "time, pendulum": partial(time_table, "pendulum"),
+    "time, double pendulum": partial(time_table, "doublependulum"),
+    "time, straggler": straggler_table,
+}
+
+
+def current(text: str) -> str:
+    """The text of a page, with all that it asks for made anew. Raises ValueError for an unknown name."""
+
+    def renewed(found: re.Match[str]) -> str:
+        if found["name"] not in GENERATED:
+            raise ValueError(f"nothing is generated as {found['name']!r}; choose from {'; '.join(GENERATED)}")
+        return found["comment"] + GENERATED[found["name"]]()
+
+    return MARKED.sub(renewed, text)
+
+
+def main() -> None:
+    """The command line. The exit code is 2 if a page asks for something unknown."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.parse_args()
+    for page in PAGES:
+        before = page.read_text("utf-8")
+        try:
+            text = current(before)
+        except ValueError as error:
+            parser.exit(2, f"error: {page}: {error}\n")
+        if text != before:
+            page.write_text(text, "utf-8")
+            print(f"{page}: its results have changed; see whether its text still holds")
+
+
+if __name__ == "__main__":
+    main()
