@@ -262,7 +262,7 @@ def test_a_dry_run_of_a_resume_counts_the_steps_that_are_done():
     done = checkpointed_steps(Path("run"))
     for budget, spent in ((done // 2, True), (done, True), (done + 1, False)):
         printed = dry_run.report(f"--resume run --total-steps {budget} --dry-run".split())
-        assert f"{done:,} of {budget:,}" in printed
+        assert (f"{done:,} steps (budget: {budget:,})" if done > budget else f"{done:,} of {budget:,}") in printed
         assert (f"--total-steps above {done}" in printed) == spent
 
 

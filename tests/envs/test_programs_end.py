@@ -118,7 +118,8 @@ def test_a_killed_evaluation_process_takes_its_programs_along(tmp_path):
         layout = layout_of(simulators, environment)
     config = TrainConfig(environment=environment, run=RunConfig(eval_episodes=1))
     with contextlib.closing(ChildEvaluator(config, Site(root=tmp_path, evaluation=True), layout)) as evaluator:
-        os.kill(noted(tmp_path, "host")[0][0], signal.SIGKILL)
+        assert noted(tmp_path, "host")
+        evaluator._process.kill()
         with pytest.raises(SimulatorError, match="its process has ended"):
             evaluator.result(lambda: False, wait=True)
     assert_all_ended(tmp_path)
