@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import h5py
@@ -15,15 +15,23 @@ __all__ = ["RunError", "piece_of"]
 
 
 def piece_of(
-    file: h5py.File, name: str, only: Sequence[str], begin: int, most_bytes: int, most: int | None
+    file: h5py.File,
+    name: str,
+    only: Sequence[str],
+    begin: int,
+    most_bytes: int,
+    most: int | None,
+    labels: Mapping[str, int],
 ) -> tuple[pd.DataFrame, int | None]:
     """Rows of a table from `begin` on as a frame of so many bytes, and where the next one begins; None after the last.
 
     With `most`, so many rows of the whole table at even distances. Vectors become one object a row, and texts strings.
     If the file is from before there was such a table, the frame is empty; a column that it lacks is NaN.
+    `labels` are its first columns, each with one value for all rows.
     """
     if predates(file, name):
-        return pd.DataFrame(columns=list(only or TYPES[name].names)), None
+        empty = dict.fromkeys(only or TYPES[name].names, np.empty(0, object))
+        return pd.DataFrame({**labels, **empty}), None
     table = StoredTable(file, name)
     length, dtype = table.length, table.dtype
     wanted = list(only or dtype.names)
@@ -36,7 +44,7 @@ def piece_of(
         rows, end = slice(max(length - 1, 0) % step, None, step), length
     read = table.read(columns, rows)
     found = {column: _column(read[column]) if column in columns else np.nan for column in wanted}
-    return pd.DataFrame(found), end if end < length else None
+    return pd.DataFrame({**labels, **found}), end if end < length else None
 
 
 def _column(values: np.ndarray) -> np.ndarray | list[Any]:

@@ -165,11 +165,12 @@ class Run:
             path, begin = self.segments[index].files[rank], 0
             filters = not void and self.last_update(rank, index) < math.inf
             wanted = [*only, "time_s"] if filters and only and "time_s" not in only else only
+            labels = {WRITERS.get(name, "rank"): rank, "segment": self.segments[index].number}
+            read = partial(piece_of, name=name, only=wanted, most_bytes=piece_bytes, most=most, labels=labels)
             while begin is not None:
                 try:
                     # Opened anew for each piece: none is held open, however many ranks there are.
-                    read = partial(piece_of, name=name, only=wanted, begin=begin, most_bytes=piece_bytes, most=most)
-                    frame, begin = read_file(path, read)
+                    frame, begin = read_file(path, partial(read, begin=begin))
                 except DamagedError as error:
                     errors.append(error)
                     if len(errors) == len(files) and begin == 0:
@@ -182,9 +183,7 @@ class Run:
                     # One from within a rollout has the number of the update before, but its instant comes again.
                     if name == "sketches" and (resumed := self.segments[index + 1].resumed):
                         stays &= frame["time_s"] <= resumed["time_s"]
-                    frame = frame.loc[stays, list(only or frame.columns)]
-                frame.insert(0, WRITERS.get(name, "rank"), rank)
-                frame.insert(1, "segment", self.segments[index].number)
+                    frame = frame.loc[stays, [*labels, *only] if only else frame.columns]
                 yield frame
 
         return [stream(rank, index) for rank, index in files]

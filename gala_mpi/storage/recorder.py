@@ -225,9 +225,11 @@ def _make_index(dataset: Any) -> None:
     HDF5 writes a table's length before the address of a new index. Between the two writes, readers see rows of zeros.
     A rank that is killed there leaves them for good.
     """
-    dataset.resize((1,))
-    dataset[:] = np.zeros(1, dataset.dtype)
-    dataset.resize((0,))
+    # In the table's own type, since h5py takes far longer to translate a row's type than to write the row.
+    row_type = dataset.id.get_type()
+    dataset.id.set_extent((1,))
+    dataset.id.write(h5py.h5s.ALL, h5py.h5s.ALL, np.zeros(1, f"V{row_type.get_size()}"), row_type)
+    dataset.id.set_extent((0,))
 
 
 def _in_file(dtype: np.dtype[np.void]) -> h5py.Datatype:
