@@ -126,7 +126,12 @@ def told(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return dict(json.loads(lines[-1]))
 
 
-MPIS = {name: Mpi(**vars(found)) for name, found in launch.MPIS.items()}
+# By default a waiting rank of MPICH polls 4,096 times before it sleeps, mostly for a peer that needs its core.
+SLEEPS_SOON = {"mpich": (("MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT", "32"),)}
+MPIS = {
+    name: Mpi(**vars(found) | {"environment": found.environment + SLEEPS_SOON.get(name, ())})
+    for name, found in launch.MPIS.items()
+}
 STARTS_RANKS = {"mpi", "mpis", "one_mpi", "mpich", "cluster"}
 
 
@@ -148,6 +153,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Iterator[None]:
         torch.set_num_threads(1)
     # What has been imported stays: Python's collector need not go through it again and again.
     gc.freeze()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> Iterator[None]:
+    """After a file's tests, freeze what they have imported too. Evaluations collect garbage for each new simulator."""
+    result = yield
+    if nextitem is not None and nextitem.path != item.path:
+        gc.collect()
+        gc.freeze()
+    return result
 
 
 def pytest_terminal_summary(terminalreporter: Any, exitstatus: int) -> None:

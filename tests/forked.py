@@ -37,7 +37,7 @@ from typing import Any
 import fork_client
 from fork_client import NUMBER
 
-IMPORTED = ("torch", "gymnasium", "h5py", "rich.console")
+IMPORTED = ("torch", "gymnasium", "h5py", "rich.console", "safetensors.numpy", "gymnasium.envs.classic_control")
 # These need extras, which take long to import, or have parts that tests replace before the rest imports them.
 NOT_IMPORTED = ("__main__", "commands.export", "tools.topology", "tools.watch", "pettingzoo", "bench", "doctor")
 NOT_IMPORTED += ("datasets.minari",)
@@ -89,7 +89,7 @@ def serve(listener: socket.socket) -> list[str]:
     atexit.register(_forget, list(sys.modules))
     for finalizer in weakref.finalize._registry:
         finalizer.atexit = False
-    gc.freeze()
+    _hide_from_collector()
     gc.enable()
     libc = ctypes.CDLL(None)
     libc.on_exit(libc._exit, None)
@@ -135,7 +135,7 @@ def serve(listener: socket.socket) -> list[str]:
 
 
 def _import_package() -> None:
-    """Import what of this package needs no MPI, and make its parser of arguments once."""
+    """Import what of this package needs no MPI, and do once what it would look up on every rank."""
     sys.modules["mpi4py.MPI"] = None  # type: ignore[assignment]
     import gala_mpi
 
@@ -144,9 +144,24 @@ def _import_package() -> None:
             with contextlib.suppress(ImportError):
                 importlib.import_module(module.name)
     from gala_mpi.commands.train import parse
+    from gala_mpi.train.records.metrics import package_versions
 
     parse([])
+    package_versions()
     del sys.modules["mpi4py.MPI"]
+
+
+def _hide_from_collector() -> None:
+    """Keep all present objects for good, where the garbage collector does not visit them.
+
+    `gc.freeze` is not enough: `gala_mpi.train` ends by unfreezing and collecting, which takes as long as a short run.
+    """
+    present = gc.get_objects()
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(present))
+    untrack = ctypes.pythonapi.PyObject_GC_UnTrack
+    untrack.argtypes = [ctypes.c_void_p]
+    for address in map(id, present):
+        untrack(address)
 
 
 def _forget(names: list[str]) -> None:

@@ -6,6 +6,7 @@ import contextlib
 import math
 import platform
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, SupportsFloat
 
@@ -32,6 +33,12 @@ LEVELS = ("staleness", "message_age_s", "neighbour_distance")
 PACKAGES = ("torch", "mpi4py", "gymnasium", "ale-py", "numpy", "h5py")
 
 
+@cache
+def package_versions() -> Mapping[str, str]:
+    """The installed versions of `PACKAGES`, which take some milliseconds each to look up."""
+    return {name: version(name) for name in PACKAGES}
+
+
 def open_recorder(config: TrainConfig, info: RunInfo, about: Mapping[str, Any]) -> Recorder:
     """The recorder of a new file of `about["rank"]`, with `about` among its attributes.
 
@@ -52,7 +59,7 @@ def open_recorder(config: TrainConfig, info: RunInfo, about: Mapping[str, Any]) 
         "versions": {
             "gala-mpi": __version__,
             "python": platform.python_version(),
-            **{name: version(name) for name in PACKAGES},
+            **package_versions(),
         },
     }
     try:
