@@ -148,9 +148,9 @@ def test_every_file_and_test_exists(page: Path) -> None:
 def strings_of_the_package() -> Iterator[str]:
     """Every string of its code, with a blank for each value in it; no comments, and no docstrings."""
     for path in (ROOT / "gala_mpi").rglob("*.py"):
-        tree = ast.parse(path.read_text("utf-8"))
-        statements = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
-        for node in ast.walk(tree):
+        nodes = list(ast.walk(ast.parse(path.read_text("utf-8"))))
+        statements = {id(node.value) for node in nodes if isinstance(node, ast.Expr)}
+        for node in nodes:
             if isinstance(node, ast.JoinedStr):
                 yield "".join(part.value if isinstance(part, ast.Constant) else " " for part in node.values)
             elif isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in statements:
@@ -163,6 +163,8 @@ def defined_in(path: Path) -> set[str]:
     text = path.read_text("utf-8")
     if path.name.endswith((".h", ".c.in")):
         return set(re.findall(r"\w+", re.sub(r"(?s)/\*.*?\*/", "", text)))
+    if path.name.endswith(".f90.in"):
+        return set(re.findall(r"\w+", re.sub(r"!.*", "", text).replace("${prefix}", "policy")))
     if path.suffix != ".py":
         code = re.sub(r"(?m)(^|\s)#.*", "", text)
         return {*re.findall(r"\$\{?(\w+)", code), *re.findall(r"(?m)^(\w+)\(\)", code)}
@@ -301,7 +303,12 @@ DESCRIBES = {
     "simulators.md": ("gala_mpi/envs/*.py", "gala_mpi/storage/schema.py"),
     "solvers.md": ("gala_mpi/solver/*.h",),
     "troubleshooting.md": ("jobs/*.sh",),
-    "using-a-policy.md": ("gala_mpi/commands/eval/*.py", "gala_mpi/commands/export/*.py", "gala_mpi/inference/*.py"),
+    "using-a-policy.md": (
+        "gala_mpi/commands/eval/*.py",
+        "gala_mpi/commands/export/*.py",
+        "gala_mpi/commands/export/templates/*.f90.in",
+        "gala_mpi/inference/*.py",
+    ),
 }
 # Names that Gymnasium, Minari, Linux and the schedulers define.
 FOREIGN = {"render_mode", "rgb_array", "reward_threshold", "slurm_job_id", "cray_shasta", "pbs_tmrsh"}

@@ -21,11 +21,11 @@ def start(mpi: Mpi, command: str, limit: str, late: int) -> subprocess.Completed
 @pytest.mark.parametrize(("command", "late"), [("train", 1), ("train", 0), ("doctor", 1), ("bench", 1)])
 def test_the_others_end(mpi: Mpi, command: str, late: int) -> None:
     """Rank `late` does not come."""
-    done = start(mpi, command, "6", late)
+    done = start(mpi, command, "1", late)
     assert done.returncode != 0
     lines = [line for line in done.stderr.splitlines() if "MPI has not started" in line]
     assert lines == [
-        f"gala-mpi {command}: error: MPI has not started within 6 s ({VARIABLE}); some rank has not reached MPI_Init: "
+        f"gala-mpi {command}: error: MPI has not started within 1 s ({VARIABLE}); some rank has not reached MPI_Init: "
         "it may have died, or its node is slow"
     ]
 

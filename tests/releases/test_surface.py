@@ -129,8 +129,10 @@ def breaks(promised, now):
 
 
 def test_nothing_public_is_removed():
+    from conftest import forks
+
     # In a process of its own, as it imports mpi4py.MPI.
-    command = [sys.executable, __file__, "--print"]
+    command = [*forks(sys.executable).command, __file__, "--print"]
     done = subprocess.run(command, cwd=PROMISED.parents[2], capture_output=True, text=True, timeout=600, check=False)
     assert done.returncode == 0, done.stderr
     assert breaks(json.loads(PROMISED.read_text("utf-8")), json.loads(done.stdout)) == []

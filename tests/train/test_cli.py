@@ -204,7 +204,7 @@ def start_long_run(
     process = mpi.start(
         size,
         *command,
-        *("--total-steps", "1_000_000_000", "--flush-every-s", "0.5", "--out", str(folder)),
+        *("--total-steps", "1_000_000_000", "--flush-every-s", "0.1", "--out", str(folder)),
         *args,
         forked=True,
     )

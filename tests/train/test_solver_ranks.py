@@ -133,7 +133,7 @@ def test_a_killed_rank_takes_its_solver_with_it_and_no_other(one_mpi: Mpi, rank:
 def start(mpi: Mpi, run: Path, *args: str) -> subprocess.Popen[str]:
     """A long run on two solvers, once both learners have learned."""
     process = mpi.start(
-        4, *TRAIN, *TWO, *LONG, "--flush-every-s", "0.5", *args, "--out", str(run), env=doing(), forked=True
+        4, *TRAIN, *TWO, *LONG, "--flush-every-s", "0.1", *args, "--out", str(run), env=doing(), forked=True
     )
     deadline = time.monotonic() + 240
     while not all(has_rows(run / f"rank-{rank:05d}.h5", 1) for rank in range(2)):

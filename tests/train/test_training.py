@@ -13,7 +13,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from conftest import Mpi, Once, finish, read_until
+from conftest import ROOT, Mpi, Once, finish, read_until
 from several import train_all
 
 COMMAND = ("-m", "gala_mpi", "train", "--preset", "cartpole", "--flush-every-s", "0.5", "--record-every", "1")
@@ -376,9 +376,15 @@ def test_a_silent_neighbour_is_lost_and_found_again(mpi: Mpi, tmp_path: Path) ->
     assert int(np.diff(without["messages_mixed"]).sum()) > 0
 
 
+# A run that lasts for some time need not compute meanwhile.
+ASLEEP = ("--wrapper", "slow:all_slow", "--simulators", "1", "--rollout-steps", "4")
+PROGRAMS = {"PYTHONPATH": str(ROOT / "tests" / "train" / "programs")}
+
+
 def test_a_time_limit_ends_all_ranks(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
-    done = one_mpi.run(2, *COMMAND, "--time-limit-s", "2", "--total-steps", "1_000_000_000", "--out", str(run))
+    args = ("--time-limit-s", "2", "--total-steps", "1_000_000_000", "--out", str(run))
+    done = one_mpi.run(2, *COMMAND, *ASLEEP, *args, env=PROGRAMS)
     assert done.returncode == 0, done.stderr
     for rank in range(2):
         # It is looked at after each update.
@@ -388,7 +394,7 @@ def test_a_time_limit_ends_all_ranks(one_mpi: Mpi, tmp_path: Path) -> None:
 
 def test_progress_is_shown(one_mpi: Mpi, tmp_path: Path) -> None:
     args = ("--total-steps", "900_000_000", "--progress-every-s", "1", "--out", str(tmp_path / "run"))
-    process = one_mpi.start(2, *COMMAND, *args, forked=True)
+    process = one_mpi.start(2, *COMMAND, *ASLEEP, "--max-episode-steps", "4", *args, env=PROGRAMS, forked=True)
     said = read_until(process, process.stdout, lambda said: said.count("left\n") >= 3)
     process.terminate()
     finish(process, 60)
@@ -419,7 +425,9 @@ def test_ranks_draw_different_simulators(one_mpi: Mpi, once: Once) -> None:
 
 def test_atari_trains(mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
-    args = ("--env", "ALE/Breakout-v5", "--simulators", "4", "--total-steps", "3_000", "--out", str(run))
+    args = ("--env", "ALE/Breakout-v5", "--simulators", "4", "--total-steps", "800", "--out", str(run))
+    # Each rank gets messages, however short the run is.
+    args += ("--budget", "per-rank", "--max-staleness", "4")
     done = mpi.run(2, "-m", "gala_mpi", "--record-every", "5", *args, timeout_s=240)
     assert done.returncode == 0, done.stderr
     # What outlives the run.

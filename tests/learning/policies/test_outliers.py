@@ -1,5 +1,6 @@
 """Rare, huge values spoil no statistics, and what is merely sparse, large or new stays as it is."""
 
+import functools
 import json
 
 import numpy as np
@@ -51,13 +52,20 @@ SPIKES = {
 }
 
 
+@functools.cache
+def without_spikes(simulators, centre):
+    """The normaliser after the same noise alone, and the rewards that it gave."""
+    calm = make(simulators, centre)
+    return calm, list(play(calm, simulators, lambda step: 0))
+
+
 @pytest.mark.parametrize("centre", [False, True])
 @pytest.mark.parametrize("simulators", [1, 16])
 @pytest.mark.parametrize("kind", SPIKES)
 def test_usual_values_keep_their_scale_and_the_input_is_named_once(kind, simulators, centre, caplog):
-    spiked, calm = make(simulators, centre), make(simulators, centre)
+    spiked = make(simulators, centre)
     scaled = list(play(spiked, simulators, SPIKES[kind]))
-    expected = list(play(calm, simulators, lambda step: 0))
+    calm, expected = without_spikes(simulators, centre)
     assert deviations(spiked)[0] == deviations(calm)[0]
     assert 0.9 < deviations(spiked)[1] < (4 if kind == "a divergence" else 1.5)
     # The clipped steps of a divergence add up in the return.
