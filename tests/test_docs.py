@@ -203,12 +203,9 @@ def test_every_variable_is_read() -> None:
     product = defined_under(
         "gala_mpi/**/*.py", "gala_mpi/**/*.c.in", "gala_mpi/solver/*.h", "jobs/*", "containers/bin/*"
     )
+    of_tests = defined_under("tests/**/*.py", "benchmarks/harness/*.py", ".ci/run")
     for page, name in found:
-        known = (
-            defined_under("tests/**/*.py", "benchmarks/harness/*.py", ".ci/run")
-            if page.name == "developing.md"
-            else product
-        )
+        known = product | of_tests if page.name == "developing.md" else product
         assert name in known, f"{page} names {name}, which nothing reads"
 
 

@@ -44,7 +44,7 @@ def test_as_many_groups_as_can_be_lie_on_one_node(nodes: list[int], size: int) -
 
 
 @pytest.mark.parametrize(
-    ("env", "shared", "allowed"), [("CartPole-v1", 4, "a divisor of .* 6"), ("ALE/Pong-v5", 2, "1 for an Atari game")]
+    ("env", "shared", "allowed"), [("CartPole-v1", 4, "a divisor of .* 6"), ("ALE/Pong-v5", 2, "1 for ALE/Pong-v5")]
 )
 def test_what_cannot_be_shared_is_refused(env: str, shared: int, allowed: str) -> None:
     with pytest.raises(ConfigError, match=f"--ranks-per-simulator: invalid value {shared}; expected {allowed}"):
