@@ -1,4 +1,4 @@
-"""Spaces: what a task shows and what it takes, each as rows of one array. All is local.
+"""Spaces: what an environment shows and what it takes, each as rows of one array. All is local.
 
 Observations. A Box stays as it is, if it has an axis. All else (Discrete, MultiDiscrete, MultiBinary, Dict and Tuple of
 these and of Boxes) becomes one row of float32 by Gymnasium's own `flatten`: a choice among n as n zeros and ones, parts
@@ -88,7 +88,7 @@ class Part:
 
 @dataclass(frozen=True)
 class Observations:
-    """The rows that a task's observations become: their shape and type, and the parts in them."""
+    """The rows that an environment's observations become: their shape and type, and the parts in them."""
 
     space: Space
     shape: tuple[int, ...]

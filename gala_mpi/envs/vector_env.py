@@ -20,6 +20,7 @@ from gala_mpi.envs.checks.faint_signals import GivenSignals, has_numbers
 from gala_mpi.envs.info_values import InfoValues
 from gala_mpi.envs.instance import Site, making
 from gala_mpi.envs.masks import offers_mask
+from gala_mpi.envs.multi_agent import ABSENT, MultiAgentEnv
 from gala_mpi.envs.ownership import claim, release
 from gala_mpi.envs.rows import (
     NUMBERS,
@@ -37,7 +38,6 @@ from gala_mpi.envs.rows import (
     successors,
 )
 from gala_mpi.envs.spaces import Array, Observations, SpaceError
-from gala_mpi.envs.teams import ABSENT, Team
 from gala_mpi.envs.wrapper_chain import Chain
 from gala_mpi.user_code import SimulatorError, note_progress, summary, user_code
 
@@ -95,7 +95,7 @@ class SerialVectorEnv(RowVectorEnv):
         self._dtype: np.dtype[Any] = self.observations.dtype
         # The job's first simulator stands for all.
         watched = not (first or self._site.first or self._site.evaluation) and self._dtype != np.float64
-        self._teams = isinstance(self.envs[0], Team)
+        self._multi_agent = isinstance(self.envs[0], MultiAgentEnv)
         self.spec = self.envs[0].spec
         self.chain = replace(Chain.of(self.envs[0]), knows_instance=self._knows_instance)
         named = replace(self.observations.unmasked, signals=self.chain.signals.observations)
@@ -114,7 +114,8 @@ class SerialVectorEnv(RowVectorEnv):
                 self._knows_instance |= made.asked
                 claim(env, self)
                 self.envs[index] = env
-                spaces = env.observation_space, env.action_space, len(env.names) if isinstance(env, Team) else 1
+                agents = len(env.names) if isinstance(env, MultiAgentEnv) else 1
+                spaces = env.observation_space, env.action_space, agents
         except SimulatorError:
             raise
         except SpaceError as error:
@@ -196,14 +197,14 @@ class SerialVectorEnv(RowVectorEnv):
             return
         env = self.envs[index]
         note_progress()
-        found = env.begin(given.get("seed")) if isinstance(env, Team) else {0: env.reset(**given)}
+        found = env.begin(given.get("seed")) if isinstance(env, MultiAgentEnv) else {0: env.reset(**given)}
         for place, begun in found.items():
             seen, told = parts(begun, "reset", RESET)
             self._keep(observations, index * self.agents + place, "reset", seen)
             self._values.note(index * self.agents + place, told)
             if given and offers_mask(env, seen, told):
                 info["masks"] = True
-        if isinstance(env, Team):
+        if isinstance(env, MultiAgentEnv):
             self._seat(index, env, observations, info)
 
     def step(self, actions: Array) -> Stepped:
@@ -214,7 +215,7 @@ class SerialVectorEnv(RowVectorEnv):
         while True:
             try:
                 with self._playing:
-                    (self._step_teams if self._teams else self._step_each)(pending, actions, stepped)
+                    (self._step_agents if self._multi_agent else self._step_each)(pending, actions, stepped)
                 if self.resting:
                     self._fill_resting(observations)
                 return stepped
@@ -246,12 +247,12 @@ class SerialVectorEnv(RowVectorEnv):
                     self._keep_final(index, observations, info)
                     self._end(index, stepped)
 
-    def _step_teams(self, pending: Iterator[tuple[int, Any]], actions: Array, stepped: Stepped) -> None:
+    def _step_agents(self, pending: Iterator[tuple[int, Any]], actions: Array, stepped: Stepped) -> None:
         observations, rewards, terminated, truncated, info = stepped
-        for index, team in pending:
+        for index, env in pending:
             self._index, first = index, index * self.agents
             note_progress()
-            for place, found in team.play(actions[first : first + self.agents]).items():
+            for place, found in env.play(actions[first : first + self.agents]).items():
                 row = first + place
                 seen, rewards[row], terminated[row], truncated[row], told = found
                 self._values.note(row, told)
@@ -259,17 +260,17 @@ class SerialVectorEnv(RowVectorEnv):
                     self._keep(observations, row, "step", seen)
                     if truncated[row]:
                         self._keep_final(row, observations, info)
-            if team.present:
-                self._seat(index, team, observations, info)
+            if env.present:
+                self._seat(index, env, observations, info)
             else:
                 self._end(index, stepped)
 
-    def _seat(self, index: int, team: Team, observations: Array, info: Info) -> None:
+    def _seat(self, index: int, env: MultiAgentEnv, observations: Array, info: Info) -> None:
         """Mark who is present. The policy acts for the absent too, so they show a copy of a real observation."""
         rows = self.rows_of(range(index, index + 1))
         present, shown = info["present"][rows], observations[rows]
-        present[team.present] = True
-        shown[~present] = shown[team.present[0]]
+        present[env.present] = True
+        shown[~present] = shown[env.present[0]]
 
     def _keep_final(self, row: int, observations: Array, info: Info) -> None:
         if "final_obs" not in info:
@@ -320,7 +321,7 @@ class SerialVectorEnv(RowVectorEnv):
             self.envs[index].close()
 
     def _room(self) -> tuple[Array, Info]:
-        info = {"present": np.zeros(self.num_envs, np.bool_)} if self._teams else {}
+        info = {"present": np.zeros(self.num_envs, np.bool_)} if self._multi_agent else {}
         return np.empty((self.num_envs, *self.observations.shape), self._dtype), info
 
     def _keep(self, observations: Array, row: int, method: str, seen: object) -> None:

@@ -36,8 +36,8 @@ from gala_mpi import output
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import current_instance, making
 from gala_mpi.envs.making import MakeEnv, check_environment, make_one
+from gala_mpi.envs.multi_agent import MultiAgentEnv
 from gala_mpi.envs.seeding import seed_globals
-from gala_mpi.envs.teams import Team
 from gala_mpi.envs.workers.reaper import own_reaper
 from gala_mpi.errors import UsageError
 from gala_mpi.machine.libraries import thread_level
@@ -128,7 +128,7 @@ class Leader:
         instance = current_instance()
         number = self._numbers.setdefault((instance.evaluation, instance.index), len(self._numbers))
         env = self.call(Call(number, MAKE, (config,), {"instance": instance}))
-        return (TeamOnAllRanks if isinstance(env, Team) else OnAllRanks)(env, self, number)
+        return (AgentsOnAllRanks if isinstance(env, MultiAgentEnv) else OnAllRanks)(env, self, number)
 
     def call(self, call: Call) -> Any:
         """What a call gives on this rank. Raises what it raises here; SimulatorError if it has failed elsewhere.
@@ -227,17 +227,17 @@ class OnAllRanks(gymnasium.Wrapper[Any, Any, Any, Any]):
             self._leader.call(Call(self._number, "close"))
 
 
-class TeamOnAllRanks(Team):
+class AgentsOnAllRanks(MultiAgentEnv):
     """The same for agents that share a policy."""
 
-    def __init__(self, team: Team, leader: Leader, number: int) -> None:
-        self._team, self._leader, self._number = team, leader, number
-        self.env, self.names, self.metadata = team.env, team.names, team.metadata
-        self.observation_space, self.action_space = team.observation_space, team.action_space
+    def __init__(self, agents: MultiAgentEnv, leader: Leader, number: int) -> None:
+        self._agents, self._leader, self._number = agents, leader, number
+        self.env, self.names, self.metadata = agents.env, agents.names, agents.metadata
+        self.observation_space, self.action_space = agents.observation_space, agents.action_space
 
     def _call(self, method: str, **options: Any) -> Any:
         found = self._leader.call(Call(self._number, method, (), options))
-        self.present = self._team.present
+        self.present = self._agents.present
         return found
 
     def begin(self, seed: int | None) -> Any:

@@ -15,7 +15,7 @@ from solver_programs import assert_all_ended, built_probe, noted
 from gala_mpi.config import EnvironmentConfig, RunConfig, TrainConfig
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import layout_of
-from gala_mpi.envs.tasks import make_simulators
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.workers import descendants
 from gala_mpi.train.evaluation.process import ChildEvaluator
 from gala_mpi.user_code import SimulatorError
@@ -25,7 +25,7 @@ SPAWNING = {"env": "spawning:Spawning", "env_kwargs": (f"mpirun={MPIRUN}",) if M
 RANK = """
 import pathlib, subprocess, sys
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.tasks import Site, make_simulators
+from gala_mpi.envs.making import Site, make_simulators
 def own_program():
     return subprocess.Popen(["sleep", "600"], start_new_session=True, stdout=subprocess.DEVNULL).pid
 earlier = own_program()

@@ -22,8 +22,8 @@ from gala_mpi.config.keywords import keyword
 from gala_mpi.envs import restarts
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Instance, Site, current_instance
+from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.own_vector import OwnVectorEnv
-from gala_mpi.envs.tasks import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
@@ -99,7 +99,7 @@ def test_no_program_outlives_its_worker_or_a_killed_rank(tmp_path):
     code = f"""
 import os, pathlib, numpy
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.tasks import Site, make_simulators
+from gala_mpi.envs.making import Site, make_simulators
 config = EnvironmentConfig("fragile:Fragile", ("faults=['orphan','die']",), simulators=1, workers=1, max_env_restarts=1)
 simulators = make_simulators(config, 1, site=Site(1, root=pathlib.Path({str(tmp_path)!r})))
 simulators.reset(0)

@@ -16,9 +16,9 @@ from typing import Any
 import gymnasium
 from gymnasium.envs.registration import EnvSpec
 
+from gala_mpi.envs.kinds import pettingzoo
 from gala_mpi.envs.rows import OLD_GYM
 from gala_mpi.envs.spaces import SpaceError
-from gala_mpi.envs.teams import is_parallel
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
 from gala_mpi.user_code import import_named, provided
@@ -27,7 +27,6 @@ from gala_mpi.user_code import import_named, provided
 EXTRAS = {"gymnasium.envs.box2d": ("Box2D", "box2d"), "gymnasium.envs.mujoco": ("mujoco", "mujoco")}
 VERSION = re.compile(r"-v\d+$")
 OWN = "name your own as module:Id-v0 (the module calls gymnasium.register), module:Class or module:function"
-PETTINGZOO = "name a PettingZoo environment by its module, such as mpe2.simple_spread_v4:parallel_env"
 
 
 def check_name(env: str) -> None:
@@ -37,8 +36,7 @@ def check_name(env: str) -> None:
         stem = PurePath(name).stem
         remedy = f"from its folder, give {stem}:Id-v0 (a registered id), {stem}:Class or {stem}:function"
         raise ConfigError.because("env", f"{env!r} is a file; {remedy}")
-    if re.match(r"pettingzoo[.:/]", env) and importlib.util.find_spec("pettingzoo") is None:
-        raise ConfigError.because("env", f"{env} requires PettingZoo: pip install 'gala-mpi[pettingzoo]'")
+    pettingzoo.check_installed(env)
     if colon and provided(env) is None:
         import_named("env", env, module)
     if _factory(env) is not None:
@@ -59,10 +57,10 @@ def _unknown(env: str, error: Exception) -> ConfigError:
         return ConfigError.because("env", f"{name} is registered with gym, not with Gymnasium; {OLD_GYM}")
     if shutil.which(env.partition(" ")[0], path="."):
         return ConfigError.because("env", f"{env!r} is a program; give a solver as --env-command")
-    if like := _like(name, _parallel_ids() if colon else ()):
+    if like := _like(name, pettingzoo.registered_ids() if colon else ()):
         return ConfigError("env", env, like)
-    if re.match(r"(pettingzoo|mpe2?)\b", env) or hasattr(sys.modules.get(module), "parallel_env"):
-        return ConfigError.because("env", f"{name!r} is not a Gymnasium id; {PETTINGZOO}")
+    if pettingzoo.seems_meant(env):
+        return ConfigError.because("env", f"{name!r} is not a Gymnasium id; {pettingzoo.NAMING}")
     if not colon:
         return ConfigError(
             "env", env, f"a Gymnasium id such as ALE/Pong-v5 or CartPole-v1 ({first_line(error)}); {OWN}"
@@ -79,18 +77,13 @@ def _like(name: str, others: Collection[str]) -> str:
     return " or ".join(found or difflib.get_close_matches(name, gymnasium.registry, 3, 0.8))
 
 
-def _parallel_ids() -> Collection[str]:
-    """PettingZoo's registered ids, if it has been imported and is new enough to have any."""
-    return getattr(sys.modules.get("pettingzoo"), "parallel_registry", ())
-
-
 def _factory(env: str) -> Any:
     """The class or function that `env` names, if it is no Gymnasium id; else None."""
     if (given := provided(env)) is not None:
         return given
     module, _, name = env.rpartition(":")
-    if module and name not in gymnasium.registry and name in _parallel_ids():
-        return functools.partial(sys.modules["pettingzoo"].make, "parallel", name)
+    if module and name not in gymnasium.registry and name in pettingzoo.registered_ids():
+        return pettingzoo.factory_of(name)
     if name in gymnasium.registry or module not in sys.modules or not all(map(str.isidentifier, name.split("."))):
         return None
     try:
@@ -133,7 +126,7 @@ def make_named(env: str, options: dict[str, Any]) -> Any:
     if inspect.isfunction(made):
         # A make_env that was written for a vector environment returns the function that makes one.
         made = made()
-    if is_parallel(made):
+    if pettingzoo.is_parallel(made):
         return made
     if not isinstance(made, gymnasium.Env):
         if any(base.__module__.partition(".")[0] == "gym" for base in type(made).__mro__):

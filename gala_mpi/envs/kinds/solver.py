@@ -13,11 +13,11 @@ from gala_mpi.envs.instance import FOLDER, Instance, Site
 from gala_mpi.envs.kinds.kind import Env, Kind
 from gala_mpi.envs.kinds.wrapping import closed_on_error, wrapped
 from gala_mpi.envs.solvers import solver_env
+from gala_mpi.envs.solvers.solver_agents import SolverAgents
 from gala_mpi.envs.solvers.solver_command import check_command, warn_of_operators, words_of
 from gala_mpi.envs.solvers.solver_env import make_solver, side_by_side
 from gala_mpi.envs.solvers.solver_log import log_of, writers_in
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
-from gala_mpi.envs.solvers.solver_team import SolverTeam
 from gala_mpi.envs.solvers.solver_vector import SolverVectorEnv
 from gala_mpi.errors import ConfigError
 
@@ -50,7 +50,7 @@ class _LinkedSolver(Kind):
         if solver.declared.agents == 1:
             return wrapped(solver, self.config, self.step_limit)
         with closed_on_error(solver):
-            return SolverTeam(solver, self.config)
+            return SolverAgents(solver, self.config)
 
     def starting(self, instances: Iterable[Instance]) -> contextlib.AbstractContextManager[None]:
         """Start all at once: each may take minutes to read its mesh."""
@@ -101,7 +101,7 @@ class Solver(_LinkedSolver):
         before = trained.env_command
         if before and words_of(before)[1:] != words_of(self._command)[1:]:
             log.warning(
-                "--env-command: its arguments differ from the run's, so the task may too; the run had %r", before
+                "--env-command: its arguments differ from the run's, so the environment may too; the run had %r", before
             )
 
     @property

@@ -10,10 +10,10 @@ import gymnasium
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import instance_being_made
+from gala_mpi.envs.kinds.pettingzoo import ParallelAgents, is_parallel
 from gala_mpi.envs.masks import WithMasks
 from gala_mpi.envs.signatures import adapt_resets
 from gala_mpi.envs.spaces import masked_space
-from gala_mpi.envs.teams import Team, is_parallel
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import import_named, provided
 
@@ -46,7 +46,7 @@ def wrapped(env: Any, config: EnvironmentConfig, limit: int | None) -> Env:
                 raise TypeError(f"--wrapper {name} gave {env!r:.80}; expected an environment")
             adapt_resets(env)
         if is_parallel(env):
-            return Team(env, limit, masks=config.action_masks, warns=instance_being_made().index == 0)
+            return ParallelAgents(env, limit, masks=config.action_masks, warns=instance_being_made().index == 0)
         if config.action_masks:
             return WithMasks(env, masked_space(env.observation_space, env.action_space))
         single: Env = env

@@ -77,7 +77,7 @@ class SolverEnv(gymnasium.Env[Array, Any]):
     """The solver behind `channel`, with episodes of at most `limit` steps. It raises SimulatorError.
 
     A call can be made ahead, by `begin_reset` or `begin_step` and then `finish`: the same call then returns its result.
-    `reset` and `step` serve a single agent; several need a `SolverTeam`.
+    `reset` and `step` serve a single agent; several need `SolverAgents`.
     """
 
     def __init__(self, channel: Channel, index: int, seed: int, folder: bytes, limit: int | None = None) -> None:

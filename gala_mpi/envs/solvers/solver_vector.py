@@ -7,8 +7,8 @@ from collections.abc import Collection, Sequence
 import gymnasium
 
 from gala_mpi.envs.rows import Info, Stepped
+from gala_mpi.envs.solvers.solver_agents import SolverAgents
 from gala_mpi.envs.solvers.solver_env import SolverEnv
-from gala_mpi.envs.solvers.solver_team import SolverTeam
 from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.user_code import note_progress
@@ -44,7 +44,7 @@ class SolverVectorEnv(SerialVectorEnv):
     def last_words(self, index: int) -> str:
         """The end of a solver's log, as a clause to append to an error about it."""
         env = self.envs[index]
-        solver = env.env if isinstance(env, SolverTeam) else env.unwrapped
+        solver = env.env if isinstance(env, SolverAgents) else env.unwrapped
         return solver.channel.last_words() if isinstance(solver, SolverEnv) else ""
 
     def _reset_together(self, seeded: Sequence[tuple[SolverEnv, int | None]]) -> None:
@@ -63,6 +63,6 @@ class SolverVectorEnv(SerialVectorEnv):
         for index, env in self.awake() if len(self.envs) > 1 else ():
             while isinstance(env, gymnasium.Wrapper) and getattr(getattr(env, method), "__func__", None) in transparent:
                 env = env.env
-            if isinstance(solver := env.env if isinstance(env, SolverTeam) else env, SolverEnv):
+            if isinstance(solver := env.env if isinstance(env, SolverAgents) else env, SolverEnv):
                 found[index] = solver
         return found

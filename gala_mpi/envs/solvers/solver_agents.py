@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.multi_agent import MultiAgentEnv
 from gala_mpi.envs.solvers.solver_env import SolverEnv
 from gala_mpi.envs.spaces import Array, SpaceError
-from gala_mpi.envs.teams import Team
 
 
-class SolverTeam(Team):
+class SolverAgents(MultiAgentEnv):
     """The agents of `solver`. Raises SpaceError if the settings ask for what only a single agent can have."""
 
     def __init__(self, solver: SolverEnv, config: EnvironmentConfig) -> None:

@@ -1,26 +1,30 @@
-"""Agents that share a policy: an environment of PettingZoo's parallel API, with a place for each possible agent.
+"""Environments of PettingZoo's parallel API, whose agents share a policy: their names, and their steps. Local.
 
-PettingZoo itself is imported by the user's environment alone. Local.
+They have no line in the registry, because only the object that a factory or a wrapper returns shows that it is one.
+PettingZoo itself is imported by the user's environment alone.
 """
 
 from __future__ import annotations
 
+import functools
+import importlib.util
 import logging
-from collections.abc import Mapping
+import re
+import sys
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-import gymnasium
-
 from gala_mpi.envs.masks import Masked
+from gala_mpi.envs.multi_agent import ABSENT, MultiAgentEnv
 from gala_mpi.envs.rows import NUMBERS, RESET, STEP, MisfitError, flag, parts, scalar
 from gala_mpi.envs.spaces import Array, SpaceError, masked_space
+from gala_mpi.errors import ConfigError
 
+NAMING = "name a PettingZoo environment by its module, such as mpe2.simple_spread_v4:parallel_env"
 TURN_BASED = (
     "it uses PettingZoo's turn-based (AEC) API; name its parallel_env instead, or, if its agents do take turns, "
     "wrap one agent's view and its opponents in a gymnasium.Env"
 )
-# In place of the observation of an agent that has terminated, or is away.
-ABSENT = object()
 LATE_REWARD = (
     "agent %r got a reward while it was not in `agents`: the policy cannot learn from it, and it counts in the return "
     "only if the agent has taken part and it is not its last one repeated; keep the agent listed until it is paid"
@@ -31,6 +35,28 @@ RESPAWNS = (
 )
 ALL_LISTED = "all agents have ended, so the episode is over, though %r stays in `agents`; empty that list at the end"
 log = logging.getLogger(__name__)
+
+
+def check_installed(env: str) -> None:
+    """Raise ConfigError if `env` names a module of PettingZoo's, and that is not installed."""
+    if re.match(r"pettingzoo[.:/]", env) and importlib.util.find_spec("pettingzoo") is None:
+        raise ConfigError.because("env", f"{env} requires PettingZoo: pip install 'gala-mpi[pettingzoo]'")
+
+
+def seems_meant(env: str) -> bool:
+    """Whether a name that is not known looks like an attempt to name such an environment."""
+    module = sys.modules.get(env.rpartition(":")[0])
+    return bool(re.match(r"(pettingzoo|mpe2?)\b", env)) or hasattr(module, "parallel_env")
+
+
+def registered_ids() -> Collection[str]:
+    """PettingZoo's registered ids, if it has been imported and is new enough to have any."""
+    return getattr(sys.modules.get("pettingzoo"), "parallel_registry", ())
+
+
+def factory_of(name: str) -> Callable[..., Any]:
+    """What makes the environment of one of the `registered_ids`."""
+    return functools.partial(sys.modules["pettingzoo"].make, "parallel", name)
 
 
 def is_parallel(env: object) -> bool:
@@ -54,12 +80,11 @@ def _shared_space(env: Any, kind: str, padding: str) -> Any:
     return space_of(first)
 
 
-class Team(gymnasium.Env[Any, Any]):
-    """The agents of `env`, with the spaces of one. Results are dicts by an agent's place in `possible_agents`.
+class ParallelAgents(MultiAgentEnv):
+    """The `possible_agents` of `env`.
 
-    `present` has the places of those that act next; the episode is over when there is none. Raises SpaceError if the
-    agents cannot share a policy, MisfitError if the environment breaks the API. One that `warns` logs each kind
-    of departure from the API that it can serve, once.
+    Raises SpaceError if they cannot share a policy, and MisfitError if the environment breaks the API. If it `warns`,
+    it logs once each kind of departure from the API that it can serve.
     """
 
     def __init__(self, env: Any, step_limit: int | None, *, masks: bool = False, warns: bool = False) -> None:
@@ -159,14 +184,6 @@ class Team(gymnasium.Env[Any, Any]):
             raise MisfitError(f"gave no observation for {name!r}; only an agent that has terminated may lack one")
         space, info = self.observation_space, infos.get(name)
         return space.pair(None, seen[name], info, ended=cut) if isinstance(space, Masked) else seen[name], info
-
-    def render(self) -> Any:
-        """The picture of the whole environment."""
-        return self.env.render()
-
-    def close(self) -> None:
-        """Close the environment."""
-        self.env.close()
 
 
 def _dicts(found: object, method: str, names: tuple[str, ...]) -> tuple[Mapping[Any, Any], ...]:
