@@ -13,7 +13,9 @@ from gala_mpi.envs.kinds import registry
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
+from gala_mpi.storage.run_folder import as_toml
 from gala_mpi.train.settings.checks import read_settings
+from gala_mpi.train.settings.resolve import resolve
 
 EXAMPLE = "room_kind:RoomKind"
 PROGRAM = f"""
@@ -88,6 +90,15 @@ def test_the_defaults_of_a_kind_yield_to_flags_and_to_a_users_preset(room, tmp_p
         preset.write_text(f'{first_line}\n[environment]\nenv = "{room}"\nsimulators = 8\n')
         assert simulators(preset=str(preset))[0] == 8
         assert read_settings({"preset": str(preset)}, 2).settings.values["max_episode_steps"] == 10
+
+
+def test_the_defaults_of_a_kind_yield_to_the_run_that_gives_its_policy(room, tmp_path, monkeypatch):
+    trained = tmp_path / "trained"
+    trained.mkdir()
+    (trained / "config.toml").write_text(as_toml(read_settings({"env": room, "hidden": (8,)}, 1).settings.config))
+    monkeypatch.setattr(RoomKind, "default_settings", lambda self: {"hidden": (4,)})
+    assert resolve({"env": room}).settings.values["hidden"] == (4,)
+    assert resolve({"env": room, "init_from": trained}).settings.values["hidden"] == (8,)
 
 
 @pytest.mark.parametrize("env", ["ALE/Pong-v5", "MinAtar/Breakout-v1", None])

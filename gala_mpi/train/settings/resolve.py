@@ -127,12 +127,13 @@ def _start_from_preset(found: Resolution, given: Mapping[str, Any]) -> None:
 
 
 def _take_defaults_of_kind(now: Sourced, chosen: Mapping[str, Any]) -> None:
-    """Take what the kind of simulator prefers, for the settings that the user has not `chosen`."""
+    """Take what the kind of simulator prefers, for the settings that are neither `chosen` nor those of a run."""
     kind = kind_named_by({**now.values, **chosen})
+    fixed = {*chosen, *(name for name, source in now.sources.items() if source in (RESUMED, TRAINED))}
     defaults = {
         name: value
         for name, value in kind.default_settings().items()
-        if name not in chosen and DERIVED_FROM.get(name) not in chosen
+        if name not in fixed and DERIVED_FROM.get(name) not in fixed
     }
     now.choose(defaults, f"default for {kind.config.env}", built_in=True)
 
