@@ -1,4 +1,4 @@
-"""Atari games: ALE's own vector of emulators, or on one thread `serial_atari`, which returns the same sooner."""
+"""Atari games: ALE's own vector of emulators, or on one thread `SerialAtari`, which returns the same sooner."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gala_mpi.errors import ConfigError
 def make_emulators(config: EnvironmentConfig, threads: int, **frames: Any) -> Any:
     """ALE's vector, for a group of simulators; `frames` says what it shows otherwise than a policy sees.
 
-    Raises ConfigError for a game unknown.
+    Raises ConfigError if the game is not known.
     """
     from ale_py.vector_env import AtariVectorEnv
 

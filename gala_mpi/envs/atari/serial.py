@@ -50,7 +50,7 @@ def _load(game: str, config: EnvironmentConfig, seed: int) -> Any:
 
 
 class _Emulator:
-    """One game, which writes its observations into `stack`. `screen` is scratch memory that emulators share."""
+    """One emulator, which writes its observations into `stack`. `screen` is scratch memory that emulators share."""
 
     def __init__(self, game: str, config: EnvironmentConfig, seed: int, stack: Bytes, screen: Bytes) -> None:
         self.ale, self._config, self._stack, self._screen = _load(game, config, seed), config, stack, screen

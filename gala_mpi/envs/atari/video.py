@@ -21,7 +21,7 @@ WIDTH = 160
 
 
 class _Twin(VectorWrapper[Any, Any, Any, Any, Any]):
-    """Emulators whose frames are prepared for a policy, beside one in colour that plays the first one's game.
+    """Emulators whose frames are prepared for a policy, beside one in colour that plays the first one's episode.
 
     ALE gives one of the two alone. With one seed and the same actions both go the same way, sticky actions included.
     """
@@ -32,7 +32,7 @@ class _Twin(VectorWrapper[Any, Any, Any, Any, Any]):
         self.picture: Picture = np.zeros((HEIGHT, WIDTH, 3), np.uint8)
 
     def reset(self, **options: Any) -> Any:
-        """Begin a game in both."""
+        """Begin an episode in both."""
         self.picture = self._coloured.reset(**options)[0][0, 0]
         return self.env.reset(**options)
 
