@@ -13,7 +13,6 @@ from gala_mpi.envs.kinds import registry
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.storage.run_folder import as_toml
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.resolve import resolve
 
@@ -94,8 +93,8 @@ def test_the_defaults_of_a_kind_yield_to_flags_and_to_a_users_preset(room, tmp_p
 
 def test_the_defaults_of_a_kind_yield_to_the_run_that_gives_its_policy(room, tmp_path, monkeypatch):
     trained = tmp_path / "trained"
-    trained.mkdir()
-    (trained / "config.toml").write_text(as_toml(read_settings({"env": room, "hidden": (8,)}, 1).settings.config))
+    config = read_settings({"env": room, "hidden": (8,)}, 1).settings.config
+    monkeypatch.setattr("gala_mpi.train.settings.resolve.trained_config", lambda *_: config)
     monkeypatch.setattr(RoomKind, "default_settings", lambda self: {"hidden": (4,)})
     assert resolve({"env": room}).settings.values["hidden"] == (4,)
     assert resolve({"env": room, "init_from": trained}).settings.values["hidden"] == (8,)
