@@ -126,10 +126,13 @@ def told(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return dict(json.loads(lines[-1]))
 
 
-# By default a waiting rank of MPICH polls 4,096 times before it sleeps, mostly for a peer that needs its core.
-SLEEPS_SOON = {"mpich": (("MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT", "32"),)}
+# A rank mostly waits for a peer that needs its core. MPICH would poll 4,096 times before it sleeps, and Open MPI always.
+SLEEPS_SOON = {
+    "mpich": (("MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT", "32"),),
+    "openmpi": (("OMPI_MCA_mpi_yield_when_idle", "1"), ("OMPI_MCA_threads_pthreads_yield_strategy", "nanosleep")),
+}
 MPIS = {
-    name: Mpi(**vars(found) | {"environment": found.environment + SLEEPS_SOON.get(name, ())})
+    name: Mpi(**vars(found) | {"environment": found.environment + SLEEPS_SOON[name]})
     for name, found in launch.MPIS.items()
 }
 STARTS_RANKS = {"mpi", "mpis", "one_mpi", "mpich", "cluster"}
