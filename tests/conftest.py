@@ -126,7 +126,7 @@ def told(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return dict(json.loads(lines[-1]))
 
 
-# A rank mostly waits for a peer that needs its core. MPICH would poll 4,096 times before it sleeps, and Open MPI always.
+# A rank mostly waits for a peer that needs its core. By default MPICH sleeps after 4,096 polls, and Open MPI never.
 SLEEPS_SOON = {
     "mpich": (("MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT", "32"),),
     "openmpi": (("OMPI_MCA_mpi_yield_when_idle", "1"), ("OMPI_MCA_threads_pthreads_yield_strategy", "nanosleep")),

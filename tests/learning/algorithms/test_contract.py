@@ -44,16 +44,17 @@ CASES = {
     "frames": {"env": "ALE/Pong-v5", "max_episode_steps": None},
 }
 PROGRAM = f"""
+import sys
 import gala_mpi
 from gala_mpi.config.algorithms import ALGORITHMS
 ALGORITHMS.update({EXAMPLES})
 
+variant = {VARIANTS}[sys.argv[1]]
 small = dict(simulators=8, rollout_steps=4, epochs=2, minibatches=2, hidden=(8,), learning_rate=0.01, budget="per-rank")
-for name, variant in {VARIANTS}.items():
-    gala_mpi.train("untidy:Follow", **variant, **small, total_steps=3200, out=name)
-    gala_mpi.train("untidy:Follow", resume=name, total_steps=9600, exchange="allreduce")
+gala_mpi.train("untidy:Follow", **variant, **small, total_steps=3200, out="run")
+gala_mpi.train("untidy:Follow", resume="run", total_steps=9600, exchange="allreduce")
 try:
-    gala_mpi.train("untidy:Follow", resume="a2c", algorithm="reinforce")
+    gala_mpi.train("untidy:Follow", resume="run", algorithm="a2c" if sys.argv[1] == "reinforce" else "reinforce")
 except gala_mpi.ConfigError as error:
     assert "algorithm" in str(error), error
 else:
@@ -156,14 +157,19 @@ def test_it_obeys_the_rules_of_a_gpu(name, case):
     assert gpu.graphs and all(graph.replays >= 2 and graph.captured.calls for graph in gpu.graphs)
 
 
-@pytest.mark.check
-def test_it_learns_on_two_ranks_resumes_evaluates_and_exports(name, one_mpi, once, tmp_path):
-    def train(folder):
-        here = Path(__file__).parent
-        done = one_mpi.run(2, "-c", PROGRAM, cwd=folder, env={"PYTHONPATH": f"{here}:{here.parent}"})
-        assert done.returncode == 0, done.stderr
+# The two defaults come first, and are run by every `make test`.
+DEFAULTS = ("ppo-interleaved", "sac")
+JOBS = [pytest.param(one, marks=pytest.mark.check) for one in DEFAULTS] + [
+    one for one in VARIANTS if one not in DEFAULTS
+]
 
-    run = once("contract", train) / name
+
+@pytest.mark.parametrize("name", JOBS, indirect=True)
+def test_it_learns_on_two_ranks_resumes_evaluates_and_exports(name, one_mpi, tmp_path):
+    here = Path(__file__).parent
+    done = one_mpi.run(2, "-c", PROGRAM, name, cwd=tmp_path, env={"PYTHONPATH": f"{here}:{here.parent}"})
+    assert done.returncode == 0, done.stderr
+    run = tmp_path / "run"
     # Doing nothing costs 1/3.
     assert gala_mpi.evaluate(run, "untidy:Follow", greedy=True).mean_return > -0.1
     ranks = [[read(path, 2**30) for path in CheckpointFolder(run, rank).newest_first()] for rank in range(2)]
