@@ -23,6 +23,8 @@ HELP_OF_ALL = """usage: gala-mpi [COMMAND] [OPTIONS]
 commands, each with a --help that lists its settings:
   train      train a policy; the command may be left out
              mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/pong
+  inspect    draft a task file for an FMU, to train on it without code
+             gala-mpi inspect plant.fmu > task.toml
   check      play a few steps of a simulator, and show its costs, ranges and faults
              gala-mpi check --env Pendulum-v1
   doctor     examine MPI, the nodes and the file system before a run
@@ -163,6 +165,13 @@ def evaluate(args: list[str]) -> int:
     return _beside_solvers("eval", args, evaluation.run, [])
 
 
+def inspect(args: list[str]) -> int:
+    """Print a draft of a task file; returns the exit code. Local: without MPI."""
+    from gala_mpi.commands import inspect as inspector
+
+    return _report_once(inspector.report, args)
+
+
 def check(args: list[str]) -> int:
     """Play a few steps of a simulator; returns the exit code. Collective over all ranks of the job."""
     from gala_mpi.commands.check import command as checker
@@ -223,6 +232,7 @@ def bench(args: list[str]) -> int:
 
 COMMANDS: dict[str, Callable[[list[str]], int]] = {
     "train": train,
+    "inspect": inspect,
     "check": check,
     "status": status,
     "watch": watch,
@@ -238,7 +248,7 @@ COMMANDS: dict[str, Callable[[list[str]], int]] = {
 # The module that has each command's help.
 MODULES = {name: f"commands.{name}.command" for name in ("check", "eval", "export", "jobs")}
 MODULES |= {name: f"tools.{name}.command" for name in ("bench", "doctor", "topology", "watch")}
-MODULES |= {"status": "tools.status", "train": "commands.train_options"}
+MODULES |= {"inspect": "commands.inspect", "status": "tools.status", "train": "commands.train_options"}
 
 
 def _print_once(text: str) -> int:

@@ -34,7 +34,8 @@ class EnvironmentConfig:
     (CartPole-v1); module:Id-v0 imports the module first, which registers it; module:Class and module:function need
     no registration, and may give a PettingZoo environment (module:parallel_env). The module may be in the current
     directory. Without a --wrapper, older Atari ids such as PongNoFrameskip-v4 stand for ALE/Pong-v5. solver stands
-    for a program in C or Fortran, started by --env-command or launched beside gala-mpi."""
+    for a program in C or Fortran, started by --env-command or launched beside gala-mpi. A path that ends in .toml
+    is a task file, which names an FMU."""
     env_kwargs: Repeated = ()
     """An argument for the environment, as key=value. The value is JSON, a Python literal such as (128,64), or else
     text. Repeat the option for each argument; in a preset write a table. {index}, {seed} and {folder} stand for each
@@ -149,9 +150,14 @@ class EnvironmentConfig:
         return dict(map(keyword, self.env_kwargs))
 
     @property
+    def is_task_file(self) -> bool:
+        """Whether `env` is the path of a task file, whose plant is native code."""
+        return self.env.lower().endswith(".toml")
+
+    @property
     def code(self) -> list[tuple[str, str]]:
-        """The options, with their values, that name code to be imported."""
-        named = [("--env", self.env)] if ":" in self.env else []
+        """The options, with their values, that name code to be run."""
+        named = [("--env", self.env)] if ":" in self.env or self.is_task_file else []
         named += [("--env-command", self.env_command)] if self.env_command else []
         named += [("--base-controller", self.base_controller)] if self.base_controller else []
         named += [("--import", module) for module in self.import_]

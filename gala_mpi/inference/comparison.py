@@ -66,7 +66,12 @@ def _unfair_starts(found: Evaluation, baseline: Evaluation) -> str:
 
 def _changes(job: Job, trained: EnvironmentConfig, found: Evaluation) -> Iterator[str]:
     """The options by which the episodes were played otherwise than in training."""
+    # It imports Gymnasium, which takes a while.
+    from gala_mpi.envs.kinds.registry import kind_of
+
     played = job.config.environment
+    if played.env == trained.env and job.options.run and kind_of(played).changed_files(job.options.run):
+        yield f"--env {shlex.quote(played.env)} (changed since training)"
     for name in ATARI_TASK:
         if _meaning(played, name) != _meaning(trained, name) and (value := getattr(played, name)) is not None:
             for one in value if isinstance(value, tuple) else [value]:

@@ -108,6 +108,14 @@ def export(run):
     written("policy.onnx")
 
 
+def fmu(run):
+    sys.path.append(str(ROOT / "tests" / "envs" / "plants"))
+    from tank_fmu import write_fmu, write_task
+
+    write_fmu("tank.fmu")
+    play(write_task(Path(), 'interface = "model-exchange"', failure_reward=-9))
+
+
 def watch(run):
     from gala_mpi.tools.watch.observer import Observer
     from gala_mpi.tools.watch.screen import Ranks, WatchApp

@@ -308,6 +308,10 @@ class Kind:
     def warn_of_changes(self, run: Path, trained: EnvironmentConfig) -> None:
         """Log how the environment differs from the one that a run was `trained` on, before its policy plays in it."""
 
+    def changed_files(self, run: Path) -> bool:
+        """Whether files that the settings name differ from the run's, so that returns are not those of its task."""
+        return False
+
     # Export
 
     def export_notes(self) -> list[str]:

@@ -14,6 +14,7 @@ from gala_mpi.envs.kinds.kind import Kind
 KINDS = [
     "gala_mpi.envs.kinds.solver:Solver",
     "gala_mpi.envs.kinds.solver:MpiSolver",
+    "gala_mpi.envs.kinds.task_file:TaskFileKind",
     "gala_mpi.envs.kinds.atari:Atari",
     "gala_mpi.envs.kinds.minatar:MinAtar",
     "gala_mpi.envs.kinds.mpi_group:MpiGroup",

@@ -65,6 +65,9 @@ class CsvFile:
         else:
             named = TIME_NAME.fullmatch(name)
             unit = (unit or (named and named[1]) or "").lower()
+            if not unit and name.lower() not in ("t", "time"):
+                # Spreadsheets count dates in days, and loggers in seconds or milliseconds.
+                raise ValueError(f"{name} must hold dates like 2024-01-31 13:00, or name its unit, as in {name} [d]")
             if unit not in TIME_UNITS:
                 raise ValueError(f"the time's unit is {excerpt(unit)!r}; expected one of {', '.join(SECONDS)}")
             times = [time * TIME_UNITS[unit] for time in self.column(name)]
@@ -78,7 +81,7 @@ class CsvFile:
         first = None
         for line, cells in self._rows:
             try:
-                moment = datetime.fromisoformat(cells[self._time_column])
+                moment = _parse_date(cells[self._time_column])
                 first = first or moment
                 times.append((moment - first).total_seconds())
             except (ValueError, TypeError) as error:
@@ -141,6 +144,12 @@ def _parse_number(cell: str, decimal: str) -> float | None:
         text = re.sub("[^-0-9.]", "", text)
     number = float(text)
     return number if math.isfinite(number) else None
+
+
+def _parse_date(cell: str) -> datetime:
+    """ISO 8601, or the forms 2024/01/31 and 31.01.2024, whose order is as certain."""
+    text = re.sub(r"^([0-9]{4})/([0-9]{2})/", r"\1-\2-", cell)
+    return datetime.fromisoformat(re.sub(r"^([0-9]{2})\.([0-9]{2})\.([0-9]{4})", r"\3-\2-\1", text))
 
 
 def _name_and_unit(cell: str) -> tuple[str, str]:

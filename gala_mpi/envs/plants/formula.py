@@ -114,7 +114,8 @@ class Formula:
 
 def parse_formula(text: str) -> Formula:
     """Parse a formula. Raises ValueError, which says what was expected, and where."""
-    return Formula(" ".join(text.split()), _Parser(text.translate(TYPESET)).whole())
+    text = text.translate(TYPESET)
+    return Formula(" ".join(text.split()), _Parser(text).whole())
 
 
 def as_written(name: str) -> str:

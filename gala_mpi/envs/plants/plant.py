@@ -19,7 +19,7 @@ import numpy as np
 from gala_mpi.envs.instance import Instance
 from gala_mpi.envs.plants.tables import Table
 
-PLANTS: dict[str, str] = {}
+PLANTS = {"fmu": "gala_mpi.envs.plants.fmu.model:FmuModel"}
 
 Value = float | str
 
@@ -47,7 +47,7 @@ class Variable:
 
 @dataclass(frozen=True)
 class Timing:
-    """An episode is `warm_up_periods` without control and `periods` with it, each of `substeps` calls of `advance`."""
+    """An episode is `warm_up_periods` without control and `periods` with it, each of `substeps` solver steps."""
 
     period_s: float
     periods: int
@@ -56,7 +56,7 @@ class Timing:
 
     @property
     def step_s(self) -> float:
-        """The time that one call of `advance` covers."""
+        """The length of a solver step."""
         return self.period_s / self.substeps
 
     @property
@@ -77,12 +77,8 @@ class Plant(ABC):
         """Begin an episode at time 0, whatever state the last one is in. `generator` serves any further draws."""
 
     @abstractmethod
-    def set_inputs(self, inputs: Sequence[float]) -> None:
-        """Set the inputs, which hold until the next call."""
-
-    @abstractmethod
-    def advance(self) -> bool:
-        """Advance by `Timing.step_s`, and return whether the model has ended the episode by itself."""
+    def advance(self, inputs: Sequence[list[float]]) -> bool:
+        """Advance by a period, with a row of `inputs` for each solver step. Returns whether the model ended itself."""
 
     @abstractmethod
     def read(self) -> list[float]:
@@ -98,6 +94,8 @@ class PlantModel(ABC):
 
     keys: ClassVar[tuple[str, ...]]
     """The keys of its section. The first names its file or folder: `name = "path"` is short for that key alone."""
+    path: Path
+    """Its file or folder."""
     variables: Mapping[str, Variable]
     """All that the task may name."""
     one_per_process = False

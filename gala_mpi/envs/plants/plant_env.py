@@ -37,14 +37,16 @@ class PlantEnv(gymnasium.Env[Array, Array]):
 
     A step holds the action for one period. The observation and the reward are those at the period's end. A failure
     terminates the episode with `failure_reward`, and repeats the last observation. `substeps` replaces the task's own.
+    If it `warns`, the job's first simulator logs its 1st, 10th, 100th, ... failure.
     """
 
-    def __init__(self, task: Task, instance: Instance, substeps: int | None = None) -> None:
+    def __init__(self, task: Task, instance: Instance, substeps: int | None = None, *, warns: bool = True) -> None:
         file = task.file
         self.task = task
         self.signals = task.signals
         self.failures = 0
         self._timing = dataclasses.replace(file.timing, substeps=substeps or file.timing.substeps)
+        self._offsets_s = [substep * self._timing.step_s for substep in range(self._timing.substeps)]
         self._bounds = list(file.actions.values())
         low, high = np.array(self._bounds).T
         self.action_space = gymnasium.spaces.Box(low, high, dtype=np.float64)
@@ -64,7 +66,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         self._series_start_s = 0.0
         # The periods since control began, which are negative during the warm-up.
         self._period = 0
-        self._warns = instance.index == 0 and not instance.evaluation
+        self._warns = warns and instance.index == 0 and not instance.evaluation
         with about_task(file.path):
             self._plant = file.model.open([*file.actions, *task.driven], task.outputs, self._timing, instance)
 
@@ -133,18 +135,12 @@ class PlantEnv(gymnasium.Env[Array, Array]):
 
     def _advance(self, actions: list[float]) -> bool:
         """Advance by a period, and return whether the model has ended itself."""
-        plant = self._plant
         begin_s = self._series_time_s()
         self._period += 1
-        if not self._drivers:
-            plant.set_inputs(actions)
-        for substep in range(self._timing.substeps):
-            if self._drivers:
-                time_s = begin_s + substep * self._timing.step_s
-                plant.set_inputs(actions + [driver(time_s) for driver in self._drivers])
-            if plant.advance():
-                return True
-        return False
+        inputs = [actions] * len(self._offsets_s)
+        for driver in self._drivers:
+            inputs = [[*row, driver(begin_s + offset_s)] for row, offset_s in zip(inputs, self._offsets_s, strict=True)]
+        return self._plant.advance(inputs)
 
     def _values(self, actions: list[float]) -> list[float]:
         """The list that formulas read, in the order of `Task.positions`. It joins the history."""

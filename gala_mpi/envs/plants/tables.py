@@ -14,15 +14,18 @@ from gala_mpi.text_files import excerpt
 
 SECONDS = {"ms": 1e-3, "s": 1.0, "sec": 1.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 LISTED_NAMES = 12
+# A period of 0.333333 s divides a second.
+ROUNDING = 1e-5
 NUMBER = r"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?"
 
 
 def nearest(name: str, known: Collection[str]) -> str:
     """The end of a message about an unknown name: the nearest of the `known` ones, or the first few."""
     folded = excerpt(name).lower()
-    same = [other for other in known if other.lower() == folded or other.lower().endswith(f".{folded}")]
+    as_part = re.compile(rf"(?:^|[._]){re.escape(folded)}(?:$|[._\[])")
     by_folded = {other.lower(): other for other in known}
-    close = same[:3] or [by_folded[other] for other in difflib.get_close_matches(folded, by_folded, 3)]
+    similar = sorted(filter(as_part.search, by_folded), key=len)[:3] or difflib.get_close_matches(folded, by_folded, 3)
+    close = [by_folded[other] for other in similar]
     if close:
         return f"did you mean {' or '.join(close)}?"
     if not known:
@@ -64,6 +67,11 @@ def as_range(label: str, value: object) -> tuple[float, float]:
     if not 0 < high - low < math.inf:
         raise wrong(label, value, "a range [low, high] with low below high")
     return low, high
+
+
+def is_whole(count: float) -> bool:
+    """Whether a ratio of two times is a whole number, up to their rounding."""
+    return math.isfinite(count) and math.isclose(count, round(count), rel_tol=ROUNDING)
 
 
 class Table:

@@ -14,16 +14,14 @@ from gala_mpi.config.files import parse_toml
 from gala_mpi.envs.plants import series
 from gala_mpi.envs.plants.formula import Formula, parse_formula
 from gala_mpi.envs.plants.plant import PLANTS, PlantModel, Timing, Value, plant_kind
-from gala_mpi.envs.plants.tables import Table, as_number, as_range, as_seconds, wrong
+from gala_mpi.envs.plants.tables import ROUNDING, Table, as_number, as_range, as_seconds, is_whole, wrong
 from gala_mpi.errors import ConfigError
 from gala_mpi.formats import check_format
 from gala_mpi.text_files import excerpt, read_lines
 
 TASK_FORMAT = 1
 LARGEST_BYTES = 2**20
-MOST_STEPS = 10**9
-# A period of 0.333333 s divides a second.
-ROUNDING = 1e-5
+MOST_STEPS = {"duration": 10**9, "warm_up": 10**9, "solver_step": 10**6}
 TIMES = ("period", "duration", "warm_up", "solver_step")
 SINGLE_KEYS = ("format", *TIMES, "observe", "reward", "failure_reward", "fail_when", "end_when")
 NAMED_SECTIONS = ("actions", "parameters", "random", "set_points")
@@ -137,19 +135,14 @@ def _timing(top: Table) -> Timing:
         "solver_step": period_s / seconds.get("solver_step", period_s),
     }
     for key, count in counts.items():
-        if count > MOST_STEPS:
-            raise ValueError(f"{key} and period make more than {MOST_STEPS:,} steps; check their units")
+        if count > MOST_STEPS[key]:
+            raise ValueError(f"{key} and period make more than {MOST_STEPS[key]:,} steps; check their units")
     for key in ("duration", "warm_up"):
         if not is_whole(counts[key]):
             example = math.ceil(counts[key]) * period_s
             raise wrong(key, top.values[key], f"a multiple of the period, such as {example:.12g}")
     substeps = math.ceil(counts["solver_step"] * (1 - ROUNDING))
     return Timing(period_s, round(counts["duration"]), round(counts["warm_up"]), max(substeps, 1))
-
-
-def is_whole(count: float) -> bool:
-    """Whether a ratio of two times is a whole number, up to their rounding."""
-    return math.isfinite(count) and math.isclose(count, round(count), rel_tol=ROUNDING)
 
 
 def _formula(key: str, text: object) -> Formula:

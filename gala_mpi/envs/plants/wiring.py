@@ -15,8 +15,8 @@ from pathlib import Path
 
 from gala_mpi.envs.plants.formula import Formula, Reference
 from gala_mpi.envs.plants.plant import Value, Variable
-from gala_mpi.envs.plants.tables import as_number, nearest, wrong
-from gala_mpi.envs.plants.task_file import TaskFile, about_task, is_whole, read_task_file
+from gala_mpi.envs.plants.tables import as_number, is_whole, nearest, wrong
+from gala_mpi.envs.plants.task_file import TaskFile, about_task, read_task_file
 from gala_mpi.signals import Signal, Signals
 from gala_mpi.text_files import excerpt
 
@@ -24,23 +24,26 @@ TIME = "time"
 MOST_PAST_PERIODS = 10_000
 
 
-@functools.lru_cache(maxsize=4)
-def _load(path: Path, absolute: Path) -> Task:
-    with about_task(path):
-        return Task(read_task_file(path))
+_loaded: dict[Path, tuple[object, Task]] = {}
 
 
 def load_task(path: Path) -> Task:
-    """The task in a file. Raises ConfigError.
+    """The task in a file, which a process reads again only if it or a file that it names has changed.
 
-    It is read once, so that all simulators of a process play the same task, until `forget_tasks` is called.
+    Raises ConfigError.
     """
-    return _load(path, path.absolute())
+    with about_task(path):
+        known, task = _loaded.get(path.absolute(), (None, None))
+        if task is None or known != _versions(task.file):
+            task = Task(read_task_file(path))
+            _loaded[path.absolute()] = _versions(task.file), task
+    return task
 
 
-def forget_tasks() -> None:
-    """Have `load_task` read files anew."""
-    _load.cache_clear()
+def _versions(file: TaskFile) -> list[tuple[int, int, int]]:
+    paths = [file.path, file.model.path, *([file.series.path] if file.series else [])]
+    found = [path.stat() for path in paths if path.exists()]
+    return [(about.st_ino, about.st_size, about.st_ctime_ns) for about in found]
 
 
 class Task:
@@ -115,6 +118,7 @@ class Task:
             if all(units) and len({unit.replace("\u00b0", "deg").replace("^", "") for unit in units}) > 1:
                 yield f"the column {name} is in {units[0]}, but the plant takes {units[1]}; units are not converted"
 
+    @functools.cached_property
     def digests(self) -> dict[str, str]:
         """Hashes of all that decides an episode, by what a message calls each part. Comments and paths are left out."""
         file = self.file
@@ -144,7 +148,7 @@ class Task:
             raise ValueError(f"{label} is no {' or '.join(roles)} of the plant; {nearest(name, allowed)}")
         variable = self.variables[name]
         if variable.role not in roles:
-            reason = "a parameter cannot change during an episode" if variable.role == "parameter" else variable.advice
+            reason = "only inputs can change during an episode" if variable.role == "parameter" else variable.advice
             raise ValueError(f"{label} cannot be set: {reason or 'the plant computes it'}; {nearest(name, allowed)}")
         if name in self.driven:
             raise ValueError(f"{label} is also a column of the series, which would drive it; rename the column")

@@ -16,7 +16,7 @@ def test_other_spellings_give_the_same_task(task, encoding):
     tail = '# Füllstand\n[Random]\ntank.level_start = ["1", 2.0]\n[toy]\nfolder = ".\\\\"\n'
     keys = {"Solver-Step": "25", "observe": '"level"', "toy": None, "format": "1"}
     other = task(period='"1 min"', duration='"1h"', tail=tail, encoding=encoding, **keys)
-    assert other.digests() == plain.digests()
+    assert other.digests == plain.digests
     assert other.file.timing == Timing(60, 60, 0, 3)
 
 
@@ -52,7 +52,7 @@ MISTAKES = [
     ({"actions": "{ inflow = [0, inf] }"}, "finite"),
     ({"actions": "{ inflow = [0, 11] }"}, r"limits of \[-10, 10\] m/s"),
     ({"actions": "{ infow = [0, 1] }"}, "did you mean inflow"),
-    ({"actions": "{ tank.level_start = [0, 1] }"}, "cannot change during an episode"),
+    ({"actions": "{ tank.level_start = [0, 1] }"}, "only inputs can change"),
     ({"random": "{ level = [0, 1] }"}, "cannot be set"),
     ({"random": "{ gear = [0, 1.5] }"}, "whole number"),
     ({"random": "{ gear = [0, 1] }", "parameters": "{ gear = 1 }"}, "keep one"),
@@ -76,6 +76,7 @@ MISTAKES = [
     ({"csv": "time;outflow\n0;1.234\n9;1"}, "line 2: 1.234 is ambiguous"),
     ({"csv": "time;outflow\n0;1,5\n9;1.5"}, "line 3"),
     ({"csv": "date,outflow\n01/02/2024,1\n02/02/2024,1"}, "line 2: cannot read the time"),
+    ({"csv": "date,outflow\n45321,1\n45399,1"}, "name its unit"),
     ({"csv": b"PK\3\4\0\0"}, "not a text file"),
 ]
 
@@ -92,6 +93,7 @@ def test_series_as_spreadsheets_and_loggers_save_them(tmp_path):
         b'\xef\xbb\xbf"Time [h]", "T (\xc2\xb0C)",\r\n\r\n0, -1.5,\r\n1,"1,200",\r\n,,\r\n',
         b"sep=;\nTime series;;\n\ntime_min;T [\xb0C];note\n0;-1,5;cold, wet\n# pause\n60;1.200;\n",
         "T\ttime\r\u22121.5\t0\r1 200\t3.6e3\r".encode("utf-16"),
+        b"Date;T\n01.02.2024 23:30;-1,5\n2024/02/02 00:30;1200",
         b"# time   T\n   0  -1.5\n3600  1200  \n",
         b",timestamp,T\n0,2024-03-31T01:30+01:00,-1.5\n1,2024-03-31 03:30:00+02:00,1200\n",
     ]
@@ -120,10 +122,10 @@ def test_inputs_left_alone_and_other_units_are_warned_of(task):
 
 
 def test_digests_tell_which_part_has_changed(task):
-    first = task(RAMP).digests()
+    first = task(RAMP).digests
 
     def changed(*args, **keys):
-        return [part for part, digest in task(*args, **keys).digests().items() if digest != first[part]]
+        return [part for part, digest in task(*args, **keys).digests.items() if digest != first[part]]
 
     assert changed(RAMP.replace(",", ";"), reward='"- level" # the same') == []
     assert changed(RAMP.replace("20,2", "20,3")) == ["series"]

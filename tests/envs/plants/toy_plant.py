@@ -29,16 +29,16 @@ class Tank(Plant):
     def start(self, parameters, inputs, generator):
         self.values = {name: variable.start for name, variable in TankModel.variables.items()} | dict(parameters)
         self.values["level"] = self.values["tank.level_start"]
-        self.set_inputs(inputs)
-
-    def set_inputs(self, inputs):
         self.values.update(zip(self.inputs, inputs, strict=True))
 
-    def advance(self):
-        self.values["level"] += self.step_s * (self.values["inflow"] * self.values["gear"] - self.values["outflow"])
-        if self.values["level"] < 0:
+    def advance(self, inputs):
+        values = self.values
+        for row in inputs:
+            values.update(zip(self.inputs, row, strict=True))
+            values["level"] += self.step_s * (values["inflow"] * values["gear"] - values["outflow"])
+        if values["level"] < 0:
             raise PlantFailedError("the tank is dry")
-        return self.values["level"] > 50
+        return values["level"] > 50
 
     def read(self):
         return [self.values[name] for name in self.outputs]
@@ -59,7 +59,7 @@ class TankModel(PlantModel):
     }
 
     def __init__(self, section, timing):
-        self.folder = section.path("folder", '"."')
+        self.path = section.path("folder", '"."')
 
     def digest(self):
         return "tank"

@@ -1,0 +1,112 @@
+"""Task files: a plant such as an FMU, with the signals, actions and reward that a TOML file names. Local."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import shlex
+from pathlib import Path
+from typing import Any
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.instance import current_instance
+from gala_mpi.envs.kinds.kind import Kind
+from gala_mpi.envs.plants.plant_env import FAILED, PlantEnv
+from gala_mpi.envs.plants.step_trial import coarse_step_warning
+from gala_mpi.envs.plants.stored_task import changed_parts, store_task
+from gala_mpi.envs.plants.wiring import Task, load_task
+from gala_mpi.errors import ConfigError, at_home
+
+log = logging.getLogger(__name__)
+
+
+class TaskFileKind(Kind):
+    """The environment is the path of a task file."""
+
+    starts_anywhere = False
+
+    @classmethod
+    def claims(cls, config: EnvironmentConfig) -> bool:
+        """An FMU itself is claimed too, so that its user learns of task files."""
+        return config.is_task_file or config.env.lower().endswith(".fmu")
+
+    @property
+    def _path(self) -> Path:
+        if not self.config.is_task_file:
+            command = f"gala-mpi inspect {shlex.quote(self.config.env)} > task.toml"
+            raise ConfigError.because("env", f"an FMU needs a task file; draft one with {command}, and name that")
+        return at_home("env", Path(self.config.env))
+
+    @property
+    def _task(self) -> Task:
+        return load_task(self._path)
+
+    def default_settings(self) -> dict[str, Any]:
+        """A worker keeps native code out of the rank, which can then learn while the plant computes."""
+        return {"workers": 1, "log_info": (FAILED,)}
+
+    def canonical_settings(self, resumed_env: str | None) -> dict[str, Any]:
+        """A resume may spell the file's path in another way."""
+        with contextlib.suppress(OSError):
+            if resumed_env not in (None, self.config.env) and self._path.samefile(str(resumed_env)):
+                return {"env": resumed_env}
+        return {}
+
+    def check(self, *, dry: bool = False) -> None:
+        """Read the task and the plant's description. None of the plant's code runs."""
+        if self.config.env_kwargs:
+            raise ConfigError.because("env_kwargs", "a task file takes none; set values in its [parameters]")
+        self.check_ranks()
+        load_task(self._path)
+
+    def warn_of_settings(self) -> None:
+        """Name inputs that nothing sets, and units that differ."""
+        for warning in self._task.warnings():
+            log.warning("%s: %s", self.config.env, warning)
+
+    def make(self, options: dict[str, Any]) -> PlantEnv:
+        """Open the plant. The job's first simulator tries beforehand whether the solver's step is short enough."""
+        if options.get("render_mode"):
+            raise ConfigError.because("video", "a task file's plant has no pictures; draw its signals with --plot")
+        if not log.hasHandlers():
+            # In a worker nothing has set up logging, and a warning would not say that it is one.
+            logging.basicConfig(format="%(levelname)s: %(message)s")
+        task = self._task
+        instance = current_instance()
+        made_later = instance.restarts or instance.evaluation
+        if made_later and (changed := changed_parts(instance.root, task)):
+            raise ConfigError.because("env", f"{changed} changed during the run; undo that, and resume it")
+        tries_step = task.file.model.step_may_be_coarse and instance.index == 0 and not made_later
+        if tries_step and (warning := coarse_step_warning(task, instance)):
+            log.warning("%s", warning)
+        return PlantEnv(task, instance)
+
+    @property
+    def most_per_process(self) -> int | None:
+        """One, if the plant says so."""
+        return 1 if self._task.file.model.one_per_process else None
+
+    def rules(self) -> dict[str, Any]:
+        """The duration in periods, unless --max-episode-steps is shorter."""
+        periods = self._task.file.timing.periods
+        return {"truncated_after": min(periods, self.step_limit or periods)}
+
+    def store(self, run: Path) -> None:
+        """Keep a copy of the task file, and the hashes of the task's parts."""
+        store_task(run, self._task)
+
+    def check_resume(self, run: Path) -> list[str]:
+        """Refuse a changed task: its returns and stored transitions would be mixed with the old one's."""
+        if changed := changed_parts(run, self._task):
+            remedy = f"undo that, or start a new run from its policy with --init-from {shlex.quote(str(run))}"
+            raise ConfigError.because("resume", f"{changed} changed since the run began; {remedy}")
+        return []
+
+    def warn_of_changes(self, run: Path, trained: EnvironmentConfig) -> None:
+        """A policy may be tried on another task, but not unawares."""
+        if changed := changed_parts(run, self._task):
+            log.warning("--env: this is not the task that the run was trained on: %s changed", changed)
+
+    def changed_files(self, run: Path) -> bool:
+        """Whether the task file, its plant or its series differ from the run's."""
+        return bool(changed_parts(run, self._task))

@@ -1,0 +1,129 @@
+"""The commented task file that `gala-mpi inspect` writes for an FMU. It runs none of the FMU's code. Local."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+
+from gala_mpi.envs.plants.fmu.archive import CO_SIMULATION, MODEL_EXCHANGE, Archive
+from gala_mpi.envs.plants.formula import as_written
+from gala_mpi.envs.plants.task_file import TASK_FORMAT
+from gala_mpi.signals import printable
+from gala_mpi.text_files import excerpt
+
+MOST_LISTED = 200
+PERIODS = 100
+# Tools write huge limits where they mean none.
+LARGEST_BOUND = 1e15
+
+
+def draft_task(archive: Archive) -> str:
+    """The draft. What the FMU cannot tell, such as the reward and missing bounds, is left in comments."""
+    sections = (_head(archive), _observations(archive), _reward(archive), _actions(archive), _parameters(archive))
+    return "\n\n".join("\n".join(map(printable, lines)) for lines in (*sections, _optional(archive)))
+
+
+def _head(archive: Archive) -> Iterator[str]:
+    description = archive.description
+    tool = f", from {description.generationTool}" if description.generationTool else ""
+    yield f"# {description.modelName}: FMI {description.fmiVersion}, {' and '.join(archive.interfaces)}{tool}"
+    try:
+        archive.check_platform(next(iter(archive.interfaces)))
+    except ValueError as error:
+        yield f"# Note: {error}"
+    yield "# Fill in the lines marked TODO. Paths start at this file's folder."
+    yield f"format = {TASK_FORMAT}"
+    length_s = (archive.experiment("stopTime") or 0.0) - (archive.experiment("startTime") or 0.0)
+    period_s = length_s / PERIODS if length_s > 0 else 1.0
+    if internal_s := float(getattr(description.coSimulation, "fixedInternalStepSize", None) or 0):
+        period_s = max(round(period_s / internal_s), 1) * internal_s
+    yield f"period = {period_s:.12g}  # TODO: seconds from one action to the next"
+    yield f"duration = {PERIODS * period_s:.12g}  # TODO: seconds of an episode"
+    yield f"# solver_step = {internal_s or period_s / 10:.12g}  # shorter steps within a period"
+
+
+def _observed(archive: Archive) -> list[str]:
+    """The outputs. An FMU without any shows its states, or else its other variables."""
+    numbers = {name: one for name, one in archive.declarations.items() if archive.variables[name].type != "text"}
+    states = {one.derivative.name for one in numbers.values() if one.derivative}
+    return (
+        [name for name, one in numbers.items() if one.causality == "output"]
+        or [name for name, one in numbers.items() if one.name in states]
+        or [name for name, one in numbers.items() if one.causality == "local"]
+    )
+
+
+def _observations(archive: Archive) -> Iterator[str]:
+    yield f"# What the policy sees. Any of the FMU's {len(archive.variables):,} variables may stand here, or a formula."
+    yield "observe = ["
+    names = _observed(archive)
+    for name in names[:MOST_LISTED]:
+        yield f"    {_quoted(as_written(name))},{_comment(archive, name)}"
+    yield from _rest(names)
+    yield "]"
+
+
+def _reward(archive: Archive) -> Iterator[str]:
+    signal = as_written(next(iter(_observed(archive)), "signal"))
+    yield f"# reward = {_quoted(f'-abs({signal} - 1)')}  # TODO: a formula, evaluated at the end of each period"
+    yield "# failure_reward = -1000  # ends an episode in which the FMU fails; keep it below any episode's return"
+
+
+def _actions(archive: Archive) -> Iterator[str]:
+    yield "[actions]  # TODO: [low, high] for each input that the policy sets"
+    names = [name for name, one in archive.variables.items() if one.role == "input" and one.type != "text"]
+    if not names:
+        yield "# This FMU has no inputs. Declare some in the model, and export it again."
+    for name in names[:MOST_LISTED]:
+        variable = archive.variables[name]
+        declared = archive.declarations[name]
+        limited = variable.type == "real" or declared.type == "Boolean" or (declared.min and declared.max)
+        known = [bool(limited) and abs(bound) < LARGEST_BOUND for bound in (variable.low, variable.high)]
+        low = f"{variable.low:.15g}" if known[0] else "LOW"
+        high = f"{variable.high:.15g}" if known[1] else "HIGH"
+        line = f"{_key(name)} = [{low}, {high}]{_comment(archive, name)}"
+        yield line if all(known) else f"# {line}"
+    yield from _rest(names)
+
+
+def _parameters(archive: Archive) -> Iterator[str]:
+    yield "[parameters]  # in place of the FMU's own values; a range under [random] is drawn for each episode"
+    names = [name for name, variable in archive.variables.items() if variable.role == "parameter"]
+    # Those of the top level come first: a large model has thousands within its components.
+    for name in sorted(names, key=lambda name: name.count("."))[:MOST_LISTED]:
+        variable = archive.variables[name]
+        text = archive.declarations[name].start or ""
+        value = _quoted(excerpt(text)) if variable.type == "text" else f"{variable.start:.15g}"
+        yield f"# {_key(name)} = {value}{_comment(archive, name)}"
+    yield from _rest(names)
+
+
+def _optional(archive: Archive) -> Iterator[str]:
+    yield "# [series]  # a column that is named like an input drives it"
+    yield '# file = "series.csv"'
+    yield '# start = "random"'
+    yield ""
+    yield "[fmu]"
+    yield f"file = {_quoted(str(archive.path))}"
+    if {CO_SIMULATION, MODEL_EXCHANGE} <= archive.interfaces.keys():
+        yield f'# interface = "{MODEL_EXCHANGE}"  # integrates with error control, in place of the FMU\'s own solver'
+
+
+def _rest(names: Sequence[str]) -> Iterator[str]:
+    if len(names) > MOST_LISTED:
+        yield f"# ... and {len(names) - MOST_LISTED:,} more"
+
+
+def _comment(archive: Archive, name: str) -> str:
+    unit = archive.variables[name].unit
+    words = f"{f'[{unit}]' if unit else ''} {excerpt(archive.declarations[name].description or '')}".split()
+    return f"  # {' '.join(words)}" if words else ""
+
+
+def _key(name: str) -> str:
+    return name if re.fullmatch("[A-Za-z0-9_-]+", name) else _quoted(name)
+
+
+def _quoted(text: str) -> str:
+    return json.dumps(text, ensure_ascii=False)
