@@ -22,6 +22,7 @@ nav:
       - Getting started: getting-started.md
       - Your own environment: own-task.md
       - A Fortran solver, from source to control: film.md
+      - A Modelica plant, from model to controller: water-heater.md
       - Choosing algorithm, ranks and budget: choosing.md
       - From stable-baselines3 or CleanRL: from-sb3.md
   - Guides:
@@ -30,6 +31,7 @@ nav:
       - Environments: environments.md
       - Real simulators: simulators.md
       - Solvers in C and Fortran: solvers.md
+      - Task files and FMUs: task-files.md
       - Networks: networks.md
       - PPO and A2C: algorithms.md
       - SAC for slow simulators: sac.md

@@ -299,6 +299,8 @@ DESCRIBES = {
     "sac.md": ("gala_mpi/learning/algorithms/sac/*.py",),
     "simulators.md": ("gala_mpi/envs/*.py", "gala_mpi/storage/schema.py"),
     "solvers.md": ("gala_mpi/solver/*.h",),
+    "task-files.md": ("gala_mpi/envs/plants/**/*.py",),
+    "water-heater.md": ("gala_mpi/envs/plants/task_file.py",),
     "troubleshooting.md": ("jobs/*.sh",),
     "using-a-policy.md": (
         "gala_mpi/commands/eval/*.py",
