@@ -84,6 +84,7 @@ def check(args: list[str], watchdog: Watchdog, clock: Callable[[], float] = time
     from gala_mpi.commands.check.findings import findings
     from gala_mpi.commands.check.report import measurements
     from gala_mpi.commands.check.trials import Trials
+    from gala_mpi.envs.kinds.registry import kind_of
     from gala_mpi.envs.making import make_simulators, refused
 
     config = _environment(given)
@@ -114,7 +115,7 @@ def check(args: list[str], watchdog: Watchdog, clock: Callable[[], float] = time
     finally:
         with around_call():
             simulators.close()
-    found = findings(trials)
+    found = findings(trials, kind_of(config).longest_episode())
     lines = [f"warning: {text}" for text in simulators.chain.warnings]
     lines += [f"{'warning' if one.is_warning else 'not judged'}: {one.text}" for one in found]
     output.say("\n".join([*measurements(trials, start_s), *(lines or ["no warnings"])]))

@@ -31,9 +31,9 @@ class Finding:
     is_warning: bool = True
 
 
-def findings(trials: Trials) -> list[Finding]:
-    """All of them, warnings first."""
-    found = [*_of_actions(trials), *_of_sensors(trials), *_of_failures(trials)]
+def findings(trials: Trials, step_limit: int) -> list[Finding]:
+    """All of them, warnings first. `step_limit` is the most steps that the rules allow an episode, or 0 if unknown."""
+    found = [*_of_actions(trials), *_of_sensors(trials), *_of_failures(trials, step_limit)]
     return sorted(found, key=lambda finding: not finding.is_warning)
 
 
@@ -126,7 +126,7 @@ def _fail_at_once(outcomes: Sequence[Outcome]) -> bool:
     return bool(lengths) and np.percentile(lengths, 90).item() < LEAST_STEPS
 
 
-def _of_failures(trials: Trials) -> Iterator[Finding]:
+def _of_failures(trials: Trials, step_limit: int) -> Iterator[Finding]:
     """Compares the episodes that failed with one that would last to the time limit, at the usual reward of a step."""
     outcomes = trials.player.outcomes
     ongoing = [reward for one in trials.random_outcomes for reward in one.rewards[: -1 if one.terminated else None]]
@@ -141,7 +141,7 @@ def _of_failures(trials: Trials) -> Iterator[Finding]:
         question = "whether failing early pays: rewards are negative, but no episode terminated"
         yield Finding(question, is_warning=False)
         return
-    horizon = _horizon(trials)
+    horizon = _horizon(trials, step_limit)
     lasting = usual * horizon
     failures = [one for one in _failures(terminated, usual) if len(one.rewards) < horizon]
     best = max(failures, key=lambda one: sum(one.rewards), default=None)
@@ -153,11 +153,11 @@ def _of_failures(trials: Trials) -> Iterator[Finding]:
         )
 
 
-def _horizon(trials: Trials) -> int:
+def _horizon(trials: Trials, step_limit: int) -> int:
     outcomes = trials.player.outcomes
     truncated = max((len(one.rewards) for one in outcomes if one.truncated), default=0)
     longest = max(len(one.rewards) for one in outcomes)
-    return truncated or trials.player.simulators.chain.step_limit or max(longest, USUAL_HORIZON)
+    return truncated or trials.player.simulators.chain.step_limit or step_limit or max(longest, USUAL_HORIZON)
 
 
 def _failures(terminated: Sequence[Outcome], usual: float) -> list[Outcome]:

@@ -166,3 +166,16 @@ def test_a_solver_is_checked_like_any_simulator(one_mpi, once, launched):
     done = one_mpi.run(2, "-m", "gala_mpi", "check", "--time-limit-s", "1", *solver)
     assert done.returncode == 0, done.stderr
     assert len(re.findall("^step ", done.stdout, re.M)) == 1
+
+
+@pytest.mark.extended
+def test_a_task_file_whose_failures_are_free_is_judged_by_its_own_duration(tmp_path, monkeypatch):
+    said = []
+    monkeypatch.setattr(output, "say", said.append)
+    monkeypatch.setattr(trials, "EXPLORATION_STEPS", 100)
+    monkeypatch.syspath_prepend(ROOT / "tests/envs/plants")
+    tank_fmu = pytest.importorskip("tank_fmu")
+    tank_fmu.write_fmu(tmp_path / "tank.fmu")
+    task = tank_fmu.write_task(tmp_path, duration="30", failure_reward="0", end_when='"level > 60"')
+    command.check(["--env", str(task)], Patient(), lambda: 0.0)
+    assert re.search(r"^level \[m\] .*^warning: failing early pays.* while 60 steps", said[0], re.M | re.S)

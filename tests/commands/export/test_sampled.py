@@ -291,7 +291,7 @@ end Loop;
 
 def test_openmodelica_simulates_two_blocks_in_a_closed_loop(once, tmp_path):
     if not shutil.which("omc"):
-        pytest.skip("OpenModelica is not installed")
+        (pytest.fail if os.environ.get("GALA_MPI_REQUIRE_MODELICA") else pytest.skip)("OpenModelica is not installed")
     export(trained(once, *BASE), tmp_path / "Controller.mo")
     policy, other = controller_of("lstm", tmp_path)
     write_block(tmp_path / "Other.mo", other)
