@@ -12,11 +12,11 @@ from suite.plants import Array, Design, Heater, Plant
 
 
 class TimedHeater(Heater):
-    """The heater as a batch process: its episodes terminate, all at one length."""
+    """The heater as a batch process: its episodes terminate, all at one length. Each step also earns 100."""
 
     def step(self, action: Array) -> tuple[Array, float, bool, bool, dict[str, Any]]:
         observation, reward, _, truncated, info = super().step(action)
-        return observation, reward, truncated, False, info
+        return observation, reward + 100, truncated, False, info
 
 
 class Redesign(Design):
@@ -27,20 +27,35 @@ class Redesign(Design):
         return -Design.control(seen)
 
 
-class Recall(Plant):
-    """A set point is shown once, and must be reproduced 11 steps later. The second input marks that step."""
+class Setpoint(Plant):
+    """A level is to reach its set point within episodes of five steps, which end by truncation."""
 
-    observation_space = Box(-1, 1, (2,))
+    observation_space = Box(-np.inf, np.inf, (2,))
     action_space = Box(-1, 1, (1,))
-    length = 12
+    length = 5
+
+    def begin(self) -> Array:
+        return self.np_random.uniform(-0.5, 0.5, 2)
+
+    def advance(self, action: Array) -> float:
+        self.state[0] += 0.5 * action[0]
+        return -abs(float(self.state[0] - self.state[1]))
+
+
+class Recall(Plant):
+    """A set point is shown only in the first step, and the action is to stay at it for 16."""
+
+    observation_space = Box(-1, 1, (1,))
+    action_space = Box(-1, 1, (1,))
+    length = 16
 
     def begin(self) -> Array:
         self.set_point = float(self.np_random.choice([-0.5, 0.5]))
-        return np.array([self.set_point, 0.0])
+        return np.array([self.set_point])
 
     def advance(self, action: Array) -> float:
-        self.state[:] = 0, self.steps == self.length - 1
-        return -abs(float(action[0]) - self.set_point) if self.steps == self.length else 0.0
+        self.state[:] = 0
+        return -abs(float(action[0]) - self.set_point)
 
 
 class Corridor(gymnasium.Env[Any, Any]):

@@ -37,7 +37,7 @@ class Task:
     reference: float
     held_out: bool = False
     init_from: str | None = None
-    """The task on which the policy is trained first."""
+    """The task on whose environment the policy is trained first."""
 
     def score(self, mean_return: float) -> float:
         """Not clipped: below 0 is worse than the baseline."""
@@ -81,12 +81,15 @@ TASKS = {
 }
 # For ablations only.
 PROBES = {
-    "timedheater": replace(TASKS["heater"], env="suite.probes:TimedHeater"),
+    "timedheater": replace(TASKS["heater"], env="suite.probes:TimedHeater", baseline=10_999.4, reference=11_891.24),
     "redesign": replace(TASKS["design"], env="suite.probes:Redesign", init_from="design"),
     "continuedpendulum": replace(TASKS["invertedpendulum"], init_from="invertedpendulum"),
+    "cartpole": Task("CartPole-v1", 30_000, 10, 22, 475),
+    "continuedcartpole": Task("CartPole-v1", 6000, 10, 22, 475, init_from="cartpole"),
+    "setpoint": Task("suite.probes:Setpoint", 4000, 50, -5 / 3, 0),
     "mountaincar": Task("MountainCar-v0", 80_000, 10, -200, -110),
     "corridor": Task("suite.probes:Corridor", 20_000, 1, 0, 1),
-    "recall": Task("suite.probes:Recall", 4000, 20, -0.5, 0),
+    "recall": Task("suite.probes:Recall", 2000, 20, -8, 0),
 }
 TASKS_AND_PROBES = TASKS | PROBES
 

@@ -22,7 +22,7 @@ import gala_mpi
 from suite.ablation import CONSTANTS, overridden
 from suite.peers import DROQ, make_peer
 from suite.results import PEER_LABELS, Run, append, read
-from suite.tasks import TASKS, TASKS_AND_PROBES, Task, evaluate
+from suite.tasks import TASKS_AND_PROBES, Task, evaluate
 
 EVALUATION_WITHIN_S = 3600
 
@@ -67,7 +67,7 @@ def train_ours(run: Run, folder: Path) -> Run | None:
     settings = dict(run.settings)
     constants = settings.pop(CONSTANTS, {})
     if task.init_from:
-        given["init_from"] = pretrained(TASKS[task.init_from], run, folder)
+        given["init_from"] = pretrained(TASKS_AND_PROBES[task.init_from], run, folder)
     try:
         with overridden(constants):
             result = gala_mpi.train(out=out, verbose=False, **given, **settings)
@@ -91,7 +91,7 @@ def train_peer(run: Run, folder: Path) -> Run:
     from stable_baselines3 import PPO, SAC
     from stable_baselines3.common.vec_env import DummyVecEnv, VecNormalize
 
-    task, began_s = TASKS[run.task], processor_s()
+    task, began_s = TASKS_AND_PROBES[run.task], processor_s()
     with closing(DummyVecEnv([lambda: task.make(folder)])) as plain:
         # It refuses to normalise a discrete observation.
         env = VecNormalize(plain, norm_obs=bool(plain.observation_space.shape))

@@ -31,7 +31,7 @@ ABLATIONS = [
     Ablation(
         "KL penalty",
         "A penalty of 1 pulls a policy back, which the clip does not. It allows a clip range of 0.6 in place of 0.2.",
-        "gantry design ks pendulum lunarlander",
+        "gantry design ks pendulum",
         settings={"kl_penalty": 0.0, "clip_range": 0.2},
     ),
     Ablation(
@@ -44,21 +44,34 @@ ABLATIONS = [
         budget_factor=0.4,
     ),
     Ablation(
+        "linearised ratio, at a high rate",
+        "Ten times the learning rate makes large ratios common.",
+        "design ks invertedpendulum",
+        constants={f"{PPO}.largest_log_ratio": 1e9},
+        given={"learning_rate": 0.01},
+    ),
+    Ablation(
         "action penalty",
         "A critic that sees part of the state can steer the mean action wrong. A pull towards 0 counters that.",
-        "gantry heater ks pendulum film",
+        "gantry heater ks",
+        settings={"action_penalty": 0.0},
+    ),
+    Ablation(
+        "action penalty, on the film",
+        "Its sensors see only a part of the flow.",
+        "film",
         settings={"action_penalty": 0.0},
     ),
     Ablation(
         "discount warm-up",
         "Quick effects are learned first: gamma rises from 0.9 over 20 updates.",
-        "gantry heater ks pendulum lunarlander",
+        "gantry heater ks pendulum",
         settings={"gamma_warmup": 0},
     ),
     Ablation(
         "faster critic",
         "The critic must keep up with the policy, so it has four times the learning rate.",
-        "gantry heater ks pendulum",
+        "gantry heater ks",
         settings={"critic_rate_factor": 1.0},
     ),
     Ablation(
@@ -77,10 +90,26 @@ ABLATIONS = [
         settings={"max_grad_norm": 0.5},
     ),
     Ablation(
+        "loose gradient clipping, on small minibatches",
+        "A rank without a relay has only a few samples in each.",
+        "gantry",
+        settings={"max_grad_norm": 0.5},
+        given=NO_RELAY,
+        ranks=8,
+        budget_factor=0.4,
+    ),
+    Ablation(
         "small first values",
         "A random critic's slope can outweigh the rewards, so its last layer starts with a gain of 0.01.",
         "gantry heater design ks pendulum",
         settings={"initial_value_gain": 1.0},
+    ),
+    Ablation(
+        "small first values, on short episodes",
+        "There most returns end in the critic's value.",
+        "setpoint",
+        settings={"initial_value_gain": 1.0},
+        seeds=6,
     ),
     Ablation(
         "random biases of the critic",
@@ -122,7 +151,7 @@ ABLATIONS = [
     Ablation(
         "inherited reward statistics",
         "After `--init-from`, a policy that never fails would else have only noise to learn from.",
-        "continuedpendulum",
+        "continuedpendulum continuedcartpole",
         constants={f"{CENTRING}.inherits_statistics": False},
     ),
     Ablation(
@@ -141,7 +170,7 @@ ABLATIONS = [
     Ablation(
         "more optimiser steps",
         "Small dense networks can afford 12 epochs of 8 minibatches, in place of 8 of 4.",
-        "gantry ks pendulum",
+        "gantry ks",
         settings={"epochs": 8, "minibatches": 4},
     ),
     Ablation(
