@@ -4,8 +4,6 @@
 #include "kernels.h"
 #include "module.h"
 
-#include <math.h>
-#include <math.h>
 #include <string.h>
 
 struct network {
@@ -174,7 +172,7 @@ static PyObject *py_gradient(PyObject *Py_UNUSED(module), PyObject *args)
     PyObject *given[10];
     struct network network;
     struct minibatch batch;
-    struct loss loss = {.largest_log_ratio = INFINITY};
+    struct loss loss = {0};
     float *grad, *scratch;
     double terms[TERMS] = {0};
     size_t count;
@@ -183,8 +181,8 @@ static PyObject *py_gradient(PyObject *Py_UNUSED(module), PyObject *args)
     begin(&held);
     if (!PyArg_ParseTuple(args, "O!OOOOOOOOO!", &PyTuple_Type, given, given + 1, given + 2, given + 3, given + 4,
                           given + 5, given + 6, given + 7, given + 8, &PyTuple_Type, given + 9) ||
-        !PyArg_ParseTuple(given[9], "ffff|fff", &loss.weight, &loss.clip_range, &loss.value_weight,
-                          &loss.entropy_weight, &loss.kl_penalty, &loss.action_penalty, &loss.largest_log_ratio) ||
+        !PyArg_ParseTuple(given[9], "ffff|ff", &loss.weight, &loss.clip_range, &loss.value_weight,
+                          &loss.entropy_weight, &loss.kl_penalty, &loss.action_penalty) ||
         take_network(&held, given[0], &network) < 0 ||
         (batch.observations = take_rows(&held, given[1], &network, &count)) == NULL ||
         (batch.actions = take_actions(&held, given[2], &network.policy, count, READ)) == NULL ||

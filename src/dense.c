@@ -233,7 +233,7 @@ static void sample(const struct dense *policy, size_t n, const float *out, const
 }
 
 /* Adds a row to the policy's terms of the loss; returns the derivative by its log-probability.
- * Python: `policy_loss` in a2c/losses.py; `probability_ratios`, `policy_loss` and `kl_divergence` in ppo/losses.py. */
+ * Python: `policy_loss` in a2c/losses.py; `policy_loss` and `kl_divergence` in ppo/losses.py. */
 static float surrogate(const struct minibatch *batch, size_t row, float now, const struct loss *loss, double *terms)
 {
     float weight = loss->weight, clip = loss->clip_range, advantage = weight * batch->advantages[row];
@@ -241,16 +241,14 @@ static float surrogate(const struct minibatch *batch, size_t row, float now, con
         terms[POLICY_LOSS] -= advantage * now;
         return -advantage;
     }
-    float log_ratio = now - batch->log_probs[row], largest = loss->largest_log_ratio;
-    float beyond = log_ratio > largest ? log_ratio - largest : 0.0f;
-    float slope = expf(beyond > 0.0f ? largest : log_ratio), ratio = slope * (1.0f + beyond);
+    float log_ratio = now - batch->log_probs[row], ratio = expf(log_ratio);
     float bounded = ratio < 1.0f - clip ? 1.0f - clip : ratio > 1.0f + clip ? 1.0f + clip : ratio;
     int clipped = advantage * bounded < advantage * ratio;
     terms[POLICY_LOSS] -= advantage * (clipped ? bounded : ratio);
-    terms[KL_DIVERGENCE] += weight * ((beyond > 0.0f ? ratio - 1.0f : expm1f(log_ratio)) - log_ratio);
+    terms[KL_DIVERGENCE] += weight * (expm1f(log_ratio) - log_ratio);
     terms[CLIP_FRACTION] += ratio != bounded ? weight : 0.0f;
-    float pull = loss->kl_penalty > 0.0f ? weight * loss->kl_penalty * (slope - 1.0f) : 0.0f;
-    return clipped ? pull : pull - advantage * slope;
+    float pull = loss->kl_penalty > 0.0f ? weight * loss->kl_penalty * (ratio - 1.0f) : 0.0f;
+    return clipped ? pull : pull - advantage * ratio;
 }
 
 void dense_values(const struct dense *policy, size_t count, const float *observations, float *values, float *scratch)

@@ -37,7 +37,7 @@ struct minibatch {
  * The references are in gala_mpi/learning/algorithms: `total_loss` in ppo/losses.py, whose `Coefficients` follow
  * `weight` here, and `actor_critic_loss` in a2c/losses.py. tests/learning/test_references.py compares with them. */
 struct loss {
-    float weight, clip_range, value_weight, entropy_weight, kl_penalty, action_penalty, largest_log_ratio;
+    float weight, clip_range, value_weight, entropy_weight, kl_penalty, action_penalty;
 };
 
 enum { POLICY_LOSS, VALUE_LOSS, ENTROPY, KL_DIVERGENCE, CLIP_FRACTION, TERMS };

@@ -10,11 +10,10 @@ import torch
 from gymnasium.spaces import Box, Discrete
 from learners import make_algorithm
 
-from gala_mpi.config import LearnerConfig
 from gala_mpi.config.files import load_preset
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.learning.algorithms.ppo.heuristics import discount, largest_log_ratio
+from gala_mpi.learning.algorithms.ppo.heuristics import discount
 from gala_mpi.learning.algorithms.ppo.losses import Coefficients, Samples, total_loss
 from gala_mpi.train.settings.defaults import for_spaces
 from gala_mpi.train.settings.resolve import resolve
@@ -120,12 +119,11 @@ def test_the_discount_after_0_10_and_20_updates(given, expected):
     assert discount(replace(config, run=replace(config.run, init_from=Path("trained"))), 100, 0) == expected[-1]
 
 
-@pytest.mark.parametrize(("penalty", "expected"), [(0.0, [0, 0]), (1.0, [-1, np.e - 1])])
-def test_the_kl_penalty_pulls_back_with_a_bounded_force_where_the_clip_has_none(penalty, expected):
-    log_ratios = torch.tensor([-30.0, 30], requires_grad=True)
+@pytest.mark.parametrize(("penalty", "expected"), [(0.0, [0, 0]), (1.0, [np.exp(-3) - 1, np.exp(3) - 1])])
+def test_the_kl_penalty_pulls_back_where_the_clip_has_no_gradient(penalty, expected):
+    log_ratios = torch.tensor([-3.0, 3], requires_grad=True)
     samples = Samples(log_ratios, log_ratios.detach().sign(), torch.zeros(2), torch.zeros(2), torch.ones(2))
-    largest = largest_log_ratio(LearnerConfig(kl_penalty=penalty))
-    total_loss(samples, Coefficients(0.2, 0.5, 0.0, penalty, 0.0, largest))[0].backward()
+    total_loss(samples, Coefficients(0.2, 0.5, 0.0, penalty, 0.0))[0].backward()
     assert log_ratios.grad.tolist() == pytest.approx(expected)
 
 

@@ -41,7 +41,7 @@ def test_the_loss_worked_out_by_hand() -> None:
         returns=torch.tensor([3.0, 0.0, 0.0, 50.0]),
         valid=torch.tensor([True, True, True, False]),
     )
-    total, terms = proximal_loss(rollout, taken, torch.arange(4), Coefficients(0.2, 0.5, 0.1, 0.0, 0.0, np.inf))
+    total, terms = proximal_loss(rollout, taken, torch.arange(4), Coefficients(0.2, 0.5, 0.1, 0.0, 0.0))
     # Advantages 3, 0, 0: mean 1, deviation sqrt(2), so sqrt(2), and twice -1 / sqrt(2).
     high, low = 2**0.5, -(2**-0.5)
     # Min of 2 a and 1.2 a; of 0.5 a and 0.8 a, where a is below zero; of a and a.

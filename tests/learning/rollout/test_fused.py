@@ -53,7 +53,7 @@ def test_the_probability_floor_has_the_gradient_of_autograd(algorithm):
 
 @pytest.mark.parametrize("actions", ACTIONS)
 def test_far_from_the_policy_that_acted_the_penalties_are_those_of_autograd(actions):
-    """Log ratios pass the bound of the tangent, and mean actions that of the Huber loss."""
+    """Ratios pass the clip range, and mean actions the bound of the Huber loss."""
     config, found = replace(PENALISED, interleave=True, rollout_steps=40, learning_rate=1e-30, clip_range=3.0), []
     for fused in (True, False):
         rank = toy_rank(config, actions=actions, fused=fused, mix=None)

@@ -35,22 +35,6 @@ ABLATIONS = [
         settings={"kl_penalty": 0.0, "clip_range": 0.2},
     ),
     Ablation(
-        "linearised ratio",
-        "Beyond a log ratio of 1 the ratio follows its tangent, so that no row dominates the KL penalty's gradient.",
-        "gantry",
-        constants={f"{PPO}.largest_log_ratio": 1e9},
-        given=NO_RELAY,
-        ranks=8,
-        budget_factor=0.4,
-    ),
-    Ablation(
-        "linearised ratio, at a high rate",
-        "Ten times the learning rate makes large ratios common.",
-        "design ks invertedpendulum",
-        constants={f"{PPO}.largest_log_ratio": 1e9},
-        given={"learning_rate": 0.01},
-    ),
-    Ablation(
         "action penalty",
         "A critic that sees part of the state can steer the mean action wrong. A pull towards 0 counters that.",
         "gantry heater ks",

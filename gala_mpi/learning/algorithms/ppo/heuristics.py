@@ -23,7 +23,7 @@ from gala_mpi.learning.algorithms.schedule import optimisers_per_batch
 if TYPE_CHECKING:
     import torch
 
-    from gala_mpi.config import LearnerConfig, TrainConfig
+    from gala_mpi.config import TrainConfig
 
 # Added to the divisor of advantages, which may be zero.
 LEAST_DEVIATION = 1e-8
@@ -33,9 +33,6 @@ LEAST_DEVIATION = 1e-8
 class Heuristics:
     """Each constant has its reason, and the value that switches it off."""
 
-    largest_log_ratio: float = 1.0
-    """With a KL penalty, the probability ratio follows its tangent beyond this log ratio. The penalty's gradient grows
-    with the ratio, so one row could else dominate a minibatch. Off: infinity."""
     advantage_scale_rows: int = 512
     """Interleaved PPO divides advantages by their root mean square over about so many rows, or over its window. It does
     not centre them, because the mean of one rank's short trajectory is signal. Off: 0, which standardises a window."""
@@ -53,11 +50,6 @@ class Heuristics:
 
 
 HEURISTICS = Heuristics()
-
-
-def largest_log_ratio(config: LearnerConfig) -> float:
-    """Return the log ratio beyond which the probability ratio is linear. Plain PPO has none."""
-    return HEURISTICS.largest_log_ratio if config.kl_penalty else math.inf
 
 
 def clip_factor(config: TrainConfig, ranks: float) -> float:

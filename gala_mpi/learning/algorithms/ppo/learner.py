@@ -15,7 +15,7 @@ import torch
 
 from gala_mpi.learning.algorithms.on_policy.learner import UNKNOWN, Learner, Losses, explained_variance
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
-from gala_mpi.learning.algorithms.ppo.heuristics import LEAST_DEVIATION, largest_log_ratio, standardised
+from gala_mpi.learning.algorithms.ppo.heuristics import LEAST_DEVIATION, standardised
 from gala_mpi.learning.algorithms.ppo.losses import Coefficients, Samples, total_loss
 from gala_mpi.learning.algorithms.schedule import scheduled
 from gala_mpi.learning.rollout.engine import Minibatch, Terms
@@ -64,7 +64,6 @@ class ProximalLearner(Learner):
             entropy_weight=scheduled(config.entropy_weight, config.entropy_weight_final, progress),
             kl_penalty=config.kl_penalty,
             action_penalty=config.action_penalty if config.interleave else 0.0,
-            largest_log_ratio=largest_log_ratio(config),
         )
 
     def _learn(self, terms: Terms, *, last: bool = False) -> bool:

@@ -25,7 +25,6 @@ class Coefficients(NamedTuple):
     entropy_weight: float
     kl_penalty: float
     action_penalty: float
-    largest_log_ratio: float
 
 
 class Samples(NamedTuple):
@@ -44,7 +43,7 @@ class Samples(NamedTuple):
 def total_loss(samples: Samples, coefficients: Coefficients) -> tuple[torch.Tensor, Terms]:
     """Return the loss to minimise, and the terms that are recorded as metrics."""
     weights = samples.weights
-    ratios = probability_ratios(samples.log_ratios, coefficients.largest_log_ratio)
+    ratios = samples.log_ratios.exp()
     clipped_ratios = ratios.clamp(1 - coefficients.clip_range, 1 + coefficients.clip_range)
     terms = {
         "policy_loss": policy_loss(ratios, clipped_ratios, samples.advantages, weights),
@@ -60,14 +59,6 @@ def total_loss(samples: Samples, coefficients: Coefficients) -> tuple[torch.Tens
     if coefficients.action_penalty and samples.mean_actions is not None:
         total = total + coefficients.action_penalty * action_size(samples.mean_actions, weights)
     return total, {name: term.detach() for name, term in terms.items()}
-
-
-def probability_ratios(log_ratios: torch.Tensor, largest_log_ratio: float) -> torch.Tensor:
-    """Return exp(log_ratios), continued by its tangent beyond `largest_log_ratio`, which may be infinite."""
-    if largest_log_ratio == torch.inf:
-        return log_ratios.exp()
-    within = log_ratios.clamp(max=largest_log_ratio)
-    return within.exp() * (1 + (log_ratios - within))
 
 
 def policy_loss(
