@@ -58,13 +58,11 @@ class Relay:
         assert memory is not None
         self._sums = memory.view(np.uint32).reshape(self.size, -1)
         self._grad, self._seen = grad, np.zeros(len(grad) + 1, np.uint32)
-        self.refused = False
-        """Whether the last gradient was not finite."""
 
     def step(self) -> None:
         """Publish the gradient, and replace it with the team's since the last step, divided by `size`. Local."""
         if self.size > 1:
-            self.refused = not _native.relay(self._grad, self._sums, self._own, self._seen)
+            _native.relay(self._grad, self._sums, self._own, self._seen)
 
     def free(self) -> None:
         """Free the window. Collective."""

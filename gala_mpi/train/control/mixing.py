@@ -10,8 +10,6 @@ from gala_mpi.train.coordination.cores import shares_cores
 from gala_mpi.train.rank import Rank
 
 STUCK = "the exchange: the MPI library has not returned"
-# Where all ranks step on the same gradients they hardly part, and each mix with older parameters holds them back.
-CHANCES_PER_MIX = 3
 
 
 class Mixer:
@@ -19,9 +17,7 @@ class Mixer:
 
     def __init__(self, rank: Rank) -> None:
         self._rank, self._parts, self._position = rank, rank.parts, rank.position
-        self._pacer, self._chances = MixPacer(), 0
-        relay = rank.parts.relay
-        self._relay_of_all = relay if relay and relay.size == rank.setup.comm.size else None
+        self._pacer = MixPacer()
         self._shares_cores = shares_cores(rank.setup.comm)
         # Within a node a mix calls nothing that could block, and a deadline would take a fifth of its time.
         near = (
@@ -42,13 +38,10 @@ class Mixer:
         return adopted
 
     def within_rollout(self) -> bool:
-        """One step of the exchange, unless it is not needed yet, or mixing takes too much of the time."""
-        self._chances += 1
-        needed = self._relay_of_all is None or self._relay_of_all.refused or self._chances >= CHANCES_PER_MIX
+        """One step of the exchange, unless mixing takes too much of the time."""
         # A bound on staleness is converted to mixes, so none may be left out.
-        if not (needed and self._pacer.due()) and self._rank.config.exchange.max_staleness is None:
+        if not self._pacer.due() and self._rank.config.exchange.max_staleness is None:
             return False
-        self._chances = 0
         counters, position = self._parts.exchange.counters, self._position
         before_s = counters.exchange_s - counters.wait_s
         noise, position.noise = position.noise, None

@@ -203,15 +203,6 @@ ABLATIONS = [
         budget_factor=0.4,
     ),
     Ablation(
-        "fewer mixes in a single team",
-        "Ranks that share all gradients hardly part, and a mix with older parameters holds them back.",
-        "gantry",
-        constants={"gala_mpi.train.control.mixing:CHANCES_PER_MIX": 1},
-        given=SMALL_SHARES,
-        ranks=8,
-        budget_factor=0.4,
-    ),
-    Ablation(
         "skipping slow mixes",
         "Mixes of over 1 ms take at most a quarter of the time. This is for slow links, which the suite lacks.",
     ),

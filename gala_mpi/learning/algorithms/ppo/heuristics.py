@@ -5,7 +5,7 @@
 - settings, with their values and reasons in `config/presets/ppo.toml`;
 - settings that depend on the spaces or the budget, in `train/settings/defaults.py`;
 - shared with A2C or SAC: the scaling of learning rates in `algorithms/schedule.py`, and `policies/reward_centring.py`;
-- the pace of mixes, in `train/control/mixing.py`.
+- the pace of mixes, in `train/control/pacing.py`.
 
 `benchmarks/learning/suite/ablations/ppo.py` switches each of them off. This module does not import torch.
 """
