@@ -63,7 +63,7 @@ class Trainer(Controls):
             parts.relay.step()
         ends = parts.exchange.average_gradient(parts.flat.grad, enough)
         parts.stopwatch.lap("exchange")
-        if isinstance(parts.exchange, AllReduce) and parts.exchange.abandoned and parts.algorithm.keeps:
+        if isinstance(parts.exchange, AllReduce) and parts.exchange.abandoned and parts.algorithm.saves_partial_rollout:
             # Another rank has not finished its rollout. This one keeps its own, and they learn together after a resume.
             raise RolloutAbandonedError
         return ends

@@ -15,11 +15,11 @@ from gala_mpi.envs.environments import Episode, Simulators
 from gala_mpi.learning.algorithms.optimisers import Optimiser
 from gala_mpi.learning.policies.model import Model
 from gala_mpi.learning.rollout.engine import Array, Scalar
-from gala_mpi.learning.rollout.rollout import Onlooker
+from gala_mpi.learning.rollout.rollout import Observer
 from gala_mpi.stopwatch import Stopwatch
 
 
-class Controls(Onlooker):
+class Controls(Observer):
     """What an algorithm may ask of its run within `advance`. These are the answers outside any run."""
 
     def average_gradient(self, enough: bool = False) -> bool:
@@ -121,7 +121,7 @@ class Algorithm(ABC):
     """Made by the constructor. Checkpoints hold their state under these names."""
     engine = "autograd"
     """What computes the gradients, for --profile."""
-    keeps = False
+    saves_partial_rollout = False
     """After `start`: whether `state` holds the steps of an update under way, which a resume then finishes."""
 
     @abstractmethod
@@ -172,7 +172,7 @@ class Algorithm(ABC):
 
     def interruption_lines(self) -> list[str]:
         """Say what has become of the steps of an update that was interrupted."""
-        if self.keeps:
+        if self.saves_partial_rollout:
             return ["unfinished rollouts are in the checkpoints; a resume on as many ranks continues them"]
         return ["warning: unfinished rollouts are dropped; a resume says how many steps that is"]
 

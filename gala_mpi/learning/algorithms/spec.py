@@ -45,7 +45,8 @@ class Spec(ABC):
     """Whether --device auto may choose one."""
     shortest_rollout = 1
     """From here on the batch grows with the ranks."""
-    fewest_updates, usual_updates = 1, 1
+    fewest_updates = 1
+    usual_updates = 1
     """What the easiest environments take, and what harder ones do. A smaller budget gets a warning."""
 
     @abstractmethod

@@ -70,7 +70,7 @@ def precision_for(speed: float | None) -> torch.dtype:
     return torch.bfloat16 if speed is not None and speed >= LEAST_GAIN else torch.float32
 
 
-def told(speeds: Sequence[float | None]) -> str:
+def describe_precision(speeds: Sequence[float | None]) -> str:
     """What the ranks have chosen and why, in one line."""
     fast = [precision_for(speed) for speed in speeds].count(torch.bfloat16)
     mixed = f"bfloat16 on {fast} of {len(speeds)} ranks, float32 on the others"

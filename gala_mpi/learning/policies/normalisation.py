@@ -78,13 +78,15 @@ class Normaliser:
         end = width + reward_columns(rewards, centre)
         self.moments = np.zeros((3, end + further))
         """Of each value of an observation, then the `reward_columns`. The exchange's, too."""
-        self._gamma, self._returns = gamma, np.zeros(simulators)
+        self._gamma = gamma
+        self._returns = np.zeros(simulators)
         self._seen = RunningStatistics(self.moments[:, :width], floor) if observations else None
         self._earned = RunningStatistics(self.moments[:, end - 1 : end], floor) if rewards else None
         self._centring = (
             RewardCentring(self.moments[:, width : end - 1], gamma, simulators) if rewards and centre else None
         )
-        self._of_inputs, self._of_rewards = self.moments[:, :width], self.moments[:, width:end]
+        self._of_inputs = self.moments[:, :width]
+        self._of_rewards = self.moments[:, width:end]
         self._inherited: Array | None = None
         self.warnings = warnings
         self._observation_outliers = ObservationOutliers(self._seen, warnings) if self._seen else None
@@ -99,7 +101,8 @@ class Normaliser:
         noise to learn from. They are set aside meanwhile, so that unfit ones reach no other rank.
         """
         self._inherited = self._of_rewards.copy() if self._centring else None
-        self._of_rewards[:], self._returns[:] = 0, 0
+        self._of_rewards[:] = 0
+        self._returns[:] = 0
         self._reward_outliers = RewardOutliers(self.warnings)
         if self._seen is not None:
             # The mean stays until the next observation replaces it.
@@ -134,7 +137,8 @@ class Normaliser:
         """As `scale`, but centred first if that is asked for. The step's observations are normalised already."""
         if self._earned is None:
             return step.rewards
-        over, centring = step.terminated | step.truncated, self._centring
+        over = step.terminated | step.truncated
+        centring = self._centring
         if (rewards := self._without_outliers(step.rewards, over, rows, counted)) is not step.rewards:
             step = replace(step, rewards=rewards)
         if centring is None:
@@ -154,7 +158,8 @@ class Normaliser:
 
     def _without_outliers(self, rewards: Array, over: Array, rows: slice, counted: Array | None) -> Array:
         assert self._earned is not None
-        outliers, ages = self._reward_outliers, self._ages[rows]
+        outliers = self._reward_outliers
+        ages = self._ages[rows]
         if outliers.unused:
             outliers.assume(*self._statistics_of_rewards(self._earned))
         taken = (rewards, over, ages) if counted is None else (rewards[counted], over[counted], ages[counted])
@@ -211,28 +216,32 @@ class Normaliser:
 
         Raises ValueError, and changes nothing, if the statistics are none, or those of other values.
         """
-        moments, returns = state.get("moments"), state.get("returns")
+        moments = state.get("moments")
+        returns = state.get("returns")
         if moments is None or moments.dtype != np.float64 or moments.shape != self.moments.shape:
             found = "missing" if moments is None else f"{moments.dtype} {moments.shape}"
             raise ValueError(f"moments: {found}; expected float64 {self.moments.shape}")
         if not np.isfinite(moments).all() or (moments[::2] < 0).any():
             raise ValueError("moments: expected finite numbers, and no count and no M2 below 0")
         self.moments[:] = moments
-        goes_on = returns is not None and returns.shape == self._returns.shape and bool(np.isfinite(returns).all())
-        self._returns[:] = returns if goes_on else 0.0
+        continues = returns is not None and returns.shape == self._returns.shape and bool(np.isfinite(returns).all())
+        self._returns[:] = returns if continues else 0.0
         if self._centring:
             lengths = state.get(LENGTHS, np.empty(0))
-            sound = lengths.shape == self._returns.shape and np.isfinite(lengths).all()
-            self._centring.lengths[:] = lengths if sound else 0
+            valid = lengths.shape == self._returns.shape and np.isfinite(lengths).all()
+            self._centring.lengths[:] = lengths if valid else 0
 
 
 class NormalisedSimulators(Simulators):
-    """Others, as a policy is to see them and to learn from. What is recorded of their games stays as it is."""
+    """Others, as a policy is to see them and to learn from. What is recorded of their episodes stays as it is."""
 
     def __init__(self, simulators: Simulators, normaliser: Normaliser) -> None:
-        self.raw, self.normaliser = simulators, normaliser
-        self.groups, self.count = simulators.groups, simulators.count
-        self.observations, self.actions = simulators.observations, simulators.actions
+        self.raw = simulators
+        self.normaliser = normaliser
+        self.groups = simulators.groups
+        self.count = simulators.count
+        self.observations = simulators.observations
+        self.actions = simulators.actions
         self.agents = simulators.agents
         self.supervisor = simulators.supervisor
         # Absent agents and broken steps. Other rows that are not valid, as after a lost life, have real rewards.
@@ -244,7 +253,8 @@ class NormalisedSimulators(Simulators):
 
     def step(self, actions: Array, group: int = 0) -> Step:
         """Observations, final ones and rewards are normalised."""
-        step, normaliser = self.raw.step(actions, group), self.normaliser
+        step = self.raw.step(actions, group)
+        normaliser = self.normaliser
         if step.final_observations is not None:
             step.final_observations = normaliser.normalise(step.final_observations)
         step.observations = normaliser.observe(step.observations, step.present)
@@ -254,7 +264,8 @@ class NormalisedSimulators(Simulators):
 
     def state(self) -> dict[str, Array] | None:
         """With the returns so far. Not the statistics: they go with the parameters."""
-        state, own = self.raw.state(), self.normaliser.state()
+        state = self.raw.state()
+        own = self.normaliser.state()
         return None if state is None else state | {name: own[key] for name, key in OF_EPISODES.items() if key in own}
 
     def restore(self, state: Mapping[str, Array]) -> None:
@@ -265,7 +276,7 @@ class NormalisedSimulators(Simulators):
 
     @property
     def under_way(self) -> list[Episode]:
-        """The games that are played now, as far as they are."""
+        """The episodes that are played now, as far as they are."""
         return self.raw.under_way
 
     def close(self) -> None:
@@ -286,11 +297,16 @@ class NormalisedInputs(Inputs):
         as_numbers: bool = False,
     ) -> None:
         super().__init__(observations, as_numbers=as_numbers)
-        columns, size = observations.numbers, math.prod(observations.shape)
+        columns = observations.numbers
+        size = math.prod(observations.shape)
         # Of the return there may be statistics as well.
         seen = RunningStatistics(moments[:, : len(columns)], floor)
-        mean, factor, farthest = np.zeros(size), np.ones(size, np.float32), np.full(size, np.inf, np.float32)
-        mean[columns], factor[columns], farthest[columns] = seen.mean, ~seen.constant / seen.deviation, FARTHEST
+        mean = np.zeros(size)
+        factor = np.ones(size, np.float32)
+        farthest = np.full(size, np.inf, np.float32)
+        mean[columns] = seen.mean
+        factor[columns] = ~seen.constant / seen.deviation
+        farthest[columns] = FARTHEST
         self.scaling = np.array([mean, factor, farthest])
         """Of each value, (3, n): what is subtracted, the factor, and the bound on the result."""
         self._mean, self._factor, self._farthest = map(torch.from_numpy, (mean, factor, farthest))
@@ -309,8 +325,10 @@ def normalised(
     `is_first` is that of `Warnings`. Raises ConfigError if observations are to be normalised, and all they show is
     images.
     """
-    observations, rewards = config.normalise_observations, config.normalise_rewards
-    shape, columns = simulators.observations.shape, simulators.observations.numbers
+    observations = config.normalise_observations
+    rewards = config.normalise_rewards
+    shape = simulators.observations.shape
+    columns = simulators.observations.numbers
     if observations and not len(columns):
         remedy = "leave it out, and scale them with --image-scale (Atari: --normalise-frames)"
         raise ConfigError.because("normalise_observations", f"the environment shows only images; {remedy}")

@@ -18,7 +18,7 @@ from gala_mpi.learning.rollout import unfinished
 from gala_mpi.learning.rollout.engine import Array, Choices, Engine
 from gala_mpi.learning.rollout.fused import Fused, Kernels
 from gala_mpi.learning.rollout.recomputation import Recomputation
-from gala_mpi.learning.rollout.rollout import Onlooker, Rollout
+from gala_mpi.learning.rollout.rollout import Observer, Rollout
 from gala_mpi.learning.rollout.staging import OnCpu, OnGpu, Staging
 from gala_mpi.learning.rollout.transitions import Transitions
 from gala_mpi.stopwatch import Stopwatch
@@ -72,14 +72,14 @@ class Collector:
         *,
         several: bool = False,
         kernels: Kernels | None = None,
-        run: Onlooker | None = None,
+        run: Observer | None = None,
     ) -> None:
         self._simulators = simulators
         self._policy = policy
         self._steps = steps
         self._stopwatch = stopwatch or Stopwatch()
         self._generator = generator
-        self._run = run or Onlooker()
+        self._run = run or Observer()
         self._device = next(policy.parameters()).device
         self._groups = len(simulators.groups)
         observations = simulators.reset(seed)
@@ -112,7 +112,9 @@ class Collector:
         """Whole steps of the latest rollout."""
         self._resumes = False
         rereads = isinstance(self.passes, Recomputation)
-        self.keeps = rereads and sum(one.nbytes for one in self._buffers.values()) <= unfinished.LARGEST_BYTES
+        self.saves_partial_rollout = (
+            rereads and sum(one.nbytes for one in self._buffers.values()) <= unfinished.LARGEST_BYTES
+        )
         """Whether `under_way` keeps a rollout."""
 
     def forget(self) -> None:
@@ -174,8 +176,8 @@ class Collector:
         return [isinstance(self.passes, Fused), drifting]
 
     def under_way(self) -> dict[str, Array]:
-        """The latest rollout as far as it has come, for `resume`; nothing unless the collector `keeps` it."""
-        if not (self.keeps and self.steps):
+        """The latest rollout as far as it has come, for `resume`; nothing without `saves_partial_rollout`."""
+        if not (self.saves_partial_rollout and self.steps):
             return {}
         steps = np.array([self.steps, *self.kind(self._choices.drifting)], np.int64)
         return unfinished.packed(ROLLOUT, self._buffers) | {STEPS: steps}
@@ -186,7 +188,7 @@ class Collector:
         `drifting`: it will be given an `after_step`. `reset`: the simulators have begun new episodes since.
         """
         steps, *kind = unfinished.counts(state, STEPS, 3) or [0]
-        if not (self.keeps and 0 < steps <= self._steps and kind == self.kind(drifting)):
+        if not (self.saves_partial_rollout and 0 < steps <= self._steps and kind == self.kind(drifting)):
             return
         if (found := unfinished.unpacked(ROLLOUT, state, self._buffers, self.choices)) is None:
             return
@@ -291,13 +293,13 @@ class Collector:
         if after_step is not None:
             after_step(self.steps)
         self._run.poll()
-        if self.keeps:
+        if self.saves_partial_rollout:
             self._within_rollout = False
             self._run.may_interrupt()
             self._within_rollout = True
 
     def transitions(self, begin: int, end: int) -> Transitions:
-        """Steps that the current rollout has taken, as views. Needs `several`, or that the collector `keeps`."""
+        """Steps that the current rollout has taken, as views. Needs `several` or `saves_partial_rollout`."""
         observations, states, begins = (tensor[begin : end + 1] for tensor in self.rereading.seen)
         log_probs = self.passes.log_probs(self._choices).view(self._steps, -1)
         return Transitions(

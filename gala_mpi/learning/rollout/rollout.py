@@ -12,8 +12,8 @@ from gala_mpi.envs.environments import Episode
 from gala_mpi.learning.rollout.engine import Array, Engine
 
 
-class Onlooker:
-    """What a collector tells its run. These are the answers outside any run."""
+class Observer:
+    """What a collector reports to its run. These are the answers outside any run."""
 
     def poll(self) -> None:
         """Call between the steps of long work. It sends heartbeats, and while `collecting` may write a checkpoint."""

@@ -20,7 +20,7 @@ from gala_mpi.errors import UsageError
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.learning.algorithms.base import Algorithm
 from gala_mpi.learning.pixels.frames import normalise_frames, pixels_of
-from gala_mpi.learning.pixels.precision import precision_for, told
+from gala_mpi.learning.pixels.precision import describe_precision, precision_for
 from gala_mpi.learning.policies.networks import Policy, drawn_by, unused_settings
 from gala_mpi.learning.policies.normalisation import moments_of, normalised
 from gala_mpi.mpi.collective import on_all_ranks
@@ -100,7 +100,7 @@ def choose_precision(
     if config.learner.precision != "auto":
         return getattr(torch, config.learner.precision), []
     speed = on_all_ranks(comm, lambda: within_memory(algorithm.speed_of_bfloat16) if device.type == "cpu" else None)
-    return precision_for(speed), [told(comm.allgather(speed))]
+    return precision_for(speed), [describe_precision(comm.allgather(speed))]
 
 
 def start(

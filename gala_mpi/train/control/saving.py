@@ -21,7 +21,7 @@ class Saver:
 
     def __init__(self, rank: Rank, events: Dispatcher, tally: Tally) -> None:
         self._rank, self._events, self._position, self._record = rank, events, rank.position, rank.config.record
-        self._steps_count = rank.config.interleaves(rank.setup.comm.size) or rank.parts.algorithm.keeps
+        self._steps_count = rank.config.interleaves(rank.setup.comm.size) or rank.parts.algorithm.saves_partial_rollout
         self._recorded_s, self._tally = -math.inf, tally
         self._saved_update = self._saved_absences = -1
         self._unrecorded: tuple[float, int, int, Mapping[str, SupportsFloat]] | None = None

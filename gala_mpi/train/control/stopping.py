@@ -41,7 +41,7 @@ class Stopping:
     def covered(self) -> bool:
         """Whether other ranks will spend the budget with the rollouts that they are in, so this one need begin none."""
         rank = self._rank
-        if self._counts_alone or rank.position.under_way or not rank.parts.algorithm.keeps:
+        if self._counts_alone or rank.position.under_way or not rank.parts.algorithm.saves_partial_rollout:
             return False
         batch = rank.simulators.count * rank.config.learner.rollout_steps
         left = self._run.total_steps - self._board.total_steps

@@ -52,4 +52,4 @@ def test_a_network_that_cannot_compute_in_bfloat16_gets_float32() -> None:
     ],
 )
 def test_one_line_tells_what_all_ranks_have_chosen(speeds: list[float | None], said: str) -> None:
-    assert precision.told(speeds).startswith(f"precision auto: {said}")
+    assert precision.describe_precision(speeds).startswith(f"precision auto: {said}")

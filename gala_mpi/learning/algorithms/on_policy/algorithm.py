@@ -61,7 +61,7 @@ class OnPolicy(Algorithm):
             run=context.controls,
         )
         self.engine = self._collector.passes.name
-        self.keeps = self._collector.keeps
+        self.saves_partial_rollout = self._collector.saves_partial_rollout
 
     def advance(self, progress: float, *, measure: bool) -> Update:
         controls = self._context.controls

@@ -89,7 +89,7 @@ class InterleavedLearner(ProximalLearner):
 
     def state(self) -> dict[str, Array]:
         """The scale of advantages, and the window if the collector keeps rollouts."""
-        if self._window is None or not self._collector.keeps:
+        if self._window is None or not self._collector.saves_partial_rollout:
             return {SCALE: self._scale.sums}
         counters = [
             len(self._window.rewards),
