@@ -37,7 +37,7 @@ from suite.tasks import TASKS, evaluate
 from suite.trainers import meet
 
 import gala_mpi
-from gala_mpi.learning.policies.normalisation import NormalisedInputs
+from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
 
 SIMULATORS, FIRST_EVALUATION, GROWTH = 32, 400, 1.1
 

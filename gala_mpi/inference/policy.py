@@ -27,7 +27,8 @@ from gala_mpi.learning.pixels.frames import normalise_frames, pixels_of
 from gala_mpi.learning.policies.model import AUXILIARY
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import Policy, drawn_by
-from gala_mpi.learning.policies.normalisation import NormalisedInputs, reward_columns
+from gala_mpi.learning.policies.normalisation import reward_columns
+from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
 from gala_mpi.learning.policies.player import BLOCK_SIZE
 from gala_mpi.learning.policies.user_module import is_user_module
 from gala_mpi.storage.checkpoint import ranks_with_checkpoints

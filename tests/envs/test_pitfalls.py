@@ -33,7 +33,8 @@ from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import find
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
-from gala_mpi.learning.policies.normalisation import NormalisedInputs, Normaliser
+from gala_mpi.learning.policies.normalisation import Normaliser
+from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.storage.spaces_file import read_spaces
 from gala_mpi.train.assembly.suitability import checked_network, match_simulators

@@ -23,7 +23,7 @@ from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.files import write_file
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.policies.normalisation import NormalisedInputs
+from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
 from gala_mpi.learning.policies.player import Player
 from gala_mpi.learning.policies.user_module import is_user_module
 

@@ -16,12 +16,12 @@ from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.normalisation import (
-    NormalisedInputs,
     Normaliser,
     RunningStatistics,
     moments_of,
     normalised,
 )
+from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
 
 GAMMA = 0.9
 
