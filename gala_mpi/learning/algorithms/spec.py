@@ -46,8 +46,9 @@ class Spec(ABC):
     shortest_rollout = 1
     """From here on the batch grows with the ranks."""
     fewest_updates = 1
+    """What the easiest environments take. A smaller budget gets a warning."""
     usual_updates = 1
-    """What the easiest environments take, and what harder ones do. A smaller budget gets a warning."""
+    """What harder environments take."""
 
     @abstractmethod
     def build(self, context: Context) -> Algorithm:

@@ -2,7 +2,7 @@
 
 `Heuristics` holds the constants that no flag sets, and the functions below apply them. The others are:
 
-- settings, with their values and reasons in `config/presets/ppo.toml`;
+- settings, with their values in `config/presets/ppo.toml`;
 - settings that depend on the spaces or the budget, in `train/settings/defaults.py`;
 - shared with A2C or SAC: the scaling of learning rates in `algorithms/schedule.py`, and `policies/reward_centring.py`;
 - the pace of mixes, in `train/control/pacing.py`.
