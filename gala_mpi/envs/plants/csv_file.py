@@ -19,6 +19,7 @@ from gala_mpi.text_files import excerpt, read_lines
 LARGEST_BYTES = 2**25
 # The header must be among so many lines.
 HEAD_LINES = 100
+LONGEST_WITH_UNIT = 300
 DELIMITERS = ("\t", ";", ",", "|", " ")
 TIME_NAME = re.compile(rf"(?:time|t|timestamp|date|date[ _]?time)(?:[ _/]+({'|'.join(SECONDS)}))?", re.IGNORECASE)
 TIME_UNITS = SECONDS | {"": 1.0, "utc": 1.0, "seconds": 1.0, "minutes": 60.0, "hours": 3600.0, "days": 86400.0}
@@ -157,7 +158,8 @@ def _name_and_unit(cell: str) -> tuple[str, str]:
     if re.search("[\udc80-\udcff]", cell):
         cell = cell.encode(errors="surrogateescape").decode("cp1252", "replace")
     cell = " ".join(cell.split())
-    found = WITH_UNIT.fullmatch(cell)
+    # The pattern takes time of the square of a cell's length.
+    found = WITH_UNIT.fullmatch(cell) if len(cell) <= LONGEST_WITH_UNIT else None
     return (found[1], found[2] or found[3] or found[4] or "") if found else (cell, "")
 
 

@@ -77,6 +77,7 @@ MISTAKES = [
     ({"csv": "time;outflow\n0;1,5\n9;1.5"}, "line 3"),
     ({"csv": "date,outflow\n01/02/2024,1\n02/02/2024,1"}, "line 2: cannot read the time"),
     ({"csv": "date,outflow\n45321,1\n45399,1"}, "name its unit"),
+    ({"csv": "time," + "(" * 60_000 + "\n0,1\n9,1"}, "none of the columns"),
     ({"csv": b"PK\3\4\0\0"}, "not a text file"),
 ]
 
