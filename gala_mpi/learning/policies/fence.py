@@ -193,7 +193,7 @@ class Fence:
         below = self.low - self._farthest > self._reach[0] * width
         above = self._farthest - self.high > self._reach[1] * width
         self._excess[~(below | above)] = 0
-        self._dominated = self._excess > self._rows * np.square(width)
+        self._dominated = self._excess > max(self._rows, 1) * np.square(width)
         self.lower = self.low - width * np.where(self._dominated, self._near[0], self._reach[0])
         self.upper = self.high + width * np.where(self._dominated, self._near[1], self._reach[1])
 
