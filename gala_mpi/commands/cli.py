@@ -23,18 +23,14 @@ HELP_OF_ALL = """usage: gala-mpi [COMMAND] [OPTIONS]
 commands, each with a --help that lists its settings:
   train      train a policy; the command may be left out
              mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/pong
-  inspect    draft a task file for an FMU, to train on it without code
-             gala-mpi inspect plant.fmu > task.toml
+  inspect    draft a task file for an FMU: gala-mpi inspect plant.fmu > task.toml
   check      play a few steps of a simulator, and show its costs, ranges and faults
              gala-mpi check --env Pendulum-v1
   doctor     examine MPI, the nodes and the file system before a run
              mpirun -n 4 gala-mpi doctor
-  status     show whether runs are active, or how they ended
-             gala-mpi status runs/pong
-  watch      monitor a run live: curves, ranks and events
-             gala-mpi watch runs/pong
-  report     write an HTML report; gala-mpi-analysis has further commands
-             gala-mpi report runs/pong
+  status     show whether runs are active, or how they ended: gala-mpi status runs/pong
+  watch      monitor a run live: curves, ranks and events: gala-mpi watch runs/pong
+  report     write an HTML report: gala-mpi report runs/pong (gala-mpi-analysis has more)
   eval       measure a policy against baselines, plot an episode or record a video
              gala-mpi eval runs/pong --baseline random --video pong.mp4
   export     write a run's policy for programs without this package
