@@ -99,7 +99,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         return np.array(self._observation), {}
 
     def step(self, action: Array) -> tuple[Array, float, bool, bool, dict[str, Any]]:
-        """Play one period. Raises TaskError if a formula is undefined, or at a failure without `failure_reward`."""
+        """Play one period. Raises TaskError if a formula is undefined."""
         actions = self._allowed(np.asarray(action, np.float64).ravel().tolist())
         try:
             ended = self._advance(actions)
@@ -190,8 +190,6 @@ class PlantEnv(gymnasium.Env[Array, Array]):
 
     def _failure_reward(self, error: PlantFailedError) -> float:
         what = f"the plant failed within {self._period * self._timing.period_s:g} s of its episode: {error}"
-        if self.task.file.failure_reward is None:
-            raise TaskError(f"{what}; set failure_reward in the task file, so that this only ends the episode")
         self.failures += 1
         if self._warns and math.log10(self.failures).is_integer():
             log.warning("simulator 0, failure %d: %s. Such episodes end with failure_reward", self.failures, what)

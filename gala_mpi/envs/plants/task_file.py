@@ -39,7 +39,7 @@ class TaskFile:
     timing: Timing
     observe: tuple[Formula, ...]
     reward: Formula
-    failure_reward: float | None
+    failure_reward: float
     fail_when: Formula | None
     end_when: Formula | None
     actions: dict[str, Range]
@@ -70,15 +70,13 @@ def read_task_file(path: Path) -> TaskFile:
     actions = {name: as_range(f"[actions] {name}", value) for name, value in top.named("actions").items()}
     if not actions:
         raise ValueError("it has no actions; add a section [actions] with a line such as valve = [0, 1]")
-    if "fail_when" in top:
-        top.required("failure_reward", "-100")
     return TaskFile(
         path=path,
         text=text,
         timing=timing,
         observe=_observed(top),
         reward=_formula("reward", top.required("reward", '"-abs(level - 1)"')),
-        failure_reward=top.number("failure_reward"),
+        failure_reward=as_number("failure_reward", top.required("failure_reward", "-1000")),
         fail_when=_formula("fail_when", top.values["fail_when"]) if "fail_when" in top else None,
         end_when=_formula("end_when", top.values["end_when"]) if "end_when" in top else None,
         actions=actions,

@@ -35,6 +35,7 @@ KEYS = {
     "duration": "2",
     "observe": '["level"]',
     "reward": '"-abs(level - 2)"',
+    "failure_reward": "-99",
     "actions": "{ inflow = [-100, 100] }",
 }
 

@@ -81,8 +81,6 @@ def test_failures_cost_their_reward_and_other_ends_do_not(task, caplog):
 
 
 def test_what_the_task_has_no_rule_for_is_an_error(task):
-    with pytest.raises(TaskError, match=r"dry.*set failure_reward"):
-        play(task(), [[-5]])
     with pytest.raises(TaskError, match=r"'1 / \(level - 3\)' is undefined.*level = 3"):
         play(task(reward='"1 / (level - 3)"', failure_reward="-1"), [[1]])
     with pytest.raises(TaskError, match=r"before the first action, with outflow = 1\.\d+: the tank is dry"):

@@ -46,7 +46,7 @@ MISTAKES = [
     ({"observe": '["level(-3)"]'}, r"whole periods back, as in level\(-2\)"),
     ({"reward": '"level +"'}, "reward 'level \\+': expected"),
     ({"reward": '"Füll"', "encoding": "cp1252"}, "UTF-8"),
-    ({"fail_when": '"level > 2"'}, "failure_reward is missing"),
+    ({"failure_reward": None}, "failure_reward is missing"),
     ({"actions": None}, "no actions"),
     ({"actions": "{ inflow = [1, 0] }"}, "low below high"),
     ({"actions": "{ inflow = [0, inf] }"}, "finite"),

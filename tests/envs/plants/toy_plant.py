@@ -14,6 +14,7 @@ KEYS = {
     "duration": "6",
     "observe": '["level"]',
     "reward": '"-level"',
+    "failure_reward": "-99",
     "actions": "{ inflow = [-5, 5] }",
 }
 

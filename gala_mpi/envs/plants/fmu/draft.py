@@ -67,7 +67,7 @@ def _observations(archive: Archive) -> Iterator[str]:
 def _reward(archive: Archive) -> Iterator[str]:
     signal = as_written(next(iter(_observed(archive)), "signal"))
     yield f"# reward = {_quoted(f'-abs({signal} - 1)')}  # TODO: a formula, evaluated at the end of each period"
-    yield "# failure_reward = -1000  # ends an episode in which the FMU fails; keep it below any episode's return"
+    yield "# failure_reward = -1000  # TODO: the reward if the FMU fails; keep it below any episode's return"
 
 
 def _actions(archive: Archive) -> Iterator[str]:
