@@ -10,10 +10,11 @@ import gala_mpi
 from gala_mpi.envs.kinds.kind import Kind
 
 PACKAGE = Path(gala_mpi.__file__).parent
-INSIDE = ("envs/kinds/", "envs/atari/", "envs/solvers/")
+INSIDE = ("envs/kinds/", "envs/atari/", "envs/solvers/", "envs/plants/")
 INTERFACE = {"gala_mpi.envs.kinds.kind", "gala_mpi.envs.kinds.registry", "gala_mpi.envs.kinds.wrapping"}
 EXEMPT = {
     "__init__.py": "offers beside_solvers",
+    "commands/inspect.py": "drafts the task file of a plant, before there is an environment",
     "commands/solvers.py": "joins the ranks of an MPI solver, before any setting is read",
     "config/environment.py": "declares the settings of all kinds, and their spellings",
     "storage/comparable.py": "is a stored format, which the analysis reads without simulators",
