@@ -60,7 +60,7 @@ def store_comparison(job: Job, found: Evaluation, *, borrowed: bool = False) -> 
 
 def _unfair_starts(found: Evaluation, baseline: Evaluation) -> str:
     """Empty unless each played a few starts of its own, again and again. The interval allows for independent ones."""
-    own, other = ([game.start for game in one.episodes] for one in (found, baseline))
+    own, other = ([episode.start for episode in one.episodes] for one in (found, baseline))
     return "other starts for the baseline, despite equal seeds" if own != other and len(set(own)) < len(own) else ""
 
 
@@ -77,7 +77,7 @@ def _changes(job: Job, trained: EnvironmentConfig, found: Evaluation) -> Iterato
             for one in value if isinstance(value, tuple) else [value]:
                 yield f"--{name.replace('_', '-')} {shlex.quote(str(one))}"
     everyone: Sequence[Evaluation] = [found, *found.baselines.values()]
-    if job.options.max_episode_steps and any(game.cut for one in everyone for game in one.episodes):
+    if job.options.max_episode_steps and any(episode.cut for one in everyone for episode in one.episodes):
         yield f"--max-episode-steps {job.options.max_episode_steps}"
 
 
