@@ -106,7 +106,7 @@ def defaults(given: Mapping[str, Any]) -> tuple[str, dict[str, str]]:
         for name, text in shown.items()
     }
     about = f"The defaults are those of the preset {general}, or of {games} for Atari and MinAtar."
-    about += " For those of SAC, add --algorithm sac."
+    about += "\nFor those of SAC, add --algorithm sac."
     return about, shown | {"env": of_games["env"]} | _of_other_algorithms(general, given)
 
 
