@@ -75,10 +75,11 @@ class Clock(threading.Event):
 
 
 @pytest.fixture
-def rank(monkeypatch):
+def rank(monkeypatch, tmp_path):
     monkeypatch.setattr(memory_growth, "GROWTH_BYTES", 15e6)
     parts = SimpleNamespace(algorithm=SimpleNamespace(growing_bytes=0))
-    return SimpleNamespace(config=TrainConfig(), parts=parts, position=SimpleNamespace(paid_steps=0))
+    setup = SimpleNamespace(comm=SimpleNamespace(rank=0), info=SimpleNamespace(folder=tmp_path))
+    return SimpleNamespace(config=TrainConfig(), setup=setup, parts=parts, position=SimpleNamespace(paid_steps=0))
 
 
 def warnings_of(rank, step, caplog):
