@@ -65,5 +65,11 @@ def test_a_row_claims_no_more_than_was_measured():
     assert "not measured" in row(ONE, "ppo", [*clear[:-1], replace(clear[-1], version="later")])
 
 
+def test_a_timed_row_has_the_share_of_the_time():
+    results = results_of(ONE, [1.0, 0.9], [0.9, 1.0])
+    results = [replace(run, processor_s=seconds) for run, seconds in zip(results, [1, 2, 3, 6], strict=True)]
+    assert "in 0.50 of the time" in row(replace(ONE, timed=True), "ppo", results)
+
+
 def test_the_page_has_the_table_of_the_raw_files():
     assert ablate.table(ablate.RESULTS) in ablate.PAGE.read_text("utf-8"), "run benchmarks/learning/ablate.py --page"

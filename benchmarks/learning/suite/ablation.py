@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from importlib import import_module
-from statistics import mean, variance
+from statistics import mean, median, variance
 from typing import Any
 
 from gala_mpi.inference.estimates import student_quantile
@@ -39,6 +39,8 @@ class Ablation:
     ranks: int = 1
     budget_factor: float = 1.0
     seeds: int = 3
+    timed: bool = False
+    """Whether the heuristic is to save time, so that its row compares that too."""
 
     def pairs(self, algorithm: str, version: str) -> Iterator[tuple[Run, Run]]:
         """Yield the runs with the heuristic and without it, for each seed and task."""
@@ -75,11 +77,18 @@ def overridden(constants: Mapping[str, Any]) -> Iterator[None]:
             holder, _, attribute = path.rpartition(".")
             owner = pkgutil.resolve_name(f"{module}:{holder}")
             originals.append((owner, attribute, getattr(owner, attribute)))
-            object.__setattr__(owner, attribute, value)
+            _assign(owner, attribute, value)
         yield
     finally:
         for owner, attribute, value in originals:
-            object.__setattr__(owner, attribute, value)
+            _assign(owner, attribute, value)
+
+
+def _assign(owner: object, attribute: str, value: object) -> None:
+    if isinstance(owner, type):
+        setattr(owner, attribute, value)
+    else:
+        object.__setattr__(owner, attribute, value)
 
 
 def result_of(run: Run, results: Sequence[Run]) -> Run | None:
@@ -88,8 +97,8 @@ def result_of(run: Run, results: Sequence[Run]) -> Run | None:
     return next((result for result in alike if replace(result, label=run.label) == run), None)
 
 
-def scores_of(ablation: Ablation, algorithm: str, results: Sequence[Run]) -> Scores:
-    """Return the scores under the latest version for which the experiment is complete; nothing if there is none."""
+def measured(ablation: Ablation, algorithm: str, results: Sequence[Run], quantity: str = "score") -> Scores:
+    """Return a `quantity` of the runs under the latest version for which the experiment is complete, if any."""
     for version in dict.fromkeys(result.version for result in reversed(results)):
         scores: Scores = {task: ([], []) for task in ablation.tasks.split()}
         for control, ablated in ablation.pairs(algorithm, version):
@@ -97,8 +106,8 @@ def scores_of(ablation: Ablation, algorithm: str, results: Sequence[Run]) -> Sco
             without = result_of(ablated, results)
             if with_it is None or without is None:
                 break
-            scores[control.task][0].append(with_it.score)
-            scores[control.task][1].append(without.score)
+            scores[control.task][0].append(getattr(with_it, quantity))
+            scores[control.task][1].append(getattr(without, quantity))
         else:
             return scores
     return {}
@@ -115,10 +124,15 @@ def gain_of(scores: Scores) -> tuple[float, float]:
     return gain, student_quantile(max(int(freedom), 1)) * math.sqrt(sum(variances)) / len(scores)
 
 
+def time_share(seconds: Scores) -> float:
+    """Return the median over all pairs of runs of the time with a heuristic over the time without it."""
+    return median(one / other for both in seconds.values() for one, other in zip(*both, strict=True))
+
+
 def row(ablation: Ablation, algorithm: str, results: Sequence[Run]) -> str:
     """Return an ablation's row of the table. A gain is bold if its interval leaves out 0."""
     start = f"| {algorithm.upper()}: {ablation.name} | {ablation.reason} |"
-    scores = scores_of(ablation, algorithm, results)
+    scores = measured(ablation, algorithm, results)
     if not scores:
         return f"{start} | not measured |"
     if all(with_it == without for with_it, without in scores.values()):
@@ -131,4 +145,7 @@ def row(ablation: Ablation, algorithm: str, results: Sequence[Run]) -> str:
         conditions.append(f"{ablation.budget_factor:g} x budget")
     gain, margin = gain_of(scores)
     effect = f"**{gain:+z.2f}**" if abs(gain) > margin else f"{gain:+z.2f}"
-    return f"{start} {'; '.join(parts)} ({', '.join(conditions)}) | {effect} ± {margin:.2f} |"
+    effect += f" ± {margin:.2f}"
+    if ablation.timed:
+        effect += f", in {time_share(measured(ablation, algorithm, results, 'processor_s')):.2f} of the time"
+    return f"{start} {'; '.join(parts)} ({', '.join(conditions)}) | {effect} |"

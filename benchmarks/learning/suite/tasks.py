@@ -38,6 +38,8 @@ class Task:
     held_out: bool = False
     init_from: str | None = None
     """The task on whose environment the policy is trained first."""
+    prior_steps: int = 0
+    """So many steps of an untrained policy are given to --replay-from."""
 
     def score(self, mean_return: float) -> float:
         """Not clipped: below 0 is worse than the baseline."""
@@ -86,6 +88,9 @@ PROBES = {
     "continuedpendulum": replace(TASKS["invertedpendulum"], init_from="invertedpendulum"),
     "cartpole": Task("CartPole-v1", 30_000, 10, 22, 475),
     "continuedcartpole": Task("CartPole-v1", 6000, 10, 22, 475, init_from="cartpole"),
+    "continuedks": replace(TASKS["ks"], steps=5000, init_from="ks"),
+    "replayedks": replace(TASKS["ks"], steps=8000, prior_steps=3000),
+    "walker": Task("Walker2d-v5", 60_000, 10, 90, 1000),
     "setpoint": Task("suite.probes:Setpoint", 4000, 50, -5 / 3, 0),
     "mountaincar": Task("MountainCar-v0", 80_000, 10, -200, -110),
     "corridor": Task("suite.probes:Corridor", 20_000, 1, 0, 1),

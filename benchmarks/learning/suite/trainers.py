@@ -51,7 +51,20 @@ def pretrained(task: Task, run: Run, folder: Path) -> Path:
     meet()
     if not exists:
         given = {"algorithm": algorithm, "total_steps": round(task.steps * run.budget_factor), "seed": run.seed}
+        if "replay_ratio" in run.settings:
+            given["replay_ratio"] = run.settings["replay_ratio"]
         gala_mpi.train(out=out, verbose=False, **task.keywords(folder), **given)
+    return out
+
+
+def recorded(task: Task, run: Run, folder: Path) -> Path:
+    """The folder of a run that has stored the task's `prior_steps`, at a rate too low to learn. Collective."""
+    out = folder / f"prior-{run.task}-{run.ranks}-{run.seed}"
+    exists = out.exists()
+    meet()
+    if not exists:
+        given = {"total_steps": task.prior_steps, "seed": run.seed, "learning_rate": 1e-9, "epochs": 1}
+        gala_mpi.train(out=out, verbose=False, record_transitions=True, **task.keywords(folder), **given)
     return out
 
 
@@ -68,6 +81,8 @@ def train_ours(run: Run, folder: Path) -> Run | None:
     constants = settings.pop(CONSTANTS, {})
     if task.init_from:
         given["init_from"] = pretrained(TASKS_AND_PROBES[task.init_from], run, folder)
+    if task.prior_steps:
+        given["replay_from"] = [str(recorded(task, run, folder))]
     try:
         with overridden(constants):
             result = gala_mpi.train(out=out, verbose=False, **given, **settings)

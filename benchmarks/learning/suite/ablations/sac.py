@@ -1,0 +1,198 @@
+"""The heuristics of the default SAC and of its replay. Each experiment has only tasks that its heuristic can affect."""
+
+from functools import partial
+
+from suite.ablation import Ablation
+
+SAC = "gala_mpi.learning.algorithms.sac.heuristics:HEURISTICS"
+REPLAY = "gala_mpi.learning.algorithms.off_policy.heuristics:HEURISTICS"
+GAUSSIAN = "gala_mpi.learning.policies.distributions:SquashedGaussian"
+# So the clock plays no part.
+FIXED_RATIO = {"replay_ratio": 2}
+CHEAP = "heater ks invertedpendulum"
+
+experiment = partial(Ablation, given=FIXED_RATIO, budget_factor=0.1)
+
+ABLATIONS = [
+    experiment(
+        "layer norms",
+        "They bound the values of unseen actions.",
+        "ks",
+        constants={f"{SAC}.layer_norms": False, f"{SAC}.first_bias_deviation": 0.0},
+    ),
+    experiment(
+        "random first biases",
+        "Without them a layer norm hides the size of the inputs.",
+        CHEAP,
+        constants={f"{SAC}.first_bias_deviation": 0.0},
+    ),
+    experiment(
+        "small last layers",
+        "The first actions are centred, and the first values equal.",
+        CHEAP,
+        constants={f"{SAC}.output_gain": 1.0},
+    ),
+    experiment(
+        "low first temperature",
+        "A short run cannot wait for it to fall from 1 to 0.05.",
+        CHEAP,
+        constants={f"{SAC}.initial_temperature": 1.0},
+    ),
+    experiment(
+        "faster temperature",
+        "It follows the target entropy with five times the rate, and less momentum.",
+        CHEAP,
+        constants={f"{SAC}.temperature_rate": 0.001, f"{SAC}.temperature_momentum": 0.9},
+    ),
+    experiment(
+        "delayed actor",
+        "The actor and the targets move at every second step, which saves time.",
+        CHEAP,
+        constants={f"{SAC}.actor_every": 1},
+        timed=True,
+    ),
+    experiment(
+        "mild pessimism",
+        "The minimum of two critics underestimates what is seldom tried.",
+        CHEAP,
+        constants={f"{SAC}.target_pessimism": 1.0},
+    ),
+    experiment(
+        "actor follows the critics' mean",
+        "It is smoother than their minimum.",
+        CHEAP,
+        constants={f"{SAC}.actor_pessimism": 1.0},
+    ),
+    experiment(
+        "centred entropy bonus",
+        "It pays neither to end an episode nor to drag it out.",
+        CHEAP,
+        constants={f"{SAC}.centres_entropy_bonus": False},
+    ),
+    experiment(
+        "recent transitions first",
+        "They are closer to the present policy, and get four fifths of the draws.",
+        CHEAP,
+        constants={f"{REPLAY}.uniform_share": 1.0},
+    ),
+    experiment(
+        "centred values",
+        "An offset of the rewards costs no time.",
+        CHEAP,
+        constants={f"{REPLAY}.centres_values": False},
+    ),
+    experiment(
+        "small rewards",
+        "At a deviation of 0.2, their sums stay near a new network's outputs.",
+        CHEAP,
+        constants={f"{REPLAY}.reward_deviation": 1.0},
+    ),
+    experiment(
+        "discount warm-up",
+        "A critic with few transitions supports only a short horizon.",
+        CHEAP,
+        constants={f"{SAC}.first_horizon": None},
+    ),
+    experiment(
+        "falling target entropy",
+        "The first data is varied.",
+        CHEAP,
+        constants={f"{SAC}.first_target_entropy": None},
+    ),
+    experiment(
+        "fading action penalty",
+        "It keeps the actor from exploiting the errors of a young critic.",
+        CHEAP,
+        constants={f"{SAC}.first_action_penalty": 0.0},
+    ),
+    experiment(
+        "shorter caution for few actuators",
+        "The effect of an action then shows in fewer transitions.",
+        "heater invertedpendulum",
+        constants={f"{SAC}.cautious_action_dimensions": 1, f"{SAC}.terminations_lengthen_returns": False},
+    ),
+    experiment(
+        "one-step targets",
+        "A longer return holds the noise of later actions, so 60 % of the targets sum one reward.",
+        CHEAP,
+        constants={f"{SAC}.one_step_share": 0.0},
+    ),
+    experiment(
+        "longer returns if episodes terminate",
+        "They tell of a termination sooner.",
+        "invertedpendulum walker",
+        constants={f"{SAC}.terminations_lengthen_returns": False},
+    ),
+    experiment(
+        "faster critics",
+        "They have twice the actor's learning rate.",
+        CHEAP,
+        settings={"critic_rate_factor": 1.0},
+    ),
+    experiment(
+        "faster targets",
+        "A short run needs a tau of 0.03 in place of 0.005.",
+        CHEAP,
+        settings={"tau": 0.005},
+    ),
+    experiment(
+        "higher target entropy",
+        "It is -0.5 for each actuator in place of -1.",
+        CHEAP,
+        settings={"target_entropy": -1.0},
+    ),
+    experiment(
+        "cooldown",
+        "The learning rate falls in the last fifth, which steadies the final policy.",
+        CHEAP,
+        settings={"learning_rate_decay": "none"},
+    ),
+    experiment(
+        "learning in spare time",
+        "A rank that waits for its simulators takes up to 4 gradient steps for each transition, in place of 2.",
+        CHEAP,
+        settings=FIXED_RATIO,
+        given={"replay_ratio": 4},
+    ),
+    experiment(
+        "divided batch",
+        "Mixing averages the ranks' steps, so each needs only its share of the rows.",
+        "ks",
+        constants={f"{REPLAY}.divides_batch": False},
+        ranks=4,
+        timed=True,
+    ),
+    experiment(
+        "rarer exchanges",
+        "Ranks mix at every 8th gradient step and take in transitions at every 16th, which saves time.",
+        "ks",
+        constants={f"{REPLAY}.mix_every": 1, f"{REPLAY}.share_every": 1},
+        ranks=4,
+        timed=True,
+    ),
+    experiment(
+        "limit on earlier data",
+        "It fills at most half of a batch, so that it cannot drown the run's own.",
+        "replayedks",
+        constants={f"{REPLAY}.limits_prior_data": False},
+    ),
+    experiment(
+        "catching up",
+        "Up to 10,000 stored transitions earn gradient steps before the first new one.",
+        "replayedks",
+        constants={f"{REPLAY}.most_credited_steps": 0},
+    ),
+    experiment(
+        "inherited reward statistics",
+        "After `--init-from` they stay if 64 rewards fit them. One alone often misleads.",
+        "continuedpendulum continuedks",
+        constants={f"{REPLAY}.rewards_to_judge_statistics": 1},
+    ),
+    experiment(
+        "narrow range of the noise",
+        "Its logarithm stays between -5 and 1, in place of -20 and 2. Measured with tanh units.",
+        "ks",
+        constants={f"{GAUSSIAN}.CENTRE": -9.0, f"{GAUSSIAN}.REACH": 11.0},
+        given=FIXED_RATIO | {"activation": "tanh"},
+    ),
+]
