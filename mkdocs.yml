@@ -58,6 +58,8 @@ nav:
       - Metrics: reference/metrics.md
       - Exit codes: reference/exit-codes.md
       - Public names: reference/library.md
+      - File formats: reference/formats.md
+      - Edge cases: reference/edge-cases.md
       - Compatibility and limits: compatibility.md
       - Glossary: glossary.md
   - Project:

@@ -293,6 +293,8 @@ DESCRIBES = {
     "base-controller.md": ("gala_mpi/envs/corrected.py", "gala_mpi/inference/trained.py"),
     "clusters.md": ("jobs/*.sh",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
+    "edge-cases.md": ("gala_mpi/learning/algorithms/off_policy/*.py", "gala_mpi/learning/algorithms/sac/*.py"),
+    "formats.md": ("gala_mpi/storage/transitions.py", "gala_mpi/commands/export/*.py"),
     "fault-tolerance.md": ("gala_mpi/learning/algorithms/ppo/interleaved.py",),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
     "python.md": ("gala_mpi/train/**/*.py", "gala_mpi/inference/*.py"),

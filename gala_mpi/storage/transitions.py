@@ -1,4 +1,4 @@
-"""Stored transitions: an HDF5 file for each rank and start of a run. docs/sac.md describes the format. Local."""
+"""Stored transitions: an HDF5 file for each rank and start of a run. See docs/reference/formats.md. Local."""
 
 from __future__ import annotations
 
