@@ -18,30 +18,32 @@ theme:
       toggle: {icon: material/weather-sunny, name: Light}
 nav:
   - Home: index.md
-  - Start:
-      - Getting started: getting-started.md
-      - Your own environment: own-task.md
-      - A Fortran solver, from source to control: film.md
-      - A Modelica plant, from model to controller: water-heater.md
+  - Getting started: getting-started.md
+  - Bring a plant:
+      - Bring your simulator: simulators.md
+      - "Tutorial: a Modelica plant": water-heater.md
+      - "Tutorial: a Fortran solver": film.md
+      - "Tutorial: a Python environment": own-task.md
+      - Task files and FMUs: task-files.md
+      - Solvers in C and Fortran: solvers.md
+      - Gymnasium environments: environments.md
+  - Design and check: designing.md
+  - Train:
       - Choosing algorithm, ranks and budget: choosing.md
-      - From stable-baselines3 or CleanRL: from-sb3.md
-  - Guides:
+      - SAC for slow simulators: sac.md
+      - PPO and A2C: algorithms.md
+      - Starting from your controller: base-controller.md
+      - Networks: networks.md
       - Settings and presets: settings.md
       - Python API: python.md
-      - Environments: environments.md
-      - Real simulators: simulators.md
-      - Solvers in C and Fortran: solvers.md
-      - Task files and FMUs: task-files.md
-      - Networks: networks.md
-      - PPO and A2C: algorithms.md
-      - SAC for slow simulators: sac.md
-      - Starting from your controller: base-controller.md
+      - From stable-baselines3 or CleanRL: from-sb3.md
+  - Judge and deploy:
+      - Monitoring and analysis: analysis.md
       - Evaluation and export: using-a-policy.md
+  - Run on a cluster:
       - Clusters: clusters.md
       - Fault tolerance: fault-tolerance.md
-      - Monitoring and analysis: analysis.md
-      - Gossip library: library.md
-      - Troubleshooting: troubleshooting.md
+  - Troubleshooting: troubleshooting.md
   - Results:
       - Summary: results/index.md
       - Task suite: results/suite.md
@@ -61,9 +63,10 @@ nav:
       - File formats: reference/formats.md
       - Edge cases: reference/edge-cases.md
       - Compatibility and limits: compatibility.md
+      - Gossip library: library.md
       - Glossary: glossary.md
   - Project:
-      - Design: design.md
+      - How gossip works: design.md
       - Developing: developing.md
 markdown_extensions:
   - admonition

@@ -20,6 +20,7 @@ from torch import nn
 
 import gala_mpi
 from gala_mpi.commands import dry_run
+from gala_mpi.commands.check.command import CheckOptions
 from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.export.command import ExportOptions
 from gala_mpi.commands.train_options import TrainOptions
@@ -61,6 +62,7 @@ OTHERS = {
 }
 COMMANDS = {
     "train": TrainOptions,
+    "check": CheckOptions,
     "doctor": DoctorOptions,
     "status": StatusOptions,
     "watch": WatchOptions,
@@ -303,7 +305,7 @@ DESCRIBES = {
     "solvers.md": ("gala_mpi/solver/*.h",),
     "task-files.md": ("gala_mpi/envs/plants/**/*.py",),
     "water-heater.md": ("gala_mpi/envs/plants/task_file.py",),
-    "troubleshooting.md": ("jobs/*.sh",),
+    "troubleshooting.md": ("jobs/*.sh", "gala_mpi/solver/*.h"),
     "using-a-policy.md": (
         "gala_mpi/commands/eval/*.py",
         "gala_mpi/commands/export/*.py",

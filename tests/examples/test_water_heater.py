@@ -47,6 +47,7 @@ def test_the_page_leads_from_a_modelica_model_to_a_controller(one_mpi, tmp_path)
             )
 
     assert "power = [0, 30]  # [kW]" in said["inspect"]
+    assert "T_tap [degC]" in said["check"] and "warning:" not in said["check"]
     (baseline,) = re.findall(r"^baseline thermostat:PI +(\S+) \(", said["eval"], flags=re.M)
     assert f"| {baseline} " in PAGE
     assert (folder / "heater.png").read_bytes().startswith(b"\x89PNG")
