@@ -264,14 +264,15 @@ def test_the_page_on_resuming_names_all_that_a_run_keeps_and_no_more() -> None:
     )
 
 
-def test_the_page_on_resuming_names_each_state_of_an_optimiser() -> None:
+def test_the_page_on_formats_names_each_state_of_an_optimiser() -> None:
     states = {
         name
         for choice in LEARNERS
         for name in make_learner(FlatParameters(nn.Linear(1, 1)), choice, 1.0).optimiser.state
     }
-    named = set(re.findall(r"`optimiser\.(\w+)\.\*`", (ROOT / "docs" / "fault-tolerance.md").read_text("utf-8")))
-    assert named == states, "docs/fault-tolerance.md, Checkpoints: name each state of an optimiser, and no other"
+    page = (ROOT / "docs" / "reference" / "formats.md").read_text("utf-8")
+    named = set(re.findall(r"`optimiser\.(\w+)\.\*`", page))
+    assert named == states, "docs/reference/formats.md, Checkpoints: name each state of an optimiser, and no other"
 
 
 def test_every_column_that_a_page_names_exists() -> None:
@@ -296,12 +297,16 @@ DESCRIBES = {
     "clusters.md": ("jobs/*.sh",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
     "edge-cases.md": ("gala_mpi/learning/algorithms/off_policy/*.py", "gala_mpi/learning/algorithms/sac/*.py"),
-    "formats.md": ("gala_mpi/envs/transitions.py", "gala_mpi/commands/export/*.py"),
+    "formats.md": (
+        "gala_mpi/commands/export/*.py",
+        "gala_mpi/learning/algorithms/ppo/interleaved.py",
+        "gala_mpi/envs/transitions.py",
+    ),
     "fault-tolerance.md": ("gala_mpi/learning/algorithms/ppo/interleaved.py",),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
     "python.md": ("gala_mpi/train/**/*.py", "gala_mpi/inference/*.py"),
     "sac.md": ("gala_mpi/learning/algorithms/off_policy/*.py", "gala_mpi/learning/algorithms/sac/*.py"),
-    "simulators.md": ("gala_mpi/envs/*.py", "gala_mpi/storage/schema.py"),
+    "simulators.md": ("gala_mpi/envs/*.py", "gala_mpi/envs/plants/task_file.py", "gala_mpi/storage/schema.py"),
     "solvers.md": ("gala_mpi/solver/*.h",),
     "task-files.md": ("gala_mpi/envs/plants/**/*.py",),
     "water-heater.md": ("gala_mpi/envs/plants/task_file.py",),
