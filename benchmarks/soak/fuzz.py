@@ -191,7 +191,7 @@ class Rank:
         self.exchange = SimpleNamespace(
             counters=Counters(), in_neighbours=[], synchronous=False, go_on_from=self.take_heard
         )
-        self.board = SimpleNamespace(go_on_from=self.take_steps, total_steps=0)
+        self.run_table = SimpleNamespace(resume_from=self.take_steps, total_steps=0)
         self.counts = np.zeros(4, np.int64)
 
     def take_heard(self, update: int, heard: dict[int, int]) -> None:
@@ -199,7 +199,7 @@ class Rank:
         self.counts[0] = max([update, *heard.values()])
 
     def take_steps(self, agent_steps: list[int], episodes: int, *_: object) -> None:
-        """As a board does, in integers of 64 bits."""
+        """As a run table does, in integers of 64 bits."""
         self.counts[1:3] = agent_steps[0], episodes
 
 

@@ -32,10 +32,10 @@ from typing import Any
 import numpy as np
 
 from gala_mpi import _native
-from gala_mpi.gossip.membership import roster as module
+from gala_mpi.gossip.membership import table as module
 from gala_mpi.gossip.membership.news import ROW_BYTES, ROW_WORDS, Standbys, call_bytes, round_s, standbys_among
-from gala_mpi.gossip.membership.roster import Roster, roster_bytes
 from gala_mpi.gossip.membership.shared_rows import FLAGS, HEARTBEAT, shared_bytes
+from gala_mpi.gossip.membership.table import MembershipTable, membership_bytes
 from gala_mpi.gossip.transport.mailbox import HEADER
 
 PER_NODE = 64
@@ -144,7 +144,7 @@ class Cluster:
         """The rows of a node's own ranks."""
         return self.parts[leader][0][: ROW_BYTES * self.here].view(np.int64).reshape(-1, ROW_WORDS)
 
-    def roster(self, rank: int, *, delivers: bool) -> Roster:
+    def roster(self, rank: int, *, delivers: bool) -> MembershipTable:
         """The roster of a rank; what it posts goes to other ranks if it `delivers`, else nowhere."""
         leader = self.leaders[rank]
         node = SimpleNamespace(rank=rank - leader, Free=lambda: None)
@@ -162,24 +162,24 @@ class Cluster:
         module.Window = window  # type: ignore[assignment, misc]
         module.ask_for_room = lambda *_: None
         module.Mailboxes = mailboxes  # type: ignore[assignment, misc]
-        return Roster(comm, ProgressThread(self.leaders), TIMEOUT_S)  # type: ignore[arg-type]
+        return MembershipTable(comm, ProgressThread(self.leaders), TIMEOUT_S)  # type: ignore[arg-type]
 
 
-def times_us(roster: Roster, prepare: Any) -> dict[str, float]:
-    """Of `come_by`, each after `prepare`."""
+def times_us(roster: MembershipTable, prepare: Any) -> dict[str, float]:
+    """Of `poll`, each after `prepare`."""
     found, block = [], np.zeros(4_000_000)
     for _ in range(REPEATS):
         prepare()
         block += 1
         begin = time.perf_counter()
-        roster.come_by()
+        roster.poll()
         found.append(1e6 * (time.perf_counter() - begin))
     found.sort()
     return {"median": round(statistics.median(found), 1), "90 of 100": round(found[int(0.9 * REPEATS)], 1)}
 
 
 def time_come_by(size: int) -> dict[str, dict[str, float]]:
-    """The time of `come_by` of each kind of rank, in us."""
+    """The time of `poll` of each kind of rank, in us."""
     cluster = Cluster(size)
     several = size > PER_NODE
     leader, standby, ordinary = (
@@ -232,7 +232,7 @@ def spread(size: int) -> dict[str, float]:
         if clock.now_s >= raised_at_s and place == 0:
             local[-1, FLAGS] |= STOP
         knew = bool(roster.rows[:, FLAGS].any())
-        roster.come_by()
+        roster.poll()
         if raised_at_s - AGES_OVER_S < clock.now_s < raised_at_s:
             ages.append(clock.now_s - roster.rows[:, 2] / 1e6)
         if roster.rows[:, FLAGS].any() and not knew:
@@ -260,7 +260,7 @@ def traffic(size: int) -> dict[str, float]:
         "bytes_per_s": round(roster_per_s),
         "parameters_bytes_per_s": round(parameters_per_s),
         "share_percent": round(100 * roster_per_s / parameters_per_s, 2),
-        "heirs_window_bytes": roster_bytes(0, [rank - rank % PER_NODE for rank in range(size)]),
+        "heirs_window_bytes": membership_bytes(0, [rank - rank % PER_NODE for rank in range(size)]),
     }
 
 

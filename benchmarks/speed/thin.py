@@ -4,7 +4,7 @@
 
 A thin rank has no torch and no environment. It sleeps for a time that it draws, adds noise of one size to its
 parameters, as an optimiser's step does, and then does what a rank of `gala-mpi train` does: `Gossip.step` and
-`Board.report`, and with `--checkpoint-every-s` checkpoints in turn, of its parameters twice. So what is measured is
+`RunTable.report`, and with `--checkpoint-every-s` checkpoints in turn, of its parameters twice. So what is measured is
 start-up, memory, mixing, the board, and what lost ranks do to all that. What a step costs is not: there are more ranks
 than cores.
 
@@ -55,11 +55,11 @@ from gala_mpi.storage.checkpoint import CheckpointFolder, Facts
 from gala_mpi.storage.turns import next_turn_s
 
 if TYPE_CHECKING:
-    from gala_mpi.gossip.membership.roster import Roster
+    from gala_mpi.gossip.membership.table import MembershipTable
     from gala_mpi.gossip.transport.mailbox import Delivery
 
 LOST = 3
-# Of a row of the board, see gala_mpi.train.coordination.board.
+# Of a row of the board, see gala_mpi.train.coordination.run_table.
 AGENT_STEPS = 2
 LOOK_EVERY_S = 0.2
 # By rank what it says.
@@ -104,7 +104,7 @@ def thin(setting: Setting, folder: Path) -> int:
     from gala_mpi.gossip.transport.mailbox import HEADER
     from gala_mpi.gossip.transport.progress_thread import ProgressThread
     from gala_mpi.mpi.waiting import wait_until
-    from gala_mpi.train.coordination.board import Board
+    from gala_mpi.train.coordination.run_table import RunTable
 
     comm, parameters, timeout_s = MPI.COMM_WORLD, setting.parameters, setting.timeout_s
     progress_threads.SLEEP_S = progress_thread_rest_s(comm.size)
@@ -113,10 +113,10 @@ def thin(setting: Setting, folder: Path) -> int:
     kept = np.ones_like(values)
     kept[parameters:-1] = np.sqrt(GAMMA)
     progress_thread = ProgressThread(comm)
-    board = Board(comm, progress_thread, timeout_s)
+    board = RunTable(comm, progress_thread, timeout_s)
     gossip = Gossip(
         values, comm, setting.topology, neighbour_timeout_s=timeout_s, delivery=progress_thread,
-        while_waiting=board.come_by, roster=board.roster,
+        while_waiting=board.poll, roster=board.membership,
     )  # fmt: skip
     published = [Published(outbox, HEADER.itemsize) for outbox in gossip.outboxes.values()]
     told: set[str] = set()
@@ -168,15 +168,15 @@ def thin(setting: Setting, folder: Path) -> int:
                 "process_s": time.process_time(),
                 "time_s": time.time(),
             }
-            facts |= {**saving.counts, **ages(board.roster.rows[:, AGENT_STEPS], comm.rank)}
-            facts |= {"board_bytes": board_bytes(board.roster), "sent_bytes": sum(one.nbytes for one in published)}
+            facts |= {**saving.counts, **ages(board.membership.rows[:, AGENT_STEPS], comm.rank)}
+            facts |= {"board_bytes": board_bytes(board.membership), "sent_bytes": sum(one.nbytes for one in published)}
             np.save(folder / f"{path.name}-{comm.rank}.npy", values)
             tell(path.name, facts)
     board.finish()
     gossip.finish()
 
     def done() -> bool:
-        board.come_by()
+        board.poll()
         return board.all_done
 
     wait_until(done, 10 * timeout_s)
@@ -189,7 +189,7 @@ def thin(setting: Setting, folder: Path) -> int:
     met = comm.Ibarrier()
 
     def together() -> bool:
-        board.come_by()
+        board.poll()
         return bool(met.Test())
 
     wait_until(together, 10 * timeout_s)
@@ -216,7 +216,7 @@ class Published:
         self._publish(nbytes, **about)
 
 
-def board_bytes(roster: Roster) -> int:
+def board_bytes(roster: MembershipTable) -> int:
     """What this rank has sent for the board to other nodes."""
     outboxes = roster._mailboxes.outboxes.values() if roster._mailboxes is not None else ()
     return roster.rows.nbytes * sum(outbox._number for outbox in outboxes)

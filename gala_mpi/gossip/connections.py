@@ -1,4 +1,4 @@
-"""What connects a rank to the others: the progress thread, the mailboxes, the roster, the way round lost ranks.
+"""What connects a rank to the others: progress thread, mailboxes, membership table and the way round lost ranks.
 
 `Gossip` says when to send and to mix; this says by what. All of it is made in one order on all ranks, and freed in the
 same.
@@ -16,8 +16,8 @@ from gala_mpi.gossip.cuda import put_probe
 from gala_mpi.gossip.flat import Flat
 from gala_mpi.gossip.given import device_of
 from gala_mpi.gossip.membership.neighbours import InNeighbours
-from gala_mpi.gossip.membership.roster import Roster
 from gala_mpi.gossip.membership.survivors import Survivors
+from gala_mpi.gossip.membership.table import MembershipTable
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.topology import Topology, make_topology, warning_of
 from gala_mpi.gossip.traffic import Traffic
@@ -48,7 +48,8 @@ AnyPart = TypeVar("AnyPart", bound=Part)
 class Connections:
     """Those of one `Gossip` on `comm`, which is freed with them. Making and freeing them is collective.
 
-    topology: one, or the name of one that is yet to be laid over the nodes. delivery, roster: as `Gossip` takes them.
+    topology: one, or the name of one that is yet to be laid over the nodes. delivery: as `Gossip` takes it.
+    membership: its argument `roster`.
     nbytes: size of a message. while_waiting: called again and again in a collective wait.
 
     Raises NoRoomError, on all ranks, if the shared memory of some node has no room for the mailboxes.
@@ -59,7 +60,7 @@ class Connections:
         comm: Intracomm,
         topology: str | Topology,
         delivery: str | ProgressThread,
-        roster: Roster | None,
+        membership: MembershipTable | None,
         nbytes: int,
         timeout_s: float,
         while_waiting: Callable[[], None],
@@ -67,7 +68,7 @@ class Connections:
         self._comm, self._nbytes, self._timeout_s = comm, nbytes, timeout_s
         self._parts: list[Part] = []
         self._ways: dict[int, str] = {}
-        self._came_by_s = -math.inf
+        self._polled_at_s = -math.inf
         # Its own progress thread is the first to end: it works on the windows.
         self.progress_thread = self._with(ProgressThread(comm, delivery)) if isinstance(delivery, str) else delivery
         # Until here nothing was known of nodes.
@@ -79,10 +80,10 @@ class Connections:
             log.warning("%s", warning)
         try:
             self.mailboxes = self._with(Mailboxes(comm, self.progress_thread, graph, nbytes))
-            self.own_roster = None
-            if roster is None:
-                roster = self.own_roster = self._with(Roster(comm, self.progress_thread, timeout_s))
-            self.survivors = self._with(Survivors(comm, self.progress_thread, graph, nbytes, roster))
+            self.own_membership = None
+            if membership is None:
+                membership = self.own_membership = self._with(MembershipTable(comm, self.progress_thread, timeout_s))
+            self.survivors = self._with(Survivors(comm, self.progress_thread, graph, nbytes, membership))
         except NoRoomError:
             # Raised on all ranks: nothing is left behind, but where somebody else's progress thread may work on it.
             if isinstance(delivery, str):
@@ -129,15 +130,15 @@ class Connections:
         """How messages go there: see `Gossip.ways`."""
         return self._ways.get(target) or self.progress_thread.way_to(target)
 
-    def come_by(self, rest_s: float) -> None:
-        """Look after the roster, if nobody else does, and not after a shorter rest.
+    def poll(self, rest_s: float) -> None:
+        """Poll the membership table, if nobody else does, and not after a shorter rest.
 
         Often enough that the neighbours of a node, which hear of it one after the other, do so well within the timeout.
         """
         now_s = time.monotonic()
-        if self.own_roster is not None and now_s - self._came_by_s >= min(rest_s, self._timeout_s / 80):
-            self.own_roster.come_by()
-            self._came_by_s = now_s
+        if self.own_membership is not None and now_s - self._polled_at_s >= min(rest_s, self._timeout_s / 80):
+            self.own_membership.poll()
+            self._polled_at_s = now_s
 
     def free(self) -> None:
         """Free all that was made here, the communicator last. Collective."""

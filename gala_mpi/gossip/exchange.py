@@ -16,7 +16,7 @@ from gala_mpi.gossip.consensus import DivergedError
 from gala_mpi.gossip.given import share_parameters
 from gala_mpi.gossip.gossip import Gossip
 from gala_mpi.gossip.membership.neighbours import InNeighbour
-from gala_mpi.gossip.membership.roster import Roster
+from gala_mpi.gossip.membership.table import MembershipTable
 from gala_mpi.gossip.moments import NONE, Moments, merge
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.topology import Topology
@@ -221,7 +221,7 @@ def make_exchange(
     progress_thread: ProgressThread,
     while_waiting: Callable[[], None],
     watchdog: Deadlines,
-    roster: Roster,
+    membership: MembershipTable,
     moments: Moments = NONE,
 ) -> Exchange:
     """The exchange that the configuration asks for; it merges `moments` as it does parameters. Collective."""
@@ -239,7 +239,7 @@ def make_exchange(
         delivery=progress_thread,
         on_divergence=config.on_divergence,
         while_waiting=while_waiting,
-        roster=roster,
+        roster=membership,
         moments=moments,
     )
 

@@ -47,7 +47,7 @@ from gala_mpi.gossip.flat import Flat
 from gala_mpi.gossip.given import WIRES, given_to_gossip, share_parameters
 from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Taken
 from gala_mpi.gossip.membership.news import SHORTEST_ROUND_S
-from gala_mpi.gossip.membership.roster import Roster
+from gala_mpi.gossip.membership.table import MembershipTable
 from gala_mpi.gossip.moments import NONE, Moments
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology
 from gala_mpi.gossip.topology.shared_topology import told_by_rank_0
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 REST_S = 0.5
-"""The rest of an own roster between two looks while steps follow each other; in waits it is a round of news."""
+"""The time between two polls of its own membership table during steps. In waits it is a round of news."""
 log = logging.getLogger(__name__)
 
 
@@ -118,7 +118,7 @@ class Gossip(ClosedTogether):
         while_waiting: Callable[[], None] = lambda: None,
         # A run shares its own, and as `delivery` its progress thread. That works on the windows here, so it is freed
         # first.
-        roster: Roster | None = None,
+        roster: MembershipTable | None = None,
         broadcast: bool = True,
         moments: Moments = NONE,
     ) -> None:
@@ -152,7 +152,7 @@ class Gossip(ClosedTogether):
         )
         self.topology, self.outboxes = made.topology, made.mailboxes.outboxes
         self._progress_thread, self._survivors, self._together = made.progress_thread, made.survivors, made.together
-        members = roster or made.own_roster
+        members = roster or made.own_membership
         self._together.lost = lambda: [] if members is None else np.flatnonzero(members.lost).tolist()
         self._together.stuck = stuck = lambda: members is not None and members.stuck
         self._together.ready = self.arrived
@@ -262,8 +262,8 @@ class Gossip(ClosedTogether):
         return state
 
     def come_by(self, rest_s: float = SHORTEST_ROUND_S) -> None:
-        """Look after the roster, if nobody else does, and not after a shorter rest: a step may be a short one."""
-        self._connections.come_by(rest_s)
+        """Poll the membership table, if nobody else does, and at most once in `rest_s`: a step may be short."""
+        self._connections.poll(rest_s)
 
     def agree(self, stop: bool) -> bool:
         """Whether this rank ends: each decides for itself."""
@@ -343,8 +343,8 @@ class Gossip(ClosedTogether):
         """Tell the out-neighbours that no message will follow this one, which is empty if its values are not finite."""
         self._ended = True
         self.pause()
-        if self._connections.own_roster is not None:
-            self._connections.own_roster.finish()
+        if self._connections.own_membership is not None:
+            self._connections.own_membership.finish()
 
     def arrived(self) -> bool:
         """Whether all that this rank has sent over the topology has arrived."""
@@ -369,9 +369,9 @@ class Gossip(ClosedTogether):
         if not self._ended:
             # Once: who has left already answers no further message.
             self.finish()
-        if self._connections.own_roster is not None:
+        if self._connections.own_membership is not None:
             # Who ends early and dies before the others come is lost, too.
-            self._connections.own_roster.meet()
+            self._connections.own_membership.meet()
         if not wait_until(lambda: self.arrived() and self._together.all_met(), timeout_s):
             raise self._together.too_late("the end of the exchange", timeout_s)
         self.free()

@@ -115,7 +115,7 @@ class Launch:
             with ending.guarding():
                 loop.run_loop(trainer)
             self.result = result = ending.meet()
-            self.error, self.speaks = ending.error, comm.rank == rank.parts.board.logging_rank
+            self.error, self.speaks = ending.error, comm.rank == rank.parts.run_table.logging_rank
             if self.speaks:
                 energy_j = [0.0, 0.0] if result.lost else ending.energy_j[1].tolist()
                 if self.verbose:

@@ -31,7 +31,7 @@ def run_loop(trainer: Trainer) -> None:
     if last := algorithm.finish():
         _count(trainer, last)
         trainer.saver.note_update(last.metrics)
-        trainer.rank.parts.board.report(trainer.rank.position.agent_steps, exchange.counters.staleness)
+        trainer.rank.parts.run_table.report(trainer.rank.position.agent_steps, exchange.counters.staleness)
         for episode in last.episodes:
             trainer.events.emit("on_episode", episode)
 

@@ -44,7 +44,7 @@ class Shutdown:
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer, self._rank, self._comm = trainer, trainer.rank, trainer.rank.setup.comm
-        self._board, self._exchange = trainer.rank.parts.board, trainer.rank.parts.exchange
+        self._run_table, self._exchange = trainer.rank.parts.run_table, trainer.rank.parts.exchange
         self._began_s = trainer.rank.position.now_s()
         self._diverged, self._all_written = False, True
         self.error: BaseException | None = None
@@ -100,7 +100,7 @@ class Shutdown:
         self._trainer.saver.write_row()
         # What ends this rank ends the others too: they are to see it with their next update.
         with self._rank.limit(STUCK):
-            self._board.tell()
+            self._run_table.tell()
         self._trainer.saver.save_in_turn()
         if not self._rank.checkpointer.finite:
             raise DivergedError("the parameters are not finite after the last update")
@@ -116,8 +116,8 @@ class Shutdown:
             tell(error, self._comm.rank, self._comm.size)
             log.error("all ranks stop because of the error above; fix it, then --resume continues from the checkpoints")
         with self._rank.limit(STUCK):
-            self._board.ask_all_to_stop(failed=True)
-            self._board.tell()
+            self._run_table.ask_all_to_stop(failed=True)
+            self._run_table.tell()
         if not self._rank.position.learning and self._trainer.saver.behind:
             # A GPU may have failed.
             with contextlib.suppress(RuntimeError):
@@ -132,21 +132,21 @@ class Shutdown:
         number, rank = zlib.crc32(summary(error).encode(errors="replace")) | 1, self._comm.rank
 
         def told() -> bool:
-            self._board.come_by()
-            return self._board.first_ended_by(number) < rank
+            self._run_table.poll()
+            return self._run_table.first_ended_by(number) < rank
 
         with self._rank.limit(STUCK):
-            self._board.end_by(number)
+            self._run_table.end_by(number)
             return rank > 0 and wait_until(told, SAME_ERROR_WITHIN_S)
 
     def _exit_code(self, lost: list[int]) -> int:
-        board, stopping = self._board, self._trainer.stopping
+        run_table, stopping = self._run_table, self._trainer.stopping
         return code_of_run(
-            failed=self.error is not None or bool(board.failed),
-            stopped=stopping.reason() is not None and not board.early,
+            failed=self.error is not None or bool(run_table.failed),
+            stopped=stopping.reason() is not None and not run_table.early,
             lost=bool(lost),
-            diverged=self._diverged or bool(board.diverged),
-            unwritten=self._rank.checkpointer.failing or bool(board.unwritten),
+            diverged=self._diverged or bool(run_table.diverged),
+            unwritten=self._rank.checkpointer.failing or bool(run_table.unwritten),
         )
 
     def _close_file(self) -> None:
@@ -154,7 +154,9 @@ class Shutdown:
         rank = self._rank
         self.energy_j[0] = rank.gauges.close()
         reason = self._trainer.stopping.reason() if self.error is None else None
-        rank.journal.tell("ended", f"exit code {self._exit_code(self._board.lost)}{f': {reason}' if reason else ''}")
+        rank.journal.tell(
+            "ended", f"exit code {self._exit_code(self._run_table.lost)}{f': {reason}' if reason else ''}"
+        )
         rank.journal.write(rank.position.update)
         rank.journal.close()
         with rank.limit(STUCK_FILES):
@@ -162,24 +164,24 @@ class Shutdown:
 
     def meet(self) -> TrainResult:
         """Wait until all ranks are done or lost. Collective if none is lost."""
-        rank, board, lost = self._rank, self._board, self._wait_for_all()
+        rank, run_table, lost = self._rank, self._run_table, self._wait_for_all()
         result = TrainResult(
             folder=rank.setup.info.folder,
             config=rank.config,
             exit_code=self._exit_code(lost),
-            total_steps=board.total_steps,
+            total_steps=run_table.total_steps,
             seconds=rank.position.now_s() - self._began_s,
-            mean_return=board.overview().mean_return,
+            mean_return=run_table.overview().mean_return,
             evaluations=tuple(self._trainer.scores),
             stopped=self._trainer.stopping.reason(),
             lost=tuple(lost),
-            diverged=tuple(board.diverged),
-            failed=tuple(board.failed),
-            unwritten=tuple(board.unwritten),
-            stuck=board.roster.stuck,
+            diverged=tuple(run_table.diverged),
+            failed=tuple(run_table.failed),
+            unwritten=tuple(run_table.unwritten),
+            stuck=run_table.membership.stuck,
             unwritten_transitions=self._unwritten_transitions(lost),
         )
-        if not lost and board.early:
+        if not lost and run_table.early:
             # Only the rank that asked knows why.
             with rank.limit(STUCK):
                 reasons = self._comm.allgather(result.stopped)
@@ -192,7 +194,7 @@ class Shutdown:
     def _unwritten_transitions(self, lost: list[int]) -> int:
         """Those of all ranks. Collective, unless ranks are `lost`: then each rank logs and returns its own."""
         file = self._rank.transitions
-        if file is None or not self._board.unwritten:
+        if file is None or not self._run_table.unwritten:
             return 0
         count = file.unwritten_rows(TRANSITIONS)
         if lost:
@@ -212,14 +214,14 @@ class Shutdown:
 
     def _wait_for_all(self) -> list[int]:
         """The ranks that are lost. Where there are none, all have met and the hosts' energy is summed."""
-        board, failed = self._board, self.error is not None
+        run_table, failed = self._run_table, self.error is not None
         met: list[Request] = []
         next_poll_s = 0.0
 
         def all_done() -> bool:
             nonlocal next_poll_s
             with self._rank.limit(STUCK):
-                board.come_by()
+                run_table.poll()
             # Others may train on for long: this rank speaks for them, and hears signals.
             if (now_s := self._rank.position.now_s()) >= next_poll_s:
                 next_poll_s = math.inf
@@ -227,12 +229,12 @@ class Shutdown:
                     self._trainer.events.emit_directly("on_poll")
                     next_poll_s = now_s + LOOK_EVERY_S
             self._trainer.stopping.requested()
-            return board.all_done
+            return run_table.all_done
 
         def all_met() -> bool:
             with self._rank.limit(STUCK):
-                board.come_by()
-                if board.lost:
+                run_table.poll()
+                if run_table.lost:
                     # Even to start a barrier with a dead rank may take for ever.
                     return True
                 # The last parameters of this rank have arrived before any rank may free its windows.
@@ -247,15 +249,15 @@ class Shutdown:
             with contextlib.suppress(*[RuntimeError, TimeoutError] if failed else []):
                 self._exchange.finish()
             unwritten = not self._all_written or self._rank.checkpointer.failing
-            board.finish(diverged=self._diverged, failed=failed, unwritten=unwritten)
+            run_table.finish(diverged=self._diverged, failed=failed, unwritten=unwritten)
         # As long as others work and are heard: each of them ends, or falls silent and is lost.
         wait_until(all_done, math.inf)
         with self._rank.limit(STUCK):
-            board.meet()
+            run_table.meet()
         if not wait_until(all_met, 4 * self._rank.config.exchange.neighbour_timeout_s):
             # All are heard, but one does not come: leave as if it were lost.
             return [rank for rank in range(self._comm.size) if rank != self._comm.rank]
-        return board.lost
+        return run_table.lost
 
     def free(self) -> None:
         """Free windows and simulators. Collective; not to be called if a rank is lost."""
@@ -263,7 +265,7 @@ class Shutdown:
         with rank.limit(STUCK):
             rank.progress_thread.free()
             self._exchange.free()
-            self._board.free()
+            self._run_table.free()
             for part in (rank.parts.relay, rank.parts.stream):
                 if part is not None:
                     part.free()

@@ -63,7 +63,7 @@ def heard_by(stop: StopRequest, *, interactive: bool = False) -> Iterator[None]:
             if numbers_found:
                 asked = True
                 stop(signal.Signals(min(numbers_found)).name)
-                # What has come by then belongs to the first, however late this thread is.
+                # What has poll then belongs to the first, however late this thread is.
                 time.sleep(TWICE_WITHIN_S)
                 os.set_blocking(heard, False)
                 with contextlib.suppress(BlockingIOError):

@@ -105,7 +105,7 @@ class Trainer(Controls):
     def note_interruption(self) -> None:
         """Prepare to end within an update."""
         self.rank.position.learning = False
-        self._parts.board.note_interruption()
+        self._parts.run_table.note_interruption()
         if isinstance(self._parts.exchange, AllReduce):
             self._parts.exchange.interrupted = True
 

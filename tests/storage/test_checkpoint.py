@@ -353,7 +353,7 @@ def checkpointer(
         algorithm=around(learning) if learning else SimpleNamespace(optimisers={}, state=dict),
         moments=NONE,
         exchange=exchange,
-        board=SimpleNamespace(total_steps=0, go_on_from=lambda *_: None),
+        run_table=SimpleNamespace(total_steps=0, resume_from=lambda *_: None),
         stopwatch=SimpleNamespace(seconds={}),
     )
     return Checkpointer(folder, parts, Identity("0" * 32, 0, rank, size, {}), 300.0)

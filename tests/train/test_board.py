@@ -1,4 +1,4 @@
-"""The board of a run: sums are exact at the end, and requests and ends are known to all."""
+"""The run table of a run: sums are exact at the end, and requests and ends are known to all."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ METRICS: Any = SimpleNamespace(levels={"entropy": 0.5, "clip_fraction": math.nan
 
 
 def overview(agent_steps: int, mean_return: float = 1.0) -> SimpleNamespace:
-    """As a board gives it; that one starts MPI."""
+    """As a run table gives it; that one starts MPI."""
     return SimpleNamespace(agent_steps=agent_steps, mean_return=mean_return, values={"drag": 0.25})
 
 

@@ -53,8 +53,8 @@ def play(returns, ranks, simulators):
     def parts():
         return [value for _, value in recent[0].state()], [one.means()[0].value for one in recent]
 
-    board = SimpleNamespace(logging_rank=0, overview=overview, returns=parts)
-    watch, state.config = DeclineWarning(board), CONFIG
+    run_table = SimpleNamespace(logging_rank=0, overview=overview, returns=parts)
+    watch, state.config = DeclineWarning(run_table), CONFIG
     for count, value in enumerate(returns.tolist()):
         recent[count % ranks].add(count // ranks, value)
         if count % ranks == 0:

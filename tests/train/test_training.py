@@ -451,7 +451,7 @@ stop = cli.StopRequest()
 cli.StopRequest = lambda: stop
 class UntilSolved(Callback):
     def on_update(self, state):
-        seen = state._rank.parts.board.overview()
+        seen = state._rank.parts.run_table.overview()
         if seen.averaged >= 100 and seen.mean_return >= 490:
             stop("solved")
 command.run = partial(command.run, callbacks=[UntilSolved()])

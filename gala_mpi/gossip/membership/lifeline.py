@@ -1,4 +1,4 @@
-"""The roster's last resort: news between nodes that the mailboxes of their standbys no longer join.
+"""The membership table's last resort: news between nodes that the mailboxes of their standbys no longer join.
 
 A node may lose all its standbys, or all its neighbours. So nodes also form a ring: each leader *calls* the leader of
 the next node that it hears of, unless a mailbox leads there. While standbys live, nobody calls. Any rank can lead, and

@@ -74,7 +74,7 @@ class InNeighbours:
 
     `rounds` has the weights of messages in each round of the topology (`Topology.rounds`). `max_staleness` is the
     number of updates without a message of a neighbour after which that one is waited for; None: nobody ever is.
-    While this rank is `stuck` (`Roster.stuck`), the log does not blame those that it loses.
+    While this rank is `stuck` (`MembershipTable.stuck`), the log does not blame those that it loses.
     """
 
     def __init__(

@@ -1,6 +1,6 @@
-"""Which ranks pass on what is known of all ranks, to whom, and how often: the rules of the roster, without a message.
+"""The rules of the membership table: which ranks pass on what is known of all ranks, to whom, and how often.
 
-See `roster` for what they are for, and `shared_rows` for a row. All is local.
+See `table` for what they are for, and `shared_rows` for a row. All is local.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ BYTES_PER_S = 2**18
 
 
 def round_s(size: int, neighbours: int, timeout_s: float, row_bytes: int = ROW_BYTES) -> float:
-    """Seconds between two messages of a node of `size` ranks in all, see `roster`."""
+    """Seconds between two messages of a node of `size` ranks in all, see `table`."""
     frugal_s, prompt_s = size * row_bytes / BYTES_PER_S, timeout_s / (4 * max(neighbours, 1))
     return max(SHORTEST_ROUND_S, min(frugal_s, prompt_s))
 

@@ -1,8 +1,8 @@
 """What keeps those that are left one graph, whoever is gone: lost ranks, and those that have finished.
 
 If the topology without them is not strongly connected, the others are joined by a ring as well: each sends to the next
-rank that is there, too. Every rank finds this out for itself, from the roster and the topology. For a time their
-rosters differ; then a message may come from a rank that this one does not expect, and is not taken, or one may be
+rank that is there, too. Every rank finds this out for itself, from its table and the topology. For a time their
+tables differ; then a message may come from a rank that this one does not expect, and is not taken, or one may be
 missing.
 
 An edge of that ring is a mailbox as between nodes, with numbers, checksums and answers (`background`): a slot and a
@@ -37,8 +37,8 @@ import logging
 import time
 from typing import TYPE_CHECKING
 
-from gala_mpi.gossip.membership.roster import Roster
 from gala_mpi.gossip.membership.shared_rows import HEARTBEAT
+from gala_mpi.gossip.membership.table import MembershipTable
 from gala_mpi.gossip.topology import Topology
 from gala_mpi.gossip.topology.connectivity import ring_neighbours
 from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox, lay_out
@@ -61,10 +61,20 @@ class Survivors:
     """
 
     def __init__(
-        self, comm: Intracomm, progress_thread: ProgressThread, topology: Topology, nbytes: int, roster: Roster
+        self,
+        comm: Intracomm,
+        progress_thread: ProgressThread,
+        topology: Topology,
+        nbytes: int,
+        membership: MembershipTable,
     ) -> None:
-        self._rank, self._progress_thread, self._topology, self._roster = comm.rank, progress_thread, topology, roster
-        self._version, self._number = roster.version, 0
+        self._rank, self._progress_thread, self._topology, self._membership = (
+            comm.rank,
+            progress_thread,
+            topology,
+            membership,
+        )
+        self._version, self._number = membership.version, 0
         self._look_again_at_s = 0.0
         # The ring's ranks before and after this one, and their heartbeats when they were found.
         self._due: tuple[int | None, int | None] = None, None
@@ -86,21 +96,23 @@ class Survivors:
     @property
     def share(self) -> float:
         """The share of all ranks that is there, this one included."""
-        there = ~self._roster.gone
+        there = ~self._membership.gone
         return (int(there.sum()) + bool(not there[self._rank])) / len(there)
 
     @property
     def ranks_are_lost(self) -> bool:
         """Whether some rank is, rather than that all who are gone have finished."""
-        return bool(self._roster.lost.any())
+        return bool(self._membership.lost.any())
 
     def look(self) -> bool:
-        """Follow the roster, and carry what the progress thread does not; whether the ring has changed."""
+        """Follow the membership table, and carry what the progress thread does not; whether the ring has changed."""
         self._progress_thread.carry()
         begin_s = time.monotonic()
-        if self._version != self._roster.version and begin_s >= self._look_again_at_s:
-            self._version = self._roster.version
-            self._due = ring_neighbours(self._topology, self._rank, self._roster.gone, self._progress_thread.leaders)
+        if self._version != self._membership.version and begin_s >= self._look_again_at_s:
+            self._version = self._membership.version
+            self._due = ring_neighbours(
+                self._topology, self._rank, self._membership.gone, self._progress_thread.leaders
+            )
             self._heartbeats = {
                 rank: self._heartbeats.get(rank, self._beat(rank)) for rank in self._due if rank is not None
             }
@@ -113,7 +125,7 @@ class Survivors:
         return True
 
     def _beat(self, rank: int) -> int:
-        return int(self._roster.rows[rank, HEARTBEAT])
+        return int(self._membership.rows[rank, HEARTBEAT])
 
     def _turn_to(self, before: int | None, after: int | None) -> None:
         """Hear the rank `before`, and send to the rank `after`, beside the topology's; None for none."""

@@ -13,7 +13,7 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.exchange import Exchange, make_exchange, window_bytes
-from gala_mpi.gossip.membership.roster import roster_bytes
+from gala_mpi.gossip.membership.table import membership_bytes
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.relay import Relay, relay_bytes
@@ -28,8 +28,8 @@ from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.storage.checkpoint import LARGEST_COUNT
 from gala_mpi.train.assembly.lease_holders import lease_holders
-from gala_mpi.train.coordination.board import Board, row_type
 from gala_mpi.train.coordination.handover import Handover
+from gala_mpi.train.coordination.run_table import RunTable, row_type
 from gala_mpi.train.rank import Setup
 
 if TYPE_CHECKING:
@@ -47,11 +47,11 @@ def open_windows(
     stopwatch: Stopwatch,
     poller: Poller,
     row: np.dtype[np.void],
-) -> tuple[ProgressThread, Board, Exchange, Relay | None]:
+) -> tuple[ProgressThread, RunTable, Exchange, Relay | None]:
     """Make all that sends and receives, and check the room for a stream of such a `row` too. Collective."""
     comm, keys = setup.comm, config.environment.log_info
     nbytes = window_bytes(config.exchange, flat, comm, moments)
-    nbytes += roster_bytes(comm.rank, node_leaders(comm), row_type(keys).itemsize)
+    nbytes += membership_bytes(comm.rank, node_leaders(comm), row_type(keys).itemsize)
     relays = config.relays(comm.size) and all(comm.allgather(flat.data.is_cpu))
     nbytes += relay_bytes(flat.size) * relays
     if _streams(config, comm):
@@ -60,7 +60,7 @@ def open_windows(
     progress_thread = ProgressThread(comm, config.exchange.delivery)
     if comm.rank in lease_holders(progress_thread.leaders):
         setup.lease.hold()
-    board = Board(
+    run_table = RunTable(
         comm,
         progress_thread,
         config.exchange.neighbour_timeout_s,
@@ -70,7 +70,7 @@ def open_windows(
     )
 
     def attend() -> None:
-        board.come_by()
+        run_table.poll()
         stopwatch.lap("exchange")
         poller.poll()
 
@@ -79,11 +79,16 @@ def open_windows(
         # The bound is in updates, and gossip counts mixes.
         mixes = spec_for(config.learner.algorithm).mixes(config.learner)
         settings = replace(settings, max_staleness=min(settings.max_staleness * mixes, LARGEST_COUNT))
-    exchange = make_exchange(settings, flat, comm, progress_thread, attend, handover, board.roster, moments)
+    exchange = make_exchange(settings, flat, comm, progress_thread, attend, handover, run_table.membership, moments)
     if progress_thread.on_devices:
         # A message is ready a moment after the update, when the simulators are at work.
         poller.every(0.0, exchange.publish)
-    return progress_thread, board, exchange, Relay(comm, progress_thread.leaders, flat.grad.numpy()) if relays else None
+    return (
+        progress_thread,
+        run_table,
+        exchange,
+        Relay(comm, progress_thread.leaders, flat.grad.numpy()) if relays else None,
+    )
 
 
 def open_stream(

@@ -37,7 +37,7 @@ LONG_RUN_S, LONG_UPDATE_S = 600.0, 5.0
 def builtin_callbacks(rank: Rank, *, verbose: bool) -> Iterator[Callback]:
     """Those of this run."""
     yield LeaseHolder(rank)
-    yield DeclineWarning(rank.parts.board)
+    yield DeclineWarning(rank.parts.run_table)
     yield MemoryGrowthWarning(rank)
     if verbose:
         yield ProgressDisplay(rank)
@@ -53,7 +53,7 @@ def builtin_callbacks(rank: Rank, *, verbose: bool) -> Iterator[Callback]:
 
 class _OfRank(Callback):
     def __init__(self, rank: Rank) -> None:
-        self._rank, self._board = rank, rank.parts.board
+        self._rank, self._run_table = rank, rank.parts.run_table
 
 
 class LeaseHolder(_OfRank):
@@ -61,7 +61,7 @@ class LeaseHolder(_OfRank):
 
     def on_poll(self, state: TrainingState) -> None:
         """Hold it from now on, if this is that rank."""
-        if self._board.logging_rank == state.rank:
+        if self._run_table.logging_rank == state.rank:
             self._rank.setup.lease.hold()
 
 
@@ -78,17 +78,17 @@ class _Display(_OfRank, ABC):
         self.on_poll(state)
 
     def on_poll(self, state: TrainingState) -> None:
-        if self._board.logging_rank != state.rank:
+        if self._run_table.logging_rank != state.rank:
             return
         self._view = self._view or self._open(state.config.record.progress_every_s, state.total_steps)
         if self._view.due():
             with self._rank.limit(STUCK_FILES):
-                self._view.show(self._board.overview())
+                self._view.show(self._run_table.overview())
 
     def close(self) -> None:
         if self._view is not None:
             with self._rank.limit(STUCK_FILES):
-                self._view.close(self._board.overview())
+                self._view.close(self._run_table.overview())
 
 
 class ProgressDisplay(_Display):
@@ -99,12 +99,12 @@ class ProgressDisplay(_Display):
     def on_poll(self, state: TrainingState) -> None:
         """Note the steps, also between two lines."""
         if self._view is not None:
-            self._pace.note(time.monotonic(), self._board.total_steps)
+            self._pace.note(time.monotonic(), self._run_table.total_steps)
         super().on_poll(state)
 
     def _open(self, every_s: float, total_steps: int) -> Monitor:
         rank = self._rank
-        self._pace = Pace(time.monotonic(), self._board.total_steps, rank.simulators.count * rank.setup.comm.size)
+        self._pace = Pace(time.monotonic(), self._run_table.total_steps, rank.simulators.count * rank.setup.comm.size)
         return Monitor(rank.config.run, every_s, rank.position.zero_s + rank.origin.time_s, self._pace, self._rewards)
 
     def on_update(self, state: TrainingState) -> None:
@@ -206,7 +206,7 @@ class StopAtReturn(_OfRank):
     def on_update(self, state: TrainingState) -> None:
         """Without evaluations, the mean of the progress line decides, once lucky or short episodes cannot."""
         due, self._due = self._due, False
-        if due and (seen := self._board.overview()).decisive:
+        if due and (seen := self._run_table.overview()).decisive:
             self._judge(state, "mean", seen.mean_return)
 
     def on_evaluation(self, state: TrainingState, score: Score) -> None:

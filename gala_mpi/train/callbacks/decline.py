@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from gala_mpi.config import TrainConfig
     from gala_mpi.envs.environments import Episode
     from gala_mpi.train.callbacks.state import TrainingState
-    from gala_mpi.train.coordination.board import Board, Overview
+    from gala_mpi.train.coordination.run_table import Overview, RunTable
 
 # By so many standard errors the first mean may have been lucky.
 LUCK = 4.0
@@ -54,8 +54,8 @@ def remedies(config: TrainConfig) -> str:
 class DeclineWarning(Callback):
     """The logging rank warns once. After a resume, or a change of that rank, the comparison starts anew."""
 
-    def __init__(self, board: Board) -> None:
-        self._board = board
+    def __init__(self, run_table: RunTable) -> None:
+        self._run_table = run_table
         self._first: tuple[Overview, float] | None = None
         self._unseen, self._warned = 0, False
 
@@ -65,11 +65,11 @@ class DeclineWarning(Callback):
 
     def on_update(self, state: TrainingState) -> None:
         """Compare with the first mean that could decide anything."""
-        if self._warned or self._unseen * state.size < LOOK_EVERY or self._board.logging_rank != state.rank:
+        if self._warned or self._unseen * state.size < LOOK_EVERY or self._run_table.logging_rank != state.rank:
             return
-        if not (now := self._board.overview()).decisive:
+        if not (now := self._run_table.overview()).decisive:
             return
-        self._unseen, deviation = 0, episode_deviation(*self._board.returns(), now.averaged)
+        self._unseen, deviation = 0, episode_deviation(*self._run_table.returns(), now.averaged)
         first, first_deviation = self._first = self._first or (now, deviation)
         if has_declined(first, now, max(deviation, first_deviation)):
             self._warned = True

@@ -38,7 +38,7 @@ class TrainingState:
     def total_steps(self) -> int:
         """Steps of all ranks."""
         parts = self._rank.parts
-        return self.agent_steps * self.size if parts.exchange.synchronous else parts.board.total_steps
+        return self.agent_steps * self.size if parts.exchange.synchronous else parts.run_table.total_steps
 
     @property
     def time_s(self) -> float:
@@ -48,7 +48,7 @@ class TrainingState:
     @property
     def mean_return(self) -> float:
         """Over about the last 100 episodes of all ranks; NaN before the first."""
-        return self._rank.parts.board.overview().mean_return
+        return self._rank.parts.run_table.overview().mean_return
 
     @property
     def losses(self) -> dict[str, float]:

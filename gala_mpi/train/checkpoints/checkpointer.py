@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from gala_mpi.gossip.exchange import Exchange
     from gala_mpi.gossip.relay import Relay
     from gala_mpi.gossip.stream import Stream
-    from gala_mpi.train.coordination.board import Board
+    from gala_mpi.train.coordination.run_table import RunTable
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class Parts:
     moments: Moments
     algorithm: Algorithm
     exchange: Exchange
-    board: Board
+    run_table: RunTable
     stopwatch: Stopwatch
     poller: Poller
     relay: Relay | None = None
@@ -177,7 +177,7 @@ class Checkpointer:
             **vars(identity),
             update=update,
             agent_steps=agent_steps,
-            total_steps=max(parts.board.total_steps, agent_steps),
+            total_steps=max(parts.run_table.total_steps, agent_steps),
             episodes=self._episodes,
             time_s=time_s,
             best_return=best_return,
@@ -219,7 +219,7 @@ class Checkpointer:
         same = environment_of(facts.config) == environment_of(self._identity.config)
         tensors = learner.tensors, resumption.checkpoint.tensors
         saved = Saved(learner.facts.update, *tensors, resumption.own, same, resumption.current)
-        go_on = parts.algorithm.restore(saved)
+        continues = parts.algorithm.restore(saved)
         neighbours = {int(other): update for other, update in facts.neighbours.items()}
         parts.exchange.go_on_from(learner.facts.update, neighbours if resumption.own else {})
 
@@ -230,7 +230,7 @@ class Checkpointer:
 
         self._best_return = self._folder.best_return(largest_bytes(parts.flat), check)
         if not resumption.own:
-            parts.board.go_on_from(resumption.agent_steps, 0)
+            parts.run_table.resume_from(resumption.agent_steps, 0)
             return False
         counters = parts.exchange.counters
         for field in dataclasses.fields(counters):
@@ -241,9 +241,9 @@ class Checkpointer:
         parts.stopwatch.seconds.update({p: s for p, s in facts.seconds.items() if p in parts.stopwatch.seconds})
         self._episodes = self._judged = facts.episodes
         recent = facts.recent if same else []
-        self._recent.restore(recent, reset=not go_on)
-        parts.board.go_on_from(resumption.agent_steps, facts.episodes, recent, not go_on)
-        return go_on
+        self._recent.restore(recent, reset=not continues)
+        parts.run_table.resume_from(resumption.agent_steps, facts.episodes, recent, not continues)
+        return continues
 
 
 def restore_moments(moments: Moments, resumption: Resumption) -> None:

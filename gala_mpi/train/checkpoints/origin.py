@@ -90,25 +90,25 @@ def find_resumption(
 
 def go_on(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer: Checkpointer, parts: Parts) -> Origin:
     """Give the parts their states back; where the rank counts from. Collective."""
-    go_on = comm.allgather(checkpointer.restore(resumption))
-    board, kept = parts.board, comm.allgather(parts.algorithm.resumed_steps)
+    continuing = comm.allgather(checkpointer.restore(resumption))
+    run_table, kept = parts.run_table, comm.allgather(parts.algorithm.resumed_steps)
     # Ranks in step must have the same count.
     agent_steps = resumption.steps_beside(0 if parts.exchange.synchronous else sum(kept))
-    board.note_resumed(agent_steps, kept)
-    lines = [f"resumes from {board.total_steps:,} steps ({_sources(resumption)})"]
+    run_table.note_resumed(agent_steps, kept)
+    lines = [f"resumes from {run_table.total_steps:,} steps ({_sources(resumption)})"]
     if any(kept):
         lines += [f"{sum(kept):,} of these steps are of unfinished rollouts, which continue"]
     paid = comm.bcast((info.before.steps or recorded_steps(info.folder, info.segment - 1)) if comm.rank == 0 else 0)
     # Fewer may come from dealing the steps out to the ranks.
-    if (lost := paid - board.total_steps) >= comm.size:
+    if (lost := paid - run_table.total_steps) >= comm.size:
         lines += [f"{WARNING}{lost:,} steps of the last start are lost: {_why_lost(info.before, parts.algorithm)}"]
-    if anew := [rank for rank, whether in enumerate(go_on) if not whether]:
+    if anew := [rank for rank, whether in enumerate(continuing) if not whether]:
         which = "all ranks" if len(anew) == comm.size else spans(anew)
         lines += [f"simulators and their wrappers are reset on {which}"]
     return Origin(
         update=resumption.learner.facts.update,
         agent_steps=agent_steps[comm.rank],
-        total_steps=board.total_steps,
+        total_steps=run_table.total_steps,
         time_s=resumption.time_s,
         lines=lines,
         under_way=kept[comm.rank],

@@ -12,8 +12,8 @@ import threading
 
 from gala_mpi import _native
 from gala_mpi.config import ExchangeConfig, TrainConfig
-from gala_mpi.gossip.membership.roster import MAY_BLOCK
 from gala_mpi.gossip.membership.shared_rows import FLAGS
+from gala_mpi.gossip.membership.table import MAY_BLOCK
 from gala_mpi.mpi.threads import join_fully
 from gala_mpi.mpi.window import may_call_from_threads
 from gala_mpi.train.callbacks.base import Dispatcher
@@ -40,10 +40,10 @@ class Heartbeat:
 
     def __init__(self, rank: Rank, stopping: Stopping, saver: Saver, events: Dispatcher, tally: Tally) -> None:
         self._rank, self._stopping, self._saver, self._events = rank, stopping, saver, events
-        self._board, self._handover, self._tally = rank.parts.board, rank.handover, tally
+        self._run_table, self._handover, self._tally = rank.parts.run_table, rank.handover, tally
         self._timeout_s = rank.config.exchange.neighbour_timeout_s
         self._every_s = min(LOOK_EVERY_S, self._timeout_s / 8)
-        self._longest_s = self._board.roster.longest_block_s = longest_step_s(rank.config)
+        self._longest_s = self._run_table.membership.longest_block_s = longest_step_s(rank.config)
         self._abandon_s, self._busy, self._saved_for_stop = math.inf, 0, False
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._stand_in, name="heartbeat", daemon=True)
@@ -68,7 +68,7 @@ class Heartbeat:
             raise error
         PROGRESS.calls += 1
         if self._handover.blocked_s > self._timeout_s / 8:
-            self._board.roster.mine[FLAGS] |= MAY_BLOCK
+            self._run_table.membership.mine[FLAGS] |= MAY_BLOCK
         self._attend(may_save=self._handover.waiting or not self._rank.position.learning)
         self._events.emit_directly("on_poll")
 
@@ -95,12 +95,12 @@ class Heartbeat:
         age_s = now_s - self._rank.position.update_began_s
         is_long = age_s >= min(LONG_UPDATE_S, self._timeout_s / 8)
         if is_long and not self._handover.waiting:
-            self._board.busy[self._rank.setup.comm.rank] += 1
+            self._run_table.busy[self._rank.setup.comm.rank] += 1
         if is_long:
             self._tally.publish()
         # Not the time limit: a run that cannot keep a rollout, and whose limit is below one, would never advance.
         stops = self._stopping.requested()
-        self._board.come_by()
+        self._run_table.poll()
         self._excuse_the_busy()
         if stops:
             self._abandon_s = min(self._abandon_s, now_s + FINISH_WITHIN_S)
@@ -119,11 +119,11 @@ class Heartbeat:
 
     def _excuse_the_busy(self) -> None:
         """While some rank works on a long update, those that wait for it send nothing either. They are not lost."""
-        roster, before, self._busy = self._board.roster, self._busy, int(self._board.busy.sum())
-        if self._busy == before and not roster.blocked().any():
+        membership, before, self._busy = self._run_table.membership, self._busy, int(self._run_table.busy.sum())
+        if self._busy == before and not membership.blocked().any():
             return
         for neighbour in self._rank.parts.exchange.in_neighbours:
-            if not neighbour.lost and not roster.suspects(neighbour.rank):
+            if not neighbour.lost and not membership.suspects(neighbour.rank):
                 neighbour.silent_s = 0.0
-        if self._handover.waiting and not roster.lost.any():
+        if self._handover.waiting and not membership.lost.any():
             PROGRESS.calls += 1

@@ -33,7 +33,7 @@ class Mixer:
             # The bookkeeping since the optimiser's step can take as long as the exchange of a small network.
             parts.stopwatch.lap("status")
             adopted = self._step()
-            parts.board.report(position.agent_steps, parts.exchange.counters.staleness)
+            parts.run_table.report(position.agent_steps, parts.exchange.counters.staleness)
             parts.stopwatch.lap("status")
         return adopted
 

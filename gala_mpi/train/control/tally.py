@@ -33,19 +33,19 @@ class Tally:
         if self.episodes:
             self._publish_episodes()
             self._rank.checkpointer.settle()
-            self._rank.parts.board.settle()
+            self._rank.parts.run_table.settle()
             self._rank.parts.stopwatch.lap("record")
         self.episodes, self._published = [], 0
 
     def publish(self) -> None:
         """Let checkpoints and the other ranks know of the update under way. Short updates spare themselves that."""
-        self._rank.parts.board.note_steps(self._position.paid_steps)
+        self._rank.parts.run_table.note_steps(self._position.paid_steps)
         self._publish_episodes()
 
     def record(self) -> None:
         """Publish, and add a row to the table `progress`."""
         self.publish()
-        position, total = self._position, self._rank.parts.board.total_steps
+        position, total = self._position, self._rank.parts.run_table.total_steps
         update, share = position.update + bool(position.under_way), position.under_way / self._batch
         self._rank.metrics.note_progress(position.now_s(), update, position.paid_steps, total, share)
 
@@ -57,4 +57,4 @@ class Tally:
         if self._longest:
             overdue = rank.simulators.oldest_episode > 2 * self._longest
             rank.checkpointer.note_episodes(new, overdue)
-            rank.parts.board.note_episodes(new, overdue)
+            rank.parts.run_table.note_episodes(new, overdue)

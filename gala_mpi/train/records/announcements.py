@@ -71,7 +71,7 @@ def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[floa
         scope += ", since the resume" * bool(rank.setup.info.segment)
         mean = legible(best.mean_return, 2, commas=False)
         lines += [f"best evaluation: mean return {mean} at {count_of(best.total_steps, 'step')}{scope}"]
-    spent = result.total_steps >= config.run.total_steps and not rank.parts.board.interrupted
+    spent = result.total_steps >= config.run.total_steps and not rank.parts.run_table.interrupted
     in_time = config.run.time_limit_s is None or spent
     ended = "finished" if in_time else "time limit reached"
     if result.unwritten:
@@ -82,10 +82,10 @@ def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[floa
     steps = count_of(result.total_steps, "step") + (f", {new_steps:,} of them" if rank.setup.info.segment else "")
     summary = (
         f"{ended}: {steps} in {result.seconds:,.1f} s ({per_second(new_steps / max(result.seconds, 1e-9))}), "
-        f"{returns_line(rank.parts.board.overview())}, {cost(config, new_steps, nodes * result.seconds, energy_j)}"
+        f"{returns_line(rank.parts.run_table.overview())}, {cost(config, new_steps, nodes * result.seconds, energy_j)}"
     )
     onward = "" if rank.setup.lease.lost or not result.folder.is_dir() else _onward(result, new_steps, spent)
-    if rank.parts.board.interrupted:
+    if rank.parts.run_table.interrupted:
         lines += rank.parts.algorithm.interruption_lines()
     return "\n".join([*lines, *result.faults, summary, f"metrics in {result.folder}{onward}"])
 

@@ -20,7 +20,7 @@ from tensorboard.summary.writer.record_writer import RecordWriter
 from gala_mpi.files import first_line
 
 if TYPE_CHECKING:
-    from gala_mpi.train.coordination.board import Overview
+    from gala_mpi.train.coordination.run_table import Overview
     from gala_mpi.train.records.metrics import Metrics
 
 log = logging.getLogger(__name__)

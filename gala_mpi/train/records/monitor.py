@@ -19,7 +19,7 @@ from gala_mpi.train.records.pace import Pace
 from gala_mpi.units import count_of, legible, steps_of_budget
 
 if TYPE_CHECKING:
-    from gala_mpi.train.coordination.board import Overview
+    from gala_mpi.train.coordination.run_table import Overview
 
 LIVE_EVERY_S = 0.5
 

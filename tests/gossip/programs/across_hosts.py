@@ -88,10 +88,10 @@ def suspended():
 
 
 def go_on_without_the_victim(gossip, window):
-    roster = gossip._connections.own_roster
-    step_until(gossip, lambda: roster.lost[VICTIM])
-    beats = roster.rows[:, HEARTBEAT].copy()
-    step_until(gossip, lambda: (roster.rows[:, HEARTBEAT] > beats).sum() == healthy.size)
+    membership = gossip._connections.own_membership
+    step_until(gossip, lambda: membership.lost[VICTIM])
+    beats = membership.rows[:, HEARTBEAT].copy()
+    step_until(gossip, lambda: (membership.rows[:, HEARTBEAT] > beats).sum() == healthy.size)
     if world.rank == 0:
         # More pending Puts than osc/ucx has requests for; then more than it starts without flushing all targets.
         held.extend(window.start_put(WORD, VICTIM, 0) for _ in range(300))

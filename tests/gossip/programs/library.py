@@ -542,7 +542,7 @@ def who_waits_for_the_mean_is_there_for_the_others() -> None:
         return
     model = rank_model()
     with gala_mpi.Gossip(model, COMM) as gossip:
-        rows, deadline = gossip._connections.own_roster.rows, time.monotonic() + TIMEOUT_S
+        rows, deadline = gossip._connections.own_membership.rows, time.monotonic() + TIMEOUT_S
         heard = [neighbour for neighbour in gossip.in_neighbours if neighbour.rank == LAST]
         if RANK != LAST:
             seen = set()

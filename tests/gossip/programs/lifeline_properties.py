@@ -19,45 +19,48 @@ import numpy as np
 from gala_mpi.gossip.membership.lifeline import Slot, sealed
 
 sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks" / "speed"))
-from roster import TIMEOUT_S, Cluster, Roster, module, standbys_among
+from roster import TIMEOUT_S, Cluster, MembershipTable, module, standbys_among
 
 PER_NODE = 5
 UPDATE_S = TIMEOUT_S / 30
 
 
 class Run:
-    """Ranks that come by once an update, in any order. `may_hang`: as on a library where calls to the dead do."""
+    """Ranks that poll once an update, in any order. `may_hang`: as on a library where calls to the dead do."""
 
     def __init__(self, nodes: int, *, may_hang: bool, seed: int = 0) -> None:
         self._now_s, self._chance = 1_000.0, random.Random(seed)
         module.time = SimpleNamespace(monotonic=lambda: self._now_s, time=lambda: self._now_s)
         module.may_hang_on_the_dead = lambda: may_hang
         cluster = Cluster(nodes * PER_NODE, PER_NODE)
-        self.rosters = [cluster.roster(rank, delivers=True) for rank in range(cluster.size)]
+        self.tables = [cluster.roster(rank, delivers=True) for rank in range(cluster.size)]
         self.without((), timeouts=0.2)
 
-    def updates(self, silent: Collection[int], timeouts: float) -> Iterator[list[Roster]]:
-        """The others' rosters after each update, for so long."""
-        others = [one for rank, one in enumerate(self.rosters) if rank not in silent]
+    def updates(self, silent: Collection[int], timeouts: float) -> Iterator[list[MembershipTable]]:
+        """The others' membership tables after each update, for so long."""
+        others = [one for rank, one in enumerate(self.tables) if rank not in silent]
         for _ in range(int(timeouts * TIMEOUT_S / UPDATE_S)):
             self._now_s += UPDATE_S
             self._chance.shuffle(others)
-            for roster in others:
-                roster.come_by()
+            for membership in others:
+                membership.poll()
             yield others
 
     def without(self, silent: Collection[int], timeouts: float = 2.0) -> set[int]:
         """Go on for so long; then the others have lost just those. Whom any of them had lost at any time."""
         ever = False
         for others in self.updates(silent, timeouts):
-            ever = ever | np.any([roster.lost for roster in others], axis=0)
-        for roster in others:
-            assert np.flatnonzero(roster.lost).tolist() == sorted(silent), (sorted(silent), np.flatnonzero(roster.lost))
+            ever = ever | np.any([membership.lost for membership in others], axis=0)
+        for membership in others:
+            assert np.flatnonzero(membership.lost).tolist() == sorted(silent), (
+                sorted(silent),
+                np.flatnonzero(membership.lost),
+            )
         return set(np.flatnonzero(ever).tolist())
 
     def called(self) -> set[int]:
         """Who has ever been called."""
-        return {rank for roster in self.rosters for rank in roster._progress_thread.ends}
+        return {rank for membership in self.tables for rank in membership._progress_thread.ends}
 
 
 def standbys(*nodes: int) -> set[int]:
@@ -79,7 +82,7 @@ def nodes_without_standbys_are_never_lost_and_standbys_may_come_back() -> None:
         run = Run(nodes, may_hang=True)
         assert run.without(dead) == dead and not run.called() & dead, dead
         run.without((), timeouts=0.5)
-        assert not any(call.wanted for roster in run.rosters for call in roster._progress_thread.ends.values())
+        assert not any(call.wanted for membership in run.tables for call in membership._progress_thread.ends.values())
 
 
 def standbys_call_nobody_who_is_dead() -> None:
@@ -93,10 +96,10 @@ def a_search_that_hangs_is_not_repeated() -> None:
     """Rank 2 leads its node, calls a dead rank, and falls silent for that. Rank 4 is the last."""
     run, dead = Run(2, may_hang=True), standbys(0) | whole(1)
     run.without(standbys(0))
-    known = set(run.rosters[2]._progress_thread.ends)
-    assert any(set(run.rosters[2]._progress_thread.ends) > known for _ in run.updates(dead, timeouts=1.0))
+    known = set(run.tables[2]._progress_thread.ends)
+    assert any(set(run.tables[2]._progress_thread.ends) > known for _ in run.updates(dead, timeouts=1.0))
     run.without(dead | {2})
-    assert not run.rosters[4]._progress_thread.ends
+    assert not run.tables[4]._progress_thread.ends
 
 
 def a_rank_that_dies_before_it_searches_keeps_no_other_from_it() -> None:
@@ -108,7 +111,7 @@ def a_rank_that_dies_before_it_searches_keeps_no_other_from_it() -> None:
 def who_leads_again_calls_nobody_who_has_died_meanwhile() -> None:
     run = Run(2, may_hang=True)
     run.without(standbys(0))
-    call = run.rosters[2]._progress_thread.ends[PER_NODE]
+    call = run.tables[2]._progress_thread.ends[PER_NODE]
     assert call.wanted
     run.without((), timeouts=0.5)
     run.without({PER_NODE})
@@ -133,7 +136,7 @@ def whoever_dies(cases: int) -> None:
         chance = random.Random(seed)
         run, dead = Run(chance.randint(2, 9), may_hang=False, seed=seed), set()
         for share in (chance.choice([0.5, 0.7, 0.85]), 0.4):
-            dead |= {rank for rank in range(len(run.rosters)) if chance.random() < share}
+            dead |= {rank for rank in range(len(run.tables)) if chance.random() < share}
             run.without(dead, timeouts=2.5)
 
 

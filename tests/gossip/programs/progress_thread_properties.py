@@ -365,7 +365,7 @@ class Turning(RuleBasedStateMachine):
         passed_s=st.sampled_from([0.02, 0.2, 6.0]),
     )
     def go_on(self, steps: list[Any], passed_s: float) -> None:
-        """The progress threads of these ranks come by, and words land."""
+        """The progress threads of these ranks poll, and words land."""
         CLOCK.now_s += passed_s
         for step in steps:
             if step == "land all":
@@ -603,7 +603,7 @@ def progress_thread_with(*networks: Network) -> tuple[ProgressThread, list[Backg
 
 
 def receive(network: Network, inbox: BackgroundInbox) -> int | None:
-    """All lands; the other rank's progress thread comes by; what its learner then takes."""
+    """All lands; the other rank's progress thread polls; what its learner then takes."""
     network.land_all()
     inbox.look()
     inbox.start()
@@ -613,7 +613,7 @@ def receive(network: Network, inbox: BackgroundInbox) -> int | None:
 
 
 def drained(progress_thread: ProgressThread, *mailboxes: tuple[Network, BackgroundInbox]) -> bool:
-    """`drain`, while other ranks' progress threads come by."""
+    """`drain`, while other ranks' progress threads poll."""
     ending = threading.Event()
 
     def run() -> None:
@@ -772,20 +772,20 @@ def half_a_message_is_no_sign_of_life() -> None:
 
 
 def first_of_a_ring() -> tuple[Survivors, SimpleNamespace]:
-    """Rank 0 of a ring of 6, and its roster."""
-    roster = SimpleNamespace(
+    """Rank 0 of a ring of 6, and its membership table."""
+    membership = SimpleNamespace(
         rows=np.zeros((6, ROW_WORDS), np.int64), gone=np.zeros(6, np.bool_), lost=np.zeros(6, np.bool_), version=0
     )
     progress_thread = SimpleNamespace(leaders=[0], needed=False, add=lambda end, peer: end, carry=lambda: None)
-    survivors = Survivors(MPI.COMM_WORLD, progress_thread, make_topology("ring", 6), CAPACITY, roster)  # type: ignore[arg-type]
+    survivors = Survivors(MPI.COMM_WORLD, progress_thread, make_topology("ring", 6), CAPACITY, membership)  # type: ignore[arg-type]
     # This rank alone has windows; the others are on its node.
     progress_thread.leaders = [0] * 6
-    return survivors, roster
+    return survivors, membership
 
 
 def what_came_before_a_rank_was_turned_to_counts_for_nothing() -> None:
     """It may be hours old: its sender took another rank for lost for a while, and this one did not hear of it."""
-    survivors, roster = first_of_a_ring()
+    survivors, membership = first_of_a_ring()
     message = background.Snapshot(CAPACITY)
     background.fill(message.header, 4, 3, CAPACITY, {"update": 7, "time_s": 0.0, "agent_steps": 0})
 
@@ -795,10 +795,10 @@ def what_came_before_a_rank_was_turned_to_counts_for_nothing() -> None:
         survivors._window.memory(survivors._slot, sealed.nbytes)[:] = sealed
 
     land()
-    roster.gone[5] = True
-    roster.version += 1
+    membership.gone[5] = True
+    membership.version += 1
     while not survivors.look():
-        roster.rows[:5, HEARTBEAT] += 1
+        membership.rows[:5, HEARTBEAT] += 1
     inbox = survivors.inbox
     assert survivors.source == 4 and inbox is not None
     inbox.look()
@@ -811,21 +811,21 @@ def what_came_before_a_rank_was_turned_to_counts_for_nothing() -> None:
 
 def a_rank_without_a_sign_is_not_turned_to() -> None:
     """It may be dead, and not lost yet. Rank 0 of a ring of 6 sends to rank 1."""
-    survivors, roster = first_of_a_ring()
+    survivors, membership = first_of_a_ring()
 
     def lose(*ranks: int) -> None:
-        roster.gone[list(ranks)] = True
-        roster.version += 1
+        membership.gone[list(ranks)] = True
+        membership.version += 1
 
     lose(1)
     assert not survivors.look() and survivors.outbox is None
     # Rank 2 has died as well: its last sign was before.
-    roster.rows[3:, HEARTBEAT] += 1
+    membership.rows[3:, HEARTBEAT] += 1
     assert not survivors.look()
     lose(2)
     assert not survivors.look()
     while not survivors.look():
-        roster.rows[3:, HEARTBEAT] += 1
+        membership.rows[3:, HEARTBEAT] += 1
     assert survivors.outbox is not None and survivors.outbox.target == 3
     assert not survivors.look()
     survivors.free()

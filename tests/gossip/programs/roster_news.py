@@ -25,7 +25,7 @@ def lost_after(update_s: float, spread: float, *, dead_from: int) -> list[tuple[
     random, clock = np.random.default_rng(1), SimpleNamespace(now_s=1_000.0)
     module.time = SimpleNamespace(monotonic=lambda: clock.now_s, time=lambda: clock.now_s)  # type: ignore[assignment]
     cluster = Cluster(NODES * PER_NODE)
-    rosters = [cluster.roster(leader, delivers=True) for leader in cluster.parts]
+    tables = [cluster.roster(leader, delivers=True) for leader in cluster.parts]
     due_s = clock.now_s + update_s * random.random(NODES) * (spread > 0)
     looks, seen = 0, []
     while looks < UPDATES:
@@ -35,10 +35,10 @@ def lost_after(update_s: float, spread: float, *, dead_from: int) -> list[tuple[
         if place == DEAD and looks >= dead_from:
             continue
         cluster.local_rows(place * PER_NODE)[1:, HEARTBEAT] += 1
-        rosters[place].come_by()
+        tables[place].poll()
         if place == 0:
             looks += 1
-            seen.append((looks, {int(rank) // PER_NODE for rank in np.flatnonzero(rosters[0].lost)}))
+            seen.append((looks, {int(rank) // PER_NODE for rank in np.flatnonzero(tables[0].lost)}))
     return seen
 
 
@@ -48,15 +48,15 @@ def lost_after_leaders(deaths: dict[int, int]) -> set[frozenset[int]]:
     module.time = SimpleNamespace(monotonic=lambda: clock.now_s, time=lambda: clock.now_s)  # type: ignore[assignment]
     cluster = Cluster(2 * PER_NODE)
     standbys = [leader + standby for leader in cluster.parts for standby in standbys_among(PER_NODE)]
-    rosters = {rank: cluster.roster(rank, delivers=True) for rank in standbys}
+    tables = {rank: cluster.roster(rank, delivers=True) for rank in standbys}
     others = {leader: [r for r in range(PER_NODE) if leader + r not in standbys] for leader in cluster.parts}
     for look in range(400):
         clock.now_s += 1.0
         for leader, ranks in others.items():
             cluster.local_rows(leader)[ranks, HEARTBEAT] += 1
         for rank in [rank for rank in standbys if look < deaths.get(rank, look + 1)]:
-            rosters[rank].come_by()
-    return {frozenset(np.flatnonzero(rosters[rank].lost).tolist()) for rank in standbys if rank not in deaths}
+            tables[rank].poll()
+    return {frozenset(np.flatnonzero(tables[rank].lost).tolist()) for rank in standbys if rank not in deaths}
 
 
 for pause in (0, 40, 150):

@@ -1,14 +1,14 @@
-"""The roster on ranks of pretended nodes: mpirun -n 10 python tests/gossip/programs/roster_properties.py WHAT
+"""The membership table on ranks of pretended nodes: mpirun -n 10 python tests/gossip/programs/roster_properties.py WHAT
 
 With a VARIANT if there is to be one. All ranks are on one host; each five of them are taken for a node, which share
 memory, and send messages to others. The first, the second and the fourth of each are standbys.
 
 whole:   ranks write rows of equal words as fast as they can, and all must be whole, and never go back; then they
          finish, and every rank must know every last word. Windows are as large as preflight is told
-silent:  the leader of a node does not come by until it is lost, and nobody else may be; then it comes back
+silent:  the leader of a node does not poll until it is lost, and nobody else may be; then it comes back
 
 Variants: `slow` writers pause in the midst of a row; `two-leaders`: all standbys lead at all times; `two`: the leader
-and the next standby are silent; `all`: all standbys of all nodes are; `stuck`: the leader comes by, but its progress
+and the next standby are silent; `all`: all standbys of all nodes are; `stuck`: the leader polls, but its progress
 thread does not come back from MPI; `torn` (wrong): slow, and readers do not look again; `backwards` (wrong): rows are
 merged whatever their beat.
 """
@@ -22,10 +22,10 @@ from collections.abc import Callable
 import numpy as np
 from mpi4py import MPI
 
-from gala_mpi.gossip.membership import roster as module
+from gala_mpi.gossip.membership import table as module
 from gala_mpi.gossip.membership.news import ROW_BYTES, standbys_among
-from gala_mpi.gossip.membership.roster import Roster, roster_bytes
 from gala_mpi.gossip.membership.shared_rows import HEARTBEAT, Rows, SharedRows
+from gala_mpi.gossip.membership.table import MembershipTable, membership_bytes
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.waiting import wait_until
 
@@ -67,20 +67,20 @@ def takes_whatever_comes(rows: Rows, found: Rows) -> bool:
     return True
 
 
-def all_standbys_lead(roster: Roster) -> bool:
-    return roster._is_standby
+def all_standbys_lead(membership: MembershipTable) -> bool:
+    return membership._is_standby
 
 
-def make(variant: str, timeout_s: float) -> tuple[Roster, ProgressThread]:
+def make(variant: str, timeout_s: float) -> tuple[MembershipTable, ProgressThread]:
     if variant in ("slow", "torn"):
         module.SharedRows = WritesSlowly if variant == "slow" else DoesNotLookAgain
     elif variant == "backwards":
         module.merge = takes_whatever_comes
     elif variant == "two-leaders":
-        Roster._leads = all_standbys_lead
+        MembershipTable._leads = all_standbys_lead
     progress_thread = ProgressThread(world, "inline")
     progress_thread.leaders = [rank - rank % PER_NODE for rank in range(world.size)]
-    return Roster(world, progress_thread, timeout_s), progress_thread
+    return MembershipTable(world, progress_thread, timeout_s), progress_thread
 
 
 def check(rows: Rows, before: Rows) -> None:
@@ -91,75 +91,75 @@ def check(rows: Rows, before: Rows) -> None:
     before[:] = rows
 
 
-def come_by_until(roster: Roster, done: Callable[[], bool]) -> None:
-    """Come by again and again."""
+def poll_until(membership: MembershipTable, done: Callable[[], bool]) -> None:
+    """Poll again and again."""
 
     def look() -> bool:
-        roster.come_by()
+        membership.poll()
         return done()
 
-    assert wait_until(look, DEADLINE_S), roster.rows.tolist()
+    assert wait_until(look, DEADLINE_S), membership.rows.tolist()
 
 
-def end(roster: Roster, progress_thread: ProgressThread) -> None:
+def end(membership: MembershipTable, progress_thread: ProgressThread) -> None:
     """Finish, and meet the others."""
-    roster.finish()
-    come_by_until(roster, lambda: bool(roster.gone.all()))
-    roster.meet()
-    come_by_until(roster, world.Ibarrier().Test)
-    assert not roster.lost.any()
+    membership.finish()
+    poll_until(membership, lambda: bool(membership.gone.all()))
+    membership.meet()
+    poll_until(membership, world.Ibarrier().Test)
+    assert not membership.lost.any()
     progress_thread.free()
-    roster.free()
+    membership.free()
 
 
 def whole(variant: str) -> None:
-    roster, progress_thread = make(variant, 60.0)
-    windows = [roster._window, roster._lifeline._window, *roster._mailboxes._windows]
-    assert sum(len(window._memory) for window in windows) == roster_bytes(world.rank, progress_thread.leaders)
-    before, count = roster.rows.copy(), 0
+    membership, progress_thread = make(variant, 60.0)
+    windows = [membership._window, membership._lifeline._window, *membership._mailboxes._windows]
+    assert sum(len(window._memory) for window in windows) == membership_bytes(world.rank, progress_thread.leaders)
+    before, count = membership.rows.copy(), 0
     # The deadline is for each step of the row that is furthest behind.
     reached, deadline = 0, time.monotonic() + DEADLINE_S
-    while roster.rows[:, 2].min() < ENOUGH or count < 10 * ENOUGH:
-        if (least := roster.rows[:, 2].min()) > reached:
+    while membership.rows[:, 2].min() < ENOUGH or count < 10 * ENOUGH:
+        if (least := membership.rows[:, 2].min()) > reached:
             reached, deadline = least, time.monotonic() + DEADLINE_S
-        assert time.monotonic() < deadline, roster.rows.tolist()
+        assert time.monotonic() < deadline, membership.rows.tolist()
         count += 1
-        roster.mine[2:] = count
-        roster.come_by()
-        check(roster.rows, before)
+        membership.mine[2:] = count
+        membership.poll()
+        check(membership.rows, before)
     # Until others have come here too they need what this rank passes on.
-    come_by_until(roster, world.Ibarrier().Test)
-    changes = roster.version
+    poll_until(membership, world.Ibarrier().Test)
+    changes = membership.version
     last = np.array(world.allgather(count))
-    end(roster, progress_thread)
-    assert (roster.rows[:, 2:] == last[:, None]).all(), (roster.rows.tolist(), last)
-    assert changes == 0 < roster.version <= world.size
+    end(membership, progress_thread)
+    assert (membership.rows[:, 2:] == last[:, None]).all(), (membership.rows.tolist(), last)
+    assert changes == 0 < membership.version <= world.size
 
 
 def silent(variant: str) -> None:
-    roster, progress_thread = make(variant, 12.0)
+    membership, progress_thread = make(variant, 12.0)
     standbys = [rank for rank in range(world.size) if rank % PER_NODE in standbys_among(PER_NODE)]
     victims = {"two": standbys[:2], "all": standbys}.get(variant, standbys[:1])
-    come_by_until(roster, lambda: bool((roster.rows[:, HEARTBEAT] > 0).all()))
-    come_by_until(roster, world.Ibarrier().Test)
+    poll_until(membership, lambda: bool((membership.rows[:, HEARTBEAT] > 0).all()))
+    poll_until(membership, world.Ibarrier().Test)
     if world.rank in victims and variant == "stuck":
-        ProgressThread.stuck_s, roster._send, roster._take = 1e9, lambda nodes: None, lambda: None
-        come_by_until(roster, world.Ibarrier().Test)
-        assert not roster.lost.any()
+        ProgressThread.stuck_s, membership._send, membership._take = 1e9, lambda nodes: None, lambda: None
+        poll_until(membership, world.Ibarrier().Test)
+        assert not membership.lost.any()
         ProgressThread.stuck_s = 0.0
-        del roster._send, roster._take
+        del membership._send, membership._take
     elif world.rank in victims:
         assert wait_until(world.Ibarrier().Test, DEADLINE_S)
         # It was not looking itself, so it misses nobody.
-        roster.come_by()
-        assert not roster.lost.any()
+        membership.poll()
+        assert not membership.lost.any()
     else:
-        come_by_until(roster, lambda: bool(roster.lost[victims].all()))
-        assert roster.lost.nonzero()[0].tolist() == victims and roster.gone[victims].all()
-        assert 1 <= roster.version <= len(victims)
-        come_by_until(roster, world.Ibarrier().Test)
-    come_by_until(roster, lambda: not roster.lost.any())
-    end(roster, progress_thread)
+        poll_until(membership, lambda: bool(membership.lost[victims].all()))
+        assert membership.lost.nonzero()[0].tolist() == victims and membership.gone[victims].all()
+        assert 1 <= membership.version <= len(victims)
+        poll_until(membership, world.Ibarrier().Test)
+    poll_until(membership, lambda: not membership.lost.any())
+    end(membership, progress_thread)
 
 
 what, variant = sys.argv[1], (*sys.argv[2:], "")[0]

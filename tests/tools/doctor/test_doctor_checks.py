@@ -183,7 +183,7 @@ def test_windows_must_be_unified() -> None:
     problem = "the memory model of windows is not MPI_WIN_UNIFIED"
     finding = libraries.windows(problem, OPENMPI)
     assert finding.status == FAIL and "OMPI_MCA_osc=sm,rdma,ucx" in finding.fix and finding.message == problem
-    # All-reduce needs them too: the board lies in one.
+    # All-reduce needs them too: the run table lies in one.
     assert "allreduce" not in finding.fix and "OMPI" not in libraries.windows(problem, MPICH).fix
 
 

@@ -1,4 +1,4 @@
-"""The board of ranks on pretended nodes: mpirun -n 8 python tests/train/programs/board_properties.py RANKS_PER_NODE
+"""The run table of ranks on pretended nodes: mpirun -n 8 python tests/train/programs/board_properties.py RANKS_PER_NODE
 
 Ranks take steps at speeds of their own, one asks all to stop, and they end in different ways. In the moment in which a
 rank sees that all are done, it must know all sums to the last step.
@@ -16,8 +16,8 @@ from gala_mpi.envs.environments import Episode
 from gala_mpi.episode_means import WINDOW
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.waiting import wait_until
-from gala_mpi.train.coordination import board as module
-from gala_mpi.train.coordination.board import Board
+from gala_mpi.train.coordination import run_table as module
+from gala_mpi.train.coordination.run_table import RunTable
 
 DEADLINE_S = 240
 BEFORE = 1_000
@@ -38,19 +38,19 @@ def returns_of(rank: int) -> list[float]:
     return [100.0 * rank + number for number in range(5 if rank == 0 else UPDATES)]
 
 
-def come_by_until(board: Board, done: Callable[[], bool]) -> None:
+def poll_until(run_table: RunTable, done: Callable[[], bool]) -> None:
     def look() -> bool:
-        board.come_by()
+        run_table.poll()
         return done()
 
     assert wait_until(look, DEADLINE_S), f"rank {world.rank}"
 
 
-def check_the_end(board: Board) -> None:
+def check_the_end(run_table: RunTable) -> None:
     """All is known exactly."""
     kept = [returns_of(rank)[-math.ceil(WINDOW / size) :] for rank in range(size)]
-    overview = board.overview()
-    assert board.total_steps == overview.agent_steps == sum(map(steps_of, range(size)))
+    overview = run_table.overview()
+    assert run_table.total_steps == overview.agent_steps == sum(map(steps_of, range(size)))
     assert overview.episodes == sum(len(returns_of(rank)) for rank in range(size))
     assert overview.averaged == sum(map(len, kept))
     assert math.isclose(overview.mean_return, sum(sum(own) / len(own) for own in kept) / size)
@@ -58,46 +58,46 @@ def check_the_end(board: Board) -> None:
     assert overview.values.keys() == means.keys()
     assert all(math.isclose(overview.values[key], mean) for key, mean in means.items())
     assert overview.staleness == size - 1
-    assert (board.diverged, board.failed, board.unwritten) == ([1], [2, 3], [3])
-    assert board.lost == [] and board.logging_rank == 0
+    assert (run_table.diverged, run_table.failed, run_table.unwritten) == ([1], [2, 3], [3])
+    assert run_table.lost == [] and run_table.logging_rank == 0
 
 
 progress_thread = ProgressThread(world, "inline")
 progress_thread.leaders = [rank - rank % per_node for rank in range(size)]
-board = Board(world, progress_thread, 60.0, KEYS, budget=10**9)
+run_table = RunTable(world, progress_thread, 60.0, KEYS, budget=10**9)
 rank = world.rank
-assert math.isnan(board.overview().mean_return) and board.overview().averaged == 0
-board.go_on_from([BEFORE] * size, 0)
-assert board.total_steps == BEFORE * size
+assert math.isnan(run_table.overview().mean_return) and run_table.overview().averaged == 0
+run_table.resume_from([BEFORE] * size, 0)
+assert run_table.total_steps == BEFORE * size
 for update in range(1, UPDATES + 1):
     values = {"is_success": float(rank == 0)} | {key: 1e100 * n for n, key in enumerate(KEYS) if n and rank == size - 1}
-    board.note_episodes([Episode(0, value, 1, values) for value in returns_of(rank)[update - 1 : update]])
-    board.report(BEFORE + update * (rank + 1), rank)
-assert not (rank == 4 and board.stop_requested)
+    run_table.note_episodes([Episode(0, value, 1, values) for value in returns_of(rank)[update - 1 : update]])
+    run_table.report(BEFORE + update * (rank + 1), rank)
+assert not (rank == 4 and run_table.stop_requested)
 if rank == 4:
-    board.ask_all_to_stop()
-come_by_until(board, lambda: board.stop_requested)
-assert not board.all_done
-board.finish(diverged=rank == 1, failed=rank in (2, 3), unwritten=rank == 3)
-come_by_until(board, lambda: board.all_done)
-check_the_end(board)
-board.meet()
-come_by_until(board, world.Ibarrier().Test)
-check_the_end(board)
+    run_table.ask_all_to_stop()
+poll_until(run_table, lambda: run_table.stop_requested)
+assert not run_table.all_done
+run_table.finish(diverged=rank == 1, failed=rank in (2, 3), unwritten=rank == 3)
+poll_until(run_table, lambda: run_table.all_done)
+check_the_end(run_table)
+run_table.meet()
+poll_until(run_table, world.Ibarrier().Test)
+check_the_end(run_table)
 if per_node == size:
     # However short the updates, each is published, and near the end of the budget each reads the others' steps.
     module.POLL_EVERY_S = math.inf
     for budget, known in ((10**9, 10), (20 * size, 10 * size)):
-        other = Board(world, progress_thread, 60.0, budget=budget)
-        other.go_on_from([0] * size, 0)
+        other = RunTable(world, progress_thread, 60.0, budget=budget)
+        other.resume_from([0] * size, 0)
         for turn in [*range(size), 0]:
             if turn == rank:
                 other.report(9 + (rank > 0 or other.total_steps > 0), 0)
             world.Barrier()
         assert rank or other.total_steps == known
-        come_by_until(other, lambda other=other: other.total_steps == 10 * size)
+        poll_until(other, lambda other=other: other.total_steps == 10 * size)
         other.free()
 progress_thread.free()
-board.free()
+run_table.free()
 if rank == 0:
     print("as promised")

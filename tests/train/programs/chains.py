@@ -264,7 +264,7 @@ def check_forecast(step_s, start_up_s, groups):
     position, true_speed = some(paid_steps=resumed_at), ranks * simulators / step_s
     config = some(run=some(total_steps=origin.total_steps + 7200 * true_speed), learner=some(rollout_steps=5))
     state = some(rank=0, size=ranks, time_s=50, config=config)
-    rank = some(origin=origin, position=position, simulators=some(count=simulators), parts=some(board=None))
+    rank = some(origin=origin, position=position, simulators=some(count=simulators), parts=some(run_table=None))
     forecast = builtin.Forecast(rank)
     forecast.on_start(state)
     state.time_s += start_up_s

@@ -1,7 +1,7 @@
-"""The roster: who takes part, who has finished and who is lost, as each rank knows it, kept by none.
+"""The membership table: who takes part, who has finished and who is lost, as each rank knows it, kept by none.
 
 Every rank has a row of eight words: its heartbeat, flags, and six words for the layer above. It writes its own whenever
-it comes by. Whose row stands still for the timeout is lost, and back when it moves again (`detector`). Finished and
+it polls. Whose row stands still for the timeout is lost, and back when it moves again (`detector`). Finished and
 lost ranks are gone.
 
 Inside a node rows lie in memory that its ranks share (`shared_rows`). Between nodes they go in messages:
@@ -31,7 +31,7 @@ Growth with N ranks on M nodes. A row has 64 bytes, and a node d neighbours, 2 l
     memory of a standby                messages of 64 N: 3 d in windows (9 d without a progress thread) and 18 d
                                        copies of its own: 9.6 MB at 1,024 ranks on 16 nodes (d = 7)
     memory of any other rank           154 N
-    time of `come_by`                  0.05 ms, and 0.03 us N where all rows are new, with cold caches, less than half
+    time of `poll`                     0.05 ms, and 0.03 us N where all rows are new, with cold caches, less than half
                                        with warm ones (benchmarks/speed/roster.py). It calls MPI for fences alone, and
                                        on a standby for its mailboxes
 
@@ -66,16 +66,16 @@ from gala_mpi.units import spans
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-# A rank's flags: it is done; it makes long calls in which it cannot come by; it knows by now whether it does.
+# A rank's flags: it is done; it makes long calls in which it cannot poll; it knows by now whether it does.
 FINISHED, MAY_BLOCK, SETTLED = 1, 32, 64
 CHANCE_S = 1.0
 log = logging.getLogger(__name__)
 
 
-class Roster:
+class MembershipTable:
     """This rank's view of all ranks. Making and freeing it are collective; all else is local, and waits for none.
 
-    timeout_s: silence after which a rank is lost. Whoever is to be heard must come by, while waiting too.
+    timeout_s: silence after which a rank is lost. Whoever is to be heard must poll, while waiting too.
     row_bytes: a multiple of 64, the same on all ranks, for a layer above that needs more than six words.
     Raises NoRoomError, on all ranks, if the shared memory of some node has no room for it.
     """
@@ -173,7 +173,7 @@ class Roster:
                 ANOTHER_TRANSPORT,
             )
 
-    def come_by(self) -> None:
+    def poll(self) -> None:
         """Write this rank's row, read what others have written, and pass it on if that is due."""
         self.publish()
         self._shared.read(self.rows)
@@ -192,8 +192,8 @@ class Roster:
             self._lifeline.call((), self.rows)
 
     def tell(self) -> None:
-        """Come by, and pass on what is known to all neighbours at once."""
-        self.come_by()
+        """Poll, and pass on what is known to all neighbours at once."""
+        self.poll()
         if self._leads():
             self._tell(time.monotonic())
 
@@ -203,7 +203,7 @@ class Roster:
         self.tell()
 
     def meet(self) -> None:
-        """From now on ranks that are done must be heard too: they come by until all have met."""
+        """From now on ranks that are done must be heard too: they poll until all have met."""
         self._meeting = True
         # Whoever waits for a rank that leaves now learns from this one all that it waits for.
         self.tell()
@@ -287,8 +287,8 @@ class Roster:
                 part.free()
 
 
-def roster_bytes(rank: int, leaders: Sequence[int], row_bytes: int = ROW_BYTES) -> int:
-    """Bytes of the windows that a rank's roster needs; with a progress thread those of mailboxes are a third of it.
+def membership_bytes(rank: int, leaders: Sequence[int], row_bytes: int = ROW_BYTES) -> int:
+    """Bytes of the windows that a rank's table needs; with a progress thread those of mailboxes are a third of it.
 
     `leaders` has the lowest rank of each rank's node.
     """

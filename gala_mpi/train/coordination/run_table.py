@@ -1,8 +1,8 @@
-"""The notice board of a run: what every rank has done, known to all ranks, kept by none.
+"""The run table: what every rank has done, known to all ranks, kept by none.
 
-It is the roster's rows with the words of a run: steps taken, requests to stop and the end itself thus reach every rank
-without a server whose death would end the run. See `gossip.roster` for who writes and reads what, how news spreads, and
-how all of it grows. No call in the training loop is collective, and none waits.
+It is the membership table with the words of a run in its rows: steps taken, requests to stop and the end itself thus
+reach every rank without a server whose death would end the run. See `gossip.membership.table` for who writes and reads
+what, how news spreads, and how all of it grows. No call in the training loop is collective, and none waits.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import numpy as np
 from gala_mpi.config.environment import info_keys
 from gala_mpi.episode_means import Mean, RecentEpisodes, pooled
 from gala_mpi.gossip.membership.news import ROW_BYTES
-from gala_mpi.gossip.membership.roster import FINISHED, MAY_BLOCK, SETTLED, Roster
+from gala_mpi.gossip.membership.table import FINISHED, MAY_BLOCK, SETTLED, MembershipTable
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ class Overview:
     decisive: bool = True
 
 
-class Board:
+class RunTable:
     """This rank's view. Making and freeing it are collective; all else is local.
 
     A rank is lost when its row has not changed for `timeout_s` seconds, and back when it does. One that is done may
@@ -86,9 +86,9 @@ class Board:
         simulators: int = 1,
     ) -> None:
         row = row_type(log_info)
-        self.roster = Roster(comm, progress_thread, timeout_s, row.itemsize)
-        """By which this rank comes with each `report` and `come_by`."""
-        self._rows = self.roster.rows.view(row)[:, 0]
+        self.membership = MembershipTable(comm, progress_thread, timeout_s, row.itemsize)
+        """Each `report` and `poll` polls it."""
+        self._rows = self.membership.rows.view(row)[:, 0]
         self._mine = self._rows[comm.rank : comm.rank + 1]
         self._rank, self._size, self._budget = comm.rank, comm.size, budget
         # Views that each update uses: making one costs more than the store.
@@ -105,7 +105,7 @@ class Board:
     def _sum_up(self) -> None:
         """Compute what the loop asks for several times an update. To be called whenever rows were read."""
         total, own = int(self._steps.sum()), self._steps.item(self._rank)
-        self._others_steps, self._logging_rank = total - own, int(self.roster.lost.argmin())
+        self._others_steps, self._logging_rank = total - own, int(self.membership.lost.argmin())
         self._stop = bool(int(np.bitwise_or.reduce(self._flags)) & STOP)
         self._poll_at_s = time.monotonic() + POLL_EVERY_S
         self._poll_at_steps = own + POLL_SHARE * (self._budget - total) / self._size
@@ -122,7 +122,7 @@ class Board:
 
     def steps_to_come(self, batch: int) -> int:
         """Those that the published rollouts under way still lack, where each has `batch` steps."""
-        return int(((self._begun - self._steps) % batch)[~self.roster.lost].sum())
+        return int(((self._begun - self._steps) % batch)[~self.membership.lost].sum())
 
     @property
     def stop_requested(self) -> bool:
@@ -132,7 +132,7 @@ class Board:
     @property
     def lost(self) -> list[int]:
         """Ranks that count as lost, ascending."""
-        return [int(rank) for rank in np.flatnonzero(self.roster.lost)]
+        return [int(rank) for rank in np.flatnonzero(self.membership.lost)]
 
     @property
     def diverged(self) -> list[int]:
@@ -167,7 +167,7 @@ class Board:
         """The rank that speaks for the run: the lowest that is not lost."""
         return self._logging_rank
 
-    def go_on_from(
+    def resume_from(
         self, agent_steps: Sequence[int], episodes: int, recent: Sequence[Sequence[float]] = (), reset: bool = True
     ) -> None:
         """Begin with the steps that each rank had taken, and this rank's episodes; see `RecentEpisodes.restore`."""
@@ -197,11 +197,11 @@ class Board:
         self._mine["flags"] |= INTERRUPTED
 
     def note_steps(self, agent_steps: int) -> None:
-        """Set this rank's steps within an update. The next `come_by` passes them on."""
+        """Set this rank's steps within an update. The next `poll` passes them on."""
         self._own["agent_steps"][0] = agent_steps
 
     def note_resumed(self, agent_steps: Sequence[int], kept: Sequence[int]) -> None:
-        """After `go_on_from`, before any rank publishes: each one's steps, and those `kept` of an unfinished update."""
+        """After `resume_from`, before any rank publishes: each one's steps, and those `kept` of an unfinished update."""
         self._begun[:] = agent_steps
         self._rows["agent_steps"] = self._begun + kept
         self._sum_up()
@@ -229,23 +229,23 @@ class Board:
         own["agent_steps"][0] = agent_steps
         own["staleness"][0] = min(staleness, 2**32 - 1)
         if agent_steps >= self._poll_at_steps or time.monotonic() >= self._poll_at_s:
-            self.come_by()
+            self.poll()
         else:
-            self.roster.publish()
+            self.membership.publish()
 
-    def come_by(self) -> None:
+    def poll(self) -> None:
         """Read what others have written, and pass it on if that is due. To be called while waiting too."""
-        self.roster.come_by()
+        self.membership.poll()
         self._sum_up()
 
     def tell(self) -> None:
         """Pass on what is known, at once."""
-        self.roster.tell()
+        self.membership.tell()
         self._sum_up()
 
     def overview(self) -> Overview:
         """The run as this rank knows it."""
-        heard = self._rows[~self.roster.lost]
+        heard = self._rows[~self.membership.lost]
         columns = zip(*(heard[name].T.tolist() for name in ("value", "simulators", "given")), strict=True)
         returns, *of_keys = (pooled(map(Mean, *column)) for column in columns)
         means = dict(zip(self._keys, of_keys, strict=True))
@@ -267,25 +267,25 @@ class Board:
 
     def returns(self) -> tuple[list[float], list[float]]:
         """What the mean return is made of: this rank's last returns, and the mean of each rank that has one."""
-        heard = self._rows[~self.roster.lost]
+        heard = self._rows[~self.membership.lost]
         return [value for _, value in self._recent.state()], heard["value"][heard["simulators"][:, 0] > 0, 0].tolist()
 
     def finish(self, *, diverged: bool = False, failed: bool = False, unwritten: bool = False) -> None:
         """Say that this rank is done, and how."""
         self._mine["flags"] |= diverged * DIVERGED | failed * FAILED | unwritten * UNWRITTEN
-        self.roster.finish()
+        self.membership.finish()
         self._sum_up()
 
     @property
     def all_done(self) -> bool:
         """Whether every rank is done, or lost. Ends: whoever is not heard is lost."""
-        return bool(self.roster.gone.all())
+        return bool(self.membership.gone.all())
 
     def meet(self) -> None:
-        """From now on ranks that are done must be heard too: they come by until all have met."""
-        self.roster.meet()
+        """From now on ranks that are done must be heard too: they poll until all have met."""
+        self.membership.meet()
         self._sum_up()
 
     def free(self) -> None:
         """Free the windows. Collective, once all have met."""
-        self.roster.free()
+        self.membership.free()
