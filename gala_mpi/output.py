@@ -92,7 +92,7 @@ class _Guarded(io.FileIO):
     def __init__(self, descriptor: int) -> None:
         super().__init__(descriptor, "wb", closefd=False)
         self._way = _without_waiting(descriptor)
-        self._patient, self._told = True, False
+        self._patient, self._failure_logged = True, False
 
     def write(self, data: Any, /) -> int:
         """Write some of `data`, at most PIECE_BYTES; how many bytes are done with."""
@@ -104,7 +104,7 @@ class _Guarded(io.FileIO):
             except BlockingIOError:
                 self._patient = time.monotonic() < until
             except OSError as error:
-                self._tell(error)
+                self._log_failure(error)
                 return len(view)
             else:
                 self._patient = True
@@ -121,10 +121,10 @@ class _Guarded(io.FileIO):
             # A terminal may say that it has room, and take nothing.
             time.sleep(0.002)
 
-    def _tell(self, error: OSError) -> None:
+    def _log_failure(self, error: OSError) -> None:
         """Say once, where it can be, that there is no standard output; one that has been left is no news."""
-        if not self._told and self.fileno() == STDOUT and error.errno not in (errno.EPIPE, errno.EIO):
-            self._told = True
+        if not self._failure_logged and self.fileno() == STDOUT and error.errno not in (errno.EPIPE, errno.EIO):
+            self._failure_logged = True
             complain(f"warning: standard output cannot be written ({error.strerror}): going on without")
 
 

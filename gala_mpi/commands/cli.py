@@ -153,7 +153,7 @@ def watch(args: list[str]) -> int:
 
 
 def evaluate(args: list[str]) -> int:
-    """Play whole games with a run's policy; returns the exit code. Collective over all ranks of the job."""
+    """Play whole episodes with a run's policy; returns the exit code. Collective over all ranks of the job."""
     from gala_mpi.commands.eval import command as evaluation
 
     # Whoever has seen enough ends it at once: there is nothing to save.

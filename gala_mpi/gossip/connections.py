@@ -106,7 +106,7 @@ class Connections:
 
         device = device_of(flat)
         slots = self._with(DeviceSlots(self._comm, self.progress_thread, self.mailboxes, self._nbytes, device))
-        self._tell(slots.refusals)
+        self._log_refusals(slots.refusals)
         doubt = put_probe.doubt(self._comm) if self.progress_thread.needed else put_probe.NOT_TRIED
         if self._comm.rank == 0 and doubt not in ("", put_probe.NOT_TRIED):
             log.warning(THROUGH_HOST, doubt)
@@ -120,7 +120,7 @@ class Connections:
         self._ways = dict.fromkeys(slots.targets, "device") | {outbox.target: "device-put" for outbox in puts.outboxes}
         return DeviceTraffic(cast("FlatParameters", flat), wire, heard, device, slots, puts, moments)
 
-    def _tell(self, refusals: Mapping[int, str]) -> None:
+    def _log_refusals(self, refusals: Mapping[int, str]) -> None:
         """Say once why messages of some ranks do not stay on devices. Collective."""
         found = self._comm.gather(set(refusals.values())) or []
         for reason in sorted({reason for reasons in found for reason in reasons}):

@@ -1,6 +1,6 @@
 """The lease of a run: tells a second start that a first one still goes on, before it has written anything too.
 
-`lease.json` names the run, and the segment of it that holds the folder. Some ranks touch the file every BEAT_S, each
+`lease.json` names the run, and the segment of it that holds the folder. Some ranks touch it every HEARTBEAT_S, each
 from a thread of its own: rank 0, also while the ranks set up; then two on each of up to three nodes; and the one
 that speaks for the run, which notes there how the segment has ended. A start that finds a lease without that note waits
 for WAIT_S: if the file was touched meanwhile, the run goes on. The file is compared with itself alone, so clocks need
@@ -26,8 +26,8 @@ from gala_mpi.formats import LEASE_FORMAT, NewerFormatError, check_format
 LEASE_FILE = "lease.json"
 LARGEST_BYTES = 1024
 LARGEST = 2**63
-BEAT_S = 1.0
-# Some beats: file systems round times, and may be slow.
+HEARTBEAT_S = 1.0
+# Some heartbeats: file systems round times, and may be slow.
 WAIT_S = 5.0
 REMEDY = "if no job is using the run, remove it"
 log = logging.getLogger(__name__)
@@ -155,7 +155,7 @@ def _look(folder: Path) -> _Found | None:
         content = {}
     run_id, segment = content.get("run_id"), content.get("segment")
     code, steps = content.get("code"), content.get("steps")
-    # Older versions noted no more than whether it ended in order.
+    # Older versions noted no more than whether it exited cleanly.
     whole = all(noted is None or (type(noted) is int and 0 <= noted < LARGEST) for noted in (code, steps))
     if not isinstance(run_id, str) or type(segment) is not int or not whole:
         raise LeaseError(f"{LEASE_FILE} was not written by gala-mpi: {REMEDY}")
@@ -224,7 +224,7 @@ class Lease:
         _native.touch_if_late(os.fsencode(self._folder / LEASE_FILE) if holds else b"")
 
     def _run(self) -> None:
-        while not self._ending.wait(BEAT_S):
+        while not self._ending.wait(HEARTBEAT_S):
             # What cannot be read or touched is no sign of another: the folder may be away for a while.
             with contextlib.suppress(OSError, LeaseError):
                 self._look_for_another()

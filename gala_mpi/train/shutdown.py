@@ -100,7 +100,7 @@ class Shutdown:
         self._trainer.saver.write_row()
         # What ends this rank ends the others too: they are to see it with their next update.
         with self._rank.limit(STUCK):
-            self._run_table.tell()
+            self._run_table.announce()
         self._trainer.saver.save_in_turn()
         if not self._rank.checkpointer.finite:
             raise DivergedError("the parameters are not finite after the last update")
@@ -112,12 +112,12 @@ class Shutdown:
             tell(error, self._comm.rank, self._comm.size)
             return
         self.error = error
-        if not self._told_by_another(error):
+        if not self._logged_by_another(error):
             tell(error, self._comm.rank, self._comm.size)
             log.error("all ranks stop because of the error above; fix it, then --resume continues from the checkpoints")
         with self._rank.limit(STUCK):
             self._run_table.ask_all_to_stop(failed=True)
-            self._run_table.tell()
+            self._run_table.announce()
         if not self._rank.position.learning and self._trainer.saver.behind:
             # A GPU may have failed.
             with contextlib.suppress(RuntimeError):
@@ -127,7 +127,7 @@ class Shutdown:
         if not self._diverged:
             self._exchange.give_up()
 
-    def _told_by_another(self, error: BaseException) -> bool:
+    def _logged_by_another(self, error: BaseException) -> bool:
         """Whether a lower rank ends by the same error, and tells it: what is wrong with a task ends all at once."""
         number, rank = zlib.crc32(summary(error).encode(errors="replace")) | 1, self._comm.rank
 

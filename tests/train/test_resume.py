@@ -443,7 +443,7 @@ def test_of_two_starts_at_once_one_is_refused(run: Path, monkeypatch: pytest.Mon
     config = dataclasses.replace(before, run=dataclasses.replace(before.run, resume=run))
     run_id = run_folder.run_id_of(run)
     monkeypatch.setattr(lease, "WAIT_S", 0.5)
-    monkeypatch.setattr(lease, "BEAT_S", 0.05)
+    monkeypatch.setattr(lease, "HEARTBEAT_S", 0.05)
     waits: list[float] = []
     sleep = time.sleep
     monkeypatch.setattr(lease.time, "sleep", lambda seconds: waits.append(seconds) or sleep(seconds))

@@ -1,7 +1,7 @@
 """The policy as a program of its own: from what an environment gives to what it takes, in torch alone.
 
 observations (N, ...)    as the environment gives them; of a Dict and the like as flat rows, float32
-state (N, state_size)    of a recurrent policy alone; zeros where a game begins
+state (N, state_size)    of a recurrent policy alone; zeros where an episode begins
 action_masks (N, width)  of a policy that was trained with masks alone; bool, True where an action is allowed
 ->
 actions (N, ...)         the likeliest ones, as the environment takes them: shifted, or scaled and clipped

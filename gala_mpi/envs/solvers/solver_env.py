@@ -89,9 +89,9 @@ class SolverEnv(gymnasium.Env[Array, Any]):
         try:
             self.declared = Declaration.read(channel.declaration())
         except SolverError as error:
-            told = self._told(error)
+            explained = self._explained(error)
             channel.close()
-            raise told from None
+            raise explained from None
         self.observation_space, self.action_space = self.declared.observation_space, self.declared.action_space
         self.metadata = {"render_modes": [], DECLARED: self.declared.metrics}
 
@@ -153,8 +153,8 @@ class SolverEnv(gymnasium.Env[Array, Any]):
     def _result(self) -> Result:
         _, result = self._ahead.popleft()
         if isinstance(result, SolverError):
-            raise self._told(result)
+            raise self._explained(result)
         return result
 
-    def _told(self, error: SolverError) -> SimulatorError:
+    def _explained(self, error: SolverError) -> SimulatorError:
         return SimulatorError(f"{self._name} {error}{self.channel.last_words()}")

@@ -164,7 +164,7 @@ class SolverRanks:
         self.taken, self.idle, self.timeout_s = False, True, 0.0
         self._spaces: Answer | None = None
         self._folder: Path | None = None
-        self._greeting, self._speaker = False, 0
+        self._greeting, self._last_sender = False, 0
         self._failure = "has not answered"
 
     def greet(self, index: int, seed: int, folder: bytes) -> None:
@@ -187,7 +187,7 @@ class SolverRanks:
 
     def last_words(self) -> str:
         """The end of the log of the rank that has sent the last message, as a clause to append to an error."""
-        return quoted(log_of(self._folder, self._speaker)) if self._folder else ""
+        return quoted(log_of(self._folder, self._last_sender)) if self._folder else ""
 
     def send(self, message: bytes) -> None:
         """Begin to send a request to all ranks."""
@@ -207,7 +207,7 @@ class SolverRanks:
         try:
             if found is None:
                 raise SolverError(silence(kind, self.timeout_s))
-            self._speaker = self.ranks.index(found[0])
+            self._last_sender = self.ranks.index(found[0])
             answer = answer_in(found[1], kind)
         except SolverError as error:
             self._failure = str(error)

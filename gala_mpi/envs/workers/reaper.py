@@ -2,7 +2,7 @@
 
 A process has at most one, in a session of its own, which a launcher's SIGKILL for the rank's group does not reach. It
 acts only when the process has ended, as a later call of `train` may still use a server that a simulator has started.
-Programs of callbacks have no mark, so they stay if the simulators were closed in order.
+Programs of callbacks have no mark, so they stay if the simulators were closed cleanly.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from gala_mpi.envs.workers import descendants
 from gala_mpi.envs.workers.descendants import CLOSED, OPENED, OWNERS_VARIABLE, Processes, marked, running, start_time
 
-# Launchers and terminals send these to all processes: the rank alone ends a run in order, and its children with it.
+# Launchers and terminals send these to all processes: the rank alone ends a run cleanly, and its children with it.
 HEARD = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
 log = logging.getLogger(__name__)
 
@@ -64,12 +64,12 @@ class Reaper:
                 self._pipe = self._start()
         except OSError as error:
             log.warning("programs that simulators start may outlive this rank: no process can be started (%s)", error)
-        self._tell(OPENED, *(b"%d" % pid for pid in descendants.descendants(self._pid)))
+        self._send(OPENED, *(b"%d" % pid for pid in descendants.descendants(self._pid)))
 
     def close(self) -> None:
         """Call this after that set has been closed. It ends the reaper if that has nothing left to do."""
         self._open_sets -= 1
-        self._tell(CLOSED)
+        self._send(CLOSED)
         if self._open_sets or os.getpid() != self._pid:
             return
         if self._pipe is not None and not marked(self._mark, self._since):
@@ -107,7 +107,7 @@ class Reaper:
         self._process = {process.pid: start_time(process.pid) or 0}
         return ours
 
-    def _tell(self, *words: bytes) -> None:
+    def _send(self, *words: bytes) -> None:
         # A child of fork has a copy of this object.
         if self._pipe is not None and os.getpid() == self._pid:
             # An environment may have killed all children of its process.

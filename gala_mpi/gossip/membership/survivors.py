@@ -114,17 +114,17 @@ class Survivors:
                 self._topology, self._rank, self._membership.gone, self._progress_thread.leaders
             )
             self._heartbeats = {
-                rank: self._heartbeats.get(rank, self._beat(rank)) for rank in self._due if rank is not None
+                rank: self._heartbeats.get(rank, self._heartbeat_of(rank)) for rank in self._due if rank is not None
             }
             # At the end of a run a rank finishes at nearly each update, and this walks along all edges of those left.
             self._look_again_at_s = time.monotonic() + SHARE * (time.monotonic() - begin_s)
         as_it_is = self.source, None if self.outbox is None else self.outbox.target
-        if self._due == as_it_is or any(self._beat(rank) == beat for rank, beat in self._heartbeats.items()):
+        if self._due == as_it_is or any(self._heartbeat_of(rank) == beat for rank, beat in self._heartbeats.items()):
             return False
         self._turn_to(*self._due)
         return True
 
-    def _beat(self, rank: int) -> int:
+    def _heartbeat_of(self, rank: int) -> int:
         return int(self._membership.rows[rank, HEARTBEAT])
 
     def _turn_to(self, before: int | None, after: int | None) -> None:

@@ -120,9 +120,9 @@ class MembershipTable:
         self._is_standby, self._before = number in standbys_here, line[: line.index(comm.rank)]
         self._callees = Callees(standbys, comm.rank, self._detector, may_hang=may_hang_on_the_dead())
         self._round_s = round_s(comm.size, len(self._neighbours), timeout_s, row_bytes)
-        self._next, self._sent_at_s, self._told_at_s = 0, 0.0, 0.0
+        self._next, self._sent_at_s, self._announced_at_s = 0, 0.0, 0.0
         # Sums of all flags now, when `gone` was found, and when they were told: as flags only rise, so do sums of them.
-        self._flags = self._settled = self._told = 0
+        self._flags = self._settled = self._announced = 0
         self._missing = False
         self.stuck = False
         """Whether this rank's progress thread is stuck: then the silence of others is not their fault."""
@@ -191,22 +191,22 @@ class MembershipTable:
             self._callees.forget()
             self._lifeline.call((), self.rows)
 
-    def tell(self) -> None:
+    def announce(self) -> None:
         """Poll, and pass on what is known to all neighbours at once."""
         self.poll()
         if self._leads():
-            self._tell(time.monotonic())
+            self._announce(time.monotonic())
 
     def finish(self) -> None:
         """Say that this rank is done. It may fall silent once all are gone, but not before it meets the others."""
         self.mine[FLAGS] |= FINISHED
-        self.tell()
+        self.announce()
 
     def meet(self) -> None:
         """From now on ranks that are done must be heard too: they poll until all have met."""
         self._meeting = True
         # Whoever waits for a rank that leaves now learns from this one all that it waits for.
-        self.tell()
+        self.announce()
 
     def _take(self) -> None:
         """Take over the newer rows of messages, and leave them for the others of the node."""
@@ -224,13 +224,13 @@ class MembershipTable:
             return
         finished = self.rows[:, FLAGS] & FINISHED != 0
         lost = self._detector.exhausted() & (~finished | self._meeting) & ~self.blocked()
-        self._tell_of(np.flatnonzero(lost & ~self._lost).tolist(), np.flatnonzero(self._lost & ~lost).tolist())
+        self._log_changes(np.flatnonzero(lost & ~self._lost).tolist(), np.flatnonzero(self._lost & ~lost).tolist())
         self._settled, self._missing = self._flags, bool(lost.any())
         self._lost, gone = lost, lost | finished
         if not np.array_equal(gone, self.gone):
             self.gone, self.version = gone, self.version + 1
 
-    def _tell_of(self, missed: list[int], found: list[int]) -> None:
+    def _log_changes(self, missed: list[int], found: list[int]) -> None:
         """In one line each, though a whole node may be lost at once."""
         if missed and self.stuck:
             log.warning("%s, so it continues without %s", STUCK_THREAD, spans(missed))
@@ -254,8 +254,8 @@ class MembershipTable:
         return bool(self._neighbours) and all(map(self._detector.suspects, self._before))
 
     def _send_if_due(self, now_s: float) -> None:
-        if self._flags != self._told and now_s - self._told_at_s >= self._round_s:
-            self._tell(now_s)
+        if self._flags != self._announced and now_s - self._announced_at_s >= self._round_s:
+            self._announce(now_s)
         elif now_s - self._sent_at_s >= self._round_s:
             # Where updates are longer than a round, as many as it would have been.
             due = min(int((now_s - self._sent_at_s) / self._round_s), len(self._neighbours))
@@ -263,9 +263,9 @@ class MembershipTable:
             self._send([self._neighbours[(self._next + turn) % len(self._neighbours)] for turn in range(due)])
             self._next += due
 
-    def _tell(self, now_s: float) -> None:
-        self._sent_at_s = self._told_at_s = now_s
-        self._told = self._flags
+    def _announce(self, now_s: float) -> None:
+        self._sent_at_s = self._announced_at_s = now_s
+        self._announced = self._flags
         self._send(self._neighbours)
 
     def _send(self, nodes: Sequence[Sequence[int]]) -> None:

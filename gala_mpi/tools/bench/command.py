@@ -123,7 +123,7 @@ def run(args: Sequence[str], comm: Intracomm, watch: Watch) -> int:
     if comm.rank == 0:
         sizes = [cost_table.summary(costs, missing) for costs in found if costs is not None]
         job = _job(options, topology, nodes, places, library)
-        _tell(options, job, sizes, cost_table.as_text(job, sizes))
+        _report(options, job, sizes, cost_table.as_text(job, sizes))
     watch.doing = "ending MPI"
     return 0
 
@@ -214,7 +214,7 @@ def _job(
     }
 
 
-def _tell(options: BenchOptions, job: Mapping[str, Any], sizes: Sequence[Mapping[str, Any]], text: str) -> None:
+def _report(options: BenchOptions, job: Mapping[str, Any], sizes: Sequence[Mapping[str, Any]], text: str) -> None:
     """Print the tables, and write the JSON where it was asked for."""
     written = json.dumps({**job, "sizes": sizes}, indent=1)
     if options.json == Path("-"):

@@ -104,7 +104,7 @@ def run(args: list[str], comm: Intracomm, watch: Watch) -> int:
     topology = _topology(options, peers)
     examination = Examination(options.parameters, options.out, topology, peers)
     findings = merge(examination.findings())
-    code: int = peers.tell_all(EXIT_ERROR if failed(findings) else EXIT_OK, VERDICT)
+    code: int = peers.broadcast(EXIT_ERROR if failed(findings) else EXIT_OK, VERDICT)
     if comm.rank == 0:
         name = called(options.topology, topology(examination.nodes or None))
         title = f"gala-mpi doctor: {comm.size} rank(s), topology {name}"
@@ -142,7 +142,7 @@ def _topology(options: DoctorOptions, peers: Peers) -> Callable[[Sequence[str] |
         except UsageError as error:
             refusal = str(error)
     if name not in TOPOLOGIES:
-        edges, refusal = peers.tell_all((edges, refusal), EDGES)
+        edges, refusal = peers.broadcast((edges, refusal), EDGES)
     if refusal:
         raise UsageError(refusal)
     return lambda nodes: make_topology(name, size, nodes) if name in TOPOLOGIES else with_edges(name, edges)

@@ -74,14 +74,14 @@ class Examination:
     def findings(self) -> list[Finding]:
         """All findings on rank 0, a part of them elsewhere. All ranks call it."""
         self._watch.doing = "gathering the placement of all ranks"
-        facts: list[Facts | None] = self._peers.gather(self._here, FACTS, self._watch.patience_s())
+        facts: list[Facts | None] = self._peers.gather(self._here, FACTS, self._watch.wait_limit_s())
         known = [fact for fact in facts if fact is not None]
         found = judge_facts(known) if self._rank == 0 else []
         found += verdicts.silent(sorted(self._peers.silent), self._watch.doing)
         with self._probe() as probe:
             # Without knowing who is where, the rest has no ground.
             nodes = () if self._peers.silent else tuple(fact.placed.node for fact in known)
-            plan: Plan = self._peers.tell_all(Plan(nodes, probe), PLAN)
+            plan: Plan = self._peers.broadcast(Plan(nodes, probe), PLAN)
             self.nodes = plan.nodes
             if not plan.nodes:
                 self.healthy = False
@@ -150,7 +150,7 @@ class Examination:
         refusal = "some ranks do not answer" if peers.silent else links.no_room(found, self._edges, self.nodes)
         rounds = [] if refusal else links.rounds_of(self._edges, self.nodes)
         fitting = max(int(watch.left_s() / 2 / links.ROUND_S), 1)
-        rounds, go = peers.tell_all((rounds[:fitting], not peers.silent), ROUNDS)
+        rounds, go = peers.broadcast((rounds[:fitting], not peers.silent), ROUNDS)
         mine = links.Measured([], complete=False, windows=None)
         if go:
             mine = links.measure(peers, rounds, self._here.thread_level == "multiple")
@@ -167,7 +167,7 @@ class Examination:
     def _try_exchange(self, found: Sequence[Finding], graph: Topology) -> list[Finding]:
         """On rank 0 whether gossip delivers on every edge, unless windows or links have failed already."""
         usable = any(finding.check == "mpi.window" and finding.status == OK for finding in found)
-        if not self._peers.tell_all(usable and self.healthy and bool(self._edges), EXCHANGE):
+        if not self._peers.broadcast(usable and self.healthy and bool(self._edges), EXCHANGE):
             return []
         findings, self.healthy = exchange.try_exchange(self._peers, graph)
         return findings + verdicts.silent(sorted(self._peers.silent), self._watch.doing)
@@ -176,7 +176,7 @@ class Examination:
         """On rank 0 how messages go between GPUs, if some node has any."""
         peers, before = self._peers, self.nodes[: self._rank]
         some = any(finding.check == "gpu.devices" and finding.values["usable"] for finding in found)
-        if not peers.tell_all(some and self.healthy, GPUS):
+        if not peers.broadcast(some and self.healthy, GPUS):
             return []
         self._watch.doing = "copying from GPU to GPU"
         tried = devices.refusals(peers.comm, graph, before.count(self.nodes[self._rank]))

@@ -29,7 +29,7 @@ STEP_S = 0.005
 WARM_UP_S = 1.0
 STUCK_AFTER_S = 2.0
 # Tags, beside those of the examination and the command.
-REPORT, SOUND = 11, 12
+REPORT, VALID = 11, 12
 
 
 @dataclass(frozen=True)
@@ -56,12 +56,12 @@ def try_exchange(peers: Peers, graph: Topology) -> tuple[list[Finding], bool]:
         report = _run(gossip, peers)
     except RuntimeError as error:
         report = Report(error=first_line(error.__cause__ or error))
-    found, sound = _collect(peers, report)
-    if not sound:
+    found, valid = _collect(peers, report)
+    if not valid:
         return found, False
     peers.watch.doing = "closing the exchange"
     try:
-        gossip.close(peers.watch.patience_s())
+        gossip.close(peers.watch.wait_limit_s())
     except (RuntimeError, TimeoutError) as error:
         report = replace(report, stuck=gossip.stuck_s > STUCK_AFTER_S, error=first_line(error))
     return _collect(peers, report)
@@ -70,8 +70,8 @@ def try_exchange(peers: Peers, graph: Topology) -> tuple[list[Finding], bool]:
 def _run(gossip: Gossip, peers: Peers) -> Report:
     """Take steps until every rank has its messages, or has given up."""
     mixed = {neighbour.rank: 0 for neighbour in gossip.in_neighbours}
-    patience_s = peers.watch.patience_s()
-    count_from_s = time.monotonic() + min(WARM_UP_S, patience_s / 4) * ("background" in gossip.ways.values())
+    wait_limit_s = peers.watch.wait_limit_s()
+    count_from_s = time.monotonic() + min(WARM_UP_S, wait_limit_s / 4) * ("background" in gossip.ways.values())
 
     def step() -> bool:
         gossip.step()
@@ -85,18 +85,18 @@ def _run(gossip: Gossip, peers: Peers) -> Report:
         step()
         return met.Test()
 
-    served = wait_until(step, patience_s)
+    served = wait_until(step, wait_limit_s)
     met = peers.comm.Ibarrier()
-    wait_until(step_for_others, patience_s * (1.25 if served else 0.25))
-    return Report(mixed, gossip.stuck_s > min(STUCK_AFTER_S, patience_s / 2))
+    wait_until(step_for_others, wait_limit_s * (1.25 if served else 0.25))
+    return Report(mixed, gossip.stuck_s > min(STUCK_AFTER_S, wait_limit_s / 2))
 
 
 def _collect(peers: Peers, mine: Report) -> tuple[list[Finding], bool]:
     """Rank 0's findings on the reports of all, and whether all are good."""
     reports = peers.gather(mine, REPORT, peers.watch.left_s() / 2)
     found = judge({rank: report for rank, report in enumerate(reports) if report is not None})
-    sound: bool = peers.tell_all(not peers.silent and all(finding.status == OK for finding in found), SOUND)
-    return [finding for finding in found if sound or finding.status != OK], sound
+    valid: bool = peers.broadcast(not peers.silent and all(finding.status == OK for finding in found), VALID)
+    return [finding for finding in found if valid or finding.status != OK], valid
 
 
 def judge(reports: Mapping[int, Report]) -> list[Finding]:

@@ -125,7 +125,7 @@ def measure(peers: Peers, rounds: Sequence[Sequence[Edge]], threaded: bool) -> M
     rank = peers.comm.rank
     links: list[Link] = []
     peers.watch.doing = "allocating the windows to measure links"
-    if not peers.meet(peers.watch.patience_s()):
+    if not peers.meet(peers.watch.wait_limit_s()):
         return Measured(links, False, None)
     try:
         windows = _Windows(peers.comm, [edge for edges in rounds for edge in edges])
@@ -134,13 +134,13 @@ def measure(peers: Peers, rounds: Sequence[Sequence[Edge]], threaded: bool) -> M
     for number, edges in enumerate(rounds):
         said = ", ".join(f"{origin} -> {target}" for origin, target in edges[:3])
         peers.watch.doing = f"measuring the links {said} (round {number + 1} of {len(rounds)})"
-        patience_s = peers.watch.patience_s()
+        wait_limit_s = peers.watch.wait_limit_s()
         for origin, target in edges:
             if rank == origin:
-                links.append(_probe(peers, windows, target, patience_s, threaded))
+                links.append(_probe(peers, windows, target, wait_limit_s, threaded))
             elif rank == target:
-                _serve(peers, origin, patience_s)
-        if any(link.failure for link in links) or not peers.meet(patience_s):
+                _serve(peers, origin, wait_limit_s)
+        if any(link.failure for link in links) or not peers.meet(wait_limit_s):
             return Measured(links, False, "")
     windows.free()
     return Measured(links, True, "")
@@ -179,16 +179,16 @@ class _Windows:
         self._of_all.free()
 
 
-def _serve(peers: Peers, origin: int, patience_s: float) -> None:
+def _serve(peers: Peers, origin: int, wait_limit_s: float) -> None:
     """Be the target: stay inside MPI, except for the seconds that the origin asks for."""
     while True:
-        came, silence_s = peers.receive(origin, ORDER, patience_s, spin=True)
+        came, silence_s = peers.receive(origin, ORDER, wait_limit_s, spin=True)
         if not came or silence_s is None:
             return
         time.sleep(silence_s)
 
 
-def _probe(peers: Peers, windows: _Windows, target: int, patience_s: float, threaded: bool) -> Link:
+def _probe(peers: Peers, windows: _Windows, target: int, wait_limit_s: float, threaded: bool) -> Link:
     """Be the origin, in a thread of its own that may be given up."""
     origin = peers.comm.rank
     results: list[Link] = []
@@ -203,14 +203,14 @@ def _probe(peers: Peers, windows: _Windows, target: int, patience_s: float, thre
     if threaded:
         thread = threading.Thread(target=run, daemon=True)
         thread.start()
-        thread.join(patience_s)
+        thread.join(wait_limit_s)
         if results:
-            join_fully(thread, patience_s)
+            join_fully(thread, wait_limit_s)
     else:
         run()
     if results:
         return results[0]
-    failure = failures[0] if failures else f"no answer within {patience_s:.3g} s"
+    failure = failures[0] if failures else f"no answer within {wait_limit_s:.3g} s"
     return Link(origin, target, windows.shared(origin, target), failure=failure)
 
 
@@ -259,7 +259,7 @@ def clock_offset(peers: Peers, other: int) -> tuple[float, float] | None:
     for _ in range(PINGS):
         begin = time.time()
         peers.send(True, other, CLOCK)
-        came, remote = peers.receive(other, CLOCK, peers.watch.patience_s(), spin=True)
+        came, remote = peers.receive(other, CLOCK, peers.watch.wait_limit_s(), spin=True)
         if not came:
             return None
         trips.append((begin, remote, time.time()))
@@ -270,8 +270,8 @@ def clock_offset(peers: Peers, other: int) -> tuple[float, float] | None:
 def answer_clock(peers: Peers) -> None:
     """Tell rank 0 the time, until it has asked often enough."""
     while True:
-        came, go_on = peers.receive(0, CLOCK, peers.watch.left_s(), spin=False)
-        if not came or not go_on:
+        came, continues = peers.receive(0, CLOCK, peers.watch.left_s(), spin=False)
+        if not came or not continues:
             return
         peers.send(time.time(), 0, CLOCK)
 

@@ -43,7 +43,7 @@ class Watch:
         """Seconds to the deadline."""
         return max(self._end - time.monotonic(), 0.0)
 
-    def patience_s(self) -> float:
+    def wait_limit_s(self) -> float:
         """Seconds to wait for one answer, so that there is time left to say that it did not come."""
         return min(LONGEST_WAIT_S, self.left_s() / 4)
 
@@ -70,7 +70,7 @@ class Peers:
     def send(self, value: object, target: int, tag: int) -> None:
         """Send; a receiver that does not take it holds nobody up."""
         request = self.comm.isend(value, target, tag)
-        if not wait_until(lambda: bool(request.test()[0]), self.watch.patience_s()):
+        if not wait_until(lambda: bool(request.test()[0]), self.watch.wait_limit_s()):
             # Freed by nobody: the buffer must live as long as the request.
             self._unsent.append(request)
 
@@ -101,7 +101,7 @@ class Peers:
             values.append(got)
         return values
 
-    def tell_all(self, value: Any, tag: int) -> Any:
+    def broadcast(self, value: Any, tag: int) -> Any:
         """What rank 0 gives as `value`, on all ranks. Others wait for it until the end of the watch."""
         if self.comm.rank:
             came, value = self.receive(0, tag, self.watch.left_s() + 2 * GRACE_S)

@@ -75,7 +75,7 @@ def run(args: list[str]) -> int:
     elif _on_a_terminal():
         _show(observer, options)
     else:
-        _tell(observer, options.every_s or ELSEWHERE_S)
+        _print_lines(observer, options.every_s or ELSEWHERE_S)
     return EXIT_OK
 
 
@@ -132,7 +132,7 @@ def _known(observer: Observer, within_s: float) -> View:
     return view
 
 
-def _tell(observer: Observer, every_s: float) -> None:
+def _print_lines(observer: Observer, every_s: float) -> None:
     """Print a line at each look, after those of new events, until the run is over."""
     told = set(_wait_for_resume(observer, SHARE * every_s))
     while True:

@@ -26,14 +26,14 @@ def cells(rank: Rank) -> tuple[str, ...]:
 def summary(view: View) -> str:
     """How the run stands, in one line."""
     mean = legible(view.mean_return, 2, commas=False)
-    games = f"mean return {mean} over {view.episodes_text}" if view.games else "no episode since this start"
+    returns_text = f"mean return {mean} over {view.episodes_text}" if view.episodes else "no episode since this start"
     running = sum(rank.state == RUNNING for rank in view.ranks)
     parts = [
         clock(view.time_s),
         view.state,
         steps_of_budget(view.steps, view.total_steps),
         *([] if view.over else [f"{number(view.steps_per_s)} steps/s", view.left_text]),
-        games,
+        returns_text,
         *([view.metrics_text] if view.metrics else []),
         *(
             []

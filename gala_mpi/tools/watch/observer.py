@@ -262,7 +262,7 @@ class Observer:
             total_steps=config.run.total_steps if self._configured else 0,
             steps_per_s=self._steps_per_s,
             mean_return=returns.value,
-            games=returns.episodes,
+            episodes=returns.episodes,
             provisional=any(known.provisional for known in heard),
             ranks=ranks,
             stalest=self._stalest(),

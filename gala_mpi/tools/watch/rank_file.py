@@ -22,7 +22,7 @@ UNREADABLE = (*reader.UNREADABLE, reader.RunError)
 TAIL, EDGES, EVENTS_AT_ONCE = 128, 512, 32
 # Files are read one after another, and some ranks have drawn a sketch more than others by then.
 SKETCHES = 4
-# Places in a long table from which the past is read, and games at each.
+# Places in a long table from which the past is read, and episodes at each.
 PLACES, AT_EACH = 64, 8
 # Simulators finish episodes unevenly. So this many times a rank's share of the mean return is read, and this many times
 # more while a simulator lacks its own, until MOST_EPISODES are reached.

@@ -344,10 +344,12 @@ class WatchApp(App[None]):
         view, self._answered_s = message.view, time.monotonic()
         self._head.view, self._head.silent_s = view, 0.0
         self._head.refresh()
-        games = (
-            f"{number(view.mean_return, 2)} over {view.episodes_text}" if view.games else "no episode since this start"
+        returns_text = (
+            f"{number(view.mean_return, 2)} over {view.episodes_text}"
+            if view.episodes
+            else "no episode since this start"
         )
-        self._returns.show(view.returns, games)
+        self._returns.show(view.returns, returns_text)
         self._speeds.show(view.speeds, f"{number(view.steps_per_s)} now" if view.steps_per_s > 0 else "")
         self._metrics.display = bool(view.metrics)
         if view.metrics:

@@ -63,7 +63,7 @@ class View:
     total_steps: int
     steps_per_s: float
     mean_return: float
-    games: int
+    episodes: int
     ranks: tuple[Rank, ...]
     stalest: tuple[int, int, int] | None
     """Sender, receiver and staleness in updates of the edge whose last message is the oldest."""
@@ -80,7 +80,7 @@ class View:
     @property
     def episodes_text(self) -> str:
         """What the mean return covers."""
-        return f"{count_of(self.games, 'episode')}{' (provisional)' * self.provisional}"
+        return f"{count_of(self.episodes, 'episode')}{' (provisional)' * self.provisional}"
 
     @property
     def metrics_text(self) -> str:

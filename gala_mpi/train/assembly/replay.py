@@ -44,7 +44,7 @@ class _Own(NamedTuple):
 
     rows: Array
     steps: int = 0
-    sound: int = 0
+    valid: int = 0
     """The rows of the whole job, less those found damaged."""
 
 
@@ -85,7 +85,7 @@ class StoredTransitions:
         return Earlier(prior, own.rows, own.steps, max(unsaved, 0) // jobs)
 
     def _report(self, own: _Own, unsaved: int) -> None:
-        line = f"replay: refilled from {own.sound:,} stored transitions"
+        line = f"replay: refilled from {own.valid:,} stored transitions"
         if unsaved > 0:
             line += f"; {unsaved:,} steps are newer than the checkpoints"
         self.lines.append(line)
@@ -148,16 +148,16 @@ def _own(
         log.warning("the replay keeps transitions from other settings of the environment; %s", remedy)
     read = on_all_ranks(comm, lambda: {key: _read(file, shares[key[0]], spaces) for key, file in files.items()})
     steps = sum(count + files[key].skipped for key, (_, count) in read.items())
-    sound = comm.allreduce(sum(count for key, (_, count) in read.items() if key in mine))
+    valid = comm.allreduce(sum(count for key, (_, count) in read.items() if key in mine))
     rows = joined((read.pop(key)[0] for key in files), spaces)
     if exchange != "none":
         rows, steps = joined(comm.allgather(rows), spaces), comm.allreduce(steps)
     if not len(rows):
-        # Older rows may be sound, but nothing can be learned from an empty replay.
+        # Older rows may be valid, but nothing can be learned from an empty replay.
         steps = 0
     if exchange == "allreduce":
         rows = rows[(rows["trajectory"] + rows["step"] // STRETCH) % comm.size == comm.rank]
-    return _Own(rows[np.lexsort((rows["step"], rows["trajectory"] >> AGENT_BITS))], steps, sound)
+    return _Own(rows[np.lexsort((rows["step"], rows["trajectory"] >> AGENT_BITS))], steps, valid)
 
 
 def _lineage(sizes: dict[int, int], rank: int) -> set[tuple[int, int]]:

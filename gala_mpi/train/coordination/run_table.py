@@ -179,14 +179,14 @@ class RunTable:
         self._sum_up()
 
     def ask_all_to_stop(self, *, failed: bool = False, early: bool = False) -> None:
-        """Let every rank see, within a few beats, that the run is to end: by an error of this rank, or as complete."""
+        """Let every rank see, within a few polls, that the run is to end: by an error of this rank, or as complete."""
         self._mine["flags"] |= STOP | failed * FAILED | early * EARLY
         self._sum_up()
 
     def end_by(self, error: int) -> None:
         """Let every rank see which error, by a number of 32 bits above 0, ends this one."""
         self._mine["flags"] |= error << ERROR_AT
-        self.tell()
+        self.announce()
 
     def first_ended_by(self, error: int) -> int:
         """The lowest rank that the same error has ended, this one included."""
@@ -201,7 +201,7 @@ class RunTable:
         self._own["agent_steps"][0] = agent_steps
 
     def note_resumed(self, agent_steps: Sequence[int], kept: Sequence[int]) -> None:
-        """After `resume_from`, before any rank publishes: each one's steps, and those `kept` of an unfinished update."""
+        """After `resume_from`, before any rank publishes: all steps, and those `kept` of an unfinished update."""
         self._begun[:] = agent_steps
         self._rows["agent_steps"] = self._begun + kept
         self._sum_up()
@@ -238,9 +238,9 @@ class RunTable:
         self.membership.poll()
         self._sum_up()
 
-    def tell(self) -> None:
+    def announce(self) -> None:
         """Pass on what is known, at once."""
-        self.membership.tell()
+        self.membership.announce()
         self._sum_up()
 
     def overview(self) -> Overview:

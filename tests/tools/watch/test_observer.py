@@ -56,7 +56,7 @@ def test_a_run_from_its_first_file_to_its_end_and_over_a_second_start(tmp_path: 
     # Ranks go at 800, 760, 720 and 680 steps a second.
     assert [rank.steps_per_s for rank in view.ranks] == pytest.approx([800, 760, 720, 680], rel=0.01)
     assert view.steps_per_s == pytest.approx(2960, rel=0.01) and view.steps == 100 * 2960
-    assert view.games == 20 and view.mean_return < -15 and view.ranks[3].node == "node-01"
+    assert view.episodes == 20 and view.mean_return < -15 and view.ranks[3].node == "node-01"
     assert view.speeds[:, 1].mean() == pytest.approx(2960, rel=0.1) and len(view.returns) == 20
     assert distances(view) == pytest.approx([0.3, 0.3, 0.31, 0.31])
     # One is killed, which its neighbour notices, and another comes back.
@@ -277,7 +277,7 @@ def test_a_simulator_in_a_long_episode_stays_in_the_mean_or_makes_it_provisional
         run.append(0, "episode_info", {"update": 1, "episode": number, "name": "drag", "value": -value})
     run.end()
     view = Observer(run.folder).look(math.inf)
-    assert (view.mean_return, view.games, view.provisional) == expected
+    assert (view.mean_return, view.episodes, view.provisional) == expected
     assert view.metrics == (("drag", -view.mean_return, ""),)
 
 

@@ -308,7 +308,7 @@ def alive():
             return
         if WORLD.rank == 0:
             watch = Observer(run)
-            assert wait_until(lambda: (watch.look(1).steps, watch.look(1).games) == (all_steps, 2 * WORLD.size), 60)
+            assert wait_until(lambda: (watch.look(1).steps, watch.look(1).episodes) == (all_steps, 2 * WORLD.size), 60)
             assert watch.look(1).time_s > 0
             assert wait_until(lambda: json.loads(status.report([str(run), "--json"])[0])["steps"] == all_steps, 60)
             found = find(read_run(run), "alive")
