@@ -53,6 +53,11 @@ class Side(NamedTuple):
         """The interquartile mean over these tasks, without its interval."""
         return aggregate(self.scores(tasks)).split()[0]
 
+    def score_range(self, task: str) -> str:
+        """The least and the greatest score of the seeds."""
+        (scores,) = self.scores([task])
+        return f"{min(scores):z.2f} to {max(scores):z.2f}"
+
     def film_cost(self) -> str:
         """The range over the seeds of the film's cost, in per cent of the uncontrolled cost."""
         film = TASKS["film"]
@@ -111,6 +116,13 @@ def sac_table() -> str:
         "PPO on 8 ranks with ten times the steps, median",
     ]
     return markdown(header, [*rows, ["**IQM**, tuning; *held-out*", *means]])
+
+
+def peers_table() -> str:
+    """DroQ and the peer's SAC side by side, on the held-out tasks."""
+    runs = [run for side in (PEER_DROQ, PEER_SAC) for run in read(RESULTS / f"{side.file}.jsonl")]
+    (table,) = tables([run for run in runs if run.task in HELD_OUT])
+    return table
 
 
 def best_of(*sides: Side) -> str:
@@ -222,9 +234,8 @@ GENERATED: dict[str, Callable[[], str]] = {
     "32 ranks, held out": partial(suite_table, "suite-ranks", 1),
     "SAC": sac_table,
     "SAC's interval": partial(interval, SAC_ON_8),
-    "DroQ": partial(suite_table, "suite-droq", 0),
-    "peer's SAC, tuning": partial(suite_table, "suite-sac-long", 0),
-    "peer's SAC, held out": partial(suite_table, "suite-sac-long", 1),
+    "peers, held out": peers_table,
+    "peer's SAC, film": partial(PEER_SAC.score_range, "film"),
     "peer's PPO, continuous": partial(PEER_PPO.iqm, CONTINUOUS),
     "PPO, continuous": partial(PPO.iqm, CONTINUOUS),
     "PPO on 8, continuous": partial(PPO_ON_8.iqm, CONTINUOUS),
