@@ -19,9 +19,9 @@ from gala_mpi.config import TrainConfig, arguments, settings
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.policy import MLP, NETWORKS
 from gala_mpi.datasets.spaces import Spaces
-from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.policy_view import policy_view
 from gala_mpi.envs.spaces import Actions, Observations, Space
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
@@ -97,7 +97,7 @@ def _read_spaces(found: Resolution, ranks: int, done: int) -> int:
     """Derive what depends on the spaces from one simulator, which is neither reset nor stepped. Returns its agents."""
     now, config = found.settings, found.settings.config
     with closing(make_simulators(replace(config.environment, simulators=1, simulator_groups=1, workers=0), 1)) as raw:
-        one = corrected(config.environment, raw)
+        one = policy_view(config.environment, raw)
         spec = spec_for(config.learner.algorithm)
         spec.check_spaces(config, one.observations, one.actions)
         now.sources |= dict.fromkeys(config.learner.from_spaces, "derived from the spaces")

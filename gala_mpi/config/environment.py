@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from gala_mpi.config.keywords import keyword
@@ -98,6 +98,11 @@ class EnvironmentConfig:
     called so. The policy sees its action too, and learns a correction to it. Needs bounded continuous actions."""
     max_correction: float = 0.25
     """With --base-controller: the largest correction either way, as a share of each action's range."""
+    history: int = field(default=0, kw_only=True)
+    """Show the policy so many of the observation's last changes too, and as many of its own last actions. Use it if
+    the sensors miss a part of the state, such as velocities, or if actions take effect late. Not for images."""
+    action_history: int | None = field(default=None, kw_only=True)
+    """The last actions that the policy sees, if not as many as --history. Cover the plant's dead time."""
 
     def __post_init__(self) -> None:
         # The emulators' own spelling: they are imported in any case.
@@ -128,6 +133,7 @@ class EnvironmentConfig:
             )
         if not 0 < self.max_correction <= 1:
             raise ConfigError("max_correction", self.max_correction, "a share of the action range above 0, up to 1")
+        at_least(self, 0, "history", "action_history", below=2**10)
 
     def require_wrappers(self, trained: tuple[str, ...]) -> None:
         """Raise ConfigError unless the wrappers that a run was `trained` with are among these, in their order."""
@@ -143,6 +149,11 @@ class EnvironmentConfig:
         """The numbers of the simulators in each group."""
         size = self.simulators // self.simulator_groups
         return [range(first, first + size) for first in range(0, self.simulators, size)]
+
+    @property
+    def history_lengths(self) -> tuple[int, int]:
+        """How many changes of the observation the policy sees, and how many actions."""
+        return self.history, self.history if self.action_history is None else self.action_history
 
     @property
     def keywords(self) -> dict[str, Any]:

@@ -20,6 +20,7 @@ MODIFIED_BY = {
     "learning_rate": ("critic_rate_factor", 1.0),
     "gamma": ("gamma_warmup", 0),
     "replay_ratio": ("replay_ratio_max", None),
+    "history": ("action_history", None),
 }
 
 

@@ -13,6 +13,7 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.datasets.minari_reader import Dataset, data_folder
 from gala_mpi.datasets.origin import Origin
 from gala_mpi.datasets.spaces import Spaces
+from gala_mpi.datasets.windows import episode_with_windows, file_with_windows
 from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.files import first_line
@@ -38,10 +39,31 @@ def has_spaces(file: Stored) -> bool:
 
 
 def newest(files: Sequence[Stored], share: float, spaces: Spaces, *, bounds: bool = True) -> Iterator[Array]:
-    """This `share` of each file's rows, from its end. Raises ValueError if they are not of these `spaces`."""
+    """This `share` of each file's rows, from its end. Raises ValueError if they are not of these `spaces`.
+
+    Rows without the history of the `spaces`, or with another, get their windows anew.
+    """
+    plain = spaces.plain
     for file in files:
-        columns = spaces.columns_in(Spaces.read(file.about), bounds=bounds)
-        yield from (spaces.adopt(rows, columns) for rows in file.chunks(file.before(share)))
+        theirs = Spaces.read(file.about)
+        columns = plain.columns_in(theirs.plain, bounds=bounds)
+        first = file.before(share)
+        if spaces.history is None:
+            yield from (spaces.adopt(rows, columns) for rows in file.chunks(first))
+        elif theirs.history and theirs.history.layout == spaces.history.layout and (np.diff(columns) == 1).all():
+            yield from (spaces.adopt(rows, np.arange(theirs.history.layout.size)) for rows in file.chunks(first))
+        else:
+            rows = joined((plain.adopt(rows, columns) for rows in file.chunks(first)), plain)
+            yield file_with_windows(rows, spaces, damaged=len(rows) < file.count - first)
+
+
+def _episodes(dataset: Dataset, spaces: Spaces, most: int) -> Array:
+    columns = spaces.plain.columns_in(dataset.spaces)
+    with closing(dataset.episodes(most)) as episodes:
+        return joined(
+            (episode_with_windows(spaces.plain.adopt(rows, columns), spaces)[chosen] for rows, chosen in episodes),
+            spaces,
+        )
 
 
 def load(source: Path, spaces: Spaces, most: int, environment: EnvironmentConfig | None = None) -> tuple[Array, int]:
@@ -51,10 +73,9 @@ def load(source: Path, spaces: Spaces, most: int, environment: EnvironmentConfig
     """
     try:
         if folder := data_folder(source):
-            dataset = Dataset(folder, spaces)
-            count, columns = dataset.count, spaces.columns_in(dataset.spaces)
-            with closing(dataset.episodes(most)) as episodes:
-                rows = joined((spaces.adopt(one, columns) for one in episodes), spaces)
+            dataset = Dataset(folder, spaces.plain)
+            count = dataset.count
+            rows = _episodes(dataset, spaces, most)
             origins = dataset.origins
         else:
             files = [file for file in map(examine, _files(source)) if file and has_spaces(file)]

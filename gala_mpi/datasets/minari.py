@@ -35,14 +35,14 @@ log = logging.getLogger(__name__)
 def write_dataset(run: Path, folder: Path) -> tuple[int, int]:
     """Write the transitions of a `run` as the dataset `folder`; returns its episodes and steps.
 
-    It replaces only a dataset that it has written itself. It warns of what the dataset cannot hold as the environment
-    gave it. Raises ValueError, UsageError and OSError.
+    It replaces only a dataset that it has written itself. It leaves out the run's history, and warns of what the
+    dataset cannot hold as the environment gave it. Raises ValueError, UsageError and OSError.
     """
     if not (files := [one for one in map(examine, transition_files(run).values()) if one and one.count]):
         raise ValueError(f"{run} has no transitions; train or evaluate with --record-transitions")
     if (folder / DATA).exists() and MinariStorage.read_raw_metadata(folder / DATA).get("author") != [AUTHOR]:
         raise ValueError(f"{folder} holds another dataset; choose another --out")
-    own = Spaces.read(files[-1].about)
+    own = Spaces.read(files[-1].about).plain
     observed = with_stored_keys(own.observations.space)
     environments = list(dict.fromkeys(file.about.get("environment") for file in files))
     metadata = {
@@ -116,7 +116,7 @@ def _checked_episodes(files: list[Stored], own: Spaces) -> Iterator[Array]:
     largest = np.zeros(own.row["observation"].shape)
     outside: list[str] = []
     for file in files:
-        columns = own.columns_in(Spaces.read(file.about), bounds=False)
+        columns = own.columns_in(Spaces.read(file.about).plain, bounds=False)
         for rows in _episodes(own.adopt(one, columns) for one in file.chunks()):
             for name in ("observation", "next_observation"):
                 ends = np.abs([rows[name].min(0), rows[name].max(0)], dtype=float)
@@ -125,14 +125,17 @@ def _checked_episodes(files: list[Stored], own: Spaces) -> Iterator[Array]:
             yield rows
     for phrase in outside:
         log.warning("in an episode of the dataset, %s; declare the true bounds in the environment", phrase)
-    if rounded := ", ".join(_rounded_parts(own.observations, largest)):
+    windowed = Spaces.read(files[-1].about).history is not None
+    if rounded := ", ".join(_rounded_parts(own.observations, largest, windowed)):
         remedy = "if that matters, subtract an offset in the environment, or observe one Box of float64"
+        if windowed:
+            remedy += " without --history"
         log.warning("the run stored its observations as float32, so the dataset has rounded %s; %s", rounded, remedy)
 
 
-def _rounded_parts(observations: Observations, largest: Array) -> Iterator[str]:
+def _rounded_parts(observations: Observations, largest: Array, windowed: bool) -> Iterator[str]:
     """Name the parts that float32 may have rounded, given the `largest` magnitude (n,) of each column."""
-    if observations.plain:
+    if observations.plain and not windowed:
         return
     for (name, box), part in zip(observations.boxes.items(), observations.parts, strict=True):
         size = largest[part.start : part.start + part.size].max()

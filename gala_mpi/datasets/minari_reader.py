@@ -67,8 +67,8 @@ class Dataset:
         if not self.origins:
             self.origins = [Origin.of_spec(metadata.get("env_spec"))]
 
-    def episodes(self, most: int) -> Generator[Array, None, None]:
-        """Yield the transitions by episode: all of them, or a sample of `most` that is the same at each call."""
+    def episodes(self, most: int) -> Generator[tuple[Array, Array | slice], None, None]:
+        """Yield whole episodes with the steps to take of each: all, or a sample of `most` that is always the same."""
         with without_file_locks():
             chosen = _sample(self._lengths(), most) if self.count > most else None
             indices = range(self._storage.total_episodes) if chosen is None else sorted(chosen)
@@ -79,7 +79,7 @@ class Dataset:
                     rows = self._rows(episode)
                 except ValueError as error:
                     raise ValueError(f"in episode {index}, {error}; repair or remove that episode") from error
-                yield rows if chosen is None else rows[np.sort(np.concatenate(chosen[index]))]
+                yield rows, slice(None) if chosen is None else np.sort(np.concatenate(chosen[index]))
 
     def _lengths(self) -> list[int]:
         indices = range(self._storage.total_episodes)

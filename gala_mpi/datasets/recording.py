@@ -22,7 +22,8 @@ AGENT_BITS = 32
 def transcribe(config: TrainConfig, simulators: Simulators, segment: int, rank: int) -> Transcriber:
     """Have the simulators make transitions, from their next reset on. Raises UsageError."""
     kind_of(config.environment).check_transitions()
-    if (spaces := Spaces.of(simulators)).described["spaces"] is None:
+    spaces = Spaces.of(simulators)
+    if spaces.plain.described["spaces"] is None:
         raise UsageError("transitions cannot be stored: give the observation's Dict strings or integers as keys")
     first = (segment << AGENT_BITS) + rank * simulators.count
     simulators.transcriber = Transcriber(spaces.row, simulators.count, first)

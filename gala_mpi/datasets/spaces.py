@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -11,9 +11,11 @@ from gymnasium.spaces import Box
 
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.finite import LARGEST_OBSERVATION, LARGEST_REWARD
+from gala_mpi.envs.history import History
 from gala_mpi.envs.space_json import describe_spaces, spaces_from
 from gala_mpi.envs.spaces import ROUNDING, UNBOUNDED, Actions, Array, Observations
 from gala_mpi.envs.transitions import transition_type
+from gala_mpi.errors import ConfigError
 
 # Of a bound. A logger may have rounded it to float32.
 RELATIVE_ROUNDING = float(np.finfo(np.float32).eps)
@@ -21,27 +23,43 @@ RELATIVE_ROUNDING = float(np.finfo(np.float32).eps)
 
 @dataclass(frozen=True)
 class Spaces:
-    """Those of some transitions. `flattened` names the parts that a wrapper has put into one Box, if that is known."""
+    """Those of some transitions. `flattened` names the parts that a wrapper has put into one Box, if that is known.
+
+    With a `history`, the observations are its windows.
+    """
 
     observations: Observations
     actions: Actions
     flattened: tuple[str, ...] = ()
+    history: History | None = None
 
     @classmethod
     def of(cls, simulators: Simulators) -> Spaces:
         """Without action masks."""
-        return cls(simulators.observations.unmasked, simulators.actions, tuple(simulators.chain.flattened))
+        history = getattr(simulators, "history", None)
+        return cls(simulators.observations.unmasked, simulators.actions, tuple(simulators.chain.flattened), history)
 
     @classmethod
     def read(cls, about: dict[str, Any]) -> Spaces:
         """The inverse of `described`. Raises ValueError."""
         seen, taken = spaces_from(about.get("spaces"))
-        return cls(Observations.of(seen), Actions.of(taken), tuple(about.get("flattened", ())))
+        spaces = cls(Observations.of(seen), Actions.of(taken), tuple(about.get("flattened", ())))
+        return replace(spaces, history=_read_history(about["history"], spaces)) if "history" in about else spaces
+
+    @property
+    def plain(self) -> Spaces:
+        """Those without the history. A window begins with such an observation, so its columns are the same there."""
+        return self if self.history is None else replace(self, observations=self.history.plain, history=None)
 
     @property
     def described(self) -> dict[str, Any]:
         """As JSON values."""
-        return {"spaces": describe_spaces(self.observations.space, self.actions.space), "flattened": self.flattened}
+        found = {"spaces": describe_spaces(self.observations.space, self.actions.space), "flattened": self.flattened}
+        if self.history is None:
+            return found
+        layout = self.history.layout
+        plain = self.plain.described["spaces"]
+        return found | {"history": {"changes": layout.changes, "actions": layout.actions, "spaces": plain}}
 
     @property
     def row(self) -> np.dtype[np.void]:
@@ -92,6 +110,20 @@ class Spaces:
             return
         if phrase := _outside([rows["action"]], Observations.of(self.actions.space)):
             yield phrase.replace("observation", "action", 1)
+
+
+def _read_history(described: Any, windows: Spaces) -> History:
+    """Raises ValueError unless it describes these `windows`."""
+    try:
+        plain = Observations.of(spaces_from(described["spaces"])[0])
+        lengths = described["changes"], described["actions"]
+        if all(0 <= length < windows.observations.shape[0] for length in lengths):
+            history = History(*lengths, plain, windows.actions)
+            if history.observations.shape == windows.observations.shape:
+                return history
+    except (LookupError, TypeError, ConfigError) as error:
+        raise ValueError(f"its history is damaged ({error!r:.80})") from error
+    raise ValueError("its history does not fit its observations")
 
 
 def _outside(arrays: list[Array], layout: Observations) -> str | None:

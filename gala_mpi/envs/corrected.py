@@ -62,7 +62,11 @@ class Correction:
 
     def taken(self, base: Array, rows: Array) -> Array:
         """The environment's actions (n, ...), of the controller's and of the policy's rows (n, k)."""
-        taken: Array = np.clip(base + self.actions.decode(rows), self._box.low, self._box.high)
+        return self.added(base, self.actions.decode(rows))
+
+    def added(self, base: Array, corrections: Array) -> Array:
+        """The same, of corrections (n, ...) in the environment's units."""
+        taken: Array = np.clip(base + corrections, self._box.low, self._box.high)
         return taken
 
 
@@ -82,10 +86,10 @@ def _with_action(seen: Space, box: spaces.Box) -> Space:
     return spaces.Tuple([seen, box])
 
 
-def policy_spaces(
+def corrected_spaces(
     config: EnvironmentConfig, observations: Observations, actions: Actions
 ) -> tuple[Observations, Actions]:
-    """What the network sees and gives in an environment of these spaces. Raises ConfigError."""
+    """The spaces of an environment under the base controller, if any. Raises ConfigError."""
     if config.base_controller is None:
         return observations, actions
     correction = Correction(config, observations, actions)
@@ -125,22 +129,20 @@ class CorrectedSimulators:
         """As `Simulators.step`, for corrections."""
         rows = self._raw.rows(group)
         step = self._raw.take(self._correction.taken(self._base[rows], actions), group)
-        finals = self._finals(step, rows) if (step.terminated | step.truncated).any() else None
-        if finals is not None and step.final_observations is not None:
-            step.final_observations = finals[step.truncated]
+        step.finals = self._finals(step, rows) if (step.terminated | step.truncated).any() else None
+        if step.finals is not None and step.final_observations is not None:
+            step.final_observations = step.finals[step.truncated]
         self._controllers.forget(step.over, rows)
         self._base[rows] = self._controllers.act(step.observations, rows, step.present)
         step.observations = self._correction.shown(step.observations, self._base[rows])
         if self.transcriber:
-            step.transitions = self.transcriber.note(rows, self.actions.decode(actions), step.raw_rewards, step, finals)
+            corrections = self.actions.decode(actions)
+            step.transitions = self.transcriber.note(rows, corrections, step.raw_rewards, step, step.finals)
         return step
 
     def _finals(self, step: Step, rows: slice) -> Array:
         """Rows (n, m) with the last observation of each episode that has ended. After a termination nothing acts."""
-        last = step.observations.copy()
-        for row, final in enumerate(() if step.finals is None else step.finals):
-            if final is not None and (step.terminated[row] or step.truncated[row]):
-                last[row] = final
+        last = step.last_observations()
         return self._correction.shown(last, self._controllers.act(last, rows, step.truncated & step.valid))
 
     def state(self) -> None:

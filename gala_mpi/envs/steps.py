@@ -59,6 +59,14 @@ class Step:
     finals: Any = None
     """As the vector gave them: rewards, and by row the last observation that a reset hides, or None."""
 
+    def last_observations(self) -> npt.NDArray[Any]:
+        """A copy of `observations`, in which each episode that has ended shows its last one."""
+        last = self.observations.copy()
+        for row in np.flatnonzero(self.terminated | self.truncated) if self.finals is not None else ():
+            if self.finals[row] is not None:
+                last[row] = self.finals[row]
+        return last
+
 
 class Totals:
     """The episodes under way in `count` rows, of which each simulator has one for each of its `agents`.

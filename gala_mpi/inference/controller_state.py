@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 @dataclass
 class ControllerState:
-    """Of a batch of `count` episodes: an instance of the controller for each, and the policy's `recurrent` state."""
+    """Of a batch of `count` episodes: an instance of the controller for each, and the policy's own state."""
 
     controllers: Controllers
     count: int

@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import torch
 
-from gala_mpi.envs.corrected import policy_spaces
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.making import refused
+from gala_mpi.envs.policy_view import policy_spaces
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.baselines import Baseline, make_baseline
 from gala_mpi.inference.controller_digests import check_unedited
-from gala_mpi.inference.corrected_policy import deployed
+from gala_mpi.inference.deployed import deployed
 from gala_mpi.inference.episodes import AroundStep
 from gala_mpi.inference.policy import as_trained, make_again
 from gala_mpi.inference.protocol import Job

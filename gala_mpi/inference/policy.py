@@ -12,11 +12,11 @@ import torch
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
-from gala_mpi.envs.corrected import policy_spaces
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import Layout, adopt
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.policy_view import policy_spaces
 from gala_mpi.envs.space_json import spaces_from
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import UsageError
@@ -90,7 +90,7 @@ def _actor(config: TrainConfig, observations: Observations, actions: Actions) ->
 def make_again(config: TrainConfig, observations: Observations, actions: Actions, learned: Learned) -> Policy:
     """The policy, on the CPU, without gradients; it takes observations as the environment gives them.
 
-    Under a base controller it has the `policy_spaces` of these.
+    Under a base controller or with a history it has the `policy_spaces` of these.
     Raises UsageError if the parameters are not those of this environment.
     """
     # An environment may have set another.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping
 from typing import Any
@@ -9,17 +10,21 @@ from typing import Any
 import numpy as np
 import torch
 
+from gala_mpi.envs.corrected import corrected_spaces
+from gala_mpi.envs.history import History
 from gala_mpi.envs.masks import Masked
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.inference.batches import mask_rows, observation_rows, unbatched
 from gala_mpi.inference.calls import Code, Codes, call_from_python, one_policy
 from gala_mpi.inference.controller_digests import check_unedited
-from gala_mpi.inference.controller_state import BaseControl, ControllerState
+from gala_mpi.inference.controller_state import FRESH_CALLS, BaseControl, ControllerState
 from gala_mpi.inference.options import RunOptions, configuration
 from gala_mpi.inference.parameters import Learned, find
 from gala_mpi.inference.policy import closed_simulator, make_again, stored_spaces
 from gala_mpi.learning.policies.networks import Policy, forbid
 from gala_mpi.storage.spaces_file import read_description
+
+log = logging.getLogger(__name__)
 
 
 class TrainedPolicy:
@@ -42,8 +47,12 @@ class TrainedPolicy:
         masked: bool,
         seed: int | None,
         control: BaseControl | None = None,
+        history: History | None = None,
     ) -> None:
         self._control = control
+        self._history = history
+        self._state_size = policy.state_size + (history.layout.state_size if history else 0)
+        self._calls_without_state = 0
         self._policy, self._observations, self._actions, self._masked = policy, observations, actions, masked
         # For `evaluate`: the run, the parameters, and the network and base controller as the caller named them.
         self._source = source
@@ -68,8 +77,8 @@ class TrainedPolicy:
         Args:
             observation: As the environment gives it. A batch of N has a leading axis on every array, as from a vector
                 environment, or is a list of observations.
-            state: The recurrent state from the previous call; None at the start. It is not modified, unless the policy
-                has a base controller: it then holds that controller's instances too.
+            state: What the previous call returned; None at the start. It holds the recurrent state and the history.
+                It is not modified, unless the policy has a base controller: it then holds that one's instances too.
             episode_start: A flag, or (N,) flags: the state is reset where an episode begins.
             deterministic: Take the most likely action. False samples, as in training.
             action_masks: A mask, or N masks, with 1 for allowed actions. A policy that was trained with masks requires
@@ -77,7 +86,7 @@ class TrainedPolicy:
 
         Returns:
             The action for `env.step`, or (N, ...) actions; and the next state, (size,) or (N, size), which is None
-            unless the policy is recurrent. With a base controller the action is the corrected one.
+            unless the policy is recurrent or has a history. With a base controller the action is the corrected one.
 
         Raises:
             ValueError: An argument has the wrong shape, an observation is not finite, or a mask allows nothing.
@@ -90,39 +99,60 @@ class TrainedPolicy:
         rows = observation_rows(self._observations, batch)
         if episode_start is not None and np.shape(episode_start) not in ((), (len(rows),)) and self._remembers(state):
             raise ValueError(f"episode_start has the shape {np.shape(episode_start)}, not {(len(rows),)}")
+        self._note_dropped_state(state, episode_start)
         if self._control is not None:
             return self._corrected(self._control, rows, state, episode_start, deterministic, which)
-        outputs, _, following = self._policy.step(torch.from_numpy(rows), self._state(state, episode_start, len(rows)))
+        masks = None
         if self._masked or action_masks is not None:
             if self._masks is None:
                 raise ValueError("action_masks requires discrete actions, but the action space is a Box")
-            outputs = forbid(outputs, torch.from_numpy(mask_rows(self._masks, batch, action_masks)))
-        actions = self._actions.decode(self._choose(outputs.detach(), deterministic))
-        return actions[which], following.detach().numpy()[which] if self._policy.state_size else None
+            masks = mask_rows(self._masks, batch, action_masks)
+        states = self._state(state, episode_start, len(rows))
+        actions, states = self._act(rows, states, self._actions, deterministic, masks)
+        return actions[which], states[which] if self._state_size else None
+
+    def _note_dropped_state(self, state: object, episode_start: Any) -> None:
+        dropped = state is None and not np.all(episode_start)
+        self._calls_without_state = self._calls_without_state + 1 if dropped else 0
+        if self._history and self._calls_without_state == FRESH_CALLS:
+            log.warning("predict starts the policy's history anew at each call; pass it the state that it returned")
+
+    def _act(
+        self, rows: Array, states: Array, actions: Actions, deterministic: bool, masks: Array | None = None
+    ) -> tuple[Array, Array]:
+        """The decoded actions and the next states. A state is the recurrent one, followed by that of the history."""
+        recurrent, past = np.split(states, [self._policy.state_size], 1)
+        shown = self._history.shown(past, rows) if self._history else rows
+        outputs, _, following = self._policy.step(torch.from_numpy(shown), torch.from_numpy(recurrent))
+        if masks is not None:
+            outputs = forbid(outputs, torch.from_numpy(masks))
+        taken = actions.decode(self._choose(outputs.detach(), deterministic))
+        if self._history:
+            past = self._history.after(shown, taken)
+        return taken, np.concatenate([following.detach().numpy(), past], 1)
 
     def _remembers(self, state: object) -> bool:
-        return state is not None and bool(self._policy.state_size or self._control)
+        return state is not None and bool(self._state_size or self._control)
 
     def _corrected(
         self, control: BaseControl, rows: Array, state: Any, episode_start: Any, deterministic: bool, which: int | slice
     ) -> tuple[Any, ControllerState]:
         held = control.state(state, episode_start, len(rows))
         base, correction = held.controllers.act(rows), control.correction
-        shown = torch.from_numpy(correction.shown(rows, base))
-        outputs, _, following = self._policy.step(shown, self._state(held.recurrent, episode_start, len(rows)))
-        held.recurrent = following.detach().numpy()
-        return correction.taken(base, self._choose(outputs.detach(), deterministic))[which], held
+        states = self._state(held.recurrent, episode_start, len(rows))
+        corrections, held.recurrent = self._act(correction.shown(rows, base), states, correction.actions, deterministic)
+        return correction.added(base, corrections)[which], held
 
-    def _state(self, state: Any, episode_start: Any, count: int) -> torch.Tensor:
-        shape = count, self._policy.state_size
-        if state is None or not self._policy.state_size:
-            return torch.zeros(shape, dtype=torch.float32)
+    def _state(self, state: Any, episode_start: Any, count: int) -> Array:
+        shape = count, self._state_size
+        if state is None or not self._state_size:
+            return np.zeros(shape, np.float32)
         found = np.array(state, np.float32, ndmin=2)
         if found.shape != shape:
             raise ValueError(f"state has the shape {found.shape}, not {shape}; pass that of the previous call, or None")
         if episode_start is not None:
             found[np.asarray(episode_start, np.bool_)] = 0
-        return torch.from_numpy(found)
+        return found
 
     def _choose(self, outputs: torch.Tensor, deterministic: bool) -> Array:
         distribution = self._policy.distribution
@@ -180,4 +210,7 @@ def load_policy(
         if config.environment.base_controller:
             check_unedited(options.run, config.environment.base_controller)
         masked = config.environment.action_masks
-        return TrainedPolicy(made, observations, actions, source, masked=masked, seed=seed, control=control)
+        history = History.of(config.environment, *corrected_spaces(config.environment, observations, actions))
+        return TrainedPolicy(
+            made, observations, actions, source, masked=masked, seed=seed, control=control, history=history
+        )

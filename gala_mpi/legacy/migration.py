@@ -18,8 +18,8 @@ from gala_mpi.formats import check_format
 
 T = TypeVar("T")
 
-CONFIG_FORMAT = 3
-CHECKPOINT_FORMAT = 3
+CONFIG_FORMAT = 4
+CHECKPOINT_FORMAT = 4
 
 CONFIG_HEADER = "# The effective configuration of this run; `--preset` reads it."
 # Every run stores these. Together they identify a run's configuration whose header was removed.
@@ -73,9 +73,11 @@ ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {
         "target_entropy": -0.5,
     },
 }
-NEWER_THAN_FORMAT_1 = {
-    name for section in (*ADDED_IN_FORMAT_2.values(), *ADDED_IN_FORMAT_3.values()) for name in section
+ADDED_IN_FORMAT_4: dict[str, dict[str, Any]] = {
+    "environment": {"history": 0, "action_history": None},
 }
+ADDED_SINCE = {1: ADDED_IN_FORMAT_2, 2: ADDED_IN_FORMAT_3, 3: ADDED_IN_FORMAT_4}
+NEWER_THAN_FORMAT_1 = {name for added in ADDED_SINCE.values() for section in added.values() for name in section}
 # The built-in presets that each revision has retuned, and in which sections. A run that began under an earlier revision
 # keeps these sections if its job repeats the preset. Runs of format 1 began under revision 1.
 RETUNED = {
@@ -152,7 +154,7 @@ def upgrade_config(document: Mapping[str, Any], text: str) -> dict[str, Any]:
         isinstance(sections.get(name), dict) and keys <= sections[name].keys() for name, keys in ALWAYS_STORED.items()
     )
     version = check_format(sections.pop("format", 1 if stored else CONFIG_FORMAT), CONFIG_FORMAT)
-    if version == 2 and not stored:
+    if version >= 2 and not stored:
         # What a file that extends a preset omits is the preset's.
         version = CONFIG_FORMAT
     return {
@@ -169,7 +171,7 @@ def upgrade_settings(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
         sections["policy"] = policy | {"hidden": learner.pop("hidden")}
     if version == 1:
         _keep_meaning(sections)
-    for last_without, added in ((1, ADDED_IN_FORMAT_1), (1, ADDED_IN_FORMAT_2), (2, ADDED_IN_FORMAT_3)):
+    for last_without, added in ((1, ADDED_IN_FORMAT_1), *ADDED_SINCE.items()):
         for name, values in added.items() if version <= last_without else ():
             if isinstance(given := sections.get(name, {}), dict):
                 sections[name] = values | given

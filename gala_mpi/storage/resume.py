@@ -46,7 +46,7 @@ FIXED = (
     *("network", "hidden", "critic_hidden", "activation", "core", "core_size"),
     *("normalise_observations", "normalise_rewards", "centre_rewards", "normalise_frames", "centre_gradients"),
     *("scale_actions", "variance_floor", "image_scale", "action_masks"),
-    *("base_controller", "max_correction"),
+    *("base_controller", "max_correction", "history", "action_history"),
     "optimiser",
     "seed",
     *("sketch_every_s", "sketch_dimension"),

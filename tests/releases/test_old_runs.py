@@ -85,6 +85,14 @@ def test_the_policy_gives_what_its_release_gave(run):
         np.testing.assert_allclose(values, then["values"], atol=1e-5)
 
 
+def test_it_has_no_history_whatever_a_preset_says_today(run):
+    assert saved_config(run).environment.history_lengths == (0, 0)
+    stored = newest(run).facts.config["environment"]
+    assert (stored["history"], stored["action_history"]) == (0, None)
+    # A user's file of that format still leaves it to the preset that it extends.
+    assert migration.upgrade_config({"format": 3, "environment": {}}, "") == {"environment": {}}
+
+
 def test_the_atari_network_of_the_first_layout(first):
     torch.manual_seed(0)
     layers = [nn.Conv2d(4, 32, 8, 4), nn.ReLU(), nn.Conv2d(32, 64, 4, 2), nn.ReLU(), nn.Conv2d(64, 32, 3), nn.ReLU()]

@@ -85,6 +85,8 @@ def report(args: list[str]) -> str:
     out = options.out.absolute()
     stored = _from_stored_spaces(options)
     config = configuration(options, environment=not stored, controller=False)
+    if any(config.environment.history_lengths):
+        raise ConfigError.because("out", "a policy with --history cannot be exported yet; use gala_mpi.load_policy")
     (learned,) = find(options.run, (options.policy,), config)
     signals = _signals(options)
     # Only now: torch takes seconds to import, and a bad option should be told at once.
@@ -94,7 +96,7 @@ def report(args: list[str]) -> str:
     from gala_mpi.commands.export.fortran_module import order_notes
     from gala_mpi.commands.export.program import MASKS, Program, differences, example_masks, examples
     from gala_mpi.commands.export.sampled import write_block, write_fmu
-    from gala_mpi.envs.corrected import policy_spaces
+    from gala_mpi.envs.corrected import corrected_spaces
     from gala_mpi.inference.policy import make_again
 
     form = FORMATS[suffix]() if (suffix := out.suffix.lower()) in FORMATS else None
@@ -107,7 +109,7 @@ def report(args: list[str]) -> str:
         lines = write_fmu(out, sampled, options.fmi_version) if suffix == FMU else write_block(out, sampled)
         return "\n  ".join([f"{options.out}: {learned.name}, update {learned.update:,}", *lines, *notes])
     if controller := config.environment.base_controller:
-        observations, actions = policy_spaces(config.environment, observations, actions)
+        observations, actions = corrected_spaces(config.environment, observations, actions)
         notes += [f"the file lacks the base controller {controller}", *CORRECTS]
     if form is None:
         # The stored spaces do without the wrappers, but a solver that is to run alone cannot.

@@ -12,7 +12,7 @@ from gymnasium.spaces import Box
 
 from gala_mpi.commands.export.c_source import array_definition, filled, policy_fields
 from gala_mpi.config import TrainConfig
-from gala_mpi.envs.corrected import base_signals, policy_spaces
+from gala_mpi.envs.corrected import base_signals, corrected_spaces
 from gala_mpi.envs.spaces import UNBOUNDED, Actions, Array, Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.networks import Policy
@@ -57,7 +57,7 @@ class Controller:
     ) -> Controller:
         """That of a policy in an environment with these spaces. Raises ConfigError if C cannot hold it."""
         corrects = config.environment.base_controller is not None
-        fields = policy_fields(PREFIX, config, policy, *policy_spaces(config.environment, seen, actions))
+        fields = policy_fields(PREFIX, config, policy, *corrected_spaces(config.environment, seen, actions))
         fields["period"] = repr(period_s)
         low, high = _bounds(actions)
         source = f"static int {PREFIX}_act({fields['parameters']});\nstatic int {PREFIX}_self_test(void);\n"

@@ -26,7 +26,13 @@ def watch_signals(config: TrainConfig, simulators: Simulators) -> None:
         remedy = kind_of(environment).float32_remedy
         normalised = config.learner.normalise_observations
         rounded_by = simulators.chain.rounding
-        signals = ShownSignals(observations, normalised=normalised, float32_remedy=remedy, rounded_by=rounded_by)
+        signals = ShownSignals(
+            observations,
+            normalised=normalised,
+            float32_remedy=remedy,
+            rounded_by=rounded_by,
+            windowed=any(environment.history_lengths),
+        )
         simulators.checks.watch_signals(signals)
 
 

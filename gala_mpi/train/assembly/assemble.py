@@ -14,11 +14,11 @@ from gala_mpi.config.algorithms import spec_for
 from gala_mpi.datasets.recording import record, transcribe
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.checks.scales import action_warnings, scale_warnings, watch_signals
-from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.policy_view import policy_view
 from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.topology.mixing import effective_neighbours
@@ -93,7 +93,7 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
         match_simulators(config, comm, setup.info, simulators)
         config = with_metrics(config, comm, setup.info, simulators)
         digests = check_controller(config, comm, setup.info)
-        acted_on = on_all_ranks(comm, lambda: corrected(config.environment, simulators))
+        acted_on = on_all_ranks(comm, lambda: policy_view(config.environment, simulators))
         if config.learner.from_spaces:
             config = for_spaces(config, acted_on.observations, acted_on.actions)
             on_all_ranks(comm, lambda: complete_config(config, setup.info) if comm.rank == 0 else None)

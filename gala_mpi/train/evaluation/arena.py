@@ -13,7 +13,7 @@ from gala_mpi.envs.layout import Layout, adopt
 from gala_mpi.envs.making import MakeEnv, make_one
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.moments import NONE
-from gala_mpi.inference.corrected_policy import deployed
+from gala_mpi.inference.deployed import deployed
 from gala_mpi.inference.episodes import PlayedEpisode, Rules, laid_out, longest_episode, rounds
 from gala_mpi.inference.fresh_simulators import FreshSimulators
 from gala_mpi.inference.parameters import Learned

@@ -10,7 +10,8 @@ MEANING = (
     *("activation", "image_scale", "scale_actions", "max_correction"),
     *("normalise_frames", "normalise_observations", "variance_floor"),
 )
-INHERITED = {*MEANING, "action_masks", "centre_rewards", *vars(PolicyConfig())} - {"probability_floor"}
+HISTORY = ("history", "action_history")
+INHERITED = {*MEANING, *HISTORY, "action_masks", "centre_rewards", *vars(PolicyConfig())} - {"probability_floor"}
 
 
 def check_meaning(config: TrainConfig, trained: TrainConfig) -> None:
@@ -19,7 +20,9 @@ def check_meaning(config: TrainConfig, trained: TrainConfig) -> None:
     if bool(here["base_controller"]) != bool(there["base_controller"]):
         reason = f"{config.run.init_from} was trained with {there['base_controller'] or 'none'}"
         raise ConfigError.because("base_controller", f"{reason}; --init-from needs one in both runs, or in neither")
-    for name in MEANING:
+    here |= zip(HISTORY, config.environment.history_lengths, strict=True)
+    there |= zip(HISTORY, trained.environment.history_lengths, strict=True)
+    for name in (*MEANING, *HISTORY):
         if here[name] != there[name]:
             reason = f"{config.run.init_from} was trained with {there[name]!r}, not {here[name]!r}"
             raise ConfigError.because(name, f"{reason}; --init-from needs the same value")

@@ -1,0 +1,61 @@
+"""Makes the windows of --history for transitions that were stored without them, or with others. Local."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from gala_mpi.datasets.recording import AGENT_BITS
+from gala_mpi.datasets.spaces import Spaces
+from gala_mpi.envs.history import History, change
+from gala_mpi.envs.spaces import Array
+
+
+def episode_with_windows(rows: Array, spaces: Spaces) -> Array:
+    """The plain transitions (n,) of one episode, from its start, as rows of these `spaces`."""
+    return rows if spaces.history is None else _with_windows(rows, np.arange(len(rows)), spaces, spaces.history)
+
+
+def file_with_windows(rows: Array, spaces: Spaces, *, damaged: bool) -> Array:
+    """The plain transitions (n,) of one file as rows of these `spaces`, which have a history, in the same order.
+
+    Where the start of an episode may be missing, the rows whose windows would reach back to it are left out.
+    `damaged` says that any gap in the steps may stand for lost rows.
+    """
+    history = spaces.history
+    assert history is not None
+    if not len(rows):
+        return np.zeros(0, spaces.row)
+    order = np.lexsort((rows["step"], rows["trajectory"]))
+    rows = rows[order]
+    same_agent = np.append(False, np.diff(rows["trajectory"]) == 0)
+    follows = same_agent & np.append(False, np.diff(rows["step"]) == 1)
+    after_end = same_agent & np.roll(rows["terminated"] | rows["truncated"], 1)
+    # A resumed run's simulators may continue their episodes.
+    first_of_run = (rows["step"] == 1) & (rows["trajectory"] >> AGENT_BITS == 0)
+    starts_episode = first_of_run | (after_end & (follows | (not damaged)))
+    places = np.arange(len(rows))
+    firsts = np.maximum.accumulate(np.where(follows & ~after_end, 0, places))
+    ages = places - firsts
+    known = starts_episode[firsts] | (ages >= max(history.layout.changes, history.layout.actions))
+    found: Array = _with_windows(rows, ages, spaces, history)[known]
+    return found[np.argsort(order[known])]
+
+
+def _with_windows(rows: Array, ages: Array, spaces: Spaces, history: History) -> Array:
+    """Each of the `rows` (n,) directly follows so many of its episode as its age (n,) says."""
+    layout = history.layout
+    seen = rows["observation"].astype(np.float32)
+    actions = history.encode(rows["action"])
+
+    def earlier(values: Array, steps: int) -> Array:
+        return np.where(ages[:, None] >= steps, np.roll(values, steps, 0), 0)
+
+    changes = change(seen, np.roll(seen, -1, 0))
+    parts = [earlier(changes, steps) for steps in range(1, layout.changes + 1)]
+    parts += [earlier(actions, steps) for steps in range(1, layout.actions + 1)]
+    found = np.zeros(len(rows), spaces.row)
+    for name in set(spaces.row.names or ()) - {"observation", "next_observation"}:
+        found[name] = rows[name]
+    found["observation"] = np.concatenate([seen, *parts], 1)
+    found["next_observation"] = history.shown(layout.states(found["observation"], actions), rows["next_observation"])
+    return found

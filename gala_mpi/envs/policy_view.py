@@ -1,0 +1,88 @@
+"""The environment as a policy sees it: under its base controller, and then with its history. Local."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, cast
+
+import numpy as np
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.corrected import corrected, corrected_spaces
+from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.history import History
+from gala_mpi.envs.spaces import Actions, Array, Observations
+from gala_mpi.envs.transitions import Transcriber
+
+# Their name in the state of the simulators.
+WINDOWS = "windows"
+
+
+def policy_spaces(
+    config: EnvironmentConfig, observations: Observations, actions: Actions
+) -> tuple[Observations, Actions]:
+    """What the network sees and gives in an environment of these spaces. Raises ConfigError."""
+    observations, actions = corrected_spaces(config, observations, actions)
+    history = History.of(config, observations, actions)
+    return observations if history is None else history.observations, actions
+
+
+def policy_view(config: EnvironmentConfig, simulators: Simulators) -> Simulators:
+    """The simulators with those spaces. Their layout must be final. Raises ConfigError."""
+    simulators = corrected(config, simulators)
+    history = History.of(config, simulators.observations, simulators.actions)
+    return simulators if history is None else cast(Simulators, HistorySimulators(history, simulators))
+
+
+class HistorySimulators:
+    """As `Simulators`, but they show windows. Groups may step in threads of their own: each touches only its rows."""
+
+    def __init__(self, history: History, simulators: Simulators) -> None:
+        self._inner = simulators
+        self.history = history
+        self.observations = history.observations
+        self.transcriber: Transcriber | None = None
+        self._shown = np.zeros((simulators.count, *self.observations.shape), np.float32)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    def reset(self, seed: int) -> Array:
+        """As `Simulators.reset`."""
+        shown = self.history.shown(self.history.start(len(self._shown)), self._inner.reset(seed))
+        self._shown[:] = shown
+        if self.transcriber:
+            self.transcriber.begin(shown)
+        return shown
+
+    def step(self, actions: Array, group: int = 0) -> Step:
+        """As `Simulators.step`. The last window of an episode is still that episode's."""
+        rows = self._inner.rows(group)
+        taken = self._inner.actions.decode(actions)
+        states = self.history.after(self._shown[rows], taken)
+        step = self._inner.step(actions, group)
+        if (step.terminated | step.truncated).any():
+            step.finals = self.history.shown(states, step.last_observations())
+            if step.final_observations is not None:
+                step.final_observations = step.finals[step.truncated]
+        states[step.over] = 0
+        step.observations = self.history.shown(states, step.observations)
+        self._shown[rows] = step.observations
+        if self.transcriber:
+            step.transitions = self.transcriber.note(rows, taken, step.raw_rewards, step, step.finals)
+        return step
+
+    def state(self) -> dict[str, Array] | None:
+        """As `Simulators.state`, with the windows."""
+        state = self._inner.state()
+        return None if state is None else state | {WINDOWS: self._shown.copy()}
+
+    def restore(self, state: Mapping[str, Array]) -> None:
+        """As `Simulators.restore`."""
+        shown = state.get(WINDOWS)
+        if shown is None or shown.shape != self._shown.shape or not np.isfinite(shown).all():
+            raise ValueError("the state has no windows of these simulators")
+        self._inner.restore({name: values for name, values in state.items() if name != WINDOWS})
+        self._shown[:] = shown
+        if self.transcriber:
+            self.transcriber.shown[:] = shown[:, : self.history.layout.size]

@@ -1,0 +1,77 @@
+"""A policy together with its base controller and its history, as it plays evaluations. Local."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.corrected import Correction, corrected_spaces
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.history import History
+from gala_mpi.envs.spaces import Array
+from gala_mpi.inference.baselines import Baseline, Bools
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.policies.player import Player
+
+
+def deployed(
+    config: EnvironmentConfig, policy: Policy, simulators: Simulators, *, greedy: bool, checked: bool = False
+) -> Policy | Baseline:
+    """What plays the policy's episodes on these simulators. Raises ConfigError if its controller cannot be made.
+
+    If `checked`, a warning tells of state that the controller's instances share.
+    """
+    if config.base_controller is None and not any(config.history_lengths):
+        return policy
+    player = _PolicyPlayer(config, policy, simulators, greedy)
+    return player if config.base_controller is None else _Corrected(config, player, simulators, checked)
+
+
+class _PolicyPlayer(Baseline):
+    """Like a baseline it takes plain observations, and gives decoded actions. It keeps the windows, if any."""
+
+    def __init__(self, config: EnvironmentConfig, policy: Policy, simulators: Simulators, greedy: bool) -> None:
+        observations, self._actions = corrected_spaces(config, simulators.observations, simulators.actions)
+        self._history = History.of(config, observations, self._actions)
+        self._policy = policy
+        self._greedy = greedy
+        self._agents = simulators.agents
+
+    def begin(self, seed: int, rows: range) -> None:
+        episodes = len(rows) // self._agents
+        first = rows.start // self._agents
+        self._player = Player(self._policy, episodes, seed, greedy=self._greedy, first=first, agents=self._agents)
+        self._states = self._history.start(len(rows)) if self._history else np.zeros((len(rows), 0))
+
+    def act(self, observations: Array, where: Bools) -> Array:
+        if self._history is None:
+            return self._actions.decode(self._player.act(observations))
+        shown = self._history.shown(self._states, observations)
+        taken = self._actions.decode(self._player.act(shown))
+        self._states = self._history.after(shown, taken)
+        return taken
+
+    def forget(self, rows: Bools) -> None:
+        self._player.forget(rows)
+        self._states[rows] = 0
+
+
+class _Corrected(Baseline):
+    """It gives actions in the environment's units, so plots and stored transitions have those."""
+
+    def __init__(self, config: EnvironmentConfig, player: Baseline, simulators: Simulators, checked: bool) -> None:
+        self._correction = Correction(config, simulators.observations, simulators.actions)
+        self._controllers = self._correction.controllers(simulators.count, checked=checked)
+        self._player = player
+
+    def begin(self, seed: int, rows: range) -> None:
+        self._player.begin(seed, rows)
+        self._controllers.forget(np.ones(len(rows), np.bool_))
+
+    def act(self, observations: Array, where: Bools) -> Array:
+        base = self._controllers.act(observations, where=where)
+        return self._correction.added(base, self._player.act(self._correction.shown(observations, base), where))
+
+    def forget(self, rows: Bools) -> None:
+        self._controllers.forget(rows)
+        self._player.forget(rows)
