@@ -51,6 +51,7 @@ COMMON = {
         "--learning-rate": "Base learning rate.",
         "--gamma": "Discount factor.",
         "--hidden": "Widths of the hidden layers.",
+        "--history": "Show the policy so many past steps too.",
         "--core": "A recurrent layer, for memory.",
         "--exchange": "How ranks share what they learn.",
     },
