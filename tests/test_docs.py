@@ -302,7 +302,6 @@ DESCRIBES = {
         "gala_mpi/learning/algorithms/ppo/interleaved.py",
         "gala_mpi/envs/transitions.py",
     ),
-    "fault-tolerance.md": ("gala_mpi/learning/algorithms/ppo/interleaved.py",),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
     "python.md": ("gala_mpi/train/**/*.py", "gala_mpi/inference/*.py"),
     "sac.md": ("gala_mpi/learning/algorithms/off_policy/*.py", "gala_mpi/learning/algorithms/sac/*.py"),
