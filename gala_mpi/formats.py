@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import re
-
 # Of run.json, and of the layout of the folder.
 RUN_FORMAT = 1
 LEASE_FORMAT = 1
 TRANSITIONS = "transitions"
-# The metrics of a later segment in the earlier layout, which keeps all in one folder.
-OLD_METRICS = re.compile(r"rank-(?P<rank>\d{5,9})\.(?P<segment>[1-9]\d{0,8})\.h5")
 
 
 class NewerFormatError(ValueError):

@@ -22,7 +22,7 @@ import pandas as pd
 
 from gala_analysis.progress import Progress, warn
 from gala_analysis.rank_file import piece_of
-from gala_mpi.formats import OLD_METRICS
+from gala_mpi.legacy.metrics_names import OLD_METRICS, old_metrics_name
 from gala_mpi.legacy.migration import upgrade_settings
 from gala_mpi.storage.reader import TYPES, DamagedError, RunError, lengths_of, read_file
 from gala_mpi.storage.segments import NAMED, Segment, segments_of
@@ -92,7 +92,7 @@ class Run:
                 flat = any(OLD_METRICS.fullmatch(path.name) for path in one.files.values())
                 for rank in range(one.size):
                     if rank not in one.files and rank not in one.damaged:
-                        yield (f"rank-{rank:05d}.{number}.h5" if flat else f"{folder}rank-{rank:05d}.h5")
+                        yield (old_metrics_name(rank, number) if flat else f"{folder}rank-{rank:05d}.h5")
             elif not any((self.folder / folder).glob("rank-*.h5")):
                 yield f"{folder}rank-*.h5"
 

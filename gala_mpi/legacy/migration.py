@@ -10,7 +10,6 @@ import contextlib
 import json
 import re
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, TypeVar
 
 from gala_mpi.config.keywords import PLACEHOLDER, value_of
@@ -210,11 +209,6 @@ def _quoted(keyword: str) -> str:
 def repeated_keywords(given: tuple[str, ...], stored: tuple[str, ...]) -> tuple[str, ...]:
     """`--env-kwargs` that a requeued job repeats: a value that the run has as text stays text."""
     return tuple(keep_text(one) if keep_text(one) in stored else one for one in given)
-
-
-def old_metrics_file(folder: Path, rank: int, segment: int) -> Path:
-    """Where the earlier layout has a rank's metrics of a segment after the first. `OLD_METRICS` matches the name."""
-    return folder / f"rank-{rank:05d}.{segment}.h5"
 
 
 def upgrade_tensors(tensors: Mapping[str, T]) -> dict[str, T]:

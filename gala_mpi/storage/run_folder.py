@@ -32,13 +32,13 @@ from gala_mpi.config.files import CONFIG_BYTES, read_config
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.exit_codes import EXIT_HELD
 from gala_mpi.files import first_line, read_file, write_file, write_new_file
-from gala_mpi.formats import OLD_METRICS, RUN_FORMAT, TRANSITIONS, NewerFormatError, check_format
+from gala_mpi.formats import RUN_FORMAT, TRANSITIONS, NewerFormatError, check_format
+from gala_mpi.legacy.metrics_names import OLD_METRICS, old_metrics_name
 from gala_mpi.legacy.migration import (
     CONFIG_FORMAT,
     CONFIG_HEADER,
     RETUNED,
     REVISION_MARK,
-    old_metrics_file,
     upgrade_settings,
 )
 from gala_mpi.mpi.collective import on_all_ranks
@@ -87,7 +87,7 @@ def rank_file(folder: Path, rank: int, segment: int = 0) -> Path:
 
 def stored_rank_file(folder: Path, rank: int, segment: int) -> Path:
     """`rank_file` for readers: the file of the earlier layout, if the run has that."""
-    old = old_metrics_file(folder, rank, segment)
+    old = folder / old_metrics_name(rank, segment)
     return old if segment and os.path.lexists(old) else rank_file(folder, rank, segment)
 
 

@@ -11,7 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.formats import LEASE_FORMAT, OLD_METRICS, RUN_FORMAT
+from gala_mpi.formats import LEASE_FORMAT, RUN_FORMAT
+from gala_mpi.legacy.metrics_names import OLD_METRICS
 from gala_mpi.storage.reader import DamagedError, RunError, head_of, read_file, refuse_newer
 
 # In a rank's list of updates: of a rank whose checkpoints were gone.

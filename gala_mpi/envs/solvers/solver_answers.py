@@ -15,8 +15,9 @@ from gymnasium import spaces
 from gala_mpi.envs.solvers import solver_protocol as protocol
 from gala_mpi.envs.solvers.solver_protocol import Answer, SolverError
 from gala_mpi.envs.spaces import Array
+from gala_mpi.legacy import solver_protocol_1 as protocol_1
 
-STATE, REWARD_AND_STATE = struct.Struct("=q"), struct.Struct("=dq")
+STATE = struct.Struct("=q")
 
 
 class Result(NamedTuple):
@@ -46,16 +47,17 @@ class Declaration:
         if len(body) < protocol.SPACES.size:
             raise SolverError(f"sent a short declaration of {len(body)} bytes")
         observations, actions, choices, agents = protocol.SPACES.unpack_from(body)
-        agents = 1 if version == 1 else agents
+        is_legacy = version == protocol_1.VERSION
+        agents = protocol_1.AGENTS if is_legacy else agents
         _require_count("agents", agents, protocol.MOST_AGENTS)
         _require_count("observations", observations, protocol.MOST_OBSERVATIONS // agents)
         _require_count("actions", actions, 1 if choices else protocol.MOST_ACTIONS // agents)
         _require_count("choices", choices or 1, protocol.MOST_ACTIONS)
         end = protocol.SPACES.size + (0 if choices else 16 * actions)
-        if len(body) < end or (version == 1 and len(body) > end):
+        if len(body) < end or (is_legacy and len(body) > end):
             raise SolverError(f"sent a declaration of {len(body):,} bytes instead of {end:,}")
         taken = spaces.Discrete(choices) if choices else _bounded(body[protocol.SPACES.size : end])
-        seen = spaces.Box(-np.inf, np.inf, (observations,), np.float32 if version == 1 else np.float64)
+        seen = spaces.Box(-np.inf, np.inf, (observations,), protocol_1.OBSERVATION_TYPE if is_legacy else np.float64)
         return cls(version, seen, taken, agents, _names(body[end:]))
 
     def result(self, answer: Answer, *, cut: bool = False) -> Result:
@@ -67,8 +69,8 @@ class Declaration:
         start = STATE.size + 8 * (self.agents + len(self.metrics))
         if len(body) != (expected := start + count * np.dtype(dtype).itemsize):
             raise SolverError(f"sent a result of {len(body):,} bytes; {count:,} observations need {expected:,}")
-        if version == 1:
-            *numbers, state = REWARD_AND_STATE.unpack_from(body)
+        if version == protocol_1.VERSION:
+            state, *numbers = protocol_1.state_and_reward(body)
         else:
             state, *numbers = struct.unpack_from(f"=q{self.agents + len(self.metrics)}d", body)
         if not protocol.RUNNING <= state <= protocol.TRUNCATED:

@@ -20,6 +20,7 @@ from gala_mpi import output
 from gala_mpi.envs.solvers.solver_pool import RankPool, uneven
 from gala_mpi.envs.solvers.solver_protocol import MAGIC, REQUEST_VERSION, VERSIONS, other_version
 from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_ERROR, EXIT_OK
+from gala_mpi.legacy import solver_protocol_1 as protocol_1
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.units import spans
@@ -97,7 +98,7 @@ def _solver_ranks(world: MPI.Intracomm, timeout_s: float) -> tuple[list[int], in
         _refuse("the solver's ranks use different protocol versions; build all with one library", speaks=speaks)
     # With --eval-every there is one instance more, which only the settings tell.
     with_one_more = any(len(solvers) % count == 0 for count in range(learners + 1, len(solvers) + 1, learners))
-    if len(solvers) % learners and not (version > 1 and with_one_more):
+    if len(solvers) % learners and (protocol_1.needs_equal_shares(version, learners) or not with_one_more):
         _refuse(uneven(learners, len(solvers)), speaks=speaks)
     return solvers, version
 

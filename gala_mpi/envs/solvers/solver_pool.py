@@ -4,7 +4,7 @@ Every request goes to each rank of an instance, so that CLOSE reaches a rank wha
 answers, and any rank may report a failure. Answers carry the instance's number + 1 as their tag; all else has tag 0.
 
 The learners share the solver's ranks in order, and instances for evaluation come last. A rank serves whoever writes to
-it first. Under protocol 1 it works out its learner by itself, from equal shares, and instances count within a share.
+it first.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from mpi4py import MPI
 from gala_mpi.envs.solvers.solver_log import LogLimit, log_of, quoted
 from gala_mpi.envs.solvers.solver_protocol import WELCOME, Answer, Kind, SolverError, answer_in, message, silence
 from gala_mpi.errors import ConfigError
+from gala_mpi.legacy import solver_protocol_1 as protocol_1
 from gala_mpi.mpi.waiting import wait_until
 
 # After a failure, some ranks of the instance may wait for the others for ever.
@@ -62,9 +63,8 @@ class RankPool:
         """
         training, total = self._learners * simulators, len(self._all)
         size, rest = divmod(total, instances := training + evaluators)
-        if self._version == 1 and self._learners > 1:
-            remedy = "rebuild it with the library in `gala-mpi --solver-dir`"
-            raise ConfigError.because("eval_every", f"the MPI solver uses protocol version 1; {remedy}")
+        if protocol_1.needs_equal_shares(self._version, self._learners):
+            raise ConfigError.because("eval_every", protocol_1.UNEQUAL_SHARES)
         if rest:
             raise ConfigError.because(
                 "eval_every",
@@ -85,7 +85,7 @@ class RankPool:
         else:
             places = self._places(number, instances)
         if number not in self._instances:
-            counted_from = self._share.start if self._version == 1 else 0
+            counted_from = protocol_1.first_counted_rank(self._version, self._share)
             tag = 1 + (places.start - counted_from) // len(places)
             self._instances[number] = SolverRanks(self, self._all[places.start : places.stop], places.start, tag)
         instance = self._instances[number]

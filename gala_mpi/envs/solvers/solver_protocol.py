@@ -15,8 +15,8 @@ A message is a header (`GALA`, version u16, kind u16, bytes of the body u64) and
 | CLOSED | solver | none; MPI only |
 | RELEASE | learner | none; MPI only: all ranks have closed, and may finalize |
 
-That is version 2. In version 1, SPACES has 0 for the agents and no names, and RESULT is f64 reward, i64 state, f32
-observations. The learner's messages are the same in both, and carry version 1, so that either library accepts them.
+That is version 2; `legacy.solver_protocol_1` has what differs in version 1. The learner's messages are the same in
+both, and carry version 1, so that either library accepts them.
 """
 
 from __future__ import annotations
