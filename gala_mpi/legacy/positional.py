@@ -60,19 +60,28 @@ def takes_released_orders(cls: type[T]) -> type[T]:
 
     @functools.wraps(initialise)
     def by_order(self: T, *args: Any, **keywords: Any) -> None:
-        possible = [one for one in orders if len(one) >= len(args) and keywords.keys().isdisjoint(one[: len(args)])]
+        possible = [one for one in orders if len(one) >= len(args)]
         if not args or not possible:
             initialise(self, *args, **keywords)
             return
-        order = min(possible, key=functools.partial(_misfits, get_type_hints(cls), args))
+        hints = get_type_hints(cls)
+        # Keywords only break ties. Else a field that is given twice would move arguments to other fields.
+        order = min(possible, key=lambda one: (_misfits(hints, args, one), not keywords.keys() <= {*one[len(args) :]}))
         initialise(self, **dict(zip(order, args, strict=False)), **keywords)
 
     cls.__init__ = by_order  # type: ignore[method-assign, assignment]
     return cls
 
 
-def _misfits(hints: dict[str, Any], args: Sequence[Any], order: Sequence[str]) -> int:
-    return sum(not _fits(value, hints[name]) for name, value in zip(order, args, strict=False))
+def _misfits(hints: dict[str, Any], args: Sequence[Any], order: Sequence[str]) -> float:
+    return sum(_misfit(value, hints[name]) for name, value in zip(order, args, strict=False))
+
+
+def _misfit(value: Any, hint: Any) -> float:
+    if _fits(value, hint):
+        return 0.0
+    # A switch may be given as 0 or 1, but a field that takes numbers has the better claim.
+    return 0.5 if hint is bool and isinstance(value, numbers.Integral) and value in (0, 1) else 1.0
 
 
 def _fits(value: Any, hint: Any) -> bool:

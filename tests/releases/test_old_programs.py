@@ -98,3 +98,23 @@ def test_the_eighth_argument_of_a_learner_is_told_by_its_type():
         assert (learner.learning_rate_decay, learner.warmup_from_zero) == ("linear", expected)
     with pytest.raises(TypeError, match="multiple values"):
         config.LearnerConfig(*first, algorithm="a2c", rollout_steps=1)
+
+
+@pytest.mark.parametrize(
+    ("name", "args", "twice"),
+    [
+        ("LearnerConfig", ("ppo", 32, 256), {"batch_steps": 512}),
+        ("EnvironmentConfig", ("CartPole-v1", (), (), (), None, True), {"scale_actions": False}),
+        ("RecordConfig", (None, 10, 5.0, 10.0, 1024, True), {"sketch_gradients": True}),
+    ],
+)
+def test_a_field_that_is_given_twice_moves_no_argument_to_another(name, args, twice):
+    with pytest.raises(TypeError, match=f"multiple values .*{next(iter(twice))}"):
+        getattr(config, name)(*args, **twice)
+
+
+def test_a_switch_may_be_given_as_a_number():
+    learner = config.LearnerConfig("ppo", 32, None, 1e-3, "none", 0.01, 0, 1)
+    assert (learner.warmup_from_zero, learner.learning_rate_decay) == (True, "none")
+    # The second release has the simulators where later ones have a switch.
+    assert config.EnvironmentConfig("CartPole-v1", (), (), (), None, 1).simulators == 1
