@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from gala_mpi.envs.plants.fmu.access import Access
+from gala_mpi.envs.plants.fmu.access import WARNING, Access, call_failure
 from gala_mpi.envs.plants.fmu.archive import Archive
 from gala_mpi.envs.plants.fmu.messages import IntegrationError
 
@@ -25,12 +25,11 @@ class CoSimulation:
     """Steps FMPy's `fmu` by its own integrator. All methods may raise FMICallException."""
 
     def __init__(self, fmu: Any, archive: Archive, step_s: float) -> None:
-        from fmpy.fmi1 import FMICallException
-
         self._fmu = fmu
         self._version = archive.version
-        self._step_s = step_s
-        self._call_failed = FMICallException
+        self._step_s = ctypes.c_double(step_s)
+        # As in `Access`, the library's own function is faster than FMPy's wrapper.
+        self._do_step: Any = fmu.dll["fmi2DoStep"] if archive.version == 2 else None
 
     def begin(self, time_s: float) -> None:
         """Prepare for steps, after the FMU's initialisation."""
@@ -43,14 +42,13 @@ class CoSimulation:
         """Take one step from this time, and return whether the model has ended itself."""
         fmu = self._fmu
         if self._version == 3:
-            return bool(fmu.doStep(time_s, self._step_s)[1])
-        try:
-            fmu.fmi2DoStep(fmu.component, time_s, self._step_s, 1)
-        except self._call_failed as error:
-            if error.status == DISCARD and fmu.getBooleanStatus(TERMINATED):
-                return True
-            raise
-        return False
+            return bool(fmu.doStep(time_s, self._step_s.value)[1])
+        status = self._do_step(ctypes.c_void_p(fmu.component), ctypes.c_double(time_s), self._step_s, 1)
+        if status <= WARNING:
+            return False
+        if status == DISCARD and fmu.getBooleanStatus(TERMINATED):
+            return True
+        raise call_failure(self._do_step, status)
 
 
 class ModelExchange:
