@@ -12,7 +12,7 @@ from tank_fmu import write_fmu, write_task
 from toy_plant import play
 
 from gala_mpi.commands import inspect
-from gala_mpi.envs.instance import Instance
+from gala_mpi.envs.instance import Instance, temporary_root
 from gala_mpi.envs.plants.fmu import messages
 from gala_mpi.envs.plants.plant_env import PlantEnv
 from gala_mpi.envs.plants.step_trial import coarse_step_warning
@@ -88,6 +88,14 @@ def test_a_failure_is_penalised_and_quoted_and_the_models_own_end_is_not(version
         assert not env.step([1])[2]
     assert re.search("printed, the tank is dry.*fmu.log", caplog.text)
     assert capfd.readouterr().out == ""
+
+
+def test_a_failure_names_no_log_in_a_temporary_folder(tmp_path, caplog):
+    with PlantEnv(tank(), Instance(root=tmp_path / temporary_root().name)) as env:
+        env.reset()
+        env.step([-50])
+    assert "the tank is dry" in caplog.text
+    assert "fmu.log" not in caplog.text
 
 
 def test_a_fatal_status_is_no_penalised_end():

@@ -14,6 +14,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+from gala_mpi.envs.instance import is_temporary
 from gala_mpi.envs.plants.plant import PlantFailedError
 from gala_mpi.signals import printable
 
@@ -108,7 +109,9 @@ class Messages:
         words = re.sub(r"[\s|]+", " ", text).strip()
         if len(words) > QUOTED_CHARACTERS:
             words = "..." + words[-QUOTED_CHARACTERS:].split(" ", 1)[-1]
-        return f" after '{printable(words)}' (see {self.path})" if words else ""
+        # A temporary folder is gone before the user can look into it.
+        where = "" if is_temporary(self.path.parent) else f" (see {self.path})"
+        return f" after '{printable(words)}'{where}" if words else ""
 
     def close(self) -> None:
         """Close the file."""
