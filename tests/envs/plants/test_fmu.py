@@ -99,7 +99,7 @@ def test_a_failure_names_no_log_in_a_temporary_folder(tmp_path, caplog):
 
 
 def test_a_fatal_status_is_no_penalised_end():
-    with pytest.raises(RuntimeError, match="fatal"):
+    with pytest.raises(RuntimeError, match=r"fatal.*fail_when"):
         play(tank(failure_reward="-99", parameters="{ gear = 13 }"), [[0]])
 
 

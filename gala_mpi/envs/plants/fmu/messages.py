@@ -86,7 +86,10 @@ class Messages:
             self.failed = True
             self.fatal = getattr(error, "status", None) == FATAL
             reason = f"{str(error).rstrip('.')}{self.last_words()}"
-            raise (RuntimeError if self.fatal else PlantFailedError)(reason) from error
+            if self.fatal:
+                remedy = "if actions cause this, end such episodes earlier with fail_when"
+                raise RuntimeError(f"{reason}; FMI allows no call after a fatal status: {remedy}") from error
+            raise PlantFailedError(reason) from error
 
     def begin_episode(self) -> None:
         """Quote nothing older from now on, and empty the file if it has grown large."""
