@@ -201,7 +201,7 @@ def one_line(error: Exception) -> str:
     return " ".join([summary(error), *getattr(error, "__notes__", [])])
 
 
-def tell(error: BaseException, rank: int, size: int) -> None:
+def log_error(error: BaseException, rank: int, size: int) -> None:
     """Print an error of this rank, with its traceback: of a SimulatorError that of the user's code alone, if any."""
     ours = isinstance(error, SimulatorError)
     shown = error.__cause__ if ours else error

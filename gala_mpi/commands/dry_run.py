@@ -26,7 +26,7 @@ from gala_mpi.envs.spaces import Actions, Observations, Space
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.gossip.topology.mixing import effective_neighbours
-from gala_mpi.gossip.topology.teams import team_of
+from gala_mpi.gossip.topology.relay_groups import relay_group_of
 from gala_mpi.legacy.old_presets import warn_of_format
 from gala_mpi.machine.libraries import launch
 from gala_mpi.storage.outcome import counted_steps
@@ -147,8 +147,8 @@ def _table(found: Resolution, ranks: int) -> list[str]:
 
 def _described(config: TrainConfig, ranks: int, agents: int) -> list[str]:
     """The first lines of the run, if all ranks are on one node."""
-    team = len(team_of(0, [0] * ranks)) if config.relays(ranks) and config.run.device != "cuda" else 1
+    group_size = len(relay_group_of(0, [0] * ranks)) if config.relays(ranks) and config.run.device != "cuda" else 1
     counted = ranks_that_count(
-        config, ranks, lambda: effective_neighbours(make_topology(config.exchange.topology, ranks)), team
+        config, ranks, lambda: effective_neighbours(make_topology(config.exchange.topology, ranks)), group_size
     )
-    return describe(config, ranks, counted, agents, team)
+    return describe(config, ranks, counted, agents, group_size)

@@ -19,7 +19,7 @@ from gala_mpi import output
 from gala_mpi.errors import UsageError
 from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_ERROR
 from gala_mpi.mpi.collective import RankFailureError
-from gala_mpi.user_code import let_go, tell
+from gala_mpi.user_code import let_go, log_error
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -61,11 +61,11 @@ def under_mpi(command: str, run: Callable[[MPI.Intracomm], int], at_end: Sequenc
     except RankFailureError as error:
         # Raised on all ranks alike: they end together.
         if error.__cause__ is not None:
-            tell(error.__cause__, comm.rank, comm.size)
+            log_error(error.__cause__, comm.rank, comm.size)
         code = EXIT_ERROR
     except BaseException as error:
         let_go()
-        tell(error, comm.rank, comm.size)
+        log_error(error, comm.rank, comm.size)
         # The other ranks may wait for this one in a collective call: end them too.
         # But not at once: a launcher may drop what it has not forwarded yet.
         time.sleep(0.5)

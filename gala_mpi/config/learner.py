@@ -99,8 +99,8 @@ class LearnerConfig:
     """PPO: learn from a sliding window of the last rollout-steps steps. Under gossip the optimiser steps are spread
     through the rollout, and ranks mix between them. Off: classic PPO, with one mix per rollout."""
     relay_gradients: bool = field(default=False, kw_only=True)
-    """Interleaved PPO under gossip, on CPUs: teams of up to 32 ranks of a node also share their gradients, without
-    waiting. Only with --topology auto, and with --learning-rate-scaling none or ranks, which then counts teams."""
+    """Interleaved PPO under gossip, on CPUs: groups of up to 32 ranks of a node also share their gradients, without
+    waiting. Only with --topology auto, and with --learning-rate-scaling none or ranks, which then counts groups."""
     from_spaces: tuple[str, ...] = ()
     """Settings to choose from the environment's spaces and the network, unless their flags are given: learning_rate,
     entropy_weight, normalise_observations, epochs, minibatches, critic_rate_factor, relay_gradients."""

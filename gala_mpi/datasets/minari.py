@@ -145,9 +145,9 @@ def _rounded_parts(observations: Observations, largest: Array, windowed: bool) -
 
 def _episodes(chunks: Iterable[Array]) -> list[Array]:
     """The episodes in a file's rows. One that breaks off counts as truncated."""
-    if not (sound := list(filter(len, chunks))):
+    if not (valid := list(filter(len, chunks))):
         return []
-    rows = np.concatenate(sound)
+    rows = np.concatenate(valid)
     rows = rows[np.lexsort((rows["step"], rows["trajectory"]))]
     breaks = np.append((np.diff(rows["trajectory"]) != 0) | (np.diff(rows["step"]) != 1), True)
     rows["truncated"] |= breaks & ~rows["terminated"]

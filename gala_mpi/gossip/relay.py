@@ -1,10 +1,10 @@
-"""Relayed gradients: each rank of a team steps on the gradients of all of it, a little late, and never waits.
+"""Relayed gradients: each rank of a relay group steps on the gradients of all of it, a little late, and never waits.
 
-A team shares one window, with a row for each rank: the running sum of its gradients, and their number. A reader adds up
+A group shares one window, with a row per rank: the running sum of its gradients, and their number. A reader adds up
 all rows, and takes the difference to its previous total.
 
     word       written by          read by
-    of row r   rank r: stores      every rank of the team: loads
+    of row r   rank r: stores      every rank of the group: loads
 
 Sums are 32-bit integers that wrap around, so differences are exact however long a run lasts. Each aligned word is read
 and written whole (`src/relay.c` says why), and no order between words is needed: what a reader misses of a row that is
@@ -12,7 +12,7 @@ being written, it gets the next time. So every gradient reaches every rank once.
 stands still.
 
 There are three exceptions (`src/relay.c`). A gradient that is not finite stays with its rank, which then adopts a
-neighbour's parameters. One with a value above 4 is scaled down to that. A reader that is over 8 steps behind its team
+neighbour's parameters. One with a value above 4 is scaled down to that. A reader over 8 steps behind its group
 scales the backlog down, and drops one of over 3,000 gradients, whose sum could have wrapped.
 
 Growth: 8 bytes per parameter and rank. A step reads 4 bytes per parameter and member. Nothing crosses a network.
@@ -27,7 +27,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi import _native
-from gala_mpi.gossip.topology.teams import team_of
+from gala_mpi.gossip.topology.relay_groups import relay_group_of
 from gala_mpi.gossip.transport.mailbox import whole_pages
 from gala_mpi.mpi.room import ask_for_room
 from gala_mpi.mpi.window import PAGE_BYTES, Window
@@ -49,18 +49,18 @@ class Relay:
 
     def __init__(self, comm: Intracomm, leaders: Sequence[int], grad: npt.NDArray[np.float32]) -> None:
         ask_for_room(comm, leaders, relay_bytes(len(grad)) + PAGE_BYTES)
-        team = cast("Intracomm", comm.Split(team_of(comm.rank, leaders)[0], comm.rank))
-        self.size, self._own, nbytes = team.size, team.rank, team.size * relay_bytes(len(grad))
+        group = cast("Intracomm", comm.Split(relay_group_of(comm.rank, leaders)[0], comm.rank))
+        self.size, self._own, nbytes = group.size, group.rank, group.size * relay_bytes(len(grad))
         # The memory stays mapped on the others if its owner dies.
-        self._window = Window(team, 0 if team.rank else nbytes, shared=True)
-        team.Free()
+        self._window = Window(group, 0 if group.rank else nbytes, shared=True)
+        group.Free()
         memory = self._window.shared_memory(0, 0, nbytes)
         assert memory is not None
         self._sums = memory.view(np.uint32).reshape(self.size, -1)
         self._grad, self._seen = grad, np.zeros(len(grad) + 1, np.uint32)
 
     def step(self) -> None:
-        """Publish the gradient, and replace it with the team's since the last step, divided by `size`. Local."""
+        """Publish the gradient, and replace it with the group's since the last step, divided by `size`. Local."""
         if self.size > 1:
             _native.relay(self._grad, self._sums, self._own, self._seen)
 

@@ -94,7 +94,7 @@ class Stored:
         return int(self.count * (1 - share))
 
     def chunks(self, first: int = 0) -> Iterator[Rows]:
-        """The sound rows from `first` on, with their checksums. Damaged ones get a warning."""
+        """The valid rows from `first` on, with their checksums. Damaged ones get a warning."""
         missing = self.count - first
         with contextlib.suppress(*UNREADABLE), growing_file(self.path, cut=True) as (file, _):
             table = file[TABLE]
@@ -102,9 +102,9 @@ class Stored:
             for begin in range(first - first % size, min(self.count, self.path.stat().st_size), size):
                 with contextlib.suppress(*UNREADABLE):
                     rows = table[max(begin, first) : min(begin + size, self.count)]
-                    sound = rows[rows["checksum"] == _checksums(rows)]
-                    missing -= len(sound)
-                    yield sound
+                    valid = rows[rows["checksum"] == _checksums(rows)]
+                    missing -= len(valid)
+                    yield valid
         if missing:
             log.warning("%s: %d of its %d transitions are damaged; the others are used", self.path, missing, self.count)
 

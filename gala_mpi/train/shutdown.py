@@ -28,7 +28,7 @@ from gala_mpi.train.coordination.handover import LOOK_EVERY_S
 from gala_mpi.train.rank import STUCK_FILES
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.trainer import Trainer
-from gala_mpi.user_code import summary, tell
+from gala_mpi.user_code import log_error, summary
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Request
@@ -107,13 +107,13 @@ class Shutdown:
 
     def _fail(self, error: BaseException) -> None:
         """Say what went wrong in this rank, and let all others end with checkpoints and closed files."""
-        self._rank.journal.tell("failed", f"{type(error).__name__}: {first_line(error)}")
+        self._rank.journal.log("failed", f"{type(error).__name__}: {first_line(error)}")
         if self.error is not None:
-            tell(error, self._comm.rank, self._comm.size)
+            log_error(error, self._comm.rank, self._comm.size)
             return
         self.error = error
         if not self._logged_by_another(error):
-            tell(error, self._comm.rank, self._comm.size)
+            log_error(error, self._comm.rank, self._comm.size)
             log.error("all ranks stop because of the error above; fix it, then --resume continues from the checkpoints")
         with self._rank.limit(STUCK):
             self._run_table.ask_all_to_stop(failed=True)
@@ -154,9 +154,7 @@ class Shutdown:
         rank = self._rank
         self.energy_j[0] = rank.gauges.close()
         reason = self._trainer.stopping.reason() if self.error is None else None
-        rank.journal.tell(
-            "ended", f"exit code {self._exit_code(self._run_table.lost)}{f': {reason}' if reason else ''}"
-        )
+        rank.journal.log("ended", f"exit code {self._exit_code(self._run_table.lost)}{f': {reason}' if reason else ''}")
         rank.journal.write(rank.position.update)
         rank.journal.close()
         with rank.limit(STUCK_FILES):

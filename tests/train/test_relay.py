@@ -4,7 +4,7 @@ import pytest
 from several import train_all
 from test_scaling import configured, table
 
-from gala_mpi.gossip.topology.teams import team_of
+from gala_mpi.gossip.topology.relay_groups import relay_group_of
 from gala_mpi.learning.algorithms.schedule import critic_factor, learning_rate, rate_of_share
 from gala_mpi.train.settings.scaling import ranks_that_count
 
@@ -46,7 +46,7 @@ Trainer.average_gradient = spoiling
     [([0] * 32, [32]), ([0] * 70, [24, 23, 23]), ([0, 1, 0, 1, 4], [2, 2, 1]), ([0] * 128, [32] * 4)],
 )
 def test_teams_divide_each_node_evenly(nodes, sizes):
-    teams = sorted({tuple(team_of(rank, nodes)) for rank in range(len(nodes))})
+    teams = sorted({tuple(relay_group_of(rank, nodes)) for rank in range(len(nodes))})
     assert [*map(len, teams)] == sizes and all(len({nodes[rank] for rank in team}) == 1 for team in teams)
 
 

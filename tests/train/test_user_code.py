@@ -15,7 +15,7 @@ from conftest import ROOT, Mpi, finish, rank_process
 from test_cli import assert_closed
 
 from gala_mpi.storage.checkpoint import CheckpointFolder, read
-from gala_mpi.user_code import END_OF_PROCESS, EndedProgramError, let_go, summary, tell, user_code
+from gala_mpi.user_code import END_OF_PROCESS, EndedProgramError, let_go, log_error, summary, user_code
 
 TRAIN = ("-m", "gala_mpi", "train", "--env", "tasks:Task-v0", "--simulators", "4")
 SHORT, LONG = ("--total-steps", "4000"), ("--total-steps", "1_000_000_000")
@@ -74,7 +74,7 @@ def test_an_error_whose_text_cannot_be_had_is_told(capsys: pytest.CaptureFixture
             raise RuntimeError
 
     assert summary(Broken()).startswith("Broken: ")
-    tell(Broken(), 1, 2)
+    log_error(Broken(), 1, 2)
     assert "[1/2]" in capsys.readouterr().err
 
 

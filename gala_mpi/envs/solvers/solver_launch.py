@@ -24,7 +24,7 @@ from gala_mpi.legacy import solver_protocol_1 as protocol_1
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.units import spans
-from gala_mpi.user_code import tell
+from gala_mpi.user_code import log_error
 
 ROLL_CALL = struct.Struct("=4sHH")
 LEARNER, SOLVER_RANK = 1, 2
@@ -130,6 +130,6 @@ def beside_solvers() -> Iterator[MPI.Intracomm]:
         if launch.pool is None:
             raise
         # The solver, and perhaps other learners, would wait for this rank.
-        tell(error, launch.comm.rank, launch.comm.size)
+        log_error(error, launch.comm.rank, launch.comm.size)
         leave(EXIT_ERROR, speaks=True)
     launch.end(EXIT_OK)

@@ -39,7 +39,7 @@ def critic_factor(config: TrainConfig, rate: float) -> float:
 
 
 def is_limited(config: TrainConfig, ranks: int) -> bool:
-    """Whether a lower base rate would give the same scaled ones. False where topology or teams decide that. Local."""
+    """Whether a lower base rate would give the same scaled ones. False if topology or relay decide that. Local."""
     learner = config.learner
     if learner.learning_rate_scaling == "effective" or config.exchange.exchange == "none" or config.relays(ranks):
         return False
@@ -48,9 +48,9 @@ def is_limited(config: TrainConfig, ranks: int) -> bool:
     return learner.learning_rate < learning_rate(config, ranks) == learner.learning_rate_max
 
 
-def rate_of_share(config: TrainConfig, size: int, counted: float, share: float, team: int = 1) -> float:
+def rate_of_share(config: TrainConfig, size: int, counted: float, share: float, group_size: int = 1) -> float:
     """The learning rate while a `share` of `size` ranks takes part, of which at most `counted` count. Local."""
-    return learning_rate(config, min(max(share * size / team, 1), counted))
+    return learning_rate(config, min(max(share * size / group_size, 1), counted))
 
 
 def scheduled(first: float, last: float | None, progress: float) -> float:

@@ -60,7 +60,7 @@ from gala_mpi.train.checkpoints.checkpointer import (
     make_checkpoint_folder,
     restore_moments,
 )
-from gala_mpi.train.checkpoints.origin import Origin, find_resumption, go_on
+from gala_mpi.train.checkpoints.origin import Origin, find_resumption, resume
 from gala_mpi.train.coordination.cores import threads_of
 from gala_mpi.train.coordination.handover import AttendedSimulators, Handover
 from gala_mpi.train.evaluation.evaluator import Evaluator, evaluating_ranks, make_evaluator
@@ -109,7 +109,7 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
                 undo.callback(part.close)
             # Later ones reach the journal as warnings.
             for restart in simulators.take_restarts():
-                rank.journal.tell("env_restart", restart.reason)
+                rank.journal.log("env_restart", restart.reason)
             _warn_of_spaces(config, comm, simulators)
             keep_layout(config, comm, setup.info, simulators)
             keep_controller(comm, setup.info, digests)
@@ -170,11 +170,11 @@ def _around(
     shown, statistics = on_all_ranks(comm, lambda: with_statistics(config, attended, policy, info))
     moments = moments_of(shown)
     stopwatch = Stopwatch(torch.cuda.synchronize if config.run.profile and device.type == "cuda" else None)
-    progress_thread, board, exchange, relay = open_windows(
+    progress_thread, run_table, exchange, relay = open_windows(
         config, setup, flat, moments, handover, stopwatch, poller, spaces.row
     )
     shared = open_stream(config, comm, progress_thread, spaces.row)
-    for part in (shared, relay, board, exchange, progress_thread):
+    for part in (shared, relay, run_table, exchange, progress_thread):
         if part is not None:
             windows.callback(part.free)
 
@@ -182,11 +182,11 @@ def _around(
         # One rank: it takes the whole graph.
         return float(comm.bcast(effective_neighbours(exchange.topology) if exchange.topology and comm.rank == 0 else 1))
 
-    team = relay.size if relay else 1
-    counted = ranks_that_count(config, comm.size, effective, team)
+    group_size = relay.size if relay else 1
+    counted = ranks_that_count(config, comm.size, effective, group_size)
 
     def rate() -> float:
-        return rate_of_share(config, comm.size, counted, exchange.share, team)
+        return rate_of_share(config, comm.size, counted, exchange.share, group_size)
 
     context = Context(config, comm.size, model, shown, statistics, rate, controls, stopwatch, simulators)
     algorithm = on_all_ranks(comm, lambda: within_memory(lambda: spec.build(context)))
@@ -213,12 +213,12 @@ def _around(
     dtype, precision = choose_precision(config, comm, algorithm, device)
     on_all_ranks(comm, lambda: start(config, algorithm, stream, device, dtype))
     take_process_back()
-    parts = Parts(flat, moments, algorithm, exchange, board, stopwatch, poller, relay, shared)
+    parts = Parts(flat, moments, algorithm, exchange, run_table, stopwatch, poller, relay, shared)
     identity = Identity(info.run_id, info.segment, comm.rank, comm.size, config.as_dict())
     checkpointer = Checkpointer(
         folder, parts, identity, config.record.checkpoint_every_s, config.environment.simulators
     )
-    origin = Origin(lines=lines) if resumption is None else go_on(comm, info, resumption, checkpointer, parts)
+    origin = Origin(lines=lines) if resumption is None else resume(comm, info, resumption, checkpointer, parts)
     if resumption and environment_of(resumption.learner.facts.config) != environment_of(identity.config):
         change_environment(shown)
 
@@ -234,7 +234,7 @@ def _around(
     chosen = [
         device_line(comm, device),
         *kind_of(config.environment).first_lines(info.folder, comm.size, evaluating_ranks(config, comm.size)),
-        *describe(config, comm.size, counted, simulators.agents, team),
+        *describe(config, comm.size, counted, simulators.agents, group_size),
         *precision,
         *stored,
     ]

@@ -44,10 +44,10 @@ def open_records(
     recorder = on_all_ranks(comm, lambda: open_recorder(config, info, about))
     journal = Journal(recorder, comm.rank, zero_s, origin.update)
     if info.segment:
-        journal.tell("resumed", "; ".join(origin.lines) or "starts from scratch: there was no checkpoint")
+        journal.log("resumed", "; ".join(origin.lines) or "starts from scratch: there was no checkpoint")
     for line in origin.lines if comm.rank == 0 else ():
         if line.startswith(WARNING):
-            journal.tell("warning", line.removeprefix(WARNING))
+            journal.log("warning", line.removeprefix(WARNING))
     return recorder, journal, Position(origin.update, origin.agent_steps, zero_s, origin.time_s, origin.under_way)
 
 

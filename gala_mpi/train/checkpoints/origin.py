@@ -71,7 +71,7 @@ def find_resumption(
         outdated_s=outdated_after_s(config.record.checkpoint_every_s) if exchange.topology else math.inf,
     )
     if resumption is None and info.before.ended:
-        # Each start writes one before its first update, and none is said to have ended in order if it could not.
+        # Each start writes one before its first update, and none is said to have exited cleanly if it could not.
         raise ConfigError.because("resume", f"the checkpoints of {info.folder} are missing; restore them")
     if comm.rank == 0:
         if resumption is None:
@@ -88,7 +88,7 @@ def find_resumption(
     return resumption
 
 
-def go_on(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer: Checkpointer, parts: Parts) -> Origin:
+def resume(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer: Checkpointer, parts: Parts) -> Origin:
     """Give the parts their states back; where the rank counts from. Collective."""
     continuing = comm.allgather(checkpointer.restore(resumption))
     run_table, kept = parts.run_table, comm.allgather(parts.algorithm.resumed_steps)

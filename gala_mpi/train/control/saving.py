@@ -91,7 +91,7 @@ class Saver:
             if path := rank.checkpointer.save(position.update, position.agent_steps, position.now_s(), position.noise):
                 self._saved_update, self._saved_absences = position.update, rank.handover.absences
                 self._unannounced = path
-                rank.journal.tell("checkpoint", f"of update {position.update}")
+                rank.journal.log("checkpoint", f"of update {position.update}")
 
     def save_in_turn(self) -> None:
         """The same where all ranks do so at once: one after the other, as nearly as they can without a message."""

@@ -54,7 +54,7 @@ class Stopping:
             stop("another start has the run's folder")
         if stop.reason and not self._passed_on:
             self._passed_on = True
-            self._rank.journal.tell("signal", stop.reason)
+            self._rank.journal.log("signal", stop.reason)
             self._run_table.ask_all_to_stop()
         return self._run_table.stop_requested
 
@@ -67,7 +67,7 @@ class Stopping:
         """Have all ranks end a run that needs no more training."""
         if self._early is None:
             self._early = reason
-            self._rank.journal.tell("stopped", reason)
+            self._rank.journal.log("stopped", reason)
             self._run_table.ask_all_to_stop(early=True)
 
     @property

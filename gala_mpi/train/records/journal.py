@@ -34,14 +34,14 @@ class Journal(logging.Handler):
         """Add a row of now to a table."""
         self._waiting.append((table, {"time_s": time.monotonic() - self._zero_s, "update": self._update, **row}))
 
-    def tell(self, kind: str, what: str, ranks: Sequence[int] | None = None) -> None:
+    def log(self, kind: str, what: str, ranks: Sequence[int] | None = None) -> None:
         """Add an event, one of `schema.EVENTS`, to be found with each of `ranks`; None: with this one."""
         for rank in [self._rank] if ranks is None else ranks:
             self.add("events", kind=kind, rank=rank, text=text(what))
 
     def emit(self, record: logging.LogRecord) -> None:
         """Add what is logged."""
-        self.tell(getattr(record, "event", "warning"), record.getMessage(), getattr(record, "ranks", None))
+        self.log(getattr(record, "event", "warning"), record.getMessage(), getattr(record, "ranks", None))
 
     def write(self, update: int) -> None:
         """Give the recorder all rows; what comes from now on is after `update`. By the loop alone."""

@@ -23,7 +23,7 @@ DISCRETE_ENTROPY_WEIGHT = 0.01
 DENSE_EPOCHS, DENSE_MINIBATCHES = 12, 8
 # With more inputs than these an actor fits the noise of its advantages. It slows in proportion, up to a limit.
 FEW_INPUTS, MOST_SLOWING = 16, 4
-# Of actor and critic. With more, a full team reads over 12 MB per rank and step.
+# Of actor and critic. With more, a full relay group reads over 12 MB per rank and step.
 MOST_RELAYED_WEIGHTS = 100_000
 FEWEST_BATCHES = 40
 

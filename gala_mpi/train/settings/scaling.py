@@ -51,7 +51,7 @@ def _job_steps(config: TrainConfig, ranks: int, agents: int) -> int:
     return ranks * agents * config.environment.simulators * config.learner.rollout_steps
 
 
-def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, team: int = 1) -> list[str]:
+def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, group_size: int = 1) -> list[str]:
     """Lines on what each rank does. `counted` is the number of ranks that the learning rate goes by."""
     learner, sharing = config.learner, config.sharing(ranks)
     sizes = f"{sharing} x {config.environment.simulators} x {learner.rollout_steps}" + f", {agents} agents each" * (
@@ -62,7 +62,7 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, t
     how = [learner.algorithm.upper(), f"learning rate {learning_rate(config, counted):.3g}"]
     how += spec_for(learner.algorithm).describe(config, ranks, _job_steps(config, 1, agents))
     how += ["interleaved with gossip"] * config.interleaves(ranks)
-    how += [f"gradients relayed among {team} ranks of a node"] * (team > 1)
+    how += [f"gradients relayed among {group_size} ranks of a node"] * (group_size > 1)
     how += [f"entropy weight {learner.entropy_weight:g}"] * (
         "entropy_weight" not in spec_for(learner.algorithm).ignores
     )
@@ -114,13 +114,13 @@ def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | No
     return f"{fault}: raise --total-steps to at least {fewest * steps}{f', or {remedy}' if remedy else ''}"
 
 
-def ranks_that_count(config: TrainConfig, ranks: int, effective: Callable[[], float], team: int = 1) -> float:
+def ranks_that_count(config: TrainConfig, ranks: int, effective: Callable[[], float], group_size: int = 1) -> float:
     """The number of ranks by which the learning rate goes. `effective` gives the topology's effective neighbours.
 
-    A `team` that relays its gradients counts as one.
+    A relay group counts as one.
     """
-    if team > 1:
-        return min(ranks, MOST_RANKS) / team
+    if group_size > 1:
+        return min(ranks, MOST_RANKS) / group_size
     exchange, scaling = config.exchange.exchange, config.learner.learning_rate_scaling
     if exchange == "gossip" and scaling == "effective":
         return effective()
