@@ -15,14 +15,14 @@ from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.learning.algorithms.off_policy.replay import Replay
 from gala_mpi.train.callbacks import memory_growth
-from gala_mpi.train.callbacks.memory_growth import Growth, MemoryGrowthWarning
+from gala_mpi.train.callbacks.memory_growth import Growth, MemoryGrowthWarning, notable_growth_bytes
 
 SECONDS = np.arange(3000.0)
 NOISE = np.random.default_rng(0).uniform(0, 50, len(SECONDS))
 
 
-def first_warning(megabytes):
-    growth = Growth(500e6)
+def first_warning(megabytes, least_bytes=500e6):
+    growth = Growth(least_bytes)
     for second, taken in enumerate(megabytes):
         if growth.add(second, (400 + taken) * 1e6, 0):
             return taken
@@ -60,6 +60,12 @@ def test_other_growth_is_no_leak(megabytes):
     assert first_warning(megabytes + NOISE) is None
 
 
+@pytest.mark.parametrize(("ranks", "limit_mb"), [(1, 2000), (16, 11_000), (16, 16_000), (128, 100_000)])
+def test_ranks_that_leak_alike_are_warned_before_they_fill_their_node(ranks, limit_mb):
+    leaked = first_warning(SECONDS + NOISE, notable_growth_bytes(limit_mb * 10**6, ranks))
+    assert leaked >= 100 and ranks * (400 + leaked) < limit_mb
+
+
 class Clock(threading.Event):
     """In place of each wait, the rank takes a step. It ends after 20."""
 
@@ -79,7 +85,9 @@ def rank(monkeypatch, tmp_path):
     monkeypatch.setattr(memory_growth, "GROWTH_BYTES", 15e6)
     parts = SimpleNamespace(algorithm=SimpleNamespace(growing_bytes=0))
     setup = SimpleNamespace(comm=SimpleNamespace(rank=0), info=SimpleNamespace(folder=tmp_path))
-    return SimpleNamespace(config=TrainConfig(), setup=setup, parts=parts, position=SimpleNamespace(paid_steps=0))
+    made = SimpleNamespace(config=TrainConfig(), setup=setup, parts=parts, position=SimpleNamespace(paid_steps=0))
+    made.progress_thread = SimpleNamespace(leaders=[0])
+    return made
 
 
 def warnings_of(rank, step, caplog):
@@ -99,6 +107,16 @@ def test_a_leak_of_a_program_below_the_rank_gets_one_warning(rank, caplog):
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as child:
         (said,) = warnings_of(rank, lambda: child.stdin.write(b"\n") and child.stdout.readline(), caplog)
     assert "mostly in its workers" in said
+
+
+@pytest.mark.parametrize(("leaders", "warnings"), [([0] * 100, 1), ([0] + [1] * 99, 0)])
+def test_only_the_ranks_of_its_node_share_the_limit(rank, caplog, monkeypatch, leaders, warnings):
+    monkeypatch.setattr(memory_growth, "GROWTH_BYTES", 500e6)
+    monkeypatch.setattr(memory_growth, "memory_limit", lambda *_: 64 * 10**9)
+    monkeypatch.setattr(memory_growth, "descendants", lambda pid: {})
+    monkeypatch.setattr(memory_growth, "private_bytes", lambda pid: 20e6 * rank.position.paid_steps)
+    rank.progress_thread.leaders = leaders
+    assert len(warnings_of(rank, lambda: None, caplog)) == warnings
 
 
 @pytest.mark.parametrize("is_replay", [True, False])

@@ -36,6 +36,8 @@ PARTS = 4
 # Growth is worth a warning from so many bytes on, or from this share of the limit if that is less.
 GROWTH_BYTES = 500e6
 LIMIT_SHARE = 0.1
+# The ranks of a node leak alike, so each gets its part of that share, but no less than this.
+LEAST_PART_BYTES = 100e6
 log = logging.getLogger(__name__)
 
 
@@ -43,6 +45,12 @@ def private_bytes(pid: int) -> int:
     """The anonymous memory of a process; 0 if it has ended."""
     lines = read_proc(pid, "status").splitlines()
     return 1024 * sum(int(line.split()[1]) for line in lines if line.startswith((b"RssAnon:", b"VmSwap:")))
+
+
+def notable_growth_bytes(limit_bytes: int, ranks: int) -> float:
+    """The growth of one rank that is worth a warning, where so many `ranks` share the limit."""
+    share = LIMIT_SHARE * limit_bytes
+    return min(GROWTH_BYTES, share, max(share / ranks, LEAST_PART_BYTES))
 
 
 class Growth:
@@ -100,7 +108,7 @@ class MemoryGrowthWarning(Callback):
     def _run(self) -> None:
         position = self._rank.position
         limit = memory_limit(Path("/proc/self/cgroup"), CGROUPS)
-        growth = Growth(min(GROWTH_BYTES, LIMIT_SHARE * limit))
+        growth = Growth(notable_growth_bytes(limit, self._ranks_on_node()))
         outside = self._outside_processes()
         steps = position.paid_steps
         began_s = time.monotonic()
@@ -123,6 +131,11 @@ class MemoryGrowthWarning(Callback):
                     in_units(limit),
                 )
                 return
+
+    def _ranks_on_node(self) -> int:
+        leaders = self._rank.progress_thread.leaders
+        learners = leaders.count(leaders[self._rank.setup.comm.rank])
+        return learners * self._rank.config.environment.ranks_per_simulator
 
     def _outside_processes(self) -> list[int]:
         """Those that serve this rank's simulators on its node, but are the launcher's children."""
