@@ -96,7 +96,7 @@ def help_text(args: list[str]) -> str:
 
 def defaults(given: Mapping[str, Any]) -> tuple[str, dict[str, str]]:
     """Whose defaults apply beside the `given` settings, and each of them as text."""
-    if given.keys() & {"preset", "env", "env_command"} or given.get("algorithm") == "sac":
+    if given.keys() & {"preset", "env", "env_command"} or default_preset({**given, "env": ""}) == default_preset(given):
         preset = given.get("preset") or default_preset(given)
         others = {} if "preset" in given else _of_other_algorithms(preset, given)
         return f"The defaults are those of the preset {preset}.", _defaults_of(preset) | others

@@ -13,6 +13,7 @@ from gala_mpi.commands import train as train_command
 from gala_mpi.commands.train import flags
 from gala_mpi.commands.train_options import help_text
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.algorithms import ALGORITHMS
 from gala_mpi.config.files import load_preset, preset_names, read_config
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
@@ -367,6 +368,12 @@ def test_the_help_gives_the_defaults_that_an_algorithm_takes_for_its_own_setting
         ("kl-penalty N", "1.0"),
     ):
         assert text.partition(f"--{flag}")[2].partition("(default: ")[2].startswith(default), flag
+
+
+def test_the_help_gives_the_one_preset_of_any_algorithm_that_has_no_other(monkeypatch):
+    monkeypatch.setitem(ALGORITHMS, "ddpg", "ddpg:DDPG")
+    text = " ".join(help_text(["--help-all", "--algorithm", "ddpg"]).split())
+    assert "those of the preset sac." in text and "add --algorithm sac" not in text
 
 
 def test_the_help_says_how_to_see_the_defaults_of_sac_for_shared_settings():
