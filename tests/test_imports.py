@@ -142,6 +142,15 @@ def test_sub_packages_import_only_from_those_below():
                 assert height(name) <= height(module), f"{module} imports {name}"
 
 
+def test_nothing_outside_the_algorithms_imports_one_or_their_off_policy_base() -> None:
+    inside = "learning.algorithms."
+    for module in all_modules():
+        paths = [name.removeprefix(inside) for name in own_imports(module) if name.startswith(inside)]
+        packages = {package_of(path) for path in paths if "." in path}
+        assert module.startswith(inside) or not packages, f"{module} imports {packages}"
+        assert not module.startswith(f"{inside}off_policy") or "sac" not in packages, module
+
+
 def test_no_module_imports_itself_by_way_of_others() -> None:
     modules: Iterator[str] = TopologicalSorter({module: own_imports(module) for module in all_modules()}).static_order()
     assert len(list(modules)) == len(all_modules()) + 1  # with _native
