@@ -6,8 +6,10 @@ from pathlib import Path
 
 from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
 
-USAGE = "usage: gala-mpi inspect PLANT.fmu > task.toml"
+USAGE = "usage: gala-mpi inspect PLANT > task.toml"
 HELP = f"""{USAGE}
+
+PLANT is an .fmu file, or the folder of an OpenFOAM case that has a mesh.
 
 Print a commented draft of a task file, with the plant's own names, units, limits and parameters. It runs none of the
 plant's code. Fill in the lines marked TODO, and train with --env task.toml.
@@ -36,4 +38,4 @@ def report(args: list[str]) -> str:
             raise ConfigError.because("PLANT", str(error)) from error
         if draft is not None:
             return draft
-    raise ConfigError("PLANT", args[0], "an .fmu file")
+    raise ConfigError("PLANT", args[0], "an .fmu file, or the folder of an OpenFOAM case")

@@ -10,6 +10,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from gala_mpi.config import EnvironmentConfig
@@ -58,7 +59,9 @@ def refused(env: str) -> Iterator[None]:
     except EndedProgramError:
         raise
     except (SimulatorError, SpaceError) as error:
-        raise ConfigError.because("env", f"{env}: {error}") from error
+        # A kind's own ConfigError has named the option already.
+        reason = str(error).removeprefix("--env: ").removeprefix(f"{Path(env)}: ")
+        raise ConfigError.because("env", f"{env}: {reason}") from error
 
 
 def make_one(config: EnvironmentConfig, **given: Any) -> Env:

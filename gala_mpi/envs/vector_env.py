@@ -39,6 +39,7 @@ from gala_mpi.envs.rows import (
 )
 from gala_mpi.envs.spaces import Array, Observations, SpaceError
 from gala_mpi.envs.wrapper_chain import Chain
+from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import SimulatorError, note_progress, summary, user_code
 
 Env = gymnasium.Env[Any, Any]
@@ -118,7 +119,7 @@ class SerialVectorEnv(RowVectorEnv):
                 spaces = env.observation_space, env.action_space, agents
         except SimulatorError:
             raise
-        except SpaceError as error:
+        except (ConfigError, SpaceError) as error:
             raise SimulatorError(str(error)) from None
         except Exception as error:
             raise SimulatorError(f"{name} cannot be made ({summary(error)})") from error

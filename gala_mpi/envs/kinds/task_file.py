@@ -1,4 +1,4 @@
-"""Task files: a plant such as an FMU, with the signals, actions and reward that a TOML file names. Local."""
+"""Task files: an FMU or an OpenFOAM case, with the signals, actions and reward that a TOML file names. Local."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.instance import current_instance
+from gala_mpi.envs.instance import Instance, current_instance
 from gala_mpi.envs.kinds.kind import Kind
 from gala_mpi.envs.plants.plant_env import FAILED, PlantEnv
 from gala_mpi.envs.plants.step_trial import coarse_step_warning
@@ -17,6 +17,7 @@ from gala_mpi.envs.plants.stored_task import changed_parts, store_task
 from gala_mpi.envs.plants.wiring import Task, load_task
 from gala_mpi.errors import ConfigError, at_home
 
+RECORD = "record"
 log = logging.getLogger(__name__)
 
 
@@ -27,14 +28,17 @@ class TaskFileKind(Kind):
 
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:
-        """An FMU itself is claimed too, so that its user learns of task files."""
+        """A plant itself is claimed too, so that its user learns of task files."""
+        with contextlib.suppress(OSError):
+            if Path(config.env, "system/controlDict").exists():
+                return True
         return config.is_task_file or config.env.lower().endswith(".fmu")
 
     @property
     def _path(self) -> Path:
         if not self.config.is_task_file:
             command = f"gala-mpi inspect {shlex.quote(self.config.env)} > task.toml"
-            raise ConfigError.because("env", f"an FMU needs a task file; draft one with {command}, and name that")
+            raise ConfigError.because("env", f"a plant needs a task file; draft one with {command}, and name that")
         return at_home("env", Path(self.config.env))
 
     @property
@@ -54,15 +58,19 @@ class TaskFileKind(Kind):
 
     def check(self, *, dry: bool = False) -> None:
         """Read the task and the plant's description. None of the plant's code runs."""
-        if self.config.env_kwargs:
-            raise ConfigError.because("env_kwargs", "a task file takes none; set values in its [parameters]")
         self.check_ranks()
-        load_task(self._path)
+        allowed = {RECORD} if self._task.file.model.can_record else set()
+        if self.options_of(Instance()).keys() - allowed:
+            which = f"only {RECORD}=FOLDER" if allowed else "none"
+            raise ConfigError.because("env_kwargs", f"a task file takes {which}; set values in its [parameters]")
 
     def warn_of_settings(self) -> None:
         """Name inputs that nothing sets, and units that differ."""
         for warning in self._task.warnings():
             log.warning("%s: %s", self.config.env, warning)
+        folder = _record_folder(self.options_of(Instance()))
+        if folder and folder.exists():
+            log.warning("--env-kwargs: %s exists, so no episode is recorded; name a new folder", folder)
 
     def make(self, options: dict[str, Any]) -> PlantEnv:
         """Open the plant. The job's first simulator tries beforehand whether the solver's step is short enough."""
@@ -79,7 +87,7 @@ class TaskFileKind(Kind):
         tries_step = task.file.model.step_may_be_coarse and instance.index == 0 and not made_later
         if tries_step and (warning := coarse_step_warning(task, instance)):
             log.warning("%s", warning)
-        return PlantEnv(task, instance)
+        return PlantEnv(task, instance, record=_record_folder(options))
 
     @property
     def most_per_process(self) -> int | None:
@@ -110,3 +118,7 @@ class TaskFileKind(Kind):
     def changed_files(self, run: Path) -> bool:
         """Whether the task file, its plant or its series differ from the run's."""
         return bool(changed_parts(run, self._task))
+
+
+def _record_folder(options: dict[str, Any]) -> Path | None:
+    return at_home("env_kwargs", Path(str(options[RECORD]))).absolute() if RECORD in options else None

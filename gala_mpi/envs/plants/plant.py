@@ -19,7 +19,12 @@ import numpy as np
 from gala_mpi.envs.instance import Instance
 from gala_mpi.envs.plants.tables import Table
 
-PLANTS = {"fmu": "gala_mpi.envs.plants.fmu.model:FmuModel"}
+PLANTS = {
+    "fmu": "gala_mpi.envs.plants.fmu.model:FmuModel",
+    "openfoam": "gala_mpi.envs.plants.openfoam.model:FoamModel",
+}
+# The signal that formulas have whatever the plant.
+TIME = "time"
 
 Value = float | str
 
@@ -84,6 +89,10 @@ class Plant(ABC):
     def read(self) -> list[float]:
         """The outputs now."""
 
+    def record(self, folder: Path) -> None:
+        """If the model `can_record`: keep what the first episode writes in `folder`, unless that exists by then."""
+        raise TypeError(f"{type(self).__name__} records nothing")
+
     @abstractmethod
     def close(self) -> None:
         """Free all that it holds."""
@@ -100,12 +109,18 @@ class PlantModel(ABC):
     """All that the task may name."""
     one_per_process = False
     """Whether each simulator needs a process of its own."""
+    can_record = False
+    """Whether its simulators have `Plant.record`."""
     step_may_be_coarse = False
     """Whether its accuracy may depend on `Timing.step_s`. A trial with a shorter step then precedes training."""
 
     @abstractmethod
     def __init__(self, section: Table, timing: Timing) -> None:
         """Read its section. Raises ValueError with the cause and the remedy."""
+
+    def files(self) -> list[Path]:
+        """The files that describe it."""
+        return [self.path]
 
     @abstractmethod
     def digest(self) -> str:

@@ -7,6 +7,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import gymnasium
@@ -37,10 +38,18 @@ class PlantEnv(gymnasium.Env[Array, Array]):
 
     A step holds the action for one period. The observation and the reward are those at the period's end. A failure
     terminates the episode with `failure_reward`, and repeats the last observation. `substeps` replaces the task's own.
-    If it `warns`, the job's first simulator logs its 1st, 10th, 100th, ... failure.
+    If it `warns`, the job's first simulator logs its 1st, 10th, 100th, ... failure. For `record`, see `Plant.record`.
     """
 
-    def __init__(self, task: Task, instance: Instance, substeps: int | None = None, *, warns: bool = True) -> None:
+    def __init__(
+        self,
+        task: Task,
+        instance: Instance,
+        substeps: int | None = None,
+        *,
+        warns: bool = True,
+        record: Path | None = None,
+    ) -> None:
         file = task.file
         self.task = task
         self.signals = task.signals
@@ -69,6 +78,8 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         self._warns = warns and instance.index == 0 and not instance.evaluation
         with about_task(file.path):
             self._plant = file.model.open([*file.actions, *task.driven], task.outputs, self._timing, instance)
+        if record:
+            self._plant.record(record)
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Array, dict[str, Any]]:
         """Draw the episode's values, start the plant and warm it up. Raises TaskError if it fails meanwhile."""

@@ -69,6 +69,13 @@ def as_range(label: str, value: object) -> tuple[float, float]:
     return low, high
 
 
+def as_vector(label: str, value: object) -> tuple[float, ...]:
+    """A point or a direction [x, y, z]."""
+    if not isinstance(value, list) or len(value) != 3:
+        raise wrong(label, value, "three numbers, such as [0, 0.5, 1]")
+    return tuple(as_number(f"each number of {label}", one) for one in value)
+
+
 def is_whole(count: float) -> bool:
     """Whether a ratio of two times is a whole number, up to their rounding."""
     return math.isfinite(count) and math.isclose(count, round(count), rel_tol=ROUNDING)
@@ -112,6 +119,17 @@ class Table:
         """A finite number, or None if the key is absent."""
         return as_number(self.label(key), self.values[key]) if key in self else None
 
+    def text(self, key: str, example: str) -> str:
+        """A text that must be there."""
+        text = self.required(key, example)
+        if not isinstance(text, str) or not text.strip() or not text.isprintable():
+            raise wrong(self.label(key), text, f"a text in quotes, such as {example}")
+        return text.strip()
+
+    def vector(self, key: str, example: str) -> tuple[float, ...]:
+        """Three numbers that must be there."""
+        return as_vector(self.label(key), self.required(key, example))
+
     def choice(self, key: str, choices: Collection[str]) -> str | None:
         """One of the `choices`, or None if the key is absent."""
         if key not in self:
@@ -135,13 +153,17 @@ class Table:
             raise ValueError(f"{self.label(key)}: {paths[1]} does not exist; paths start at the task file's folder")
         return found[0]
 
-    def named(self, key: str) -> dict[str, Any]:
-        """A section whose keys are signals' names. Dots in a name need no quotes."""
+    def section(self, key: str) -> dict[str, Any]:
+        """The contents of a section within this one, which may be absent."""
         section = self.values.get(key, {})
         if not isinstance(section, dict):
-            raise wrong(self.label(key), section, f"a section [{key}]")
+            raise wrong(self.label(key), section, f"a section [{f'{self.title}.{key}'.lstrip('.')}]")
+        return section
+
+    def named(self, key: str) -> dict[str, Any]:
+        """A section whose keys are signals' names. Dots in a name need no quotes."""
         found = {}
-        for name, value in _flattened(section):
+        for name, value in _flattened(self.section(key)):
             if name in found:
                 raise ValueError(f"[{key}] {excerpt(name)} is given twice; keep one")
             found[name] = value

@@ -14,13 +14,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from gala_mpi.envs.plants.formula import Formula, Reference
-from gala_mpi.envs.plants.plant import Value, Variable
+from gala_mpi.envs.plants.plant import TIME, Value, Variable
 from gala_mpi.envs.plants.tables import as_number, is_whole, nearest, wrong
 from gala_mpi.envs.plants.task_file import TaskFile, about_task, read_task_file
 from gala_mpi.signals import Signal, Signals
 from gala_mpi.text_files import excerpt
 
-TIME = "time"
 MOST_PAST_PERIODS = 10_000
 
 
@@ -41,7 +40,7 @@ def load_task(path: Path) -> Task:
 
 
 def _versions(file: TaskFile) -> list[tuple[int, int, int]]:
-    paths = [file.path, file.model.path, *([file.series.path] if file.series else [])]
+    paths = [file.path, *file.model.files(), *([file.series.path] if file.series else [])]
     found = [path.stat() for path in paths if path.exists()]
     return [(about.st_ino, about.st_size, about.st_ctime_ns) for about in found]
 

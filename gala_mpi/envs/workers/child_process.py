@@ -10,6 +10,7 @@ import sys
 import uuid
 import weakref
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import IO
 
 from gala_mpi.envs.workers.descendants import OWNERS_VARIABLE, Processes, descendants, kill, running, start_time
@@ -42,6 +43,8 @@ class ProcessTree:
         variables: Mapping[str, str],
         stdout: IO[bytes] | int | None = None,
         stderr: IO[bytes] | None = None,
+        *,
+        cwd: Path | None = None,
     ) -> None:
         self._mark = uuid.uuid4().hex
         self._noted: Processes = {}
@@ -55,6 +58,7 @@ class ProcessTree:
             stdin=subprocess.DEVNULL,
             stdout=stdout,
             stderr=stderr,
+            cwd=cwd,
             env={**variables, OWNERS_VARIABLE: f"{own_reaper().owners} {self._mark}"},
             start_new_session=True,
         )

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Iterator, Sequence
 
+from gala_mpi.envs.plants.drafts import as_key, joined, quoted
 from gala_mpi.envs.plants.fmu.archive import CO_SIMULATION, MODEL_EXCHANGE, Archive
 from gala_mpi.envs.plants.formula import as_written
 from gala_mpi.envs.plants.task_file import TASK_FORMAT
-from gala_mpi.signals import printable
 from gala_mpi.text_files import excerpt
 
 MOST_LISTED = 200
@@ -21,7 +19,7 @@ LARGEST_BOUND = 1e15
 def draft_task(archive: Archive) -> str:
     """The draft. What the FMU cannot tell, such as the reward and missing bounds, is left in comments."""
     sections = (_head(archive), _observations(archive), _reward(archive), _actions(archive), _parameters(archive))
-    return "\n\n".join("\n".join(map(printable, lines)) for lines in (*sections, _optional(archive)))
+    return joined(*sections, _optional(archive))
 
 
 def _head(archive: Archive) -> Iterator[str]:
@@ -59,14 +57,14 @@ def _observations(archive: Archive) -> Iterator[str]:
     yield "observe = ["
     names = _observed(archive)
     for name in names[:MOST_LISTED]:
-        yield f"    {_quoted(as_written(name))},{_comment(archive, name)}"
+        yield f"    {quoted(as_written(name))},{_comment(archive, name)}"
     yield from _rest(names)
     yield "]"
 
 
 def _reward(archive: Archive) -> Iterator[str]:
     signal = as_written(next(iter(_observed(archive)), "signal"))
-    yield f"# reward = {_quoted(f'-abs({signal} - 1)')}  # TODO: a formula, evaluated at the end of each period"
+    yield f"# reward = {quoted(f'-abs({signal} - 1)')}  # TODO: a formula, evaluated at the end of each period"
     yield "# failure_reward = -1000  # TODO: the reward if the FMU fails; keep it below any episode's return"
 
 
@@ -82,7 +80,7 @@ def _actions(archive: Archive) -> Iterator[str]:
         known = [bool(limited) and abs(bound) < LARGEST_BOUND for bound in (variable.low, variable.high)]
         low = f"{variable.low:.15g}" if known[0] else "LOW"
         high = f"{variable.high:.15g}" if known[1] else "HIGH"
-        line = f"{_key(name)} = [{low}, {high}]{_comment(archive, name)}"
+        line = f"{as_key(name)} = [{low}, {high}]{_comment(archive, name)}"
         yield line if all(known) else f"# {line}"
     yield from _rest(names)
 
@@ -94,8 +92,8 @@ def _parameters(archive: Archive) -> Iterator[str]:
     for name in sorted(names, key=lambda name: name.count("."))[:MOST_LISTED]:
         variable = archive.variables[name]
         text = archive.declarations[name].start or ""
-        value = _quoted(excerpt(text)) if variable.type == "text" else f"{variable.start:.15g}"
-        yield f"# {_key(name)} = {value}{_comment(archive, name)}"
+        value = quoted(excerpt(text)) if variable.type == "text" else f"{variable.start:.15g}"
+        yield f"# {as_key(name)} = {value}{_comment(archive, name)}"
     yield from _rest(names)
 
 
@@ -105,7 +103,7 @@ def _optional(archive: Archive) -> Iterator[str]:
     yield '# start = "random"'
     yield ""
     yield "[fmu]"
-    yield f"file = {_quoted(str(archive.path))}"
+    yield f"file = {quoted(str(archive.path))}"
     if {CO_SIMULATION, MODEL_EXCHANGE} <= archive.interfaces.keys():
         yield f'# interface = "{MODEL_EXCHANGE}"  # integrates with error control, in place of the FMU\'s own solver'
 
@@ -119,11 +117,3 @@ def _comment(archive: Archive, name: str) -> str:
     unit = archive.variables[name].unit
     words = f"{f'[{unit}]' if unit else ''} {excerpt(archive.declarations[name].description or '')}".split()
     return f"  # {' '.join(words)}" if words else ""
-
-
-def _key(name: str) -> str:
-    return name if re.fullmatch("[A-Za-z0-9_-]+", name) else _quoted(name)
-
-
-def _quoted(text: str) -> str:
-    return json.dumps(text, ensure_ascii=False)

@@ -1,0 +1,1 @@
+"""Tells mypy this `controllers` from that of the vessel."""

@@ -1,0 +1,1 @@
+"""OpenFOAM cases as plants, coupled through stock features alone: nothing is compiled."""

@@ -1,0 +1,159 @@
+"""The commented task file that `gala-mpi inspect` writes for an OpenFOAM case. It needs no OpenFOAM. Local."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator
+
+from gala_mpi.envs.plants.drafts import as_key, joined, quoted
+from gala_mpi.envs.plants.openfoam.actuators import FIXED_CONDITIONS
+from gala_mpi.envs.plants.openfoam.case import Case, Snapshot, time_folders, unit_of
+from gala_mpi.envs.plants.openfoam.columns import head_of
+from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, exists, number, read_dictionary, word
+from gala_mpi.envs.plants.openfoam.mesh import Patch, box_text, point_text
+from gala_mpi.envs.plants.task_file import TASK_FORMAT
+
+STEPS_IN_PERIOD = 10
+PERIODS = 100
+MOST_LISTED = 12
+PROPERTIES = "constant/transportProperties"
+
+
+def draft_task(case: Case) -> str:
+    """The draft. What the case cannot tell, such as the reward and the actuators, is left in comments."""
+    snapshot = case.latest()
+    controls = _entries_of(case, "system/controlDict")
+    fields = _volume_fields(snapshot)
+    return joined(
+        _head(controls, snapshot),
+        _case(case, controls),
+        _sensors(case, controls, snapshot, fields),
+        _actuators(snapshot, fields),
+        _entries(case),
+    )
+
+
+def _entries_of(case: Case, file: str) -> Dictionary:
+    """A dictionary, or nothing if it is missing or only OpenFOAM can read it."""
+    with contextlib.suppress(ValueError):
+        return read_dictionary(case.path / file) if exists(case.path / file) else {}
+    return {}
+
+
+def _volume_fields(snapshot: Snapshot) -> dict[str, str]:
+    """The class of each scalar and vector field, without old time levels."""
+    classes = {}
+    for name in snapshot.fields:
+        with contextlib.suppress(ValueError):
+            classes[name] = word(snapshot.field(name)["FoamFile"], "class")
+    wanted = ("volScalarField", "volVectorField")
+    return {name: kind for name, kind in classes.items() if kind in wanted and not name.endswith(("_0", ".orig", "~"))}
+
+
+def _head(controls: Dictionary, snapshot: Snapshot) -> Iterator[str]:
+    step_s = number(controls, "deltaT") or 1.0
+    yield f"# {word(controls, 'application') or 'OpenFOAM'}, deltaT {step_s:g} s, latest time {snapshot.folder.name}"
+    yield "# Fill in the lines marked TODO. Paths start at this file's folder."
+    yield f"format = {TASK_FORMAT}"
+    yield f"period = {STEPS_IN_PERIOD * step_s:.12g}  # TODO: seconds from one action to the next"
+    yield f"duration = {PERIODS * STEPS_IN_PERIOD * step_s:.12g}  # TODO: seconds of an episode"
+    yield '# observe = ["SENSOR"]  # TODO: sensors from below, or formulas'
+    yield '# reward = "-abs(SENSOR)"  # TODO: a formula, evaluated at the end of each period'
+    yield '# fail_when = "abs(SENSOR) > 1000"  # ends an episode before the solver overflows'
+    yield "# failure_reward = -1000  # TODO: the reward if the solver diverges; keep it below any episode's return"
+    yield ""
+    yield "[actions]  # TODO: [low, high] for each actuator that the policy sets"
+    yield "# ACTUATOR = [-1, 1]"
+
+
+def _case(case: Case, controls: Dictionary) -> Iterator[str]:
+    yield "[openfoam]"
+    yield f"case = {quoted(str(case.path))}"
+    names = [f"{time_s:.15g}" for time_s in case.times][-MOST_LISTED:]
+    others = f"; the case also has {', '.join(names[:-1])}" if len(names) > 1 else ""
+    yield f"snapshots = [{names[-1]}]  # each episode starts from one of these times{others}"
+    ranks = int(number(_entries_of(case, "system/decomposeParDict"), "numberOfSubdomains") or 4)
+    command = f"mpirun -n {ranks} {word(controls, 'application') or 'SOLVER'} -parallel"
+    yield f"# command = {quoted(command)}  # decomposes the case; give the full path of OpenFOAM's own mpirun"
+
+
+def _sensors(case: Case, controls: Dictionary, snapshot: Snapshot, fields: dict[str, str]) -> Iterator[str]:
+    points = snapshot.mesh.points
+    middle = point_text((points.min(axis=0) + points.max(axis=0)) / 2)
+    yield "[openfoam.sensors]  # TODO"
+    yield f"# Probes. The mesh lies within {box_text(points)} m."
+    for name, kind in fields.items():
+        component = ', component = "x"' if kind == "volVectorField" else ""
+        line = f"{_name(name, 'probe')} = {{ field = {quoted(name)}, at = {middle}{component} }}"
+        yield f"# {line}{_unit(snapshot.unit(name))}"
+    functions = controls.get("functions")
+    for function in functions if isinstance(functions, dict) else ():
+        yield f"# Columns of {function}, as means over a period."
+        lines = list(_columns(case, function))
+        yield from lines or [f'# {_name(function)} = {{ function = {quoted(function)}, column = "NAME" }}']
+
+
+def _columns(case: Case, function: str) -> Iterator[str]:
+    """Those of the files that the user's last run has left."""
+    written = list(time_folders(case.path / "postProcessing" / function).values())
+    paths = sorted(path for folder in written[-1:] for path in folder.iterdir() if path.is_file())
+    for path in paths[:MOST_LISTED]:
+        names, cells = head_of(path)
+        file = f", file = {quoted(path.name)}" if len(paths) > 1 else ""
+        prefix = [function, path.stem] if len(paths) > 1 else [function]
+        # Probes have numbers for names, or none.
+        is_named = len(names) > 1 and not names[1].isdigit()
+        for index, name in enumerate(names if is_named else cells):
+            if 0 < index <= MOST_LISTED:
+                is_tuple = (not is_named or len(names) == len(cells)) and cells[index].startswith("(")
+                column = f"column = {quoted(name) if is_named else index}"
+                component = ', component = "x"' if is_tuple else ""
+                key = _name(*prefix, name if is_named else str(index))
+                yield f"# {key} = {{ function = {quoted(function)}{file}, {column}{component} }}"
+
+
+def _actuators(snapshot: Snapshot, fields: dict[str, str]) -> Iterator[str]:
+    yield "[openfoam.actuators]  # TODO: add box = [[x, y, z], [x, y, z]] to act on a part of a patch"
+    for patch in snapshot.mesh.patches.values():
+        if patch.can_be_set:
+            centres = snapshot.mesh.faces(patch).centres
+            yield f"# {patch.name}: a {patch.type} of {len(patch.faces):,} faces, with centres in {box_text(centres)}"
+            for name in fields:
+                with contextlib.suppress(ValueError):
+                    yield from _actuators_of(snapshot, patch, name, fields[name])
+
+
+def _actuators_of(snapshot: Snapshot, patch: Patch, field: str, kind: str) -> Iterator[str]:
+    if word(snapshot.condition(field, patch), "type") not in FIXED_CONDITIONS:
+        return
+    place = f"patch = {quoted(patch.name)}"
+    if kind == "volScalarField":
+        line = f'{_name(patch.name, field)} = {{ type = "value", {place}, field = {quoted(field)} }}'
+        yield f"# {line}{_unit(snapshot.unit(field))}"
+    elif field == "U":
+        yield f'# {_name(patch.name, "jet")} = {{ type = "blowing", {place} }}  # [m/s]'
+        faces = snapshot.mesh.faces(patch)
+        # The normals of a body that the fluid surrounds point away from its middle.
+        middle = faces.centres.mean(axis=0)
+        if patch.type == "wall" and (((faces.centres - middle) * faces.normals).sum(axis=1) > 1e-9).all():
+            rotation = f'type = "rotation", {place}, origin = {point_text(middle)}, axis = [0, 0, 1]'
+            yield f"# {_name(patch.name, 'spin')} = {{ {rotation} }}  # [rad/s]"
+
+
+def _entries(case: Case) -> Iterator[str]:
+    yield "[openfoam.entries]  # numbers in the case's dictionaries, for [parameters] and [random]"
+    properties = _entries_of(case, PROPERTIES)
+    for key in properties:
+        if (value := number(properties, key)) is not None:
+            line = f"{_name(key)} = {{ file = {quoted(PROPERTIES)}, entry = {quoted(key)} }}"
+            yield f"# {line}  # {value:g} {unit_of(properties[key])}".rstrip()
+
+
+def _name(*parts: str) -> str:
+    """A name that a formula takes without quotes."""
+    return as_key("_".join(re.findall(r"[^\W_]+", " ".join(parts))))
+
+
+def _unit(unit: str) -> str:
+    return f"  # [{unit}]" if unit else ""

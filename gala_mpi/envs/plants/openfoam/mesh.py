@@ -1,0 +1,111 @@
+"""The patches of an OpenFOAM mesh, and where their faces are. Errors are ValueError and OSError. Local."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from gala_mpi.envs.plants.openfoam.foam_file import Array, Reader, content_of, exists, number, word
+
+# The mesh decides the condition on these, so they cannot be given values.
+CONSTRAINED = ("empty", "wedge", "symmetry", "cyclic", "processor", "overset", "nonuniformTransformCyclic")
+
+
+@dataclass(frozen=True)
+class Patch:
+    """A part of the boundary: the `faces` of these numbers."""
+
+    name: str
+    type: str
+    groups: tuple[str, ...]
+    faces: range
+
+    @property
+    def can_be_set(self) -> bool:
+        """Whether it can be an actuator."""
+        return bool(self.faces) and not self.type.startswith(CONSTRAINED)
+
+
+@dataclass(frozen=True)
+class Faces:
+    """The `centres` (faces, 3) of a patch's faces in m, and their unit `normals` (faces, 3) into the fluid."""
+
+    centres: Array
+    normals: Array
+
+
+class Mesh:
+    """The mesh whose files lie in these `folders`. Of each file the first counts, as a moved mesh has only points."""
+
+    def __init__(self, folders: Sequence[Path]) -> None:
+        self._folders = folders
+        self._faces: dict[str, Faces] = {}
+        reader = self._open("boundary")
+        reader.expect("[0-9]+")
+        reader.expect(r"\(")
+        self.patches: dict[str, Patch] = {}
+        for name, entries in reader.entries().items():
+            first = int(number(entries, "startFace") or 0)
+            faces = range(first, first + int(number(entries, "nFaces") or 0))
+            groups = [token for token in entries.get("inGroups", []) if token.isidentifier()]
+            kind = word(entries, "type")
+            self.patches[name] = Patch(name, kind, (*groups, *(["wall"] if kind == "wall" else [])), faces)
+
+    @functools.cached_property
+    def points(self) -> Array:
+        """The vertices (points, 3), in m."""
+        return self._open("points").block("vector").array().astype(np.float64)
+
+    def faces(self, patch: Patch) -> Faces:
+        """The geometry of a patch."""
+        if patch.name not in self._faces:
+            try:
+                measured = [_measure(self.points[corners]) for corners in self._corners(patch.faces)]
+            except IndexError as error:
+                raise ValueError(f"the files in {self._folders[0]} do not fit each other; run checkMesh") from error
+            centres, normals = np.array(measured).transpose(1, 0, 2)
+            self._faces[patch.name] = Faces(centres, normals)
+        return self._faces[patch.name]
+
+    def _open(self, name: str) -> Reader:
+        paths = [folder / name for folder in self._folders]
+        path = next(filter(exists, paths), paths[-1])
+        return Reader(content_of(path), path)
+
+    def _corners(self, faces: range) -> list[Array]:
+        """The numbers of each face's points."""
+        reader = self._open("faces")
+        if word(reader.header, "class") == "faceCompactList":
+            offsets = reader.block("label").array()[:, 0].astype(int)
+            corners = reader.block("label").array()[:, 0]
+            return [corners[offsets[face] : offsets[face + 1]].astype(int) for face in faces]
+        count = int(reader.expect("[0-9]+"))
+        reader.expect(r"\(")
+        # The boundary's faces come last, so most of a large file is never split.
+        texts = reader.content[reader.position : reader.content.rindex(b")")].rsplit(b")", count - faces.start + 1)
+        return [np.array(texts[face - count - 1].rpartition(b"(")[2].split(), int) for face in faces]
+
+
+def point_text(point: Array) -> str:
+    """A point as a task file has it."""
+    return f"[{', '.join(f'{value:z.6g}' for value in point.round(12))}]"
+
+
+def box_text(points: Array) -> str:
+    """The corners of the box around these points (points, 3), as a task file has them."""
+    return f"[{point_text(points.min(axis=0))}, {point_text(points.max(axis=0))}]"
+
+
+def _measure(corners: Array) -> tuple[Array, Array]:
+    """A polygon's centroid and inward normal, from the triangles between its edges and the mean of its corners."""
+    middle = corners.mean(axis=0)
+    spokes = corners - middle
+    following = np.roll(spokes, -1, axis=0)
+    triangles = np.cross(spokes, following)
+    areas = np.linalg.norm(triangles, axis=1)
+    outward = triangles.sum(axis=0)
+    return middle + areas @ (spokes + following) / (3 * areas.sum()), -outward / np.linalg.norm(outward)

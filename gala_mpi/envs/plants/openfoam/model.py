@@ -1,0 +1,109 @@
+"""The section [openfoam] of a task file. Local."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shlex
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+
+from gala_mpi.envs.instance import Instance
+from gala_mpi.envs.plants.openfoam.actuators import Actuators, actuator_parts
+from gala_mpi.envs.plants.openfoam.case import Case, Snapshot, files_below
+from gala_mpi.envs.plants.openfoam.draft import draft_task
+from gala_mpi.envs.plants.openfoam.entries import read_entries
+from gala_mpi.envs.plants.openfoam.sensors import read_sensors
+from gala_mpi.envs.plants.openfoam.simulation import Coupling, FoamPlant, Start
+from gala_mpi.envs.plants.plant import TIME, Plant, PlantModel, Timing, Variable
+from gala_mpi.envs.plants.tables import Table, as_number, wrong
+
+# Each period of an episode needs a link in the copy of the case.
+MOST_PERIODS = 100_000
+# With a later start, the digits of a time's name could not tell a table's time from its period's end.
+LATEST_START_PERIODS = 1e7
+
+
+class FoamModel(PlantModel):
+    """An OpenFOAM case with one region. Its variables are the sensors, actuators and entries that the task declares."""
+
+    keys = ("case", "snapshots", "evaluation_snapshots", "command", "sensors", "actuators", "entries")
+    # A simulator waits for its solver, so those of one process would take turns.
+    one_per_process = True
+    can_record = True
+
+    def __init__(self, section: Table, timing: Timing) -> None:
+        case = Case(section.path("case", '"flow"'))
+        snapshots = _snapshots(section, "snapshots", case) or [case.latest()]
+        held_out = _snapshots(section, "evaluation_snapshots", case)
+        _check_times(timing, [*snapshots, *held_out])
+        parts = actuator_parts(section)
+        starts = tuple(Start(snapshot, Actuators(parts, snapshot)) for snapshot in snapshots)
+        evaluation_starts = tuple(Start(snapshot, Actuators(parts, snapshot)) for snapshot in held_out)
+        sensors = read_sensors(section, snapshots[0])
+        entries = read_entries(section, case)
+        for name, count in Counter([*parts, *sensors, *entries, TIME]).items():
+            if count > 1:
+                raise ValueError(f"[{section.title}] the name {name} stands for two signals; rename one")
+        for boundary in starts[0].actuators.boundaries:
+            if (case.path / "constant/boundaryData" / boundary.patch).exists():
+                raise ValueError(f"the case has boundaryData for {boundary.patch}; give the actuator another patch")
+        self._section = section
+        self._coupling = Coupling(case.path, _command(section), starts, evaluation_starts or starts, sensors, entries)
+        self.path = case.path
+        self.variables = {
+            **{name: Variable("output", sensor.unit, advice="it is a sensor") for name, sensor in sensors.items()},
+            **starts[0].actuators.variables,
+            **{name: entry.variable for name, entry in entries.items()},
+        }
+
+    def files(self) -> list[Path]:
+        """Those of constant, system and the snapshots for training."""
+        snapshots = [start.snapshot.folder for start in self._coupling.starts]
+        return [
+            file for part in (self.path / "constant", self.path / "system", *snapshots) for file in files_below(part)
+        ]
+
+    def digest(self) -> str:
+        """The hash of the files, the sensors, the actuators and the entries. How the solver is launched may change."""
+        declared = [self._section.section(key) for key in ("sensors", "actuators", "entries")]
+        digest = hashlib.sha256(json.dumps(declared, sort_keys=True).encode())
+        for path in self.files():
+            if not path.name.startswith((".", "decomposeParDict")) and not path.name.endswith("~"):
+                with path.open("rb") as file:
+                    digest.update(bytes(path.relative_to(self.path)) + hashlib.file_digest(file, "sha256").digest())
+        return digest.hexdigest()
+
+    def open(self, inputs: Sequence[str], outputs: Sequence[str], timing: Timing, instance: Instance) -> Plant:
+        """Copy the case into the instance's folder, and try the solver."""
+        return FoamPlant(self._coupling, inputs, outputs, timing, instance)
+
+    @classmethod
+    def draft(cls, path: Path) -> str | None:
+        """A task file with the case's patches, fields and function objects."""
+        return draft_task(Case(path)) if path.is_dir() else None
+
+
+def _snapshots(section: Table, key: str, case: Case) -> list[Snapshot]:
+    given = section.values.get(key, [])
+    times = given if isinstance(given, list) else [given]
+    return [case.snapshot(as_number(f"each of {section.label(key)}", time_s)) for time_s in times]
+
+
+def _check_times(timing: Timing, snapshots: Sequence[Snapshot]) -> None:
+    if timing.periods + timing.warm_up_periods > MOST_PERIODS:
+        raise ValueError(f"an episode has more than {MOST_PERIODS:,} periods; lengthen the period")
+    for snapshot in snapshots:
+        if abs(snapshot.time_s) > LATEST_START_PERIODS * timing.period_s:
+            raise ValueError(f"the time {snapshot.folder.name} is too late for so short a period; rename it to 0")
+
+
+def _command(section: Table) -> tuple[str, ...]:
+    if "command" not in section:
+        return ()
+    example = '"mpirun -n 4 pimpleFoam -parallel"'
+    try:
+        return tuple(shlex.split(section.text("command", example)))
+    except ValueError as error:
+        raise wrong(section.label("command"), section.values["command"], f"a command such as {example}") from error

@@ -1,0 +1,106 @@
+"""OpenFOAM's programs as child processes, which die with the rank and write to one bounded log. Local."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+import signal
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+
+from gala_mpi.envs.plants.plant import PlantFailedError
+from gala_mpi.envs.solvers.solver_log import MARK, LogLimit, log_of, open_log, quoted
+from gala_mpi.envs.workers.child_process import ProcessTree, child_environment
+
+END_WITHIN_S = 5.0
+# A FATAL IO ERROR is about a file, and so no result of the actions.
+DIVERGED = re.compile(r"sigFpe|Floating point exception|FOAM FATAL ERROR")
+NOT_INSTALLED = (
+    "source OpenFOAM's etc/bashrc or load its module before mpirun, or install it (Debian: apt install openfoam)"
+)
+WRONG_LAUNCHER = "attempt to run parallel on 1 processor"
+
+
+class Programs:
+    """Runs one program at a time in the folder `case`, with its output in the log of the simulator's `folder`.
+
+    Waits end with the program. Their deadline is that of the simulator's call, --simulator-timeout-s.
+    """
+
+    def __init__(self, case: Path, folder: Path) -> None:
+        self._case = case
+        self._variables = child_environment() | _installation() | {"PWD": str(case)}
+        self._log_path = log_of(folder)
+        self._log = open_log(self._log_path)
+        self._limit = LogLimit([self._log_path], self._log)
+        self._tree: ProcessTree | None = None
+        self._name = ""
+
+    def start(self, words: Sequence[str], output: Path | None = None) -> subprocess.Popen[bytes]:
+        """Start a program in place of the last. It prints to `output`, if that is given. Raises ValueError."""
+        self.stop()
+        self._name = words[0]
+        self._log.write(MARK)
+        try:
+            with output.open("wb") if output else contextlib.nullcontext(self._log) as stdout:
+                self._tree = ProcessTree(words, [], self._variables, stdout, self._log, cwd=self._case)
+        except OSError as error:
+            remedy = "check [openfoam] command" if shutil.which("foamDictionary") else NOT_INSTALLED
+            raise ValueError(f"{words[0]} cannot be started ({error.strerror}); {remedy}") from error
+        return self._tree.process
+
+    def run(self, words: Sequence[str], output: Path | None = None) -> None:
+        """Run a utility to its end. Raises ValueError."""
+        if self.start(words, output).wait():
+            raise ValueError(str(self.failure()))
+
+    def is_running(self) -> bool:
+        """Whether the last program is still running."""
+        return self._tree is not None and self._tree.process.poll() is None
+
+    def failure(self) -> Exception:
+        """Why the last program has ended: PlantFailedError if it has diverged, and otherwise RuntimeError."""
+        assert self._tree, "a program was started"
+        code = self._tree.process.returncode
+        ending = f"was killed by signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exited with code {code}"
+        message = f"{self._name} {ending}{quoted(self._log_path, self._log)}"
+        if WRONG_LAUNCHER in message:
+            return RuntimeError(f"{message}; in command, give the full path of the mpirun that belongs to OpenFOAM")
+        if code == 0:
+            return RuntimeError(
+                f"{self._name} ended before its episode did; remove runTimeControl and residualControl from the case, "
+                "and see the manual for the versions of OpenFOAM that are known to work"
+            )
+        return PlantFailedError(message) if DIVERGED.search(message) else RuntimeError(message)
+
+    def stop(self) -> None:
+        """End the last program, and all that it has started."""
+        if self._tree is None:
+            return
+        tree = self._tree
+        self._tree = None
+        tree.note()
+        # A launcher removes its shared memory and temporary files, unless it is killed outright.
+        tree.process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            tree.process.wait(END_WITHIN_S)
+        tree.kill()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            tree.process.wait(END_WITHIN_S)
+
+    def close(self) -> None:
+        """End the last program, and close the log."""
+        self.stop()
+        self._limit.close()
+        self._log.close()
+
+
+def _installation() -> dict[str, str]:
+    """Debian's OpenFOAM finds its own files only through a variable, which nothing sets."""
+    program = shutil.which("foamDictionary")
+    if program is None or "WM_PROJECT_DIR" in child_environment():
+        return {}
+    shared = Path(program).resolve().parents[1] / "share/openfoam"
+    return {"WM_PROJECT_DIR": str(shared)} if shared.is_dir() else {}
