@@ -20,6 +20,7 @@ from gala_mpi.envs.plants.formula import Formula
 from gala_mpi.envs.plants.plant import PlantFailedError, Value
 from gala_mpi.envs.plants.task_file import about_task
 from gala_mpi.envs.plants.wiring import Task
+from gala_mpi.user_code import SimulatorError
 
 Array = npt.NDArray[np.float64]
 # Beyond this a plant has diverged: networks compute in float32.
@@ -29,8 +30,8 @@ FAILED = "failed"
 log = logging.getLogger(__name__)
 
 
-class TaskError(RuntimeError):
-    """An episode has met something for which the task file has no rule."""
+class TaskError(SimulatorError):
+    """An episode has met something for which the task file has no rule. Its text is shown without a traceback."""
 
 
 class PlantEnv(gymnasium.Env[Array, Array]):
@@ -106,7 +107,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
             values = "".join(f", with {name} = {value:g}" for name, value in drawn.items())
             raise TaskError(
                 f"the plant failed before the first action{values}: {error}; check [parameters], [random] and warm_up"
-            ) from error
+            ) from None
         return np.array(self._observation), {}
 
     def step(self, action: Array) -> tuple[Array, float, bool, bool, dict[str, Any]]:
@@ -181,9 +182,9 @@ class PlantEnv(gymnasium.Env[Array, Array]):
             ends = bool(rewarded and self._end_when and self._end_when(values))
         except OverflowError as error:
             raise PlantFailedError("a formula overflowed") from error
-        except (ValueError, ZeroDivisionError) as error:
+        except (ValueError, ZeroDivisionError):
             formulas = [file.fail_when, *file.observe, file.reward, file.end_when] if rewarded else file.observe
-            raise TaskError(self._undefined(formulas, values)) from error
+            raise TaskError(self._undefined(formulas, values)) from None
         if not (abs(reward) < LARGEST_REWARD and math.hypot(*observation) < LARGEST_SIGNAL):
             raise PlantFailedError("a formula overflowed")
         return observation, reward, ends

@@ -52,7 +52,8 @@ class WorkerError(Exception):
 def _unpacked(packed: Packed) -> SimulatorError:
     kind, text, lines = packed
     error = kind(text)
-    error.__cause__ = WorkerError(f"in a worker\n{lines}")
+    if lines:
+        error.__cause__ = WorkerError(f"in a worker\n{lines}")
     return error
 
 

@@ -90,7 +90,9 @@ def _answer(method: Callable[..., Any], arguments: list[Any]) -> tuple[Any, Any]
 
 def _packed(error: Exception) -> Packed:
     kind = EndedProgramError if isinstance(error, EndedProgramError) else SimulatorError
-    return kind, one_line(error), "".join(traceback.format_exception(error.__cause__ or error))
+    # As in the rank, an error of ours that has no cause is told by its text alone.
+    shown = error.__cause__ or (None if isinstance(error, SimulatorError) else error)
+    return kind, one_line(error), "".join(traceback.format_exception(shown)) if shown else ""
 
 
 class Requests:

@@ -18,6 +18,7 @@ from gala_mpi.envs.plants.plant_env import PlantEnv
 from gala_mpi.envs.plants.step_trial import coarse_step_warning
 from gala_mpi.envs.plants.wiring import load_task
 from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.user_code import SimulatorError
 
 EXCHANGE = 'interface = "model-exchange"'
 versions = pytest.mark.parametrize("version", [2, 3])
@@ -137,7 +138,7 @@ def test_what_cannot_be_set_is_refused():
         tank(random="{ level = [1, 2] }")
     with pytest.raises(ConfigError, match="within the plant's limits"):
         tank(parameters="{ gear = 3e9 }")
-    with pytest.raises(ValueError, match="ignores ignored = 2"):
+    with pytest.raises(SimulatorError, match="ignores ignored = 2"):
         play(tank(parameters="{ ignored = 2 }"), [])
 
 

@@ -5,6 +5,7 @@ import os
 from contextlib import closing
 from pathlib import Path
 
+import numpy as np
 import pytest
 from tank_fmu import write_fmu, write_task
 
@@ -14,6 +15,7 @@ from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.train.settings.checks import read_settings
+from gala_mpi.user_code import SimulatorError
 
 TASK = {
     "solver_step": "0.05",
@@ -91,6 +93,21 @@ def test_wrong_settings_are_refused():
     for settings, phrase in cases:
         with pytest.raises(ConfigError, match=phrase):
             make_simulators(EnvironmentConfig(**settings), 1)
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_tasks_fault_keeps_its_remedy_and_has_no_traceback(workers, tmp_path):
+    write_task(Path(), **TASK | {"reward": '"sqrt(-level)"'})
+    config = EnvironmentConfig("task.toml", simulators=1, workers=workers)
+    with closing(make_simulators(config, 1, site=Site(root=tmp_path))) as simulators:
+        simulators.reset(0)
+        with pytest.raises(SimulatorError, match=r"^the formula .* guard it with") as raised:
+            simulators.groups[0].step(np.zeros((1, 1)))
+    assert raised.value.__cause__ is None
+    write_task(Path(), **TASK | {"warm_up": "0.5", "parameters": "{ inflow = -1, tank.level_start = 0 }"})
+    whole = pytest.raises(SimulatorError, match=r"^the plant failed before .* tank is dry.* check \[parameters\]")
+    with closing(make_simulators(config, 1, site=Site(root=tmp_path))) as simulators, whole:
+        simulators.reset(0)
 
 
 def test_an_fmu_that_allows_one_instance_gets_a_process_for_each(tmp_path, capfd):

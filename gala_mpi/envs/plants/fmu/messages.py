@@ -17,6 +17,7 @@ from typing import Any
 from gala_mpi.envs.instance import is_temporary
 from gala_mpi.envs.plants.plant import PlantFailedError
 from gala_mpi.signals import printable
+from gala_mpi.user_code import SimulatorError
 
 LARGEST_BYTES = 2**20
 QUOTED_BYTES = 2000
@@ -56,7 +57,7 @@ class Messages:
     """The file at `path`, and the block within which the FMU is called. Raises OSError.
 
     A failed FMI call leaves the block as PlantFailedError, which quotes the FMU's last words. After a fatal status FMI
-    allows no further call, so that is a RuntimeError.
+    allows no further call, so that is a SimulatorError.
     """
 
     def __init__(self, path: Path) -> None:
@@ -88,7 +89,7 @@ class Messages:
             reason = f"{str(error).rstrip('.')}{self.last_words()}"
             if self.fatal:
                 remedy = "if actions cause this, end such episodes earlier with fail_when"
-                raise RuntimeError(f"{reason}; FMI allows no call after a fatal status: {remedy}") from error
+                raise SimulatorError(f"{reason}; FMI allows no call after a fatal status: {remedy}") from None
             raise PlantFailedError(reason) from error
 
     def begin_episode(self) -> None:

@@ -21,6 +21,7 @@ from gala_mpi.envs.plants.fmu.messages import Messages, fmi2_callbacks, log_mess
 from gala_mpi.envs.plants.fmu.stepping import CoSimulation, ModelExchange
 from gala_mpi.envs.plants.plant import Plant, PlantFailedError, Timing, Value
 from gala_mpi.errors import abridged
+from gala_mpi.user_code import SimulatorError
 
 LOG_FILE = "fmu.log"
 UNPACKED = "fmu-unpacked-"
@@ -79,7 +80,7 @@ class FmuPlant(Plant):
             self._cleanup = cleanup.pop_all()
 
     def start(self, parameters: Mapping[str, Value], inputs: Sequence[float], generator: np.random.Generator) -> None:
-        """Initialise a fresh instance. Raises ValueError if the FMU ignores one of the `parameters`."""
+        """Initialise a fresh instance. Raises SimulatorError if the FMU ignores one of the `parameters`."""
         self._renew()
         fmu = self._fmu
         variables = self._archive.variables
@@ -103,7 +104,7 @@ class FmuPlant(Plant):
             self._stepper.begin(self._start_s)
         for (name, given), value in zip(numbers.items(), taken, strict=True):
             if not math.isclose(given, value, rel_tol=1e-6):
-                raise ValueError(
+                raise SimulatorError(
                     f"the FMU ignores {name} = {given:g}, and starts with {value:g}; set what it depends on"
                 )
 
