@@ -36,6 +36,8 @@ TOKEN = re.compile(
 )
 # What word processors and typeset pages put in place of operators.
 TYPESET = str.maketrans({"\u2212": "-", "\u2013": "-", "\u00d7": "*", "\u00b7": "*", "\u2264": "<=", "\u2265": ">="})
+# Operators of other languages, and what stands for them here.
+FOREIGN = {"=": "==", "~=": "!=", "&&": "and", "||": "or", "|": "abs(x)", "\u00b2": "^2", "if ": "(condition) * value"}
 COMPARISONS = ("<", "<=", ">", ">=", "==", "!=")
 OPERATORS: dict[str, Callable[..., float]] = {
     "+": operator.add,
@@ -274,7 +276,9 @@ class _Parser:
     def _expected(self, what: str) -> ValueError:
         if self._position == len(self._tokens):
             return ValueError(f"expected {what} at its end")
-        return ValueError(f"expected {what} at {excerpt(self._text[self._tokens[self._position].start() :], 20)!r}")
+        rest = self._text[self._tokens[self._position].start() :]
+        hint = next((f"; write {ours}" for theirs, ours in FOREIGN.items() if rest.startswith(theirs)), "")
+        return ValueError(f"expected {what} at {excerpt(rest, 20)!r}{hint}")
 
 
 def _finite(text: str) -> float:

@@ -88,8 +88,18 @@ def read_task_file(path: Path) -> TaskFile:
     )
 
 
+def _parse(text: str) -> dict[str, Any]:
+    try:
+        return parse_toml(text, 'write each key once, with a value such as 0.5, "text" or [0, 1]')
+    except ValueError as error:
+        for name in (*PLANTS, "series"):
+            if re.search(rf"(?m)^{name} *=", text) and re.search(rf"(?m)^\[{name}\]", text):
+                raise ValueError(f"{name} is both a key and a section; move its path into [{name}]") from error
+        raise
+
+
 def _top_table(text: str, folder: Path) -> Table:
-    tables = parse_toml(text, 'write each key once, with a value such as 0.5, "text" or [0, 1]')
+    tables = _parse(text)
     if re.search(r"\\udc[89a-f]", repr(tables)):
         raise ValueError("it has characters of an unknown encoding; save the file as UTF-8")
     # A later format may have keys that are unknown here.

@@ -196,7 +196,8 @@ class Task:
 
     def _periods_back(self, reference: Reference) -> int:
         if reference.shift_s > 0:
-            raise ValueError(f"{reference} lies in the future, which only columns of the series can tell")
+            columns = f"; {nearest(reference.name, self._columns)}" if self._columns else ""
+            raise ValueError(f"{reference} lies in the future, which only columns of the series can tell{columns}")
         period_s = self.file.timing.period_s
         periods = -reference.shift_s / period_s
         if not is_whole(periods) or periods > MOST_PAST_PERIODS:

@@ -43,6 +43,8 @@ MISTAKES = [
     ({"observe": '["level_start"]'}, "did you mean tank.level_start"),
     ({"observe": '["label"]'}, "no signal label"),
     ({"observe": '["level(+2)"]'}, "future"),
+    ({"observe": '["outflow(+2)"]', "csv": RAMP.replace("outflow", "Outflow")}, "future.*did you mean Outflow"),
+    ({"tail": "[toy]\nfolder = '.'"}, r"toy is both a key and a section; move its path into \[toy\]"),
     ({"observe": '["level(-3)"]'}, r"whole periods back, as in level\(-2\)"),
     ({"reward": '"level +"'}, "reward 'level \\+': expected"),
     ({"reward": '"Füll"', "encoding": "cp1252"}, "UTF-8"),
