@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -77,6 +78,29 @@ def check(args: list[str], watchdog: Watchdog, clock: Callable[[], float] = time
     Raises UsageError if the environment cannot begin. If a later call of it fails, that is raised after the
     measurements so far have been printed.
     """
+    logged = _WarningCount()
+    logging.getLogger("gala_mpi").addHandler(logged)
+    try:
+        measured, verdicts = _play(args, watchdog, clock)
+    finally:
+        logging.getLogger("gala_mpi").removeHandler(logged)
+    nothing_found = f"no warnings beside the {logged.count} above" if logged.count else "no warnings"
+    output.say("\n".join([*measured, *(verdicts or [nothing_found])]))
+
+
+class _WarningCount(logging.Handler):
+    """Counts the warnings that are logged before the report, such as those about a task file."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.count = 0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.count += 1
+
+
+def _play(args: list[str], watchdog: Watchdog, clock: Callable[[], float]) -> tuple[list[str], list[str]]:
+    """The report's lines of measurements, and those of findings."""
     given = arguments.read(CheckOptions, "check", args)
     options = settings.build(CheckOptions, given)
     # Only now: they import Gymnasium, and a bad option should be told at once.
@@ -118,7 +142,7 @@ def check(args: list[str], watchdog: Watchdog, clock: Callable[[], float] = time
     found = findings(trials, kind_of(config).longest_episode())
     lines = [f"warning: {text}" for text in simulators.chain.warnings]
     lines += [f"{'warning' if one.is_warning else 'not judged'}: {one.text}" for one in found]
-    output.say("\n".join([*measurements(trials, start_s), *(lines or ["no warnings"])]))
+    return [*measurements(trials, start_s)], lines
 
 
 def _environment(given: dict[str, object]) -> EnvironmentConfig:

@@ -1,5 +1,6 @@
 """`gala-mpi check` finds the faults that are planted in a plant, finds none in sound tasks, and keeps to its time."""
 
+import logging
 import re
 
 import gymnasium
@@ -73,6 +74,12 @@ def check(monkeypatch):
 
 def warnings_of(text):
     return re.findall("^warning: (.*)", text, re.M)
+
+
+def test_it_does_not_deny_warnings_that_were_logged(check, monkeypatch):
+    assert check().endswith("no warnings")
+    monkeypatch.setattr(Tank, "close", lambda self: logging.getLogger("gala_mpi.envs").warning("too coarse"))
+    assert check().endswith("no warnings beside the 1 above")
 
 
 def test_it_gives_costs_ranges_and_the_period(check):
