@@ -15,9 +15,11 @@ from gymnasium.spaces import Box
 
 from gala_mpi.commands.export.c_layers import ONLY_DENSE, Layers
 from gala_mpi.commands.export.fortran_module import module_fields
-from gala_mpi.commands.export.program import EXAMPLES, OBSERVATIONS, examples
+from gala_mpi.commands.export.program import EXAMPLES, OBSERVATIONS, examples, state_size
 from gala_mpi.commands.export.signal_comments import signal_fields
+from gala_mpi.commands.export.windows import action_scaling
 from gala_mpi.config import TrainConfig
+from gala_mpi.envs.history import History
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.errors import ConfigError, reaching
@@ -82,29 +84,29 @@ def _template(name: str) -> str:
 def policy_fields(
     prefix: str, config: TrainConfig, policy: Policy, seen: Observations, actions: Actions
 ) -> dict[str, object]:
-    """The fields of the templates for a policy with these spaces. Raises ConfigError if C cannot hold it."""
+    """The fields of the templates for a policy with these spaces, before any history. Raises ConfigError."""
     if is_user_module(config.policy.network):
         raise ConfigError.because("out", ONLY_DENSE)
-    layers, environment = Layers(policy, seen), config.environment
-    counts = math.prod(seen.shape), actions.count, policy.state_size, sum(actions.choices) * environment.action_masks
+    environment = config.environment
+    history = History.of(environment, seen, actions)
+    shown = history.observations if history else seen
+    layers = Layers(policy, shown)
+    counts = (
+        math.prod(seen.shape),
+        actions.count,
+        state_size(policy, history),
+        sum(actions.choices) * environment.action_masks,
+    )
     sizes = {name: count for name, count in zip(C_TYPES, counts, strict=True) if count}
     shapes: dict[str, tuple[int, ...]] = {name: (size,) for name, size in sizes.items()}
     shapes["observation"] = seen.shape
     shapes["action"] = actions.space.shape or (1,)
-    arrays = _of_observations(policy, seen)
-    defines = {
-        "CLIPPED": bool(np.isfinite(arrays["farthest"]).all()),
-        "LAYER_NORM": any(isinstance(layer, torch.nn.LayerNorm) for layer in policy.modules()),
-        "SQUASHES": bool(policy.core) or any("squashed" in statement for statement in layers.statements),
-        "CORE": policy.core.size if policy.core else 0,
-        "LSTM": config.policy.core == "lstm",
-        "CHOICES": sum(actions.choices),
-        "MASKED": environment.action_masks,
-        "OF_SOLVER": False,
-        "MAX_EPISODE_STEPS": environment.max_episode_steps or 0,
-        **kind_of(environment).c_macros(),
-    }
-    arrays |= _of_actions(policy, actions, arrays["examples"].reshape(EXAMPLES, *seen.shape)) | layers.arrays
+    arrays = _of_observations(policy, seen, math.prod(shown.shape))
+    defines = {"CLIPPED": np.isfinite(arrays["farthest"]).all(), **_macros(config, policy, layers, actions, history)}
+    chosen = _greedy_rows(policy, actions, history, arrays["examples"].reshape(EXAMPLES, *seen.shape))
+    arrays |= _of_actions(actions, chosen) | layers.arrays
+    if history and history.layout.actions and not actions.choices:
+        arrays |= zip(("window_centre", "window_unit"), action_scaling(history), strict=True)
     return dict(
         zip(("observations", "actions", "state", "mask"), counts, strict=True),
         mark=MARK,
@@ -113,7 +115,9 @@ def policy_fields(
         PREFIX=prefix.upper(),
         parameters=", ".join(f"{C_TYPES[name]} *{name}" for name in sizes),
         arguments=", ".join(sizes),
-        seen="float" if seen.dtype == np.float32 else "double",
+        seen="float" if shown.dtype == np.float32 else "double",
+        width=math.prod(shown.shape),
+        history=filled("history.c", {"observations": counts[0], "actions": actions.count}) if history else "",
         examples=EXAMPLES,
         defines="\n".join(f"#define {name} {int(value)}" for name, value in defines.items()),
         arrays="\n".join(array_definition(*item) for item in arrays.items()),
@@ -123,22 +127,63 @@ def policy_fields(
     )
 
 
-def _of_observations(policy: Policy, seen: Observations) -> dict[str, Array]:
+def _macros(
+    config: TrainConfig, policy: Policy, layers: Layers, actions: Actions, history: History | None
+) -> dict[str, int]:
+    environment = config.environment
+    macros = {
+        "LAYER_NORM": any(isinstance(layer, torch.nn.LayerNorm) for layer in policy.modules()),
+        "SQUASHES": bool(policy.core) or any("squashed" in statement for statement in layers.statements),
+        "CORE": policy.core.size if policy.core else 0,
+        "CORE_STATE": policy.state_size,
+        "LSTM": config.policy.core == "lstm",
+        "CHOICES": sum(actions.choices),
+        "MASKED": environment.action_masks,
+        "OF_SOLVER": False,
+        "MAX_EPISODE_STEPS": environment.max_episode_steps or 0,
+        "WINDOW_SIZE": history.layout.size if history else 0,
+        **kind_of(environment).c_macros(),
+    }
+    if history:
+        macros["WINDOW_FIRST_ACTION"] = history.layout.action_columns.start
+        macros["WINDOW_ACTION_SIZE"] = history.layout.action_size
+        macros["DOUBLE_ACTIONS"] = actions.space.dtype == np.float64
+    return macros
+
+
+def _of_observations(policy: Policy, seen: Observations, width: int) -> dict[str, Array]:
+    """The normalisation of the network's `width` inputs, which begin with the observation; and example observations."""
     rows = examples(seen, 0)[OBSERVATIONS].reshape(EXAMPLES, -1).astype(float)
-    mean, factor, farthest = np.outer([0, 1, np.inf], np.ones(rows.shape[1]))
+    mean, factor, farthest = np.outer([0, 1, np.inf], np.ones(width))
     if isinstance(policy.inputs, NormalisedInputs):
         mean, factor, farthest = policy.inputs.scaling
         # Samples of the space may all lie beyond the clip.
-        usual = mean + np.random.default_rng(0).standard_normal(rows.shape) / np.where(factor > 0, factor, 1)
-        rows = np.where(np.isfinite(farthest), usual, rows)
+        own = slice(rows.shape[1])
+        noise = np.random.default_rng(0).standard_normal(rows.shape)
+        usual = mean[own] + noise / np.where(factor > 0, factor, 1)[own]
+        rows = np.where(np.isfinite(farthest[own]), usual, rows)
     kind = np.float64 if seen.dtype == np.float64 else np.float32
     return {"mean": mean, "factor": factor, "farthest": farthest, "examples": rows.astype(kind).astype(float)}
 
 
-def _of_actions(policy: Policy, actions: Actions, observations: Array) -> dict[str, Array]:
-    """With the actions that the policy takes in an episode of these observations."""
-    player, space, ones = Player(policy, 1, 0, greedy=True), actions.space, np.ones(actions.count)
-    rows = np.concatenate([player.act(one[None]) for one in observations]).astype(float)
+def _greedy_rows(policy: Policy, actions: Actions, history: History | None, observations: Array) -> Array:
+    """What the policy chooses (T, k) in an episode of these observations (T, ...), before it is decoded."""
+    player = Player(policy, 1, 0, greedy=True)
+    if history is None:
+        return np.concatenate([player.act(one[None]) for one in observations]).astype(float)
+    rows = []
+    state = history.start(1)
+    for observation in observations:
+        shown = history.shown(state, observation[None])
+        rows.append(player.act(shown))
+        state = history.after(shown, actions.decode(rows[-1]))
+    return np.concatenate(rows).astype(float)
+
+
+def _of_actions(actions: Actions, rows: Array) -> dict[str, Array]:
+    """With the actions that the self-test expects, given the policy's `rows`."""
+    space = actions.space
+    ones = np.ones(actions.count)
     if not isinstance(space, Box):
         start = np.ravel(getattr(space, "start", 0)) * ones
         return {

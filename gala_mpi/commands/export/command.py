@@ -34,6 +34,7 @@ CORRECTS = (
     "append the controller's action, clipped to the action bounds, to each flat observation",
     "the file gives a correction: add it to that action, and clip the sum to the bounds",
 )
+KEEPS_HISTORY = "the state holds the history: pass it on from step to step, and zeros when an episode begins"
 # Fortran allows 63 characters, with the longest suffix.
 PREFIX = re.compile("[A-Za-z][A-Za-z0-9_]{0,39}")
 
@@ -85,8 +86,6 @@ def report(args: list[str]) -> str:
     out = options.out.absolute()
     stored = _from_stored_spaces(options)
     config = configuration(options, environment=not stored, controller=False)
-    if any(config.environment.history_lengths):
-        raise ConfigError.because("out", "a policy with --history cannot be exported yet; use gala_mpi.load_policy")
     (learned,) = find(options.run, (options.policy,), config)
     signals = _signals(options)
     # Only now: torch takes seconds to import, and a bad option should be told at once.
@@ -94,9 +93,10 @@ def report(args: list[str]) -> str:
     from gala_mpi.commands.export.controller import Controller
     from gala_mpi.commands.export.formats import FORMATS
     from gala_mpi.commands.export.fortran_module import order_notes
-    from gala_mpi.commands.export.program import MASKS, Program, differences, example_masks, examples
+    from gala_mpi.commands.export.program import MASKS, Program, differences, example_masks, examples, state_size
     from gala_mpi.commands.export.sampled import write_block, write_fmu
     from gala_mpi.envs.corrected import corrected_spaces
+    from gala_mpi.envs.history import History
     from gala_mpi.inference.policy import make_again
 
     form = FORMATS[suffix]() if (suffix := out.suffix.lower()) in FORMATS else None
@@ -111,6 +111,8 @@ def report(args: list[str]) -> str:
     if controller := config.environment.base_controller:
         observations, actions = corrected_spaces(config.environment, observations, actions)
         notes += [f"the file lacks the base controller {controller}", *CORRECTS]
+    if history := History.of(config.environment, observations, actions):
+        notes.append(KEEPS_HISTORY)
     if form is None:
         # The stored spaces do without the wrappers, but a solver that is to run alone cannot.
         trained = replace(config, environment=trained_config(options.run, RUN).environment) if stored else config
@@ -118,8 +120,8 @@ def report(args: list[str]) -> str:
         notes += order_notes(options.prefix, observations, actions)
         names = ", ".join(str(options.out.with_name(path.name)) for path in files)
         return "\n  ".join([f"{names}: {learned.name}, update {learned.update:,}", *notes])
-    program = Program(policy, actions, masked=config.environment.action_masks)
-    inputs = examples(observations, policy.state_size)
+    program = Program(policy, actions, masked=config.environment.action_masks, history=history)
+    inputs = examples(observations, state_size(policy, history))
     if config.environment.action_masks:
         inputs[MASKS] = example_masks(actions.choices)
     try:
@@ -128,7 +130,7 @@ def report(args: list[str]) -> str:
     except Exception as error:
         # Of a network of the user's, say, that goes by the values of what it sees.
         raise UsageError(f"--out: the exporter cannot take this policy ({kind_and_text(error)})") from error
-    if unlike := list(differences(policy, actions, inputs, found)):
+    if unlike := list(differences(policy, actions, inputs, found, history)):
         raise UsageError(
             f"--out: nothing is written, as the exported policy differs from the run's: {'; '.join(unlike)}"
         )

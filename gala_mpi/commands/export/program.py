@@ -1,13 +1,13 @@
 """The policy as a program of its own: from what an environment gives to what it takes, in torch alone.
 
 observations (N, ...)    as the environment gives them; of a Dict and the like as flat rows, float32
-state (N, state_size)    of a recurrent policy alone; zeros where an episode begins
+state (N, state_size)    the recurrent state, then that of the history, if any; zeros where an episode begins
 action_masks (N, width)  of a policy that was trained with masks alone; bool, True where an action is allowed
 ->
 actions (N, ...)         the likeliest ones, as the environment takes them: shifted, or scaled and clipped
 outputs (N, width)       what the distribution of actions is made of: logits, or means before scaling
 values (N,)              of the states, as they were learned
-new_state                of a recurrent policy alone
+new_state                of a policy with a state alone
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ import torch
 from gymnasium import spaces
 from torch import nn
 
+from gala_mpi.commands.export.windows import Windows
+from gala_mpi.envs.history import History
 from gala_mpi.envs.random_env import likely
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.learning.policies.networks import Policy, forbid
@@ -33,13 +35,21 @@ EXAMPLES = 16
 Arrays = Mapping[str, npt.NDArray[Any]]
 
 
+def state_size(policy: Policy, history: History | None) -> int:
+    """The numbers that an exported policy remembers of an episode."""
+    return policy.state_size + (history.layout.state_size if history else 0)
+
+
 class Program(nn.Module):
     """What is exported. The policy's own step is in it, with all that prepares its inputs."""
 
-    def __init__(self, policy: Policy, actions: Actions, *, masked: bool = False) -> None:
+    def __init__(
+        self, policy: Policy, actions: Actions, *, masked: bool = False, history: History | None = None
+    ) -> None:
         super().__init__()
         self._policy, self._space, self._masked = policy, actions.space, masked
-        self.recurrent = policy.state_size > 0
+        self.recurrent = state_size(policy, history) > 0
+        self._windows = Windows(history) if history else None
         for name in ("low", "high", "start"):
             self.register_buffer(name, torch.as_tensor(np.asarray(getattr(actions.space, name, 0))), persistent=False)
         self._scaled = actions.scaling is not None
@@ -56,10 +66,20 @@ class Program(nn.Module):
 
     def forward(self, observations: torch.Tensor, *others: torch.Tensor) -> tuple[torch.Tensor, ...]:
         """See above."""
-        outputs, *rest = self._policy.step(observations, others[0]) if self.recurrent else self._policy(observations)
+        states = others[:1] if self.recurrent else ()
+        if self._windows is not None:
+            core_size = self._policy.state_size
+            observations = self._windows.shown(others[0][:, core_size:], observations)
+            states = (others[0][:, :core_size],) if core_size else ()
+        outputs, values, *new_states = (
+            self._policy.step(observations, *states) if states else self._policy(observations)
+        )
         if self._masked:
             outputs = forbid(outputs, others[-1])
-        return self._taken(outputs), outputs, *(rest if self._policy.critic else rest[1:])
+        taken = self._taken(outputs)
+        if self._windows is not None:
+            new_states = [torch.cat([*new_states, self._windows.after(observations, taken)], 1)]
+        return taken, outputs, *[values] * self._policy.critic, *new_states
 
     def _taken(self, outputs: torch.Tensor) -> torch.Tensor:
         """The likeliest actions, as `Actions.decode` gives them."""
@@ -104,12 +124,20 @@ def _same_actions(actions: Actions, found: npt.NDArray[Any], taken: npt.NDArray[
     return bool((np.abs(found - taken) <= rounding).all())
 
 
-def differences(policy: Policy, actions: Actions, inputs: Arrays, found: Arrays) -> Iterator[str]:
+def differences(
+    policy: Policy, actions: Actions, inputs: Arrays, found: Arrays, history: History | None = None
+) -> Iterator[str]:
     """In what the exported program's results `found` are not those of the policy itself."""
-    observations = torch.from_numpy(inputs[OBSERVATIONS])
-    state = torch.from_numpy(inputs.get(STATE, np.zeros((len(observations), 0), np.float32)))
+    shown = inputs[OBSERVATIONS]
+    state, past = np.split(inputs.get(STATE, np.zeros((len(shown), 0), np.float32)), [policy.state_size], 1)
+    if history:
+        shown = history.shown(past, shown)
     with torch.no_grad():
-        expected = dict(zip((OUTPUTS, VALUES, NEW_STATE), policy.step(observations, state), strict=True))
+        stepped = policy.step(torch.from_numpy(shown), torch.from_numpy(state))
+        expected = dict(zip((OUTPUTS, VALUES, NEW_STATE), stepped, strict=True))
+        if history:
+            past = history.after(shown, found[ACTIONS])
+            expected[NEW_STATE] = torch.cat([expected[NEW_STATE], torch.from_numpy(past)], 1)
         if MASKS in inputs:
             expected[OUTPUTS] = forbid(expected[OUTPUTS], torch.from_numpy(inputs[MASKS]))
         # Of its own outputs: where two actions are as good as each other, rounding decides.

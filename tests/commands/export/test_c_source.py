@@ -17,6 +17,7 @@ from gala_mpi.commands.export import command
 from gala_mpi.commands.export.c_source import write_sources
 from gala_mpi.config import TrainConfig, settings
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.envs.history import History
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.policy import make_again
@@ -39,6 +40,14 @@ CASES = {
         Discrete(5, start=2),
         {"network": "mlp", "normalise_observations": True},
     ),
+    "history": (
+        VECTOR,
+        VALVES,
+        {"algorithm": "sac", "history": 2, "action_history": 3, "normalise_observations": True},
+    ),
+    "changes": (Box(-3, 5, (2, 2), float), Box(-np.inf, np.inf, (2,), float), {"history": 3, "action_history": 0}),
+    "actions": (Dict(a=Discrete(3), b=VECTOR), VALVES, {"action_history": 1, "scale_actions": False}),
+    "choices": (VECTOR, MultiDiscrete([3, 4], start=[-1, 5]), {"history": 2, "core": "lstm", "action_masks": True}),
 }
 FORTRAN = """
 use Jet_module
@@ -53,22 +62,30 @@ end
 
 def exported(folder, seen, taken, given, seed=0):
     """A policy with random weights and widths."""
-    rng, (observations, actions) = np.random.default_rng(seed), (Observations.of(seen), Actions.of(taken, scaled=True))
+    rng, (observations, actions) = (
+        np.random.default_rng(seed),
+        (Observations.of(seen), Actions.of(taken, scaled=given.get("scale_actions", True))),
+    )
     config = settings.build(
         TrainConfig, {"hidden": tuple(rng.integers(3, 40, 1 + seed).tolist()), "core_size": 11, **given}
     )
-    drawn = spec_for(config.learner.algorithm).make_actor(config, observations, actions, torch.Generator())
+    history = History.of(config.environment, observations, actions)
+    shown = history.observations if history else observations
+    drawn = spec_for(config.learner.algorithm).make_actor(config, shown, actions, torch.Generator())
     tensors = {
         name: rng.standard_normal(one.shape, "f") / one.shape[-1] ** 0.5 for name, one in drawn.named_parameters()
     }
     seen.seed(seed)
     rows = np.array([observations.encode(seen.sample()).ravel()[observations.numbers] for _ in range(2)], float)
+    if history:
+        rows = np.hstack([rows, np.outer([-1, 2], rng.uniform(0.5, 2, history.layout.size - rows.shape[1]))])
     learned = SimpleNamespace(
         name="", update=1, tensors=tensors, moments=np.array([0 * rows[0] + 1, rows.mean(0), rows.var(0)])
     )
     policy = make_again(config, observations, actions, learned)
     write_sources(folder / "p.c", "Jet", config, policy, observations, actions)
-    return TrainedPolicy(policy, observations, actions, (folder, learned, None), masked="action_masks" in given, seed=0)
+    source, masked = (folder, learned, None), "action_masks" in given
+    return TrainedPolicy(policy, observations, actions, source, masked=masked, seed=0, history=history)
 
 
 def run(folder, *words, code=0, env=None):
@@ -82,13 +99,17 @@ def run(folder, *words, code=0, env=None):
 def test_it_acts_as_predict_does(case, seed, tmp_path):
     (seen, taken, given), policy = CASES[case], exported(tmp_path, *CASES[case], seed)
     run(tmp_path, "cc", "-std=c99", "-O2", *STRICT, "-shared", "-fPIC", "p.c", "-lm", "-o", "p.so")
-    library, action, state, kept = ctypes.CDLL(tmp_path / "p.so"), np.zeros(taken.shape), np.zeros(22, "f"), None
+    library, action, state, kept = ctypes.CDLL(tmp_path / "p.so"), np.zeros(taken.shape), np.zeros(60, "f"), None
     assert library.Jet_self_test() == 0
     for step in range(40):
+        if step == 25:
+            state[:] = 0
         observation, mask = seen.sample(), np.intc((np.arange(7) + step) % 3 > 0)
         row = Observations.of(seen).encode(observation).astype(float)
         arrays = [one.ctypes for one in (row, action, state, mask)]
-        expected, kept = policy.predict(observation, kept, action_masks=mask if "action_masks" in given else None)
+        expected, kept = policy.predict(
+            observation, kept, step == 25, action_masks=mask if "action_masks" in given else None
+        )
         assert library.Jet_act(*arrays) == 0
         # A refused call changes neither the action nor the state.
         if "action_masks" in given and step % 2:
@@ -97,6 +118,8 @@ def test_it_acts_as_predict_does(case, seed, tmp_path):
             row.flat[-1] = np.nan
         assert library.Jet_act(*arrays) == 1
         assert (abs(action - expected) <= 1e-5 * (taken.high - taken.low if taken is VALVES else 1)).all()
+        if kept is not None:
+            np.testing.assert_allclose(state[: len(kept)], kept, atol=1e-4)
 
 
 @pytest.mark.parametrize("compiler", ["gcc", "clang-16"])

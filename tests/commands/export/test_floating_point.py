@@ -69,6 +69,20 @@ def test_no_observation_traps_or_passes_the_guard(build, case, tmp_path):
         assert answers(tmp_path, signs[0], "NaN")[0, 0] == 1
 
 
+@pytest.mark.parametrize("taken", [VALVES, Box(-np.inf, np.inf, (2,))])
+def test_no_history_traps(build, taken, tmp_path):
+    """The changes of the largest observations, and the actions that these cause, are beyond float32."""
+    exported(tmp_path, VECTOR, taken, {"history": 2, "activation": "relu"})
+    source = (HERE / "extremes.c").read_text().replace("float state[", "static float state[")
+    kept = tmp_path / "kept.c"
+    kept.write_text(source.replace("memset(state, count > 1 ? 0xff : 0,", "if (count > 1) memset(state, 0xff,"))
+    build("p.c", kept, "-DRECURRENT")
+    rows = LARGEST_FLOAT * np.random.default_rng(0).choice([-1, 1], (20, 5))
+    found = answers(tmp_path, rows)
+    assert not found[:, 0].any() and np.isfinite(found).all()
+    assert answers(tmp_path, rows[0], "NaN")[0, 0] == 1
+
+
 def test_the_self_test_finds_a_lost_guard(tmp_path):
     exported(tmp_path, *CASES["sac"])
     source = tmp_path / "p.c"

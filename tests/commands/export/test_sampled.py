@@ -30,6 +30,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.job]
 HERE = Path(__file__).parent
 ENV = ["--env", "boilers:Boiler"]
 BASE = ["--base-controller", "boilers:proportional"]
+HISTORY = [*BASE, "--history", "2"]
 VERSIONS = pytest.mark.parametrize("version", [2, 3])
 KINDS = ("CoSimulation", "ModelExchange")
 
@@ -101,7 +102,7 @@ def closed_loop(act):
 
 
 @VERSIONS
-@pytest.mark.parametrize("flags", [[], BASE])
+@pytest.mark.parametrize("flags", [[], BASE, HISTORY])
 def test_the_closed_loop_gives_the_return_of_eval(once, tmp_path, version, flags):
     run_folder, out = trained(once, *flags), tmp_path / "my controller.fmu"
     export(run_folder, out, "--fmi-version", str(version))
@@ -178,7 +179,7 @@ def controller_of(case, folder):
     return policy, Controller.of(config, policy._policy, policy._observations, policy._actions, 2.0)
 
 
-@pytest.mark.parametrize(("case", "version"), [*zip(CASES, [2, 3] * 4, strict=False), ("lstm", 3), ("parts", 3)])
+@pytest.mark.parametrize(("case", "version"), [*zip(CASES, [2, 3] * 6, strict=False), ("lstm", 3), ("parts", 3)])
 def test_each_policy_that_c_can_hold_acts_as_predict_does(tmp_path, case, version, monkeypatch):
     monkeypatch.setenv("CC", f"cc {' '.join(STRICT)} -Wshadow")
     seen, _, given = CASES[case]
@@ -289,11 +290,12 @@ end Loop;
 """
 
 
-def test_openmodelica_simulates_two_blocks_in_a_closed_loop(once, tmp_path):
+@pytest.mark.parametrize(("flags", "case"), [(BASE, "lstm"), (HISTORY, "choices")])
+def test_openmodelica_simulates_two_blocks_in_a_closed_loop(once, tmp_path, flags, case):
     if not shutil.which("omc"):
         (pytest.fail if os.environ.get("GALA_MPI_REQUIRE_MODELICA") else pytest.skip)("OpenModelica is not installed")
-    export(trained(once, *BASE), tmp_path / "Controller.mo")
-    policy, other = controller_of("lstm", tmp_path)
+    export(trained(once, *flags), tmp_path / "Controller.mo")
+    policy, other = controller_of(case, tmp_path)
     write_block(tmp_path / "Other.mo", other)
     mask = [False, True, True, True, False, True, True]
     masks = ", ".join(f"action_mask_{index} = {str(allowed).lower()}" for index, allowed in enumerate(mask))
@@ -310,7 +312,7 @@ def test_openmodelica_simulates_two_blocks_in_a_closed_loop(once, tmp_path):
     done = run(tmp_path, "omc", "loop.mos", env=os.environ | {"HOME": str(tmp_path)})
     assert "finished successfully" in done.stdout, done.stdout
     *_, last = csv.DictReader((tmp_path / "Loop_res.csv").read_text().splitlines())
-    expected = evaluated(trained(once, *BASE), base_controller=boilers.proportional)
+    expected = evaluated(trained(once, *flags), base_controller=boilers.proportional)
     assert float(last["total"]) == pytest.approx(expected, 1e-3)
     state = None
     for _ in range(2):
