@@ -102,7 +102,8 @@ def policy_fields(
     shapes["observation"] = seen.shape
     shapes["action"] = actions.space.shape or (1,)
     arrays = _of_observations(policy, seen, math.prod(shown.shape))
-    defines = {"CLIPPED": np.isfinite(arrays["farthest"]).all(), **_macros(config, policy, layers, actions, history)}
+    defines = _macros(config, policy, layers, actions, history)
+    defines["CLIPPED"] = bool(np.isfinite(arrays["farthest"]).all())
     chosen = _greedy_rows(policy, actions, history, arrays["examples"].reshape(EXAMPLES, *seen.shape))
     arrays |= _of_actions(actions, chosen) | layers.arrays
     if history and history.layout.actions and not actions.choices:
