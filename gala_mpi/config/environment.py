@@ -35,7 +35,7 @@ class EnvironmentConfig:
     no registration, and may give a PettingZoo environment (module:parallel_env). The module may be in the current
     directory. Without a --wrapper, older Atari ids such as PongNoFrameskip-v4 stand for ALE/Pong-v5. solver stands
     for a program in C or Fortran, started by --env-command or launched beside gala-mpi. A path that ends in .toml
-    is a task file, which names an FMU."""
+    is a task file, which names an FMU or an OpenFOAM case."""
     env_kwargs: Repeated = ()
     """An argument for the environment, as key=value. The value is JSON, a Python literal such as (128,64), or else
     text. Repeat the option for each argument; in a preset write a table. {index}, {seed} and {folder} stand for each

@@ -47,7 +47,12 @@ class TaskFileKind(Kind):
 
     def default_settings(self) -> dict[str, Any]:
         """A worker keeps native code out of the rank, which can then learn while the plant computes."""
-        return {"workers": 1, "log_info": (FAILED,)}
+        settings = {"workers": 1, "log_info": (FAILED,)}
+        # `check` reports a task that cannot be read.
+        with contextlib.suppress(ConfigError):
+            if self._task.file.model.occupies_cores:
+                settings["total_simulators"] = 1
+        return settings
 
     def canonical_settings(self, resumed_env: str | None) -> dict[str, Any]:
         """A resume may spell the file's path in another way."""

@@ -109,6 +109,8 @@ class PlantModel(ABC):
     """All that the task may name."""
     one_per_process = False
     """Whether each simulator needs a process of its own."""
+    occupies_cores = False
+    """Whether one simulator keeps a rank's cores busy, so that a rank gets just one by default."""
     can_record = False
     """Whether its simulators have `Plant.record`."""
     step_may_be_coarse = False

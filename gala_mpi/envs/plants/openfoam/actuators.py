@@ -112,7 +112,8 @@ class Actuators:
         if base is None and is_replaced:
             inner = field_values(self._snapshot.field(field_name), "internalField")
             base = None if inner is None else inner.mean(axis=0, keepdims=True)
-        if base is None or len(base) not in (1, len(patch.faces)):
+        components = 1 if word(self._snapshot.field(field_name)["FoamFile"], "class") == "volScalarField" else 3
+        if base is None or base.shape not in ((1, components), (len(patch.faces), components)):
             raise ValueError(
                 f"{self._snapshot.folder / field_name} has no values for {patch.name} that can be read; start from a "
                 "time that the solver has written on this mesh"

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, exists, read_dictionary
+from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, dictionaries, exists, read_dictionary, words
 from gala_mpi.envs.plants.openfoam.mesh import Mesh, Patch
 from gala_mpi.envs.plants.tables import NUMBER, nearest
 from gala_mpi.text_files import excerpt
@@ -26,7 +26,7 @@ def time_folders(folder: Path) -> dict[float, Path]:
 
 def unit_of(tokens: list[str]) -> str:
     """The unit of dimensions such as [0 1 -1 0 0 0 0], here "m/s"; empty if the tokens have none."""
-    found = re.search(r"\[((?: -?[0-9]+){5,7}) \]", " ".join(map(str, tokens)))
+    found = re.search(r"\[((?: -?[0-9]+){5,7}) \]", " ".join(tokens))
     powers = dict(zip(BASE_UNITS, map(int, found[1].split() if found else ()), strict=False))
     above, below = (
         [f"{unit}{abs(power) if abs(power) > 1 else ''}" for unit, power in powers.items() if power * sign > 0]
@@ -98,11 +98,11 @@ class Snapshot:
 
     def unit(self, name: str) -> str:
         """A field's unit; empty if it has none, or only the running solver has the field."""
-        return unit_of(self.field(name).get("dimensions", [])) if name in self.fields else ""
+        return unit_of(words(self.field(name), "dimensions")) if name in self.fields else ""
 
     def condition(self, field: str, patch: Patch) -> Dictionary:
         """A field's boundary condition, which may stand under the patch's name, one of its groups or a pattern."""
-        conditions = self.field(field).get("boundaryField", {})
+        conditions = dictionaries(dictionaries(self.field(field)).get("boundaryField", {}))
         latest_first = list(reversed(conditions))
         keys = [patch.name, *(key for key in latest_first if key in patch.groups)]
         for key in latest_first:
@@ -110,8 +110,8 @@ class Snapshot:
                 if key.startswith('"') and re.fullmatch(key.strip('"'), patch.name):
                     keys.append(key)
         for key in keys:
-            if key in conditions and isinstance(conditions[key], dict):
-                return dict(conditions[key])
+            if key in conditions:
+                return conditions[key]
         raise ValueError(
             f"{self.folder / field} has no condition for {patch.name} that can be read; start from a time that the "
             "solver has written"

@@ -13,7 +13,7 @@ import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from gala_mpi.envs.plants.openfoam.actuators import Boundary
+from gala_mpi.envs.plants.openfoam.actuators import Actuators, Boundary
 from gala_mpi.envs.plants.openfoam.case import Snapshot, files_below, time_folders
 from gala_mpi.envs.plants.openfoam.controls import ARRIVAL, DEPARTURE, time_name
 from gala_mpi.envs.plants.openfoam.foam_file import Array, compressed, content_of
@@ -51,18 +51,17 @@ class CaseCopy:
         parents = [self.path, *self.path.glob("processor*/")]
         return [one for parent in parents for one in time_folders(parent).values() if one.name not in self._kept]
 
-    def add(self, snapshot: Snapshot, boundaries: Iterable[Boundary]) -> None:
-        """Copy a snapshot, with mapped conditions on these boundaries."""
+    def add(self, snapshot: Snapshot, actuators: Actuators) -> None:
+        """Copy a snapshot, with mapped conditions on the patches of its actuators."""
         name = time_name(snapshot.time_s)
         _copy(snapshot.folder, self.path / name)
         additions: dict[str, list[str]] = {}
-        for boundary in boundaries:
-            zero = "(0 0 0)" if boundary.base.shape[1] > 1 else "0"
+        starts = {key: variable.start for key, variable in actuators.variables.items()}
+        for boundary in actuators.boundaries:
             own = snapshot.field(boundary.field)["boundaryField"].get(boundary.patch, {})
-            # Without a value the condition would read its tables at once, in decomposePar too.
-            condition = snapshot.condition(boundary.field, snapshot.mesh.patches[boundary.patch])
-            value = "" if "value" in own else f"value {_uniform(condition, zero)};"
-            text = f"boundaryField {{ {boundary.patch} {{ {MAPPED} offset {zero}; {value} }} }}"
+            # Without a value the condition would read its tables at once. One that is shared or missing is uniform.
+            value = "" if "value" in own else f"value uniform {_rows(boundary.values(starts)[:1])};"
+            text = f"boundaryField {{ {boundary.patch} {{ {MAPPED} offset {_rows(0 * boundary.base[:1])}; {value} }} }}"
             additions.setdefault(f"{name}/{boundary.field}", []).append(text)
         for file, texts in additions.items():
             _rewrite(self.path / file, content_of(self.path / file), texts)
@@ -123,11 +122,10 @@ def _rewrite(path: Path, original: bytes, additions: Sequence[str]) -> None:
     path.write_bytes(original + "\n".join(["", "#inputMode merge", *additions, ""]).encode())
 
 
-def _uniform(condition: Mapping[str, list[object]], zero: str) -> str:
-    """The value of a condition that a pattern or a group gives to several patches, which can only be uniform."""
-    return " ".join(map(str, condition.get("value", ["uniform", zero])))
+def _rows(values: Array) -> str:
+    row = "(%17.10g %17.10g %17.10g)\n" if values.shape[1] > 1 else "%17.10g\n"
+    return row * len(values) % tuple(values.ravel().tolist())
 
 
 def _listed(values: Array) -> str:
-    row = "(%17.10g %17.10g %17.10g)\n" if values.shape[1] > 1 else "%17.10g\n"
-    return f"{len(values)}\n(\n{row * len(values) % tuple(values.ravel().tolist())})\n"
+    return f"{len(values)}\n(\n{_rows(values)})\n"

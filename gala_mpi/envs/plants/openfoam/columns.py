@@ -151,5 +151,5 @@ def _check_number(sensor: Sensor, text: str) -> None:
         value = float(text)
     except ValueError:
         raise ValueError(f"the sensor {sensor.name} reads {excerpt(text)!r}; choose a column of numbers") from None
-    if sensor.point and value < NOT_FOUND:
-        raise ValueError(f"the probe {sensor.name} at {list(sensor.point)} lies in no cell; move it into the fluid")
+    if value < NOT_FOUND:
+        raise ValueError(f"the probe {sensor.name} lies in no cell; move it into the fluid")

@@ -8,10 +8,12 @@ from collections.abc import Iterator
 
 from gala_mpi.envs.plants.drafts import as_key, joined, quoted
 from gala_mpi.envs.plants.openfoam.actuators import FIXED_CONDITIONS
-from gala_mpi.envs.plants.openfoam.case import Case, Snapshot, time_folders, unit_of
+from gala_mpi.envs.plants.openfoam.case import Case, Snapshot, time_folders
 from gala_mpi.envs.plants.openfoam.columns import head_of
+from gala_mpi.envs.plants.openfoam.entries import ENTRY_KEYS, read_entry
 from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, exists, number, read_dictionary, word
 from gala_mpi.envs.plants.openfoam.mesh import Patch, box_text, point_text
+from gala_mpi.envs.plants.tables import Table
 from gala_mpi.envs.plants.task_file import TASK_FORMAT
 
 STEPS_IN_PERIOD = 10
@@ -143,11 +145,11 @@ def _actuators_of(snapshot: Snapshot, patch: Patch, field: str, kind: str) -> It
 
 def _entries(case: Case) -> Iterator[str]:
     yield "[openfoam.entries]  # numbers in the case's dictionaries, for [parameters] and [random]"
-    properties = _entries_of(case, PROPERTIES)
-    for key in properties:
-        if (value := number(properties, key)) is not None:
+    for key in _entries_of(case, PROPERTIES):
+        with contextlib.suppress(ValueError):
+            variable = read_entry(Table("", {"file": PROPERTIES, "entry": key}, ENTRY_KEYS, case.path), case).variable
             line = f"{_name(key)} = {{ file = {quoted(PROPERTIES)}, entry = {quoted(key)} }}"
-            yield f"# {line}  # {value:g} {unit_of(properties[key])}".rstrip()
+            yield f"# {line}  # {variable.start:g} {variable.unit}".rstrip()
 
 
 def _name(*parts: str) -> str:

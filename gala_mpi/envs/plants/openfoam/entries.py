@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 
 from gala_mpi.envs.plants.openfoam.case import Case, unit_of
-from gala_mpi.envs.plants.openfoam.foam_file import content_of, exists, number, read_dictionary
+from gala_mpi.envs.plants.openfoam.foam_file import content_of, exists, number, read_dictionary, words
 from gala_mpi.envs.plants.plant import Variable
 from gala_mpi.envs.plants.tables import Table, nearest, wrong
 from gala_mpi.text_files import excerpt
 
-KEYS = ("file", "entry")
+ENTRY_KEYS = ("file", "entry")
 
 
 @dataclass(frozen=True)
@@ -31,12 +31,13 @@ class Entry:
 def read_entries(section: Table, case: Case) -> dict[str, Entry]:
     """All entries by name. Raises ValueError."""
     return {
-        name: _entry(Table(f"{section.title}.entries.{name}", values, KEYS, section.folder), case)
+        name: read_entry(Table(f"{section.title}.entries.{name}", values, ENTRY_KEYS, section.folder), case)
         for name, values in section.section("entries").items()
     }
 
 
-def _entry(table: Table, case: Case) -> Entry:
+def read_entry(table: Table, case: Case) -> Entry:
+    """One entry. Raises ValueError."""
     file = PurePosixPath(table.text("file", '"constant/transportProperties"'))
     if file.parts[:1] not in (("constant",), ("system",)) or ".." in file.parts or not exists(case.path / file):
         raise wrong(table.label("file"), str(file), "a file in the case's constant or system folder")
@@ -55,4 +56,4 @@ def _entry(table: Table, case: Case) -> Entry:
         raise ValueError(
             f"{table.label('entry')}: the entries of {file} that use ${keys[-1]} would keep its old value; name those"
         )
-    return Entry(str(file), keys, Variable("parameter", unit_of(parent[keys[-1]]), start=start))
+    return Entry(str(file), keys, Variable("parameter", unit_of(words(parent, keys[-1])), start=start))

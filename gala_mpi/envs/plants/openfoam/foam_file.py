@@ -46,14 +46,18 @@ class Block:
     components: int
     content: memoryview
     binary: str
+    path: Path
 
     def array(self) -> Array:
         """Its values (count, components)."""
-        if self.binary:
-            values = np.frombuffer(self.content, self.binary)
-        else:
-            values = np.array(bytes(self.content).replace(b"(", b" ").replace(b")", b" ").split(), np.float64)
-        return np.broadcast_to(values.reshape(-1, self.components), (self.count, self.components))
+        try:
+            if self.binary:
+                values = np.frombuffer(self.content, self.binary)
+            else:
+                values = np.array(bytes(self.content).replace(b"(", b" ").replace(b")", b" ").split(), np.float64)
+            return np.broadcast_to(values.reshape(-1, self.components), (self.count, self.components))
+        except ValueError as error:
+            raise ValueError(f"{self.path} has a damaged list of {self.count:,} values; write it again") from error
 
 
 def exists(path: Path) -> bool:
@@ -82,30 +86,36 @@ def read_dictionary(path: Path) -> Dictionary:
     return {**reader.entries(), "FoamFile": reader.header}
 
 
-def word(entries: Dictionary, key: str) -> str:
-    """The first token of an entry without quotes, or the empty text."""
+def dictionaries(entries: Dictionary) -> dict[str, Dictionary]:
+    """Those entries that are dictionaries."""
+    return {key: value for key, value in entries.items() if isinstance(value, dict)}
+
+
+def words(entries: Dictionary, key: str) -> list[str]:
+    """An entry's tokens without its lists of numbers; empty if it is missing or a dictionary."""
     tokens = entries.get(key)
-    return tokens[0].strip('"') if isinstance(tokens, list) and tokens and isinstance(tokens[0], str) else ""
+    return [token for token in tokens if isinstance(token, str)] if isinstance(tokens, list) else []
+
+
+def word(entries: Dictionary, key: str) -> str:
+    """The first of those without quotes, or the empty text."""
+    return next(iter(words(entries, key)), "").strip('"')
 
 
 def number(entries: Dictionary, key: str) -> float | None:
     """An entry that is one number, perhaps after its dimensions; otherwise None."""
-    tokens = entries.get(key)
-    if not isinstance(tokens, list) or not tokens or tokens[-2:-1] not in ([], ["]"]):
-        return None
-    return float(tokens[-1]) if re.fullmatch(NUMBER, str(tokens[-1])) else None
+    tokens = words(entries, key)
+    is_number = tokens and tokens[-2:-1] in ([], ["]"]) and re.fullmatch(NUMBER, tokens[-1])
+    return float(tokens[-1]) if is_number else None
 
 
 def field_values(entries: Dictionary, key: str) -> Array | None:
     """An entry `uniform ...` as (1, components), or `nonuniform ...` as (count, components); otherwise None."""
-    tokens = entries.get(key)
-    if word(entries, key) == "nonuniform" and isinstance(entries[key][-1], Block):
-        values: Array = entries[key][-1].array()
-        return values
-    if word(entries, key) == "uniform" and isinstance(tokens, list):
-        numbers = [str(token) for token in tokens[1:] if token not in ("(", ")")]
-        if numbers and all(re.fullmatch(NUMBER, one) for one in numbers):
-            return np.array([numbers], np.float64)
+    if word(entries, key) == "nonuniform" and isinstance(block := entries[key][-1], Block):
+        return block.array()
+    numbers = [token for token in words(entries, key)[1:] if token not in ("(", ")")]
+    if word(entries, key) == "uniform" and numbers and all(re.fullmatch(NUMBER, one) for one in numbers):
+        return np.array([numbers], np.float64)
     return None
 
 
@@ -160,7 +170,7 @@ class Reader:
         components = COMPONENTS[kind]
         binary = self._binary_type(kind)
         if count == 0 and self._peek() != "(":
-            return Block(0, components, memoryview(b""), "")
+            return Block(0, components, memoryview(b""), "", self.path)
         repeated = self.expect("[({]") == "{"
         begin = self.position
         if repeated:
@@ -175,7 +185,7 @@ class Reader:
             end = self.content.find(b")", begin)
         self.position = end if 0 <= end < len(self.content) else len(self.content)
         self.expect("[)}]")
-        return Block(count, components, memoryview(self.content)[begin:end], binary)
+        return Block(count, components, memoryview(self.content)[begin:end], binary, self.path)
 
     def _binary_type(self, kind: str) -> str:
         if word(self.header, "format") != "binary":

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import numpy as np
 
-from gala_mpi.envs.plants.openfoam.foam_file import Array, Reader, content_of, exists, number, word
+from gala_mpi.envs.plants.openfoam.foam_file import Array, Reader, content_of, dictionaries, exists, number, word, words
 
 # The mesh decides the condition on these, so they cannot be given values.
 CONSTRAINED = ("empty", "wedge", "symmetry", "cyclic", "processor", "overset", "nonuniformTransformCyclic")
+LARGEST_M = 1e30
 
 
 @dataclass(frozen=True)
@@ -48,28 +49,36 @@ class Mesh:
         reader.expect("[0-9]+")
         reader.expect(r"\(")
         self.patches: dict[str, Patch] = {}
-        for name, entries in reader.entries().items():
+        for name, entries in dictionaries(reader.entries()).items():
             first = int(number(entries, "startFace") or 0)
             faces = range(first, first + int(number(entries, "nFaces") or 0))
-            groups = [token for token in entries.get("inGroups", []) if token.isidentifier()]
+            groups = [token for token in words(entries, "inGroups") if token.isidentifier()]
             kind = word(entries, "type")
             self.patches[name] = Patch(name, kind, (*groups, *(["wall"] if kind == "wall" else [])), faces)
 
     @functools.cached_property
     def points(self) -> Array:
         """The vertices (points, 3), in m."""
-        return self._open("points").block("vector").array().astype(np.float64)
+        points = self._open("points").block("vector").array().astype(np.float64)
+        if not (len(points) and np.abs(points).max() < LARGEST_M):
+            raise self._damaged()
+        return points
 
     def faces(self, patch: Patch) -> Faces:
         """The geometry of a patch."""
         if patch.name not in self._faces:
             try:
-                measured = [_measure(self.points[corners]) for corners in self._corners(patch.faces)]
-            except IndexError as error:
-                raise ValueError(f"the files in {self._folders[0]} do not fit each other; run checkMesh") from error
+                points = self.points
+                with np.errstate(all="raise", under="ignore"):
+                    measured = [_measure(points[corners]) for corners in self._corners(patch.faces)]
+            except (IndexError, FloatingPointError) as error:
+                raise self._damaged() from error
             centres, normals = np.array(measured).transpose(1, 0, 2)
             self._faces[patch.name] = Faces(centres, normals)
         return self._faces[patch.name]
+
+    def _damaged(self) -> ValueError:
+        return ValueError(f"the mesh in {self._folders[0]} is damaged; run checkMesh")
 
     def _open(self, name: str) -> Reader:
         paths = [folder / name for folder in self._folders]
@@ -87,7 +96,8 @@ class Mesh:
         reader.expect(r"\(")
         # The boundary's faces come last, so most of a large file is never split.
         texts = reader.content[reader.position : reader.content.rindex(b")")].rsplit(b")", count - faces.start + 1)
-        return [np.array(texts[face - count - 1].rpartition(b"(")[2].split(), int) for face in faces]
+        first = count + 1 - len(texts)
+        return [np.array(texts[face - first].rpartition(b"(")[2].split(), int) for face in faces]
 
 
 def point_text(point: Array) -> str:
@@ -102,7 +112,7 @@ def box_text(points: Array) -> str:
 
 def _measure(corners: Array) -> tuple[Array, Array]:
     """A polygon's centroid and inward normal, from the triangles between its edges and the mean of its corners."""
-    middle = corners.mean(axis=0)
+    middle = corners.sum(axis=0) / len(corners)
     spokes = corners - middle
     following = np.roll(spokes, -1, axis=0)
     triangles = np.cross(spokes, following)

@@ -31,6 +31,7 @@ class FoamModel(PlantModel):
     keys = ("case", "snapshots", "evaluation_snapshots", "command", "sensors", "actuators", "entries")
     # A simulator waits for its solver, so those of one process would take turns.
     one_per_process = True
+    occupies_cores = True
     can_record = True
 
     def __init__(self, section: Table, timing: Timing) -> None:

@@ -151,7 +151,7 @@ class FoamPlant(Plant):
         self._write_tables(0)
         self._write_tables(1)
         if not self._copy.has(start.snapshot):
-            self._copy.add(start.snapshot, start.actuators.boundaries)
+            self._copy.add(start.snapshot, start.actuators)
             if "-parallel" in self._command:
                 only_fields = ["-fields"] if any(self._copy.path.glob("processor*/")) else []
                 self._programs.run(["decomposePar", "-time", time_name(start_s), *only_fields])
