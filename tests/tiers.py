@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 # Tests that need root, a system package, a tracker or both MPI libraries: by a fixture, or by a part of their id.
-NEEDY_FIXTURES = {"browser_page", "cluster", "mpis", "slurm", "small_disk", "tmux"}
+NEEDY_FIXTURES = {"browser_page", "cluster", "mpis", "openfoam", "slurm", "small_disk", "tmux"}
 NEEDY = (
     "jobs/test_slurm.py",
     "gossip/test_cluster.py",
