@@ -21,10 +21,12 @@ nav:
   - Getting started: getting-started.md
   - Bring a plant:
       - Bring your simulator: simulators.md
+      - "Tutorial: a flow in OpenFOAM": cylinder.md
       - "Tutorial: a Modelica plant": water-heater.md
       - "Tutorial: a Fortran solver": film.md
       - "Tutorial: a Python environment": own-task.md
       - Task files and FMUs: task-files.md
+      - OpenFOAM cases: openfoam.md
       - Solvers in C and Fortran: solvers.md
       - Gymnasium environments: environments.md
   - Design and check: designing.md

@@ -295,6 +295,7 @@ DESCRIBES = {
     "analysis.md": ("gala_mpi/train/records/host.py", "gala_mpi/train/records/metrics.py", "analysis/**/*.py"),
     "base-controller.md": ("gala_mpi/envs/corrected.py", "gala_mpi/inference/trained.py"),
     "clusters.md": ("jobs/*.sh",),
+    "cylinder.md": ("gala_mpi/envs/plants/**/*.py",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
     "edge-cases.md": ("gala_mpi/learning/algorithms/off_policy/*.py", "gala_mpi/learning/algorithms/sac/*.py"),
     "formats.md": (
@@ -303,6 +304,7 @@ DESCRIBES = {
         "gala_mpi/envs/transitions.py",
     ),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
+    "openfoam.md": ("gala_mpi/envs/plants/**/*.py",),
     "python.md": ("gala_mpi/train/**/*.py", "gala_mpi/inference/*.py"),
     "sac.md": ("gala_mpi/learning/algorithms/off_policy/*.py", "gala_mpi/learning/algorithms/sac/*.py"),
     "simulators.md": ("gala_mpi/envs/*.py", "gala_mpi/envs/plants/task_file.py", "gala_mpi/storage/schema.py"),

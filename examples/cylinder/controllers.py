@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 # The best of a grid, on the snapshots for training.
-GAIN_S_PER_M = 0.28
+GAIN_S_PER_M = 0.32
 
 
 def proportional(pressures: Sequence[float]) -> float:
