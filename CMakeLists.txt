@@ -16,7 +16,8 @@ set(THREADS_PREFER_PTHREAD_FLAG ON)
 find_package(Threads REQUIRED)
 find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.SABIModule)
 
-set(KERNELS centre.c checksum.c delta.c dense.c kernels.c learn.c mix.c relay.c sac.c screens.c sparse.c wire.c)
+set(KERNELS centre.c checksum.c delta.c dense.c imagine.c kernels.c learn.c mix.c relay.c sac.c screens.c sparse.c
+            wire.c)
 list(TRANSFORM KERNELS PREPEND "${PROJECT_SOURCE_DIR}/src/")
 file(GLOB OTHERS CONFIGURE_DEPENDS src/*.c)
 list(REMOVE_ITEM OTHERS ${KERNELS})

@@ -32,6 +32,7 @@ nav:
   - Design and check: designing.md
   - Train:
       - Choosing algorithm, ranks and budget: choosing.md
+      - Learning from hundreds of steps: model-based.md
       - SAC for slow simulators: sac.md
       - PPO and A2C: algorithms.md
       - Starting from your controller: base-controller.md

@@ -113,6 +113,24 @@ def sac_gradient(
     weights: tuple[float, float, float, float, float],
     /,
 ) -> tuple[float, float]: ...
+def plant_gradient(
+    plant: tuple[Any, ...], stretches: tuple[npt.NDArray[np.float32], ...], gradient: npt.NDArray[np.float32], /
+) -> float: ...
+def reward_gradient(
+    network: tuple[npt.NDArray[Any], ...],
+    outcomes: tuple[npt.NDArray[np.float32], ...],
+    gradient: npt.NDArray[np.float32],
+    /,
+) -> float: ...
+def policy_gradient(
+    plant: tuple[Any, ...],
+    reward: tuple[Any, ...],
+    actor: tuple[Any, ...],
+    objective: tuple[Any, ...],
+    starts: tuple[npt.NDArray[np.float32], ...],
+    gradient: npt.NDArray[np.float32],
+    /,
+) -> float: ...
 def approach(targets: npt.NDArray[np.float32], values: npt.NDArray[np.float32], share: float, /) -> None: ...
 def to_grey(
     screen: npt.NDArray[np.uint8],

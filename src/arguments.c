@@ -109,6 +109,21 @@ void *take_exactly(struct held *held, PyObject *object, const char *name, const 
     return taken->view.buf;
 }
 
+int take_widths(struct held *held, PyObject *object, struct perceptron *net)
+{
+    struct taken *taken = take_aligned(held, object, "widths", INT64, READ);
+    if (taken == NULL)
+        return -1;
+    net->widths = taken->view.buf;
+    net->depth = items_in(taken) - 1;
+    int sound = net->depth >= 1 && net->depth <= DEEPEST;
+    for (size_t l = 0; sound && l <= net->depth; l++)
+        sound = net->widths[l] >= 1 && net->widths[l] <= WIDEST;
+    if (!sound)
+        PyErr_SetString(PyExc_ValueError, "widths: expected 2 to 1,025 numbers from 1 to 2**24");
+    return sound - 1;
+}
+
 int take_integer(PyObject *object, const char *name, long long low, long long high, long long *value)
 {
     int overflow = 0;

@@ -8,6 +8,7 @@
 
 #include <stddef.h>
 
+#include "sac.h"
 #include "wire.h"
 
 /* A buffer that a call holds. It stays where it is, as a Py_buffer may point into itself. */
@@ -81,6 +82,12 @@ static inline size_t items_in(const struct taken *taken)
 /* The memory of an aligned buffer of exactly `count` items. One that is written may overlap none taken before it. */
 void *take_exactly(struct held *held, PyObject *object, const char *name, const char *formats, size_t count,
                    enum access access);
+
+/* They keep all sizes far from overflow. */
+enum { WIDEST = 1 << 24, DEEPEST = 1 << 10 };
+
+/* The widths of a perceptron: int64 values, inputs first. */
+int take_widths(struct held *held, PyObject *object, struct perceptron *net);
 
 int find_wire(const char *name, enum wire *wire);
 

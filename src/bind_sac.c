@@ -3,9 +3,6 @@
 #include "kernels.h"
 #include "module.h"
 
-/* They keep all sizes far from overflow. */
-enum { WIDEST = 1 << 24, DEEPEST = 1 << 10 };
-
 PyDoc_STRVAR(sac_doc,
 "sac_gradient(networks, of_actor, batch, noise, weights, /)\n--\n\n"
 "Write the gradient of SAC's actor, or of its critics. Returns the loss, and the entropy or the mean value.\n\n"
@@ -13,21 +10,6 @@ PyDoc_STRVAR(sac_doc,
 "batch: observations, actions, rewards, discounts and next observations. noise: as large as the actions.\n"
 "All of these are float32. weights: the five numbers of `losses.Weights`. Releases the GIL.\n"
 "Raises TypeError for a wrong type, ValueError for a wrong size, layout or overlap. Local.");
-
-static int take_widths(struct held *held, PyObject *object, struct perceptron *net)
-{
-    struct taken *taken = take_aligned(held, object, "widths", INT64, READ);
-    if (taken == NULL)
-        return -1;
-    net->widths = taken->view.buf;
-    net->depth = items_in(taken) - 1;
-    int sound = net->depth >= 1 && net->depth <= DEEPEST;
-    for (size_t l = 0; sound && l <= net->depth; l++)
-        sound = net->widths[l] >= 1 && net->widths[l] <= WIDEST;
-    if (!sound)
-        PyErr_SetString(PyExc_ValueError, "widths: expected 2 to 1,025 numbers from 1 to 2**24");
-    return sound - 1;
-}
 
 static int take_batch(struct held *held, PyObject **given, size_t features, size_t components, struct replayed *batch)
 {

@@ -35,8 +35,8 @@ if(NOT HAS_EXACT_ARITHMETIC OR (CMAKE_C_COMPILER_ID STREQUAL GNU AND CMAKE_C_COM
 endif()
 # Functions begin at a line of the cache: in the middle of one, `exchange` takes two fifths more time.
 add_compile_options(${arithmetic} -falign-functions=64 -Wall -Wextra $<$<BOOL:${GALA_MPI_WERROR}>:-Werror>)
-# SAC's time goes into matrix products, which fused operations make twice as fast.
-set_source_files_properties(src/sac.c PROPERTIES COMPILE_OPTIONS -ffp-contract=fast)
+# The off-policy learners' time goes into matrix products, which fused operations make twice as fast.
+set_source_files_properties(src/imagine.c src/sac.c PROPERTIES COMPILE_OPTIONS -ffp-contract=fast)
 # Linking with fast math would make the whole process flush denormals to zero.
 add_link_options(-fno-fast-math -fno-unsafe-math-optimizations)
 

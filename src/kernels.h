@@ -11,6 +11,7 @@
 #include "checksum.h"
 #include "delta.h"
 #include "dense.h"
+#include "imagine.h"
 #include "learn.h"
 #include "mix.h"
 #include "relay.h"
@@ -25,7 +26,7 @@
     X(scale_frames) X(scale_frames_bfloat16) X(normalise_frames) X(normalise_frames_bfloat16) X(rmsprop) X(adam) \
     X(lambda_returns) X(mix) X(exchange) X(average) X(sketch) X(to_grey) X(push_frame) X(linear_forward) \
     X(linear_backward) X(pack) X(all_finite) X(squared_norm) X(relay) X(sac_scratch) X(sac_critics) X(sac_actor) \
-    X(approach)
+    X(approach) X(imagine_scratch) X(imagine_plant) X(imagine_reward) X(imagine_policy)
 
 #define POINTER_TO(name) __typeof__(name) *name;
 struct kernels {

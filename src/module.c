@@ -10,6 +10,7 @@ static PyModuleDef_Slot slots[] = {
     {Py_mod_exec, add_relay},
     {Py_mod_exec, add_dense},
     {Py_mod_exec, add_sac},
+    {Py_mod_exec, add_imagine},
     {Py_mod_exec, add_sparse},
     {Py_mod_exec, add_screens},
     {Py_mod_exec, add_moments},

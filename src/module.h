@@ -13,6 +13,7 @@ int add_learn(PyObject *module);
 int add_relay(PyObject *module);
 int add_dense(PyObject *module);
 int add_sac(PyObject *module);
+int add_imagine(PyObject *module);
 int add_sparse(PyObject *module);
 int add_screens(PyObject *module);
 int add_moments(PyObject *module);

@@ -305,6 +305,7 @@ DESCRIBES = {
     ),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
     "openfoam.md": ("gala_mpi/envs/plants/**/*.py",),
+    "model-based.md": ("gala_mpi/learning/algorithms/model_based/*.py",),
     "python.md": ("gala_mpi/train/**/*.py", "gala_mpi/inference/*.py"),
     "sac.md": ("gala_mpi/learning/algorithms/off_policy/*.py", "gala_mpi/learning/algorithms/sac/*.py"),
     "simulators.md": ("gala_mpi/envs/*.py", "gala_mpi/envs/plants/task_file.py", "gala_mpi/storage/schema.py"),

@@ -47,7 +47,7 @@ COMMON = {
     },
     "learning": {
         "--preset": 'A built-in preset, or your own TOML file, which may begin with extends = "ppo".',
-        "--algorithm": "sac suits small budgets with continuous actions.",
+        "--algorithm": "sac and model-based suit small budgets.",
         "--learning-rate": "Base learning rate.",
         "--gamma": "Discount factor.",
         "--hidden": "Widths of the hidden layers.",
@@ -112,12 +112,12 @@ def defaults(given: Mapping[str, Any]) -> tuple[str, dict[str, str]]:
 
 
 def _of_other_algorithms(preset: str, given: Mapping[str, Any]) -> dict[str, str]:
-    """The settings that this preset's algorithm does not have, as the algorithm that has them would take them."""
+    """The settings that this preset's algorithm does not have, as the first that has them would take them."""
     own = spec_for(given.get("algorithm") or load_preset(preset).learner.algorithm).settings
     found: dict[str, str] = {}
     for algorithm in ALGORITHMS:
         theirs = _defaults_of(default_preset({"env": "", **given, "algorithm": algorithm}))
-        found |= {name: theirs[name] for name in spec_for(algorithm).settings if name not in own}
+        found = {name: theirs[name] for name in spec_for(algorithm).settings if name not in own} | found
     return found
 
 

@@ -16,6 +16,7 @@ ALGORITHMS = {
     "a2c": "gala_mpi.learning.algorithms.a2c.spec:A2C",
     "ppo": "gala_mpi.learning.algorithms.ppo.spec:PPO",
     "sac": "gala_mpi.learning.algorithms.sac.spec:SAC",
+    "model-based": "gala_mpi.learning.algorithms.model_based.spec:ModelBased",
 }
 
 

@@ -36,7 +36,8 @@ class LearnerConfig:
     algorithm: Annotated[str, algorithm_names] = "a2c"
     """a2c: advantage actor-critic, one step for each rollout; ppo: proximal policy optimisation, several steps on
     minibatches of each rollout; sac: soft actor-critic, which replays every step many times, for slow simulators with
-    continuous actions."""
+    continuous actions; model-based: fits a model of the plant and improves the policy inside it, for the same with
+    only hundreds of steps."""
     rollout_steps: int = 5
     """Steps of every simulator between two updates (T)."""
     batch_steps: int | None = None
@@ -144,15 +145,17 @@ class LearnerConfig:
     rank times both at the start, and takes bfloat16 if it is at least a tenth faster; on a GPU it takes float32. On
     NVIDIA GPUs, convolutions in float32 use TF32, as is torch's default."""
     replay_ratio: float = field(default=1.0, kw_only=True)
-    """SAC: gradient steps that each rank takes for a step of the job, at least. Given alone, it fixes the ratio."""
+    """SAC and model-based: gradient steps that each rank takes for a step of the job, at least. Given alone, it fixes
+    the ratio."""
     replay_ratio_max: float | None = field(default=None, kw_only=True)
-    """SAC: the same at most, where the simulators leave time for it. None, and under allreduce: the ratio is fixed."""
+    """SAC and model-based: the same at most, where the simulators leave time for it. None, and under allreduce: the
+    ratio is fixed."""
     replay_batch: int = field(default=128, kw_only=True)
     """SAC: transitions in one gradient step of all ranks together. A rank's share is rounded up to a multiple of 32."""
     replay_mb: float = field(default=256.0, kw_only=True)
-    """SAC: megabytes of each rank's replay. Beyond them it keeps the newest transitions."""
+    """SAC and model-based: megabytes of each rank's replay. Beyond them it keeps the newest transitions."""
     learning_starts: int = field(default=128, kw_only=True)
-    """SAC: steps of the job before the first gradient step."""
+    """SAC and model-based: steps of the job before the first gradient step."""
     cautious_steps: int = field(default=0, kw_only=True)
     """SAC: steps of the job over which the horizon grows to that of --gamma, the entropy falls to --target-entropy,
     and a pull towards the middle of the actions' range fades. With fewer than six actuators, that takes a sixth of

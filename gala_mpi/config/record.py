@@ -41,7 +41,8 @@ class RecordConfig:
     keep_checkpoints: int = 3
     """Newest checkpoints to keep for each rank. The one with the best mean return is kept as well."""
     record_transitions: bool = False
-    """Store every transition in the run's folder, for --replay-from or as a dataset. SAC always does."""
+    """Store every transition in the run's folder, for --replay-from or as a dataset. SAC and model-based runs always
+    do."""
 
     def __post_init__(self) -> None:
         if self.out is not None:

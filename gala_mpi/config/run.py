@@ -16,11 +16,11 @@ class RunConfig:
     """Budget, seed and device."""
 
     preset: str | None = None
-    """Settings to start from: a built-in preset (atari, gala-atari, atari-ppo, ppo, sac, minatar, minatar-long,
-    cartpole, cartpole-ppo, acrobot, pendulum, lunarlander, bipedalwalker, halfcheetah, hopper, walker2d), or the path
-    of your own TOML file, which may begin with extends = "ppo". Without this option Atari and MinAtar get atari, or
-    gala-atari with PPO, a core, impala, a wrapper or a custom network. Other environments get ppo, or gala-atari with
-    A2C. SAC gets sac."""
+    """Settings to start from: a built-in preset (atari, gala-atari, atari-ppo, ppo, sac, model-based, minatar,
+    minatar-long, cartpole, cartpole-ppo, acrobot, pendulum, lunarlander, bipedalwalker, halfcheetah, hopper, walker2d),
+    or the path of your own TOML file, which may begin with extends = "ppo". Without this option Atari and MinAtar get
+    atari, or gala-atari with PPO, a core, impala, a wrapper or a custom network. Other environments get ppo, or
+    gala-atari with A2C. The algorithms sac and model-based get the presets of their names."""
     resume: Path | None = None
     """Folder of a run to continue. It keeps its settings, except those that you give here. The number of ranks may
     change."""
@@ -49,8 +49,8 @@ class RunConfig:
     init_from: Path | None = None
     """Folder of a run whose trained policy this new run starts from. The environment may differ, but not its spaces."""
     replay_from: Repeated = ()
-    """SAC: the folder of a run, an evaluation or a Minari dataset, whose transitions are learned from too. They must
-    have this environment's spaces and rewards. Repeat the option for each folder."""
+    """SAC and model-based: the folder of a run, an evaluation or a Minari dataset, whose transitions are learned from
+    too. They must have this environment's spaces and rewards. Repeat the option for each folder."""
     eval_greedy: bool = False
     """Evaluations during training take the likeliest actions, as an exported policy does."""
 

@@ -17,7 +17,7 @@ from gala_analysis.efficiency import frames_per_step
 from gala_analysis.events import RESTART
 from gala_analysis.health import foremost, told
 from gala_analysis.learning_curves import trusted, unseen
-from gala_analysis.report import baselines, learning, verdicts
+from gala_analysis.report import baselines, learning, model, verdicts
 from gala_analysis.report.figures import figures, label, looks, metric_keys
 from gala_analysis.report.findings import INTERVALS, SIGNALS, WINDOW, Findings
 from gala_analysis.report.machines import machines
@@ -53,7 +53,7 @@ def page(all_found: Sequence[Findings]) -> str:
         looks=looks(all_found),
         summary=[
             (section, question, [(number, answer(found)) for number, found in enumerate(all_found)])
-            for section, question, answer in baselines.questions(all_found)
+            for section, question, answer in [*baselines.questions(all_found), *model.questions(all_found)]
         ],
         facts=[dict(_measures(all_found[0]))[name] for name in ("environment", "ranks", "exchange", "time")],
         baselines=[list(baselines.table(found)) for found in all_found],

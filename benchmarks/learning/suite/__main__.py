@@ -34,6 +34,8 @@ GROUPS = {
     "tuning": [name for name, task in TASKS.items() if not task.held_out],
     "held-out": [name for name, task in TASKS.items() if task.held_out],
 }
+# What each algorithm adds to the name of a column.
+SUFFIXES = {"ppo": "", "sac": " SAC", "model-based": " model-based"}
 FIXED = {"env", "env_command", "total_steps", "seed", "exchange", "out", "verbose"}
 
 
@@ -42,7 +44,7 @@ def options() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--ranks", nargs="+", type=int, default=[], help="train gala-mpi on jobs of these sizes")
     parser.add_argument("--exchange", nargs="+", choices=["gossip", "allreduce"], default=["gossip"])
-    parser.add_argument("--algorithm", choices=["ppo", "sac"], default="ppo", help="of both; sac skips discrete tasks")
+    parser.add_argument("--algorithm", choices=SUFFIXES, default="ppo", help="of both; only ppo runs discrete tasks")
     parser.add_argument("--peer", nargs="?", const=PEER, choices=PEER_LABELS, help=f"train {PEER}, or the one named")
     parser.add_argument("--tasks", nargs="+", choices=[*GROUPS, *TASKS], default=["tuning"])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
@@ -61,7 +63,10 @@ def missing(args: argparse.Namespace, tasks: list[str]) -> list[Run]:
         raise ValueError(f"--settings must be a JSON object without {', '.join(sorted(FIXED))}")
     if args.label.startswith(PEER_LABELS):
         raise ValueError(f"--label {args.label} is reserved; use --peer")
-    suffix, chosen = (" SAC", {"algorithm": "sac"}) if args.algorithm == "sac" else ("", {})
+    if args.peer and args.algorithm == "model-based":
+        raise ValueError("the peers have no model-based learner; give --algorithm sac with --peer")
+    suffix = SUFFIXES[args.algorithm]
+    chosen = {"algorithm": args.algorithm} if suffix else {}
     jobs = [
         (
             args.label + suffix,

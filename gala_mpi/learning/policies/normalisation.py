@@ -116,6 +116,19 @@ class Normaliser:
         """The same without taking it in, for any number of observations: final ones, say. float32."""
         return self._normalised(observations, True)
 
+    def linear_form(self) -> tuple[Array, Array, float]:
+        """Return the means and factors of flat observations, and a bound: `normalise` clips (x - means) * factors.
+
+        That holds unless an observation has both images and numbers.
+        """
+        means = np.zeros(self._size)
+        factors = np.ones(self._size)
+        if self._seen is None:
+            return means, factors, math.inf
+        means[self._columns] = self._seen.mean
+        factors[self._columns] = ~self._seen.constant / self._seen.deviation
+        return means, factors, FARTHEST
+
     def _normalised(self, observations: Array, unseen: bool) -> Array:
         if self._seen is None:
             return observations

@@ -32,7 +32,7 @@ VARIANTS |= {
     for name in ALGORITHMS
     if "interleave" in spec_for(name).settings
 }
-OFF_POLICY = ("sac", "ddpg")
+OFF_POLICY = ("sac", "model-based", "ddpg")
 for variant in OFF_POLICY:
     VARIANTS[variant] |= {"learning_starts": 0, "replay_ratio": 0.25, "replay_batch": 32}
 # Everything that has a schedule changes between two updates.
@@ -179,7 +179,7 @@ def test_it_learns_on_two_ranks_resumes_evaluates_and_exports(name, one_mpi, tmp
     assert any(all(np.array_equal(resumed.tensors[key], one[2].tensors[key]) for key in learned) for one in ranks)
     assert all(np.array_equal(last.tensors[key], other.tensors[key]) for key in learned)
     said = export.report([str(run), "--env", "untidy:Follow", "--out", str(tmp_path / "policy.pt2")])
-    assert "gives actions" in said and ("gives values" in said) == (name not in {*EXAMPLES, "sac"})
+    assert "gives actions" in said and ("gives values" in said) == (name not in {*EXAMPLES, *OFF_POLICY})
     found = find(read_run(run), name)
     assert page([found]) and (("scalars", "loss") in found.metrics) == (name in EXAMPLES)
     if name in OFF_POLICY:

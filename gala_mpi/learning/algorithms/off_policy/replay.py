@@ -70,6 +70,11 @@ class Replay:
         return self.pinned + min(self._added, self._ring_size)
 
     @property
+    def added(self) -> int:
+        """The number of transitions so far, including those that have been overwritten."""
+        return self.pinned + self._added
+
+    @property
     def used_bytes(self) -> int:
         """The memory that the rows have taken so far."""
         return len(self) * (self._rows.itemsize + LINK_BYTES)
@@ -119,6 +124,18 @@ class Replay:
             return np.nan
         places = self._place_of(self._added - 1 - np.arange(count))
         return float(self._rows["reward"][places].mean())
+
+    def newest(self, count: int) -> tuple[Array, Array]:
+        """Return up to so many transitions (n,), oldest first, and for each the index of its successor, or its own.
+
+        Pinned rows count as the oldest.
+        """
+        of_ring = min(count, len(self) - self.pinned)
+        of_pinned = min(count - of_ring, self.pinned)
+        ring_places = self._place_of(np.arange(self._added - of_ring, self._added))
+        places = np.concatenate([np.arange(self.pinned - of_pinned, self.pinned), ring_places])
+        order = np.argsort(places)
+        return self._rows[places], order[np.searchsorted(places, self._successors[places], sorter=order)]
 
     def draw(self, generator: np.random.Generator, shape: tuple[int, ...]) -> Array:
         """Draw places at random. The newest fifth of the ring gets half of its draws, and pinned rows at most half."""

@@ -1,0 +1,6 @@
+"""A model-based learner: each rank fits a model of the plant, and follows the gradient of the return that it imagines.
+
+`learner` runs a rank. It turns the replay into `experience`, to which `fitting` fits the `world`: by least squares in
+`regression`, and by networks. `evidence` tests that model on steps that it has not seen. `losses` has the equations,
+`gradients` their two engines, and `heuristics` the constants.
+"""

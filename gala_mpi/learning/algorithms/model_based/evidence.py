@@ -1,0 +1,123 @@
+"""How well the model has predicted steps before it was fitted to them, and what follows from that. Local.
+
+Every transition is such a test once, so no data is set aside. Older tests fade.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import SupportsFloat
+
+import numpy as np
+import torch
+
+from gala_mpi.envs.spaces import Array
+from gala_mpi.learning.algorithms.model_based.experience import Experience
+from gala_mpi.learning.algorithms.model_based.fitting import known_changes
+from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
+from gala_mpi.learning.algorithms.model_based.world import Plant, Reward, features_of
+
+# A test predicts up to so many steps ahead, from up to so many starts.
+TESTED_STEPS = 12
+TESTED_STARTS = 64
+# One wild test counts for no more than this.
+LARGEST_ERROR = 3.0
+# Sensors that stand still count as moving by this, in units of their usual change.
+LEAST_MOVEMENT = 0.01
+# The columns of `Evidence.sums`: the weight of all tests so far, and what is summed with it.
+WEIGHT, SENSOR_ERROR, REWARD_ERROR, PREDICTED_REWARD, UNSEEN_REWARD = range(5)
+
+
+class Evidence:
+    """Fading sums over the tests: of the errors at each of `Heuristics.flexibilities`, and of the chosen model's."""
+
+    def __init__(self) -> None:
+        self.plant_errors = np.zeros(len(HEURISTICS.flexibilities))
+        self.reward_errors = np.zeros(len(HEURISTICS.flexibilities))
+        self.sums = np.zeros(5)
+
+    @property
+    def plant_flexibility(self) -> float:
+        """The share of the plant's network that has predicted best. The simplest model wins a tie."""
+        return HEURISTICS.flexibilities[self.plant_errors.argmin()]
+
+    @property
+    def reward_flexibility(self) -> float:
+        """The same for the reward's network."""
+        return HEURISTICS.flexibilities[self.reward_errors.argmin()]
+
+    @property
+    def doubt(self) -> float:
+        """The error of imagined rewards, in their deviations. It is 1 before the first test."""
+        return float(self.sums[REWARD_ERROR] + 1 - self.sums[WEIGHT])
+
+    @property
+    def horizon(self) -> int:
+        """The steps of a rollout. Before the first test the sensors' error counts as 1."""
+        error = float(self.sums[SENSOR_ERROR] + 1 - self.sums[WEIGHT])
+        return math.ceil(HEURISTICS.longest_horizon / (1 + HEURISTICS.horizon_shrinkage * error))
+
+    def metrics(self) -> dict[str, float]:
+        """Return the results of the recent tests, if there were any."""
+        if not self.sums[WEIGHT]:
+            return {}
+        means = (self.sums / self.sums[WEIGHT]).tolist()
+        return {
+            "sensor_error": means[SENSOR_ERROR],
+            "reward_error": means[REWARD_ERROR],
+            "predicted_reward": means[PREDICTED_REWARD],
+            "unseen_reward": means[UNSEEN_REWARD],
+            "horizon": self.horizon,
+            "plant_flexibility": self.plant_flexibility,
+            "reward_flexibility": self.reward_flexibility,
+        }
+
+    @torch.no_grad()
+    def test(self, plant: Plant, reward: Reward, unseen: Experience) -> None:
+        """Count how well a model predicts experience that it has not been fitted to, from the real actions alone."""
+        starts = torch.arange(0, len(unseen), math.ceil(len(unseen) / TESTED_STARTS))
+        paths = unseen.paths[:TESTED_STEPS, starts]
+        is_real = unseen.on_path[:TESTED_STEPS, starts]
+        actions = unseen.actions[paths]
+        windows, changes = _predictions(plant, unseen.windows[starts], actions)
+        plant_errors = _sensor_errors(changes, unseen.changes[paths], is_real & ~unseen.terminated[paths])
+
+        rewards = unseen.rewards - reward.final * unseen.terminated
+        features = features_of(unseen.windows, unseen.actions, known_changes(unseen, plant))
+        candidates = [reward.with_flexibility(share).of(features)[0] for share in HEURISTICS.flexibilities]
+        reward_errors = (torch.stack(candidates) - rewards).abs().mean(1)
+
+        chosen = int(self.plant_errors.argmin())
+        imagined = features_of(windows[:, chosen], actions, changes[:, chosen])
+        predicted = reward.with_flexibility(self.reward_flexibility).of(imagined)[0][is_real]
+        real = rewards[paths][is_real]
+        reward_error = (predicted - real).abs().mean().clamp(max=LARGEST_ERROR)
+        unit = unseen.units.reward
+        _fade(self.sums, [1, plant_errors[chosen], reward_error, unit * predicted.mean(), unit * real.mean()])
+        _fade(self.plant_errors, plant_errors.tolist())
+        _fade(self.reward_errors, reward_errors.tolist())
+
+
+def _fade(sums: Array, newest: Sequence[SupportsFloat]) -> None:
+    sums += (1 - HEURISTICS.evidence_memory) * (np.array([float(value) for value in newest]) - sums)
+
+
+def _sensor_errors(predicted: torch.Tensor, real: torch.Tensor, is_known: torch.Tensor) -> torch.Tensor:
+    """Compare changes (T, K, N, D) with the real ones (T, N, D). At an error (K,) of 1, "no change" is as good."""
+    drifts = (predicted - real[:, None]).cumsum(0).abs().mean(-1)
+    movements = real.cumsum(0).abs().mean(-1)[is_known] + LEAST_MOVEMENT
+    errors = (drifts * is_known[:, None]).sum((0, 2)) / movements.sum().clamp(min=LEAST_MOVEMENT)
+    return errors.clamp(max=LARGEST_ERROR)
+
+
+def _predictions(plant: Plant, starts: torch.Tensor, actions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Play real actions (T, N, A) at each of K flexibilities. Return windows (T, K, N, W) and changes (T, K, N, D)."""
+    shares = torch.tensor(HEURISTICS.flexibilities)
+    candidates = plant.with_flexibility(shares[:, None, None])
+    windows = [starts.expand(len(shares), -1, -1)]
+    changes = []
+    for taken in actions[:, None].expand(-1, len(shares), -1, -1):
+        changes.append(candidates.change(windows[-1], taken))
+        windows.append(candidates.shift(windows[-1], taken, changes[-1]))
+    return torch.stack(windows[:-1]), torch.stack(changes)

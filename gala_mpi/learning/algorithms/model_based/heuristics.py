@@ -1,0 +1,57 @@
+"""The model-based learner's heuristics, each with its reason and the value that switches it off. Local.
+
+docs/model-based.md says which of them have a measured effect. Costs are in deviations of the rewards.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Heuristics:
+    """Choices about the model, the imagined rollouts and caution. They are no settings: users have no flags."""
+
+    flexibilities: tuple[float, ...] = (0.0, 0.5, 1.0)
+    """Unseen steps choose among these shares of each network, since a network fits noise too. Off: (1.0,)."""
+    evidence_memory: float = 0.8
+    """A test keeps this share of its weight at each later one, since one short test often misleads. Off: 0."""
+    most_differences: int = 4
+    """The simple reward may have so many differences of sensors, as tracking a set point needs. Off: 0."""
+    robust_passes: int = 5
+    """Least squares are repeated so often with clipped residuals, so that jumps of a set point bend no fit. Off: 0."""
+    fitted_steps: int = 6
+    """The plant's network learns from so many steps of its own predictions, as rollouts will use it. Off: 1."""
+    fits_per_step: int = 4
+    """The networks take so many steps for one of the policy, which costs several times as much. Off: 1."""
+
+    longest_horizon: int = 80
+    """Rollouts have up to so many steps, and none is longer than the longest real stretch. Off: 1."""
+    horizon_shrinkage: float = 5.0
+    """The horizon is divided by 1 plus so many times the error of the sensors on unseen steps. Off: 0."""
+    disturbance: float = 1.0
+    """Rollouts get this share of the errors that the model made after their real start. So they have the plant's noise
+    and the jumps of its set points. Off: 0."""
+    evenness: float = 1.0
+    """A rollout's weight falls with this power of its cost, so that bad starts do not drown fine control. Off: 0."""
+    gradient_limit: float = 3.0
+    """At each step no rollout's gradient exceeds so many times the typical one, since some explode. Off: infinite."""
+
+    effort: float = 0.3
+    """The squared action costs so many times the error of imagined rewards on unseen steps. Off: 0."""
+    roughness: float = 0.3
+    """The same for the action's squared move. Off: 0."""
+    straying: float = 1.0
+    """The cost of each deviation by which sensors leave the data's range, where the model only guesses. Off: 0."""
+    doomed_steps: int = 20
+    """So many steps before a termination do not widen that range, since the model may miss its cause. Off: 0."""
+    saturation: float = 0.05
+    """The cost of the squared excess of an action before its tanh, from which no gradient would return. Off: 0."""
+
+    noise_correlation: float = 0.6
+    """Exploration is correlated from step to step, since a slow plant averages white noise away. Off: 0."""
+    last_noise_share: float = 0.25
+    """Exploration falls to this share over the budget, so that late data shows the plant under control. Off: 1."""
+
+
+HEURISTICS = Heuristics()

@@ -1,0 +1,64 @@
+"""Where the policy learns: in as much of a fit as the evidence supports, with the caution that it asks for. Local."""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+
+from gala_mpi.learning.algorithms.model_based.evidence import Evidence
+from gala_mpi.learning.algorithms.model_based.experience import Experience
+from gala_mpi.learning.algorithms.model_based.fitting import Fit, known_changes
+from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Autograd
+from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
+from gala_mpi.learning.algorithms.model_based.losses import Objective, Starts
+from gala_mpi.learning.algorithms.model_based.networks import Actor
+
+# Straying begins this share of the sensors' range beyond it.
+MARGIN = 0.1
+
+
+class Imagination:
+    """Plays a policy in the model, from real windows and with the model's real errors as disturbances."""
+
+    @torch.no_grad()
+    def __init__(self, fit: Fit, evidence: Evidence, gamma: float) -> None:
+        experience = fit.experience
+        self._experience = experience
+        self._paths = experience.paths[: evidence.horizon]
+        self._on_path = experience.on_path[: evidence.horizon]
+        self._plant = fit.plant.with_flexibility(evidence.plant_flexibility)
+        self._reward = fit.reward.with_flexibility(evidence.reward_flexibility)
+        predicted = self._plant.change(experience.windows, experience.actions)
+        self._errors = HEURISTICS.disturbance * (known_changes(experience, self._plant) - predicted)
+
+        lowest, highest = _safe_range(experience, self._plant.layout.observation_columns)
+        self._objective = Objective(
+            lowest=lowest,
+            highest=highest,
+            gamma=gamma,
+            effort=HEURISTICS.effort * evidence.doubt,
+            roughness=HEURISTICS.roughness * evidence.doubt,
+            straying=HEURISTICS.straying,
+            saturation=HEURISTICS.saturation,
+            evenness=HEURISTICS.evenness,
+            gradient_limit=HEURISTICS.gradient_limit,
+        )
+
+    def differentiate(self, actor: Actor, gradients: Autograd, generator: np.random.Generator) -> float:
+        """Write the actor's gradient for ROWS rollouts, and return its loss."""
+        experience = self._experience
+        starts = experience.draw(generator, ROWS)
+        # Beyond the end of its real path, a rollout gets the errors of other steps.
+        others = experience.draw(generator, len(self._paths) * ROWS).view(-1, ROWS)
+        sources = torch.where(self._on_path[:, starts], self._paths[:, starts], others)
+        batch = Starts(experience.windows[starts], self._errors[sources])
+        return gradients.of_policy(self._plant, self._reward, actor, self._objective, batch)
+
+
+def _safe_range(experience: Experience, sensors: slice) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the range (D,) of the sensors, with a margin. Steps shortly before a termination count only if all are."""
+    is_safe = ~experience.terminated[experience.paths[: HEURISTICS.doomed_steps]].any(0)
+    windows = experience.windows[is_safe] if is_safe.any() else experience.windows
+    lowest, highest = windows[:, sensors].aminmax(dim=0)
+    margin = MARGIN * (highest - lowest)
+    return lowest - margin, highest + margin

@@ -1,0 +1,142 @@
+"""A rank of the model-based learner: when it tests and refits its model, and how it explores. Local."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import cast
+
+import numpy as np
+import torch
+
+from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.envs.spaces import Array
+from gala_mpi.learning.algorithms.base import Context
+from gala_mpi.learning.algorithms.descent import Descent
+from gala_mpi.learning.algorithms.model_based.evidence import Evidence
+from gala_mpi.learning.algorithms.model_based.experience import Experience, Units, tensor
+from gala_mpi.learning.algorithms.model_based.fitting import Fit, Networks
+from gala_mpi.learning.algorithms.model_based.gradients import Autograd, Fused
+from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
+from gala_mpi.learning.algorithms.model_based.imagination import Imagination
+from gala_mpi.learning.algorithms.model_based.networks import Actor, Network
+from gala_mpi.learning.algorithms.off_policy.learner import OffPolicyLearner
+from gala_mpi.learning.algorithms.off_policy.replay import Replay
+from gala_mpi.learning.algorithms.off_policy.scales import Scales
+from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
+from gala_mpi.learning.algorithms.schedule import decayed, scheduled
+from gala_mpi.learning.policies.normalisation import NormalisedSimulators
+from gala_mpi.learning.rollout.engine import autograd_requested
+
+# The model is fitted to so many of the newest transitions at most.
+MOST_ROWS = 10_000
+# It is tested and refitted once its data has grown by this share, and by so many transitions.
+GROWTH = 0.08
+FEWEST_NEW_ROWS = 16
+# New networks take a step for each transition before the policy relies on them, up to so many.
+MOST_FIRST_FITS = 2000
+# The learning rate of the model's networks at the start of the budget, and at its end.
+FIT_RATES = 3e-3, 6e-4
+
+
+class ModelBasedLearner(OffPolicyLearner):
+    """Each gradient step trains this rank's model a little, and then the policy inside it."""
+
+    def __init__(self, context: Context, replay: Replay, scales: Scales) -> None:
+        super().__init__(context, replay, scales)
+        self._config = context.config.learner
+        self._simulators = simulators = cast(NormalisedSimulators, context.simulators)
+        self._layout = HistoryLayout.of(context.config.environment, simulators.observations, simulators.actions)
+        model = context.model
+        self._policy = Network(model.actor.heads[0], *model.part(model.actor))
+        optimiser = OPTIMISERS[self._config.optimiser](self._policy.data, self._policy.grad, self._config)
+        self.optimisers = {"actor": optimiser}
+        self._descent = Descent(optimiser, self._config.max_grad_norm)
+        self._gradients = Autograd() if autograd_requested() else Fused()
+        self.engine = self._gradients.name
+
+        self._evidence = Evidence()
+        self._networks = Networks(self._layout, torch.Generator())
+        self._has_started = False
+        self._fit: Fit | None = None
+        self._fitted_rows = 0
+        self._noise = np.zeros((simulators.count, self._layout.action_size))
+        self.follow_schedules(0.0, 0)
+
+    def follow_schedules(self, progress: float, transitions: float) -> None:
+        self._rate = decayed(self.context.rate(), self._config.learning_rate_decay, progress)
+        self._fit_rate = scheduled(*FIT_RATES, progress)
+        first_noise = math.exp(self.context.config.policy.initial_log_std)
+        self._noise_size = first_noise * HEURISTICS.last_noise_share ** min(progress, 1)
+
+    @torch.no_grad()
+    def act(self, observations: Array) -> Array:
+        """Add noise that is correlated in time to the policy's greedy actions."""
+        kept = HEURISTICS.noise_correlation
+        self._noise = kept * self._noise + math.sqrt(1 - kept**2) * self.generator.standard_normal(self._noise.shape)
+        actor = self.context.model.actor
+        outputs, _ = actor(torch.from_numpy(observations))
+        actions: Array = actor.distribution.mode(outputs).numpy() + self._noise_size * self._noise
+        return actions.clip(-1, 1).astype(np.float32)
+
+    def differentiate(self) -> None:
+        fit = self._current_fit()
+        for _ in range(HEURISTICS.fits_per_step):
+            fit.train(self._gradients, self.generator, self._fit_rate)
+        self.context.stopwatch.lap("loss")
+        actor = self._actor_in(fit.experience.units)
+        self.metrics["policy_loss"] = self._imagination.differentiate(actor, self._gradients, self.generator)
+
+    def descend(self) -> None:
+        self.metrics["grad_norm"] = float(self._descent.step(self._rate)["grad_norm"])
+
+    def state(self) -> dict[str, Array]:
+        """These arrays are live. The rest of the model follows from the stored transitions."""
+        return {
+            "plant_network": self._networks.plant.network.data.numpy(),
+            "reward_network": self._networks.reward.network.data.numpy(),
+            "plant_errors": self._evidence.plant_errors,
+            "reward_errors": self._evidence.reward_errors,
+            "evidence": self._evidence.sums,
+        }
+
+    def restore(self, state: Mapping[str, Array]) -> None:
+        for name, own in self.state().items():
+            saved = state.get(name)
+            if saved is not None and saved.shape == own.shape and np.isfinite(saved).all():
+                own[:] = saved
+
+    def reset(self) -> None:
+        """Draw this rank's own networks, once the generator has its seed. They stay if the policy is replaced."""
+        if not self._has_started:
+            self._networks = Networks(self._layout, torch.Generator().manual_seed(int(self.generator.integers(2**63))))
+        self._has_started = True
+
+    def _current_fit(self) -> Fit:
+        """Return the model. If enough transitions are new to it, test it on them first, and fit it anew."""
+        last = self._fit
+        if last is not None:
+            new_rows = min(self.replay.added - self._fitted_rows, MOST_ROWS)
+            if new_rows < max(GROWTH * len(last.experience), FEWEST_NEW_ROWS):
+                return last
+            unseen = self._experience(*self.replay.newest(new_rows), last.experience.units)
+            self._evidence.test(last.plant, last.reward, unseen)
+
+        rows, successors = self.replay.newest(MOST_ROWS)
+        units = Units.of(rows, self._layout)
+        self._fit = Fit(self._experience(rows, successors, units), self._networks)
+        self._fitted_rows = self.replay.added
+        if last is None:
+            for _ in range(min(len(rows), MOST_FIRST_FITS)):
+                self._fit.train(self._gradients, self.generator, self._fit_rate)
+        self._imagination = Imagination(self._fit, self._evidence, self._config.gamma)
+        self.metrics |= self._evidence.metrics()
+        return self._fit
+
+    def _experience(self, rows: Array, successors: Array, units: Units) -> Experience:
+        return Experience(rows, successors, units, self._simulators.actions, HEURISTICS.longest_horizon)
+
+    def _actor_in(self, units: Units) -> Actor:
+        """Return the policy for windows in these units. Its own statistics change with each step and each mix."""
+        means, factors, bound = self._simulators.normaliser.linear_form()
+        return Actor(self._policy, tensor(units.scales * factors), tensor((units.centres - means) * factors), bound)

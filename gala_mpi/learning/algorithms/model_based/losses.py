@@ -1,0 +1,133 @@
+"""The three losses: of the plant's network, of the reward's network, and of the policy inside both. Local.
+
+These functions define the algorithm. `src/imagine.c` computes the same gradients faster, so an edit here changes
+training only under GALA_MPI_AUTOGRAD=1, and fails `test_model_based_losses.py` until the kernel follows it.
+
+A batch has N rows and T steps. There are D sensors and A actuators, and a window has W numbers.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+
+from gala_mpi.learning.algorithms.model_based.networks import Actor, Network
+from gala_mpi.learning.algorithms.model_based.world import Plant, Reward, features_of
+
+# Errors count by their absolute value beyond this.
+CORNER = 0.05
+# Beyond this the tanh hardly passes a gradient.
+SATURATED = 2.0
+# No start counts as if it fell short by less than this share of the mean.
+SHORTFALL_FLOOR = 0.3
+TINY = 1e-12
+
+
+class Stretches(NamedTuple):
+    """Real steps from `windows` (N, W) on: `actions` (T, N, A), `changes` (T, N, D), and the `weights` (T, N)."""
+
+    windows: torch.Tensor
+    actions: torch.Tensor
+    changes: torch.Tensor
+    weights: torch.Tensor
+
+
+class Outcomes(NamedTuple):
+    """Real steps: window, action and change as `features` (N, W + A + D), and what the network should say (N,)."""
+
+    features: torch.Tensor
+    corrections: torch.Tensor
+
+
+class Starts(NamedTuple):
+    """Real `windows` (N, W) from which rollouts begin, and the `disturbances` (T, N, D) of their changes."""
+
+    windows: torch.Tensor
+    disturbances: torch.Tensor
+
+
+class Objective(NamedTuple):
+    """The range (D,) of the sensors in the data, the discount, and the weights that `Heuristics` explains."""
+
+    lowest: torch.Tensor
+    highest: torch.Tensor
+    gamma: float
+    effort: float
+    roughness: float
+    straying: float
+    saturation: float
+    evenness: float
+    gradient_limit: float
+
+
+def soft_abs(errors: torch.Tensor) -> torch.Tensor:
+    """Return the absolute values, rounded off near 0."""
+    return (errors.square() + CORNER**2).sqrt()
+
+
+def plant_loss(plant: Plant, stretches: Stretches) -> torch.Tensor:
+    """Return how far the sensors drift from the real ones, while the model goes on from its own predictions."""
+    windows = stretches.windows
+    predicted = []
+    for actions in stretches.actions:
+        predicted.append(plant.change(windows, actions))
+        windows = plant.shift(windows, actions, predicted[-1])
+    errors = (torch.stack(predicted) - stretches.changes).cumsum(0)
+    return (stretches.weights * soft_abs(errors).mean(-1)).mean(1).sum()
+
+
+def reward_loss(network: Network, outcomes: Outcomes) -> torch.Tensor:
+    """Return the error of the network's corrections."""
+    return soft_abs(network(outcomes.features)[:, 0] - outcomes.corrections).mean()
+
+
+def action_cost(means: torch.Tensor, past_actions: torch.Tensor, objective: Objective) -> torch.Tensor:
+    """Return the cost (N,) of large, abrupt and saturated actions. `past_actions` are a window's, if it has any."""
+    actions = means.tanh()
+    costs = objective.effort * actions.square() + objective.saturation * (means.abs() - SATURATED).relu().square()
+    if past_actions.shape[1]:
+        costs = costs + objective.roughness * (actions - past_actions[:, : actions.shape[1]]).square()
+    return costs.mean(1)
+
+
+def straying_cost(sensors: torch.Tensor, objective: Objective) -> torch.Tensor:
+    """Return the cost (N,) of sensors (N, D) that leave the range of the data."""
+    return objective.straying * (sensors - sensors.clamp(objective.lowest, objective.highest)).abs().mean(1)
+
+
+def limited(gradients: torch.Tensor, limit: float) -> torch.Tensor:
+    """Scale down each row (N, W) that is longer than `limit` times the geometric mean of all."""
+    norms = gradients.norm(dim=1, keepdim=True) + TINY
+    scaled: torch.Tensor = gradients * (limit * norms.log().mean().exp() / norms).clamp(max=1)
+    return scaled
+
+
+def start_weights(shortfalls: torch.Tensor, evenness: float) -> torch.Tensor:
+    """Return weights (N,) that sum to 1, and are lower for rollouts that fall far short of the highest reward."""
+    weights = (shortfalls + SHORTFALL_FLOOR * shortfalls.mean() + TINY) ** -evenness
+    return weights / weights.sum()
+
+
+def policy_loss(plant: Plant, reward: Reward, actor: Actor, objective: Objective, starts: Starts) -> torch.Tensor:
+    """Return minus the imagined return for each step, with the costs of caution."""
+    windows = starts.windows
+    survivals = torch.ones(len(windows))
+    losses = torch.zeros(len(windows))
+    shortfalls = torch.zeros(len(windows))
+    for disturbances in starts.disturbances:
+        if windows.requires_grad:
+            windows.register_hook(lambda gradients: limited(gradients, objective.gradient_limit))  # type: ignore[no-untyped-call]
+        means = actor.means(windows)
+        actions = means.tanh()
+        changes = plant.change(windows, actions) + disturbances
+        rewards, endings = reward.of(features_of(windows, actions, changes))
+        costs = action_cost(means, windows[:, plant.layout.action_columns], objective)
+        costs = costs + straying_cost(plant.sensors_after(windows, changes), objective)
+        # Ending an episode must not pay as a way to escape the costs of caution.
+        losses = losses + survivals.detach() * costs - survivals * (rewards + endings * reward.final)
+        shortfalls += reward.highest - rewards.detach()
+        survivals = survivals * objective.gamma * (1 - endings)
+        windows = plant.shift(windows, actions, changes)
+    steps = len(starts.disturbances)
+    return start_weights(shortfalls / steps, objective.evenness) @ losses / steps

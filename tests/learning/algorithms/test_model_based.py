@@ -1,0 +1,274 @@
+"""The model-based learner: its fits, its evidence, and whole runs on one rank."""
+
+import gymnasium
+import numpy as np
+import pytest
+import torch
+from gymnasium.spaces import Box, Dict
+from learners import make_algorithm
+
+from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.policy_view import policy_view
+from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.envs.transitions import transition_type
+from gala_mpi.errors import ConfigError
+from gala_mpi.learning.algorithms.base import Saved
+from gala_mpi.learning.algorithms.model_based.evidence import Evidence
+from gala_mpi.learning.algorithms.model_based.experience import Experience, Units
+from gala_mpi.learning.algorithms.model_based.fitting import Fit, Networks
+from gala_mpi.learning.algorithms.model_based.gradients import Fused
+from gala_mpi.learning.algorithms.model_based.regression import ridge
+from gala_mpi.learning.algorithms.model_based.world import features_of
+from gala_mpi.learning.algorithms.off_policy.replay import Replay
+from gala_mpi.train.settings.resolve import resolve
+
+LAYOUT = HistoryLayout(2, 1, 0, 0)
+ACTIONS = Actions.of(Box(-1, 1, (1,)))
+ROW = transition_type(Observations.of(Box(-np.inf, np.inf, (2,))), ACTIONS)
+
+
+class Tank(gymnasium.Env):
+    """A level follows a set point, two steps after the valve. No control costs about 10 in `unit`."""
+
+    observation_space = Dict({name: Box(-np.inf, np.inf, (1,)) for name in ("level", "set_point")})
+    action_space = Box(0, 100, (1,))
+
+    def __init__(self, unit=1.0):
+        self.unit = unit
+
+    def show(self):
+        return {"level": np.float32([self.level]), "set_point": np.float32([self.set_point])}
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        self.level, self.set_point = self.np_random.uniform(299, 301, 2)
+        self.pipe = [50.0, 50.0]
+        return self.show(), {}
+
+    def step(self, action):
+        self.pipe.append(float(action[0]))
+        self.level += 0.3 * (300 + (self.pipe[-3] - 50) / 25 - self.level)
+        return self.show(), -self.unit * abs(self.level - self.set_point), False, len(self.pipe) == 22, {}
+
+
+def started(**given):
+    usual = {"algorithm": "model-based", "env": "test_model_based:Tank", "simulators": 1, "replay_ratio": 1}
+    config = resolve(usual | given).settings.config
+    simulators = make_simulators(config.environment, 1, apart=True)
+    return make_algorithm(config, policy_view(config.environment, simulators))
+
+
+def train(algorithm, steps):
+    return [algorithm.advance(step / steps, measure=False) for step in range(steps)]
+
+
+def single_steps(count, change, reward, seed=0):
+    """Transitions from random states around (300, 300), of which none follows another."""
+    generator = np.random.default_rng(seed)
+    rows = np.zeros(count, ROW)
+    rows["observation"] = 300 + generator.uniform(-1, 1, (count, 2))
+    rows["action"] = generator.uniform(-1, 1, (count, 1))
+    rows["next_observation"] = rows["observation"] + change(rows["observation"] - 300, rows["action"], generator)
+    rows["reward"] = reward(rows["next_observation"] - 300, rows["action"][:, 0])
+    return rows
+
+
+def experience_of(rows, units=None):
+    return Experience(rows, np.arange(len(rows)), units or Units.of(rows, LAYOUT), ACTIONS, 4)
+
+
+def fitted(rows, steps=0):
+    fit = Fit(experience_of(rows), Networks(LAYOUT, torch.Generator().manual_seed(0)))
+    generator = np.random.default_rng(0)
+    for _ in range(steps):
+        fit.train(Fused(), generator, 0.003)
+    return fit
+
+
+@torch.no_grad()
+def judged(fit, rows):
+    """The simple model's rewards in the environment's unit, and its probabilities of a termination."""
+    steps = experience_of(rows, fit.experience.units)
+    rewards, endings = fit.reward.with_flexibility(0).of(features_of(steps.windows, steps.actions, steps.changes))
+    return rewards.numpy() * steps.units.reward, endings.numpy()
+
+
+def drift(states, actions, generator):
+    return 0.1 * (actions - states)
+
+
+def tracking(states, actions):
+    return -abs(states[:, 0] - states[:, 1]) - 0.1 * actions**2
+
+
+def test_least_squares_ignore_rare_jumps_and_shrink_what_is_noise():
+    generator = torch.Generator().manual_seed(0)
+    inputs = torch.randn(200, 30, generator=generator)
+    targets = torch.stack([2 * inputs[:, 0] + 1, torch.randn(200, generator=generator)], 1)
+    targets[::50, 0] += 20
+    weight, bias = ridge(inputs, targets)
+    assert (weight[0, 0], bias[0]) == pytest.approx((2, 1), abs=0.02)
+    assert weight[0, 1:].norm() < 0.02
+    assert weight[1].norm() < 0.15
+
+
+def test_the_cost_of_a_tracking_error_is_found_and_holds_beyond_the_data():
+    fit = fitted(single_steps(100, drift, tracking))
+    far = single_steps(50, lambda states, *_: 2 * states, tracking, seed=1)
+    np.testing.assert_allclose(judged(fit, far)[0], far["reward"], atol=0.05)
+
+
+def test_the_simple_reward_never_curves_upwards():
+    simple = fitted(single_steps(100, drift, lambda states, actions: states[:, 0] ** 2 - actions**2)).reward.simple
+    assert simple.curvatures.max() <= 0 and simple.kinks.max() <= 0 and simple.curvatures.min() < 0
+
+
+def test_a_failure_is_foreseen_and_priced_whatever_follows_it():
+    rows = single_steps(300, drift, tracking)
+    fails = abs(rows["next_observation"][:, 0] - 300) > 0.7
+    intact = rows.copy()
+    rows["terminated"] = fails
+    rows["reward"][fails] -= 100
+    rows["next_observation"][fails] = np.nan
+    fit = fitted(rows)
+    rewards, endings = judged(fit, intact)
+    assert fit.reward.final * fit.experience.units.reward == pytest.approx(-100, rel=0.01)
+    assert np.mean((endings > 0.5) == fails) > 0.95
+    np.testing.assert_allclose(rewards, intact["reward"], atol=0.1)
+
+
+def test_a_diverged_step_does_not_spoil_the_units():
+    rows = single_steps(1000, drift, tracking)
+    sound = Units.of(rows, LAYOUT)
+    rows["observation"][5] = rows["reward"][5] = -1e30
+    spoiled = Units.of(rows, LAYOUT)
+    assert [*spoiled.scales, *spoiled.change, spoiled.reward] == pytest.approx(
+        [*sound.scales, *sound.change, sound.reward], rel=0.1
+    )
+
+
+@pytest.mark.parametrize(
+    ("change", "flexibility"),
+    [
+        (lambda states, actions, generator: 0.1 * generator.standard_normal(states.shape) + 0.1 * actions, 0),
+        (lambda states, actions, generator: states * actions, 1),
+    ],
+    ids=["linear and noisy", "bilinear"],
+)
+def test_unseen_steps_choose_the_flexibility(change, flexibility):
+    fit = fitted(single_steps(60, change, tracking), steps=1000)
+    evidence = Evidence()
+    for seed in range(1, 9):
+        unseen = experience_of(single_steps(20, change, tracking, seed), fit.experience.units)
+        evidence.test(fit.plant, fit.reward, unseen)
+    assert evidence.plant_flexibility == flexibility
+    assert (evidence.metrics()["sensor_error"] < 0.3) == bool(flexibility)
+
+
+def test_paths_follow_trajectories_through_a_full_replay():
+    rows = np.zeros(100, ROW)
+    rows["step"], rows["trajectory"] = np.divmod(np.arange(100), 2)
+    rows["observation"][:, 0] = np.arange(100)
+    rows["truncated"][[3, 90]] = True
+    replay = Replay(ROW, 70)
+    replay.pin(rows[:10])
+    replay.add(rows[10:50])
+    replay.add(rows[50:])
+    assert replay.added == 100
+    assert replay.newest(5)[0]["observation"][:, 0].tolist() == [95, 96, 97, 98, 99]
+    newest, successors = replay.newest(68)
+    experience = Experience(newest, successors, Units.of(newest, LAYOUT), ACTIONS, 3)
+    numbers = newest["observation"][:, 0].astype(int)
+    paths = {
+        path[0]: path[kept].tolist()
+        for path, kept in zip(numbers[experience.paths.numpy()].T, experience.on_path.numpy().T, strict=True)
+    }
+    assert list(paths) == [*range(2, 10), *range(40, 100)]
+    expected = [[2, 4, 6], [3], [7, 9], [57, 59, 61], [88, 90], [99]]
+    assert [paths[path[0]] for path in expected] == expected
+
+
+def test_doubt_follows_the_errors_of_unseen_rewards():
+    fit = fitted(single_steps(100, drift, tracking))
+    evidence = Evidence()
+    doubts = [evidence.doubt]
+    for reward in (tracking, lambda states, actions: -tracking(states, actions)):
+        for seed in range(1, 16):
+            unseen = experience_of(single_steps(20, drift, reward, seed), fit.experience.units)
+            evidence.test(fit.plant, fit.reward, unseen)
+        doubts.append(evidence.doubt)
+    assert doubts[0] == 1 and doubts[1] < 0.1 and doubts[2] > 2
+
+
+@pytest.mark.parametrize("unit", [1e-6, 1e6])
+def test_it_controls_a_delayed_plant_after_300_steps_in_any_unit(unit):
+    algorithm, _ = started(env_kwargs=[f"unit={unit}"])
+    updates = train(algorithm, 300)
+    returns = [episode.episode_return / unit for update in updates for episode in update.episodes]
+    assert np.mean(returns[:3]) < -7 and np.mean(returns[-3:]) > -4
+    assert max(updates[-1].metrics[name] for name in ("sensor_error", "reward_error")) < 0.1
+
+
+def test_the_policy_in_the_model_is_the_one_that_acts():
+    algorithm, model = started()
+    train(algorithm, 80)
+    learner = algorithm.learner
+    rows, _ = learner.replay.newest(80)
+    units = Units.of(rows, learner._layout)
+    windows = Experience(rows, np.arange(80), units, learner._simulators.actions, 1).windows
+    outputs, _ = model.actor(torch.from_numpy(learner.scales.observations(rows["observation"])))
+    torch.testing.assert_close(learner._actor_in(units).means(windows), outputs[:, :1], atol=1e-4, rtol=0)
+
+
+def test_autograd_trains_as_the_kernels_do(monkeypatch):
+    found = {}
+    for wish in "01":
+        monkeypatch.setenv("GALA_MPI_AUTOGRAD", wish)
+        algorithm, model = started(learning_starts=8, adam_epsilon=1e-4)
+        before = model.flat.data.clone()
+        train(algorithm, 10)
+        found[algorithm.engine] = model.flat.data - before
+    assert (found["autograd"] - found["fused kernels"]).norm() < 0.01 * found["autograd"].norm()
+
+
+def test_a_checkpoint_holds_the_model_and_its_evidence_unless_they_are_damaged():
+    algorithm, _ = started()
+    train(algorithm, 100)
+    state = algorithm.learner.state()
+    resumed, _ = started()
+    fresh = {name: values.copy() for name, values in resumed.learner.state().items()}
+    assert not any(np.array_equal(fresh[name], state[name]) for name in state)
+    for damaged in ({}, {name: values * np.nan for name, values in state.items()}, dict.fromkeys(state, np.ones(99))):
+        resumed.restore(Saved(0, damaged, damaged, own=True, same_environment=True))
+        np.testing.assert_equal(resumed.learner.state(), fresh)
+    resumed.restore(Saved(0, state, state, own=True, same_environment=True))
+    np.testing.assert_equal(resumed.learner.state(), state)
+
+
+class Unbounded(Tank):
+    action_space = Box(-np.inf, np.inf, (1,))
+
+
+class Camera(Tank):
+    observation_space = Box(0, 255, (8, 8, 3), np.uint8)
+
+
+class Wide(Tank):
+    observation_space = Box(0, 1, (700,))
+
+
+@pytest.mark.parametrize(
+    ("given", "words"),
+    [
+        ({"env": "CartPole-v1"}, "continuous actions"),
+        ({"env": "test_model_based:Unbounded"}, "bounded actions"),
+        ({"env": "test_model_based:Camera", "history": 0}, "images"),
+        ({"env": "test_model_based:Wide"}, "--history"),
+        ({"network": "nature-cnn"}, "dense layers"),
+        ({"core": "gru"}, "recurrent"),
+    ],
+)
+def test_a_refusal_names_the_algorithm_to_use(given, words):
+    with pytest.raises(ConfigError, match=f"model-based learner .*{words}.*--algorithm ppo"):
+        started(**given)
