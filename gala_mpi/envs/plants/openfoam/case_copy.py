@@ -22,6 +22,8 @@ from gala_mpi.envs.plants.openfoam.foam_file import Array, compressed, content_o
 LATENESS = 1e-3
 # Dictionaries may include files from the case's top folder. Larger ones there are logs and results.
 LARGEST_LOOSE_BYTES = 2**16
+# Before the name of a snapshot that is not in use. As a time, an episode that passes it would write into it.
+SET_ASIDE = "galaSnapshot-"
 SLOTS = ("even", "odd")
 MAPPED = "type timeVaryingMappedFixedValue; mapMethod nearest; setAverage false;"
 
@@ -33,7 +35,7 @@ class CaseCopy:
         self.path = path
         self.results = path / "postProcessing"
         self._tables = path / "constant/boundaryData"
-        self._kept: set[str] = set()
+        self._start_name = ""
         self._originals: dict[str, bytes] = {}
         self.remove()
         for name in ("constant", "system"):
@@ -42,14 +44,18 @@ class CaseCopy:
             if loose.is_file() and loose.stat().st_size <= LARGEST_LOOSE_BYTES:
                 shutil.copyfile(loose, path / loose.name)
 
-    def has(self, snapshot: Snapshot) -> bool:
-        """Whether the snapshot has been added."""
-        return time_name(snapshot.time_s) in self._kept
+    def restore(self, snapshot: Snapshot) -> bool:
+        """Make the snapshot the only time of a cleared copy. Returns False if it has yet to be added."""
+        self._start_name = time_name(snapshot.time_s)
+        folders = self._in_all_parts(SET_ASIDE + self._start_name)
+        for folder in folders:
+            folder.rename(folder.with_name(self._start_name))
+        return bool(folders)
 
     def written_times(self) -> list[Path]:
         """The time folders that an episode has written, also in the parts of a decomposed case."""
         parents = [self.path, *self.path.glob("processor*/")]
-        return [one for parent in parents for one in time_folders(parent).values() if one.name not in self._kept]
+        return [one for parent in parents for one in time_folders(parent).values() if one.name != self._start_name]
 
     def add(self, snapshot: Snapshot, actuators: Actuators) -> None:
         """Copy a snapshot, with mapped conditions on the patches of its actuators."""
@@ -65,7 +71,6 @@ class CaseCopy:
             additions.setdefault(f"{name}/{boundary.field}", []).append(text)
         for file, texts in additions.items():
             _rewrite(self.path / file, content_of(self.path / file), texts)
-        self._kept.add(name)
 
     def amend(self, additions: Mapping[str, Sequence[str]]) -> None:
         """Give dictionaries these entries after the user's own, in place of those that an earlier call appended."""
@@ -75,10 +80,12 @@ class CaseCopy:
             _rewrite(self.path / file, original, additions.get(file, ()))
 
     def clear(self) -> None:
-        """Remove all that an episode has written."""
+        """Remove all that an episode has written, and set its snapshot aside."""
         shutil.rmtree(self.results, ignore_errors=True)
         for folder in self.written_times():
             shutil.rmtree(folder)
+        for folder in self._in_all_parts(self._start_name) if self._start_name else ():
+            folder.rename(folder.with_name(SET_ASIDE + self._start_name))
 
     def lay_tables(self, boundaries: Iterable[Boundary], start_s: float, period_s: float, periods: int) -> None:
         """Make the time folders for an episode of so many periods."""
@@ -101,12 +108,16 @@ class CaseCopy:
 
     def save(self, folder: Path) -> None:
         """Copy it to `folder` without the gate's pipes, unless that exists. Of several simulators the first wins."""
+        ignored = shutil.ignore_patterns(ARRIVAL, DEPARTURE, f"{SET_ASIDE}*")
         with contextlib.suppress(FileExistsError):
-            shutil.copytree(self.path, folder, symlinks=True, ignore=shutil.ignore_patterns(ARRIVAL, DEPARTURE))
+            shutil.copytree(self.path, folder, symlinks=True, ignore=ignored)
 
     def remove(self) -> None:
         """Remove the whole copy."""
         shutil.rmtree(self.path, ignore_errors=True)
+
+    def _in_all_parts(self, name: str) -> list[Path]:
+        return [*self.path.glob(name), *self.path.glob(f"processor*/{name}")]
 
 
 def _copy(source: Path, target: Path) -> None:

@@ -150,7 +150,7 @@ class FoamPlant(Plant):
         self._copy.lay_tables(start.actuators.boundaries, start_s, self._period_s, self._periods)
         self._write_tables(0)
         self._write_tables(1)
-        if not self._copy.has(start.snapshot):
+        if not self._copy.restore(start.snapshot):
             self._copy.add(start.snapshot, start.actuators)
             if "-parallel" in self._command:
                 only_fields = ["-fields"] if any(self._copy.path.glob("processor*/")) else []
