@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 
-from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, number, word
+from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, dictionaries, number, word
 from gala_mpi.envs.plants.openfoam.sensors import Sensor
 from gala_mpi.envs.plants.plant import Timing
 from gala_mpi.envs.plants.tables import ROUNDING, nearest
@@ -53,7 +53,8 @@ class Controls:
     def text(self, start_s: float, periods: int, *, writes_fields: bool) -> str:
         """The entries for a run of so many periods, at whose end the solver is held too."""
         writing = "purgeWrite 0;" if writes_fields else f"writeControl timeStep; writeInterval {NEVER};"
-        functions = "\n    ".join([*self._own_functions(), *self._probes(), *self._guard(), *self._gate()])
+        own = [*self._own_functions(), *self._derived_fields()]
+        functions = "\n    ".join([*own, *self._probes(), *self._guard(), *self._gate()])
         return f"""
 startFrom startTime;
 startTime {time_name(start_s)};
@@ -84,6 +85,12 @@ functions
                 is_by_steps = word(entries, f"{verb}Control") in ("", "timeStep")
                 if not is_by_steps or (number(entries, f"{verb}Interval") or 1) > 1:
                     yield f"{name} {{ {self._each_period(verb)} }}"
+
+    def _derived_fields(self) -> Iterator[str]:
+        """Those that execute only when fields are written would never do so, and a sensor may need their results."""
+        for name, entries in dictionaries(self._functions).items():
+            if word(entries, "executeControl") in ("writeTime", "outputTime"):
+                yield f"{name} {{ executeControl timeStep; executeInterval 1; }}"
 
     def _probes(self) -> Iterator[str]:
         probes = [sensor for sensor in self._sensors if sensor.point]
