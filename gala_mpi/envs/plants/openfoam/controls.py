@@ -15,6 +15,8 @@ DIGITS = 12
 ARRIVAL = "galaArrival"
 DEPARTURE = "galaDeparture"
 GATE_FIELD = "galaGate"
+# The function object at which the other ranks of a decomposed case wait for the first.
+BARRIER = "galaBarrier"
 # The function object that ends a run whose adjusted time step has fallen to this share of the case's deltaT.
 STEP_GUARD = "galaStepGuard"
 COLLAPSED_SHARE = 1e-3
@@ -117,10 +119,12 @@ functions
 
         Their field is first computed at a period's end. For a field that exists from the start, v1912 would write its
         header at once, and block at the shut pipe before the first period.
+
+        Only the first rank blocks at a pipe. A further probe needs all ranks, so none can read the next table early.
         """
         yield (
             f'{GATE_FIELD} {{ type mag; libs ("libfieldFunctionObjects.so"); field {self._field}; result {GATE_FIELD}; '
             f"{self._each_period('execute')} writeControl none; }}"
         )
-        for name in (ARRIVAL, DEPARTURE):
+        for name in (ARRIVAL, DEPARTURE, BARRIER):
             yield self._probe(name, GATE_FIELD, [(0, 0, 0)])

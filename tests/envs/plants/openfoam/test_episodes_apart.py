@@ -1,5 +1,8 @@
 """Real solvers: nothing stale reaches an episode, be it a snapshot, a table or a derived field."""
 
+import shutil
+import time
+
 import numpy as np
 import pytest
 import test_openfoam
@@ -38,3 +41,31 @@ def test_a_field_that_the_case_derives_only_when_it_writes_is_up_to_date(cylinde
         results.append(episode(cylinder(sensors=sensors, top=TOP.replace("lift", "shear")), [[0.4]]))
     assert results[0].all()
     np.testing.assert_array_equal(*results)
+
+
+@both_builds
+def test_no_rank_of_a_solver_runs_ahead_to_a_table_that_is_not_written_yet(openfoam, cylinder, tmp_path):
+    """Unlike the solvers for flows, laplacianFoam begins a time step without any exchange between its ranks."""
+    case = tmp_path / "flow"
+    shutil.rmtree(case / "5")
+    conditions = '".*" { type zeroGradient; } walls { type fixedValue; value uniform 0; } empty { type empty; }'
+    field = f"dimensions [0 0 0 1 0 0 0]; internalField uniform 0; boundaryField {{ {conditions} }}"
+    (case / "5").mkdir()
+    (case / "5/T").write_text(f"FoamFile {{ version 2.0; format ascii; class volScalarField; object T; }} {field}")
+    append(case / "constant/transportProperties", "DT 1;")
+    append(case / "system/fvSolution", "solvers { T { solver PCG; preconditioner DIC; tolerance 1e-9; } } SIMPLE {}")
+    append(case / "system/controlDict", "deltaT 0.025; functions { coefficients { enabled false; } }")
+    heater = 'heater = { type = "value", patch = "walls", field = "T" }'
+    sensors = 'drag = { field = "T", at = [0.1, 0.02, 0.005] }\nlift = { field = "T", at = [2, 0.39, 0.005] }'
+    results = []
+    for command in ("laplacianFoam", f"{openfoam.launcher} -n 2 laplacianFoam -parallel"):
+        with PlantEnv(cylinder(heater, sensors, f'command = "{command}"'), Instance(root=tmp_path)) as env:
+            results.append(observed(env, slowly([[100], [200]])))
+    np.testing.assert_allclose(*results, atol=0.01)
+
+
+def slowly(actions):
+    """The pause gives a rank that is not held the time to run ahead."""
+    for action in actions:
+        time.sleep(0.1)
+        yield action
