@@ -17,14 +17,20 @@ Returns = npt.NDArray[np.float64]
 
 def interquartile_mean(returns: Returns) -> float:
     """The mean without the lowest and the highest quarter (Agarwal et al. 2021, arXiv:2108.13264)."""
-    cut = len(returns) // 4
-    return float(np.sort(returns)[cut : len(returns) - cut].mean())
+    return float(_middle_half(returns).mean())
 
 
-ESTIMATES: dict[str, Callable[[Returns], float]] = {
-    "mean": lambda returns: float(returns.mean()),
-    "median": lambda returns: float(np.median(returns)),
-    "interquartile_mean": interquartile_mean,
+def _middle_half(returns: Returns) -> Returns:
+    count = np.shape(returns)[-1]
+    cut = count // 4
+    return np.sort(returns)[..., cut : count - cut]
+
+
+# Each takes samples of returns, (samples, episodes), and gives a number for each sample.
+ESTIMATES: dict[str, Callable[[Returns], Returns]] = {
+    "mean": lambda samples: samples.mean(axis=1),
+    "median": lambda samples: np.median(samples, axis=1),
+    "interquartile_mean": lambda samples: _middle_half(samples).mean(axis=1),
 }
 
 
@@ -40,14 +46,14 @@ class Estimate:
 def estimate(returns: Sequence[float], seed: int) -> dict[str, Estimate]:
     """All ESTIMATES of some returns, by percentiles over episodes that are drawn again with replacement."""
     values = np.asarray(returns, np.float64)
-    points = {name: measure(values) for name, measure in ESTIMATES.items()}
+    points = {name: float(measure(values[None])[0]) for name, measure in ESTIMATES.items()}
     if len(values) < 2:
         return {name: Estimate(point, None, None) for name, point in points.items()}
     generator = np.random.default_rng(seed)
-    drawn = [generator.choice(values, len(values)) for _ in range(RESAMPLES)]
+    drawn = generator.choice(values, (RESAMPLES, len(values)))
     found = {}
     for name, measure in ESTIMATES.items():
-        low, high = np.percentile([measure(again) for again in drawn], PERCENTILES)
+        low, high = np.percentile(measure(drawn), PERCENTILES)
         found[name] = Estimate(points[name], float(low), float(high))
     return found
 
