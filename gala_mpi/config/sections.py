@@ -6,7 +6,6 @@ allowed raises ConfigError, whose text is the one line a user sees.
 
 from __future__ import annotations
 
-import dataclasses
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -69,8 +68,8 @@ class TrainConfig:
     def as_dict(self) -> dict[str, dict[str, Any]]:
         """The sections as plain JSON values."""
         plain = {
-            section: {name.rstrip("_"): value for name, value in values.items()}
-            for section, values in dataclasses.asdict(self).items()
+            section: {name.rstrip("_"): value for name, value in vars(values).items()}
+            for section, values in vars(self).items()
         }
         for section, name in (("record", "out"), ("run", "resume"), ("run", "init_from")):
             path = plain[section][name]
