@@ -53,7 +53,14 @@ ROUND_TRIPS_S = 600
 round_trips = pytest.mark.timeout(ROUND_TRIPS_S * PATIENCE + 60)
 # What Python, torch and the linker read when a process starts.
 READ_AT_IMPORT = ("PYTHON", "LD_", "OMP_", "MKL_", "TORCH_", "CUDA_")
-forks = functools.cache(Forks)
+# In a worker of xdist: by Python, the command of the controller's server of forks.
+ORIGINS: dict[str, list[str]] = {}
+
+
+@functools.cache
+def forks(python: str) -> Forks:
+    """This process's server of forks. Each worker has its own, so that costs.py knows whose ranks they are."""
+    return Forks(python, ORIGINS.get(python, ()))
 
 
 class Mpi(launch.Mpi):
@@ -126,9 +133,10 @@ def told(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return dict(json.loads(lines[-1]))
 
 
-# A rank mostly waits for a peer that needs its core. By default MPICH sleeps after 4,096 polls, and Open MPI never.
+# A rank mostly waits for a peer that needs its core. Both libraries are to sleep then: one that only yields uses up
+# its share of the machine. MPICH's throttle yields, and only a heavy yield is a sleep.
 SLEEPS_SOON = {
-    "mpich": (("MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT", "32"),),
+    "mpich": (("MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT", "32"), ("MPIR_CVAR_ENABLE_HEAVY_YIELD", "1")),
     "openmpi": (("OMPI_MCA_mpi_yield_when_idle", "1"), ("OMPI_MCA_threads_pthreads_yield_strategy", "nanosleep")),
 }
 MPIS = {
@@ -140,6 +148,13 @@ STARTS_RANKS = {"mpi", "mpis", "one_mpi", "mpich", "cluster"}
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(costs)
+    ORIGINS.update(getattr(config, "workerinput", {}).get("origins", {}))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node: Any) -> None:
+    """In xdist's controller: import torch once for the servers of all workers."""
+    node.workerinput["origins"] = {mpi.python: forks(mpi.python).command for mpi in MPIS.values()}
 
 
 @pytest.hookimpl(wrapper=True)

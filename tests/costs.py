@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness.launch import descendants
+from harness.launch import descendants, program_of
 
 TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 TREE_S = pytest.StashKey[float]()
@@ -23,9 +23,14 @@ MACHINE_S = pytest.StashKey[tuple[float, float]]()
 
 
 def tree_s() -> float:
-    """The CPU time of this process and its descendants, running or reaped."""
+    """The CPU time of this process and its descendants, running or reaped, and of the forks that they asked for."""
+    pids = {os.getpid(), *descendants(os.getpid())}
+    for pid in tuple(pids):
+        with contextlib.suppress(OSError):
+            if (fork := program_of(pid)) not in pids:
+                pids |= {fork, *descendants(fork)}
     ticks = 0
-    for pid in (os.getpid(), *descendants(os.getpid())):
+    for pid in pids:
         with contextlib.suppress(OSError):
             # utime, stime, cutime and cstime of proc(5).
             ticks += sum(map(int, Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[11:15]))

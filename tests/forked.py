@@ -51,16 +51,17 @@ class Forks:
     """A server of forks of `python`, an environment's. It ends when this process does.
 
     `command` is what takes the place of `python` in a command line whose next word is -W, -m, -c or a program.
-    `environment` is for job scripts: its `gala-mpi` is forked.
+    `environment` is for job scripts: its `gala-mpi` is forked. Given the `command` of another server as its
+    `origin`, this one is forked from that, and imports nothing anew.
     """
 
-    def __init__(self, python: str) -> None:
+    def __init__(self, python: str, origin: Sequence[str] = ()) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="forks-")
         address = f"{self._folder.name}/socket"
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind(address)
             listener.listen(64)
-            serving = [python, __file__, str(listener.fileno())]
+            serving = [*(origin or [python]), __file__, str(listener.fileno())]
             self._server = subprocess.Popen(
                 serving, stdin=subprocess.PIPE, pass_fds=[listener.fileno()], start_new_session=True
             )
@@ -80,6 +81,10 @@ def _wrap_environment(real: Path, made: Path, python: Sequence[str]) -> None:
 
 def serve(listener: socket.socket) -> list[str]:
     """Fork for each who asks, until the standard input ends. Returns in the forks alone: what to run."""
+    if os.getsid(0) != os.getpid():
+        # Forked from another server: leave its session, which the leader of a process group may not.
+        os.setpgid(0, os.getppid())
+        os.setsid()
     gc.disable()
     for name in IMPORTED:
         __import__(name)
@@ -160,7 +165,8 @@ def _hide_from_collector() -> None:
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(present))
     untrack = ctypes.pythonapi.PyObject_GC_UnTrack
     untrack.argtypes = [ctypes.c_void_p]
-    for address in map(id, present):
+    # The list too, or each collection would still read every object in it.
+    for address in (id(present), *map(id, present)):
         untrack(address)
 
 
