@@ -18,6 +18,7 @@ import gala_mpi
 from gala_mpi.commands.eval import command
 from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.eval.rank_evaluation import RankEvaluation
+from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.inference.estimates import Estimate
 from gala_mpi.inference.protocol import prepare
 from gala_mpi.inference.results import summarise
@@ -34,6 +35,8 @@ def difference(env, size=1, workers=0, **given):
     job = replace(job, config=replace(job.config, environment=replace(job.config.environment, workers=workers)))
     played = []
     for rank in range(size):
+        # Each rank is a new process, whatever was seeded here before.
+        seed_globals(0)
         with closing(RankEvaluation(job.options, job, rank, size, Patient())) as evaluation:
             played += evaluation.play()
     first, second = summarise(job, [[game for own, game in played if own == player] for player in range(2)])
@@ -47,13 +50,13 @@ def difference(env, size=1, workers=0, **given):
         ("Clock", {}),
         ("Clock", {"size": 3, "simulators": 2}),
         ("Clock", {"size": 5}),
-        ("Clock", {"size": 4, "workers": 1, "simulators": 2}),
+        pytest.param("Clock", {"size": 4, "workers": 1, "simulators": 2}, marks=pytest.mark.extended),
         ("Anonymous", {"size": 3, "simulators": 2}),
         ("Anonymous", {"size": 4, "simulators": 2}),
         ("Anonymous", {"size": 4, "env_kwargs": ("start={index}",)}),
         ("Library", {"workers": 1, "simulators": 2}),
         ("Licensed", {"simulators": 2}),
-        ("OnlyOnce", {"simulators": 1}),
+        pytest.param("OnlyOnce", {"simulators": 1}, marks=pytest.mark.extended),
     ],
 )
 def test_a_constant_equals_itself(env, given, caplog):
