@@ -23,6 +23,7 @@ from gala_analysis.report.page import glance, page
 from gala_analysis.runs import read_run
 from gala_analysis.staleness import neighbours
 from gala_analysis.throughput import intervals, speed
+from gala_mpi.episode_means import WINDOW
 
 SETTINGS = {**CONFIG, "learner": {"rollout_steps": 25}, "environment": {"simulators": 4}}
 
@@ -149,13 +150,17 @@ def test_a_slow_run_with_small_returns_is_not_shown_as_zero(tmp_path, capsys, mo
 
 @pytest.mark.parametrize(("gain", "tone"), [(4, "good"), (-4, "bad"), (0, "unknown")])
 def test_a_run_of_few_episodes_is_judged_by_its_first_and_last(gain, tone, tmp_path):
+    found = None
     for seed in range(1, 6):
         recorder = write_rank(tmp_path / str(seed), 0, size=1, config=CONFIG)
         returns = np.random.default_rng(seed).normal(size=60) + gain * (np.arange(60) >= 42)
         for number, value in enumerate(returns, start=1):
             episode(recorder, number, 10 * number, value, update=number)
         recorder.close()
-        assert verdicts.learned(find(read_run(tmp_path / str(seed)), "")).tone == tone
+        run = read_run(tmp_path / str(seed))
+        # The runs differ in their returns alone.
+        found = replace(found, run=run, curve=learning_curves.curve(run, WINDOW)) if found else find(run, "")
+        assert verdicts.learned(found).tone == tone
 
 
 def test_the_median_age_is_that_of_the_messages_of_all_edges(tmp_path, capsys):

@@ -76,7 +76,6 @@ def scalars(path):
         return {row["name"].decode(): row["value"] for row in file["scalars"][:]}
 
 
-@pytest.mark.check
 def test_the_defaults_swing_up_within_the_first_episodes(one_mpi, tmp_path):
     done = one_mpi.run(
         2,

@@ -59,8 +59,8 @@ def without_spikes(simulators, centre):
     return calm, list(play(calm, simulators, lambda step: 0))
 
 
-@pytest.mark.parametrize("centre", [False, True])
-@pytest.mark.parametrize("simulators", [1, 16])
+@pytest.mark.parametrize("centre", [pytest.param(False, marks=pytest.mark.extended), True])
+@pytest.mark.parametrize("simulators", [pytest.param(1, marks=pytest.mark.extended), 16])
 @pytest.mark.parametrize("kind", SPIKES)
 def test_usual_values_keep_their_scale_and_the_input_is_named_once(kind, simulators, centre, caplog):
     spiked = make(simulators, centre)

@@ -19,10 +19,15 @@ PPO = LearnerConfig(algorithm="ppo", gae_lambda=0.9, epochs=2, minibatches=2, cl
 LEARNERS = {"a2c": LearnerConfig(), "ppo": PPO, "interleaved": replace(PPO, interleave=True)}
 PENALISED = replace(PPO, kl_penalty=0.3, action_penalty=0.2)
 LEARNERS |= {"penalised": PENALISED, "interleaved, penalised": replace(PENALISED, interleave=True)}
+# `make test` takes three, which have each kind of action, activation, grouping and observation between them.
+CASES = [
+    pytest.param(seed, case, marks=() if seed in (0, 7, 8) else pytest.mark.extended)
+    for seed, case in enumerate(itertools.product(ACTIONS, ("tanh", "relu"), (1, 2)))
+]
 
 
 @pytest.mark.parametrize("algorithm", LEARNERS)
-@pytest.mark.parametrize(("seed", "case"), list(enumerate(itertools.product(ACTIONS, ("tanh", "relu"), (1, 2)))))
+@pytest.mark.parametrize(("seed", "case"), CASES)
 def test_gradients_and_terms_are_those_of_autograd(algorithm, seed, case):
     (actions, activation, groups), draw = case, np.random.default_rng(seed).integers
     network = PolicyConfig("mlp", tuple(draw(1, 40, draw(1, 4)).tolist()), activation, initial_log_std=-0.3)
