@@ -20,6 +20,8 @@ DIVERGED = re.compile(r"sigFpe|Floating point exception|FOAM FATAL ERROR")
 NOT_INSTALLED = (
     "source OpenFOAM's etc/bashrc or load its module before mpirun, or install it (Debian: apt install openfoam)"
 )
+# OpenFOAM stops if the name of its working folder has one of these.
+NOT_IN_FILE_NAMES = re.compile(r"""[\s"']""")
 WRONG_LAUNCHER = "attempt to run parallel on 1 processor"
 
 
@@ -31,7 +33,7 @@ class Programs:
 
     def __init__(self, case: Path, folder: Path) -> None:
         self._case = case
-        self._variables = child_environment() | _installation() | {"PWD": str(case)}
+        self._variables = child_environment() | _installation() | {"PWD": _name_of(case)}
         self._log_path = log_of(folder)
         self._log = open_log(self._log_path)
         self._limit = LogLimit([self._log_path], self._log)
@@ -95,6 +97,11 @@ class Programs:
         self.stop()
         self._limit.close()
         self._log.close()
+
+
+def _name_of(case: Path) -> str:
+    """A name of the working folder `case` that OpenFOAM takes. It reads $PWD, if that leads to the same folder."""
+    return "/proc/self/cwd" if NOT_IN_FILE_NAMES.search(str(case)) else str(case)
 
 
 def _installation() -> dict[str, str]:

@@ -129,6 +129,12 @@ def test_divergence_costs_the_failure_reward_and_the_next_episode_is_whole(cylin
     assert ("time step fell" if settings else "sigFpe") in caplog.text
 
 
+@both_builds
+def test_the_runs_folder_may_have_spaces_in_its_name(cylinder, tmp_path):
+    with PlantEnv(cylinder(), Instance(root=tmp_path / "Ann's runs")) as env:
+        np.testing.assert_allclose(observed(env, [[0.1]])[:, 0], 3.2, atol=0.5)
+
+
 def test_a_solver_that_is_killed_is_a_fault_and_no_divergence(cylinder, tmp_path):
     with PlantEnv(cylinder(), Instance(root=tmp_path)) as env:
         env.reset(seed=0)
