@@ -111,6 +111,8 @@ class PlantModel(ABC):
     """Whether each simulator needs a process of its own."""
     occupies_cores = False
     """Whether one simulator keeps a rank's cores busy, so that a rank gets just one by default."""
+    ramps_inputs = False
+    """Whether inputs move linearly during a period. `Plant.advance` then gets one row, for the period's end."""
     can_record = False
     """Whether its simulators have `Plant.record`."""
     step_may_be_coarse = False

@@ -57,6 +57,8 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         self.failures = 0
         self._timing = dataclasses.replace(file.timing, substeps=substeps or file.timing.substeps)
         self._offsets_s = [substep * self._timing.step_s for substep in range(self._timing.substeps)]
+        if file.model.ramps_inputs:
+            self._offsets_s = [self._timing.period_s]
         self._bounds = list(file.actions.values())
         low, high = np.array(self._bounds).T
         self.action_space = gymnasium.spaces.Box(low, high, dtype=np.float64)

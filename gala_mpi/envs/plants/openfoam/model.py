@@ -32,6 +32,7 @@ class FoamModel(PlantModel):
     # A simulator waits for its solver, so those of one process would take turns.
     one_per_process = True
     occupies_cores = True
+    ramps_inputs = True
     can_record = True
 
     def __init__(self, section: Table, timing: Timing) -> None:

@@ -135,6 +135,18 @@ def test_the_runs_folder_may_have_spaces_in_its_name(cylinder, tmp_path):
         np.testing.assert_allclose(observed(env, [[0.1]])[:, 0], 3.2, atol=0.5)
 
 
+def test_a_patch_follows_its_series_without_lag(cylinder, tmp_path):
+    value = 'type surfaceFieldValue; libs ("libfieldFunctionObjects.so"); regionType patch; writeFields false;'
+    flow = f"{value} operation sum; fields (phi); writeControl writeTime; name walls;"
+    append(tmp_path / "flow/system/controlDict", f"functions {{ walls {{ {flow} }} }}")
+    (tmp_path / "leak.csv").write_text("time,leak\n0,0\n0.05,0.02\n0.1,-0.02\n")
+    top = TOP.replace("lift", "walls") + '[actions]\njet = [-1, 1]\n[series]\nfile = "leak.csv"'
+    actuators = f'{JET}\nleak = {{ type = "blowing", patch = "walls", factor = -1 }}'
+    sensors = FORCES + 'walls = { function = "walls", column = "sum(phi)" }'
+    flows = episode(cylinder(actuators, sensors, top=top), [[0]] * 4)[:, 1]
+    np.testing.assert_allclose(flows / (2 * 2.2 * 0.01), [0, 0.01, 0.02, 0, -0.02], atol=1e-4)
+
+
 def test_a_solver_that_is_killed_is_a_fault_and_no_divergence(cylinder, tmp_path):
     with PlantEnv(cylinder(), Instance(root=tmp_path)) as env:
         env.reset(seed=0)
