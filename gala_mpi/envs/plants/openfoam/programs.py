@@ -70,6 +70,9 @@ class Programs:
         message = f"{self._name} {ending}{quoted(self._log_path, self._log)}"
         if WRONG_LAUNCHER in message:
             return RuntimeError(f"{message}; in command, give the full path of the mpirun that belongs to OpenFOAM")
+        if "invalid fileName" in message and NOT_IN_FILE_NAMES.search(str(self._case)):
+            # A launcher may set $PWD anew.
+            return RuntimeError(f"{message}; choose a folder for the run whose path has no spaces or quotes")
         if code == 0:
             return RuntimeError(
                 f"{self._name} ended before its episode did; remove runTimeControl and residualControl from the case, "
