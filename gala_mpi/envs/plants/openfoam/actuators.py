@@ -6,16 +6,17 @@ A field's value on a patch is a base, plus each actuator's value times its shape
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
 
 from gala_mpi.envs.plants.openfoam.case import Snapshot
-from gala_mpi.envs.plants.openfoam.foam_file import Array, field_values, word
+from gala_mpi.envs.plants.openfoam.foam_file import Array, Dictionary, field_values, word, words
 from gala_mpi.envs.plants.openfoam.mesh import Faces, Patch, box_text
 from gala_mpi.envs.plants.plant import Variable
-from gala_mpi.envs.plants.tables import Table, as_vector, nearest, wrong
+from gala_mpi.envs.plants.tables import NUMBER, Table, as_vector, nearest, wrong
 from gala_mpi.text_files import excerpt
 
 KEYS_OF_TYPES = {"blowing": ("factor", "direction"), "rotation": ("factor", "origin", "axis"), "value": ()}
@@ -108,18 +109,19 @@ class Actuators:
                 f"{table.label('patch')}: {field_name} on {patch.name} is {kind}, which fixed values cannot stand in "
                 "for; make it fixedValue in the snapshot, or give the actuator a patch of its own"
             )
-        base = np.zeros((1, 3)) if kind == "noSlip" else field_values(condition, "value")
+        faces = self._snapshot.mesh.faces(patch)
+        base = _fixed_values(condition, faces)
         if base is None and is_replaced:
             inner = field_values(self._snapshot.field(field_name), "internalField")
             base = None if inner is None else inner.mean(axis=0, keepdims=True)
         components = 1 if word(self._snapshot.field(field_name)["FoamFile"], "class") == "volScalarField" else 3
         if base is None or base.shape not in ((1, components), (len(patch.faces), components)):
             raise ValueError(
-                f"{self._snapshot.folder / field_name} has no values for {patch.name} that can be read; start from a "
-                "time that the solver has written on this mesh"
+                f"{self._snapshot.folder / field_name} has no values for {patch.name} that are constant and can be "
+                "read; start from a time that the solver has written on this mesh, and make the patch fixedValue there"
             )
-        centres = self._snapshot.mesh.faces(patch).centres
-        boundary = Boundary(patch.name, field_name, centres, base + np.zeros((len(centres), 1)), shapes={})
+        base = base + np.zeros((len(faces.centres), 1))
+        boundary = Boundary(patch.name, field_name, faces.centres, base, shapes={})
         self._boundaries[patch.name, field_name] = boundary
         return boundary
 
@@ -137,6 +139,34 @@ def actuator_parts(section: Table) -> dict[str, list[Table]]:
             f"it has no actuators; add a section [{section.title}.actuators] with a line such as {example}"
         )
     return parts
+
+
+def _fixed_values(condition: Dictionary, faces: Faces) -> Array | None:
+    """A condition's values (faces or 1, components); None if they cannot be read, or change with time.
+
+    Where the solver computes them, the entry `value` may be missing or a mere placeholder.
+    """
+    kind = word(condition, "type")
+    if kind == "noSlip":
+        return np.zeros((1, 3))
+    if kind == "surfaceNormalFixedValue":
+        outflow = field_values(condition, "refValue")
+        if outflow is None or outflow.shape not in ((1, 1), (len(faces.normals), 1)) or "ramp" in condition:
+            return None
+        return -outflow * faces.normals
+    if kind == "rotatingWallVelocity":
+        omega, origin, axis = (_constant(condition, key) for key in ("omega", "origin", "axis"))
+        if (len(omega), len(origin), len(axis)) != (1, 3, 3) or not axis.any():
+            return None
+        turning: Array = omega * _turning(faces, origin, axis / math.hypot(*axis))
+        return turning
+    return field_values(condition, "value")
+
+
+def _constant(condition: Dictionary, key: str) -> Array:
+    """The numbers of an entry such as `5`, `constant 5` or `(0 0 1)`; none for anything else, such as a table."""
+    tokens = [token for token in words(condition, key) if token not in ("constant", "(", ")")]
+    return np.array(tokens if all(re.fullmatch(NUMBER, token) for token in tokens) else [], np.float64)
 
 
 def _within_box(table: Table, faces: Faces) -> Array:
@@ -166,7 +196,12 @@ def _blowing(table: Table, faces: Faces) -> Array:
 
 
 def _rotation(table: Table, faces: Faces) -> Array:
+    axis = _direction(table, "axis")
+    return _turning(faces, np.array(table.vector("origin", "[0, 0, 0]")), axis)
+
+
+def _turning(faces: Faces, origin: Array, axis: Array) -> Array:
     """The velocity at 1 rad/s, along the wall: faces only approximate a round body, and must let nothing through."""
-    velocity = np.cross(_direction(table, "axis"), faces.centres - table.vector("origin", "[0, 0, 0]"))
+    velocity = np.cross(axis, faces.centres - origin)
     along: Array = velocity - faces.normals * (velocity * faces.normals).sum(axis=1, keepdims=True)
     return along

@@ -24,6 +24,7 @@ from gala_mpi.envs.plants.wiring import load_task
 from gala_mpi.errors import ConfigError
 
 JET = 'jet = { type = "blowing", patch = "floor" }'
+TURNING = "type rotatingWallVelocity; origin (1 0 0); axis (0 0 2);"
 LEFT = "box = [[0, -1, 0], [1, 1, 1]]"
 
 
@@ -52,6 +53,26 @@ def test_actuators_add_to_the_snapshots_values(tmp_path, form):
     np.testing.assert_allclose(values["lid", "T"], [[273], [273]])
     starts = [(variables[name].unit, variables[name].start) for name in ("both", "spin", "right", "top")]
     assert starts == [("m/s", 0), ("rad/s", 0), ("K", 310), ("K", 280)]
+
+
+@pytest.mark.parametrize(
+    ("condition", "expected"),
+    [
+        (f"{TURNING} omega 3;", [-3, 0, 0]),
+        (f"{TURNING} omega constant -2;", [2, 0, 0]),
+        (f"{TURNING} omega table ((0 0) (9 1));", None),
+        ("type surfaceNormalFixedValue; refValue uniform -4;", [0, -4, 0]),
+        ("type surfaceNormalFixedValue; refValue uniform -4; ramp table ((0 0) (9 1));", None),
+    ],
+)
+def test_a_placeholder_is_not_taken_for_the_velocity_that_the_solver_computes(tmp_path, condition, expected):
+    append(channel(tmp_path) / "2/U", f"boundaryField {{ lid {{ {condition} value uniform (0 0 0); }} }}")
+    actuator = JET.replace("floor", "lid")
+    if expected is None:
+        with pytest.raises(ValueError, match="no values for lid that are constant"):
+            values_of(tmp_path, actuator, jet=0)
+    else:
+        np.testing.assert_allclose(values_of(tmp_path, actuator, jet=0)[0]["lid", "U"], [expected] * 2)
 
 
 def test_dictionaries_are_read_as_openfoam_merges_them(tmp_path):
