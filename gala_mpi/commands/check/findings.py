@@ -15,6 +15,7 @@ from gala_mpi.units import count_of
 
 # Fewer steps prove nothing: a plant may answer late.
 LEAST_STEPS = 20
+LEAST_EPISODES = 4
 # A longer list without names is rather a dump of the state than a choice of sensors, and often has constants.
 MOST_SENSORS = 16
 # The length of an episode that has no known limit: the horizon of a discount factor of 0.99.
@@ -33,6 +34,13 @@ class Finding:
 
 def findings(trials: Trials, step_limit: int) -> list[Finding]:
     """All of them, warnings first. `step_limit` is the most steps that the rules allow an episode, or 0 if unknown."""
+    outcomes = trials.player.outcomes
+    if _fail_in_first_step(outcomes):
+        text = (
+            f"all {len(outcomes):,} episodes terminated in their first step, with the reward "
+            f"{outcomes[0].rewards[0]:.4g}; if the plant fails, fix that or narrow the actions' ranges"
+        )
+        return [Finding(text)]
     found = [*_of_actions(trials), *_of_sensors(trials), *_of_failures(trials, step_limit)]
     return sorted(found, key=lambda finding: not finding.is_warning)
 
@@ -41,6 +49,14 @@ def listed(names: Iterable[str], total: int) -> str:
     """The first few of `total` names."""
     first = [name for _, name in zip(range(MOST_NAMES), names, strict=False)]
     return ", ".join(first) + (f" and {total - len(first):,} more" if total > len(first) else "")
+
+
+def _fail_in_first_step(outcomes: Sequence[Outcome]) -> bool:
+    """Whether all episodes ended at once with the same cost, which leaves nothing else to judge."""
+    if len(outcomes) < LEAST_EPISODES or not all(one.terminated and len(one.rewards) == 1 for one in outcomes):
+        return False
+    rewards = {one.rewards[0] for one in outcomes}
+    return len(rewards) == 1 and rewards.pop() < 0
 
 
 def _of_actions(trials: Trials) -> Iterator[Finding]:

@@ -100,6 +100,7 @@ def test_it_gives_costs_ranges_and_the_period(check):
         ({"sensor": 0}, "p\\x1b [Pa] = 101325: never changed"),
         ({"failure": 0}, "failing early pays"),
         ({"failure": -3}, "failing early pays"),
+        ({"gains": [1e9, 2e9]}, "all "),
         ({"failure": 5}, None),
         ({"failure": 0, "fault": "goal"}, None),
         ({"delay": 40}, None),
