@@ -50,6 +50,15 @@ class Sensors:
             values |= file.means()
         return values
 
+    def check_reached(self, time_s: float) -> None:
+        """Refuse a file whose rows, as far as they are read, end before this time: its sensors would lag."""
+        for file in self._files:
+            if file.last_s < time_s:
+                raise ValueError(
+                    f"{file.function} has written no row at the end of a period, but only up to {file.last_s:.9g} s; "
+                    "check its timeEnd, and write writeControl in place of outputControl"
+                )
+
 
 class GrowingFile:
     """One file, with the sensors that read it."""
@@ -57,7 +66,8 @@ class GrowingFile:
     def __init__(self, path: Path, sensors: Sequence[Sensor], start_s: float) -> None:
         self._path = path
         self._offset = 0
-        self._last_s = start_s
+        self.last_s = start_s
+        self.function = sensors[0].function
         names, cells = head_of(path)
         self._positions = [(sensor, _position(sensor, names, cells)) for sensor in sensors]
 
@@ -70,12 +80,12 @@ class GrowingFile:
         lines = [line for line in text.decode(errors="replace").splitlines() if line.strip() and line[0] != "#"]
         rows = [_flat(CELL.findall(line)) if "(" in line else line.split() for line in lines]
         means = {sensor.name: self._mean(sensor, position, rows) for sensor, position in self._positions}
-        self._last_s = float(rows[-1][0])
+        self.last_s = float(rows[-1][0])
         return means
 
     def _mean(self, sensor: Sensor, position: int, rows: list[list[str]]) -> float:
         total = 0.0
-        last_s = self._last_s
+        last_s = self.last_s
         for row in rows:
             if sensor.row and sensor.row not in row:
                 continue
@@ -83,18 +93,18 @@ class GrowingFile:
             if time_s > last_s:
                 total += (time_s - last_s) * float(row[position])
                 last_s = time_s
-            elif last_s > self._last_s:
+            elif last_s > self.last_s:
                 raise ValueError(
                     f"the sensor {sensor.name}: {sensor.function} writes several rows for each time; choose one by a "
                     'word in it, as in row = "PATCH"'
                 )
-        if last_s == self._last_s:
+        if last_s == self.last_s:
             which = f" with {excerpt(sensor.row)!r}" if sensor.row else ""
             raise ValueError(
                 f"the sensor {sensor.name}: {sensor.function} has written no row{which} in the period after "
                 f"{last_s:.9g} s; check its timeStart, timeEnd and the sensor's row"
             )
-        return total / (last_s - self._last_s)
+        return total / (last_s - self.last_s)
 
 
 def _flat(cells: Sequence[str]) -> list[str]:

@@ -13,6 +13,8 @@ from gala_mpi.envs.plants.tables import Table, nearest, wrong
 from gala_mpi.text_files import excerpt
 
 ENTRY_KEYS = ("file", "entry")
+# The coupling appends its own values for these to the controlDict.
+REPLACED = ("startTime", "endTime", "deltaT", "maxDeltaT")
 
 
 @dataclass(frozen=True)
@@ -42,6 +44,10 @@ def read_entry(table: Table, case: Case) -> Entry:
     if file.parts[:1] not in (("constant",), ("system",)) or ".." in file.parts or not exists(case.path / file):
         raise wrong(table.label("file"), str(file), "a file in the case's constant or system folder")
     keys = tuple(table.text("entry", '"nu"').split("/"))
+    if str(file) == "system/controlDict" and keys[0] in REPLACED:
+        raise ValueError(
+            f"{table.label('entry')}: {keys[0]} would have no effect; use snapshots, duration or solver_step"
+        )
     parent = entries = read_dictionary(case.path / file)
     for key in keys:
         known = list(entries) if isinstance(entries, dict) else []

@@ -176,6 +176,7 @@ class FoamPlant(Plant):
         if self._sensors is None:
             self._sensors = Sensors(self._copy.results, list(self._coupling.sensors.values()), start_s)
         self._values |= self._sensors.read()
+        self._sensors.check_reached(expected_s - LATENESS * self._period_s)
 
     def _failure(self) -> Exception:
         """Why the solver has ended. If its time step has collapsed, it has written that time, with the step."""

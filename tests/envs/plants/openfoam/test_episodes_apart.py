@@ -11,6 +11,7 @@ from test_openfoam import FORCES, TOP, episode, observed
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.envs.plants.plant_env import PlantEnv
+from gala_mpi.errors import ConfigError
 
 cylinder = test_openfoam.cylinder
 LIBS = 'libs ("libfieldFunctionObjects.so");'
@@ -41,6 +42,17 @@ def test_a_field_that_the_case_derives_only_when_it_writes_is_up_to_date(cylinde
         results.append(episode(cylinder(sensors=sensors, top=TOP.replace("lift", "shear")), [[0.4]]))
     assert results[0].all()
     np.testing.assert_array_equal(*results)
+
+
+def test_a_function_whose_rows_lag_behind_the_period_is_refused(cylinder, tmp_path):
+    append(tmp_path / "flow/system/controlDict", "functions { coefficients { timeEnd 5.04; } }")
+    with pytest.raises(ValueError, match="coefficients has written no row at the end of a period"):
+        episode(cylinder(), [[0]])
+
+
+def test_an_entry_that_the_coupling_replaces_is_refused(cylinder):
+    with pytest.raises(ConfigError, match="deltaT would have no effect"):
+        cylinder(section='entries.step = { file = "system/controlDict", entry = "deltaT" }')
 
 
 @both_builds
