@@ -7,14 +7,19 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from learners import make_algorithm
 from tank_fmu import write_fmu, write_task
+from toy_plant import KEYS
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.plants.plant import PLANTS
 from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.learning.algorithms.base import Controls
 from gala_mpi.train.settings.checks import read_settings
+from gala_mpi.train.settings.resolve import resolve
 from gala_mpi.user_code import SimulatorError
 
 TASK = {
@@ -82,6 +87,34 @@ def test_a_worker_is_the_default_so_that_the_rank_can_learn_meanwhile():
     assert (environment().workers, environment().log_info) == (1, ("failed",))
     assert environment(workers=0).workers == 0
     assert environment().code == [("--env", "task.toml")]
+
+
+def test_a_rank_learns_while_its_plant_computes(tmp_path, monkeypatch):
+    monkeypatch.setitem(PLANTS, "toy", "toy_plant:WaitingModel")
+    # For the worker.
+    Path("toy_kind.py").write_text(f"from gala_mpi.envs.plants.plant import PLANTS\nPLANTS.update({PLANTS})\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    Path("toy.toml").write_text("".join(f"{key} = {value}\n" for key, value in KEYS.items()))
+    given = {"env": "toy.toml", "import": ("toy_kind",), "algorithm": "sac", "simulators": 1, "learning_starts": 0}
+    config = resolve(given).settings.config
+    event = tmp_path / "event"
+    updates = []
+
+    def end_period():
+        """The learner polls only when it has nothing left to learn."""
+        updates.append(int(algorithm.optimisers["critics"].steps))
+        event.touch()
+
+    controls = Controls()
+    controls.poll = end_period
+    with closing(make_simulators(config.environment, 2, site=Site(root=tmp_path), apart=True)) as simulators:
+        algorithm, _ = make_algorithm(config, simulators, controls)
+        for _ in range(3):
+            before = int(algorithm.optimisers["critics"].steps)
+            updates.clear()
+            algorithm.advance(0.0, measure=False)
+            event.unlink()
+    assert updates[0] > before
 
 
 def test_wrong_settings_are_refused():

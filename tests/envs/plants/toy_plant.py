@@ -1,5 +1,7 @@
 """A kind of plant in Python, with which task files are tested apart from any simulator."""
 
+import time
+
 import pytest
 
 from gala_mpi.envs.instance import Instance
@@ -71,6 +73,22 @@ class TankModel(PlantModel):
     @classmethod
     def draft(cls, path):
         return None
+
+
+class WaitingTank(Tank):
+    """A period lasts until the file `event` appears."""
+
+    def advance(self, inputs):
+        while not self.event.exists():
+            time.sleep(0.01)
+        return super().advance(inputs)
+
+
+class WaitingModel(TankModel):
+    def open(self, inputs, outputs, timing, instance):
+        plant = WaitingTank(inputs, outputs, timing.step_s)
+        plant.event = self.path / "event"
+        return plant
 
 
 @pytest.fixture(name="task")
