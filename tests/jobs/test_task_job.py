@@ -3,14 +3,26 @@
 import signal
 
 from conftest import finish, forks
+from foam_cases import openfoam_fixture  # noqa: F401
 from tank_fmu import write_fmu, write_task
 from test_jobs import SLURM, begun, start
 
 
-def test_a_job_on_a_task_file_queues_itself_and_continues(one_mpi, tmp_path):
+def test_a_job_on_an_fmu_queues_itself_and_continues(one_mpi, tmp_path):
     write_fmu(tmp_path / "tank.fmu")
     task = write_task(tmp_path, solver_step="0.05", actions="{ inflow = [0, 5] }")
-    arguments = ("--env", str(task), "--simulators", "2", "--batch-steps", "64", "--total-steps")
+    interrupt_and_continue(one_mpi, tmp_path, "--env", str(task), "--simulators", "2", "--batch-steps", "64")
+    assert not list(tmp_path.rglob("fmu-unpacked-*"))
+
+
+def test_a_job_on_an_openfoam_case_queues_itself_and_continues(openfoam, one_mpi, once, tmp_path):
+    task = openfoam.cylinder(once, tmp_path) / "task.toml"
+    interrupt_and_continue(one_mpi, tmp_path, "--env", str(task), "--batch-steps", "16")
+    assert {path.name for path in tmp_path.glob("run/simulators/*/*")} == {"solver.log"}
+
+
+def interrupt_and_continue(one_mpi, tmp_path, *settings):
+    arguments = (*settings, "--total-steps")
     where = {"environment": forks(one_mpi.python).environment, "given": {**SLURM, **dict(one_mpi.environment)}}
     first = start(tmp_path, *arguments, "100M", **where)
     begun(tmp_path)
@@ -21,4 +33,3 @@ def test_a_job_on_a_task_file_queues_itself_and_continues(one_mpi, tmp_path):
     again = finish(start(tmp_path, *arguments, "200", **where), 60)
     assert again.returncode == 0, again.stderr
     assert (tmp_path / "run" / "segment-1" / "rank-00001.h5").exists()
-    assert not list(tmp_path.rglob("fmu-unpacked-*"))
