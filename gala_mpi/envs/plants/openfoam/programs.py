@@ -15,8 +15,8 @@ from gala_mpi.envs.solvers.solver_log import MARK, LogLimit, log_of, open_log, q
 from gala_mpi.envs.workers.child_process import ProcessTree, child_environment
 
 END_WITHIN_S = 5.0
-# A FATAL IO ERROR is about a file, and so no result of the actions.
-DIVERGED = re.compile(r"sigFpe|Floating point exception|FOAM FATAL ERROR")
+# A FATAL IO ERROR is about a file, unless the solver does not trap exceptions and reads back a residual of its own.
+DIVERGED = re.compile(r"sigFpe|Floating point exception|FOAM FATAL ERROR|word '-?(nan|inf)'")
 NOT_INSTALLED = (
     "source OpenFOAM's etc/bashrc or load its module before mpirun, or install it (Debian: apt install openfoam)"
 )
