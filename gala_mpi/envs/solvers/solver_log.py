@@ -107,15 +107,16 @@ def _end_of(fd: int, since: int = 0) -> bytes:
     return os.pread(fd, READ_BYTES, max(os.fstat(fd).st_size - READ_BYTES, since))
 
 
-def quoted(path: Path, held: BinaryIO | None = None) -> str:
+def quoted(path: Path, held: BinaryIO | None = None, *, keeps_copy: bool = True) -> str:
     """The cause of a crash in the latest start, or its last lines, as a clause to append to an error; may be empty.
 
-    A file that is `held` open is read even if the solver has removed it.
+    A file that is `held` open is read even if the solver has removed it. If it `keeps_copy`, the end of a log in a
+    temporary folder is saved for the user to read.
     """
     try:
         if held is None:
             with path.open("rb") as file:
-                return quoted(path, file)
+                return quoted(path, file, keeps_copy=keeps_copy)
         end = _end_of(held.fileno())
     except OSError:
         return ""
@@ -126,7 +127,7 @@ def quoted(path: Path, held: BinaryIO | None = None) -> str:
     cause, last = cause_and_end([" ".join(printable(line).split()) for line in end.splitlines()])
     parts = {"says": cause, "ends with": last}
     clauses = [f'{verb} "{" | ".join(map(_shortened, lines))}"' for verb, lines in parts.items() if lines]
-    return f"; {_lasting(path, end)} {' and '.join(clauses)}" if clauses else ""
+    return f"; {_lasting(path, end, keeps_copy)} {' and '.join(clauses)}" if clauses else ""
 
 
 def _shortened(line: str) -> str:
@@ -135,10 +136,12 @@ def _shortened(line: str) -> str:
     return line if len(line) <= LONGEST_LINE else f"{line[:half]}...{line[-half:]}"
 
 
-def _lasting(path: Path, end: bytes) -> str:
+def _lasting(path: Path, end: bytes, keeps_copy: bool) -> str:
     """The name of a file that has the `end` of the log, also once a temporary folder is gone."""
     if not is_temporary(path.parent):
         return printable(os.fsencode(path))
+    if not keeps_copy:
+        return "its log"
     try:
         with tempfile.NamedTemporaryFile(prefix="gala-mpi-solver-", suffix=".log", delete=False) as copy:
             copy.write(end)

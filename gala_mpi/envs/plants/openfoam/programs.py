@@ -67,6 +67,10 @@ class Programs:
         assert self._tree, "a program was started"
         code = self._tree.process.returncode
         ending = f"was killed by signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exited with code {code}"
+        # Any number of episodes may diverge, so none leaves a file behind.
+        message = f"{self._name} {ending}{quoted(self._log_path, self._log, keeps_copy=False)}"
+        if code and DIVERGED.search(message) and WRONG_LAUNCHER not in message:
+            return PlantFailedError(message)
         message = f"{self._name} {ending}{quoted(self._log_path, self._log)}"
         if WRONG_LAUNCHER in message:
             return RuntimeError(f"{message}; in command, give the full path of the mpirun that belongs to OpenFOAM")
@@ -78,7 +82,7 @@ class Programs:
                 f"{self._name} ended before its episode did; remove runTimeControl and residualControl from the case, "
                 "and see the manual for the versions of OpenFOAM that are known to work"
             )
-        return PlantFailedError(message) if DIVERGED.search(message) else RuntimeError(message)
+        return RuntimeError(message)
 
     def stop(self) -> None:
         """End the last program, and all that it has started."""

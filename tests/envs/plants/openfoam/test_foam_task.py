@@ -3,8 +3,10 @@
 import random
 import subprocess
 import sys
+import tempfile
 import time
 import tomllib
+from contextlib import closing
 
 import numpy as np
 import pytest
@@ -12,12 +14,14 @@ from foam_cases import TOP, append, channel, load, write
 
 from gala_mpi.commands.inspect import report
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.instance import Instance, temporary_root
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.plants.openfoam.actuators import Actuators, actuator_parts
 from gala_mpi.envs.plants.openfoam.case import Case, unit_of
 from gala_mpi.envs.plants.openfoam.columns import Sensors
 from gala_mpi.envs.plants.openfoam.foam_file import field_values, number, read_dictionary
 from gala_mpi.envs.plants.openfoam.gate import Gate
+from gala_mpi.envs.plants.openfoam.programs import Programs
 from gala_mpi.envs.plants.openfoam.sensors import Sensor
 from gala_mpi.envs.plants.tables import Table
 from gala_mpi.envs.plants.wiring import load_task
@@ -183,6 +187,15 @@ def test_the_digest_follows_all_that_decides_an_episode(tmp_path):
         append(case / name, "a 2;")
         digests.append(load(tmp_path, JET).digests)
     assert len({one["plant"] for one in digests}) == len(digests)
+
+
+@pytest.mark.parametrize(("said", "copies"), [("FOAM FATAL ERROR", 0), ("FOAM FATAL IO ERROR", 1)])
+def test_only_a_fault_leaves_a_copy_of_a_temporary_log(tmp_path, monkeypatch, said, copies):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with closing(Programs(tmp_path, Instance(root=temporary_root()).folder)) as programs:
+        programs.start(["sh", "-c", f"echo {said}; exit 1"]).wait()
+        assert said in str(programs.failure())
+    assert len(list(tmp_path.glob("gala-mpi-solver-*"))) == copies
 
 
 def test_without_openfoam_the_error_says_what_to_install(tmp_path, monkeypatch):
