@@ -6,7 +6,7 @@ import contextlib
 import functools
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, dictionaries, exists, read_dictionary, words
@@ -16,6 +16,8 @@ from gala_mpi.text_files import excerpt
 
 BASE_UNITS = ("kg", "m", "s", "K", "mol", "A", "cd")
 DERIVED_UNITS = {"kg/(m.s2)": "Pa", "kg/s3": "W/m2"}
+# Larger files are meshes, fields, logs and results.
+LARGEST_DICTIONARY_BYTES = 2**16
 
 
 def time_folders(folder: Path) -> dict[float, Path]:
@@ -116,6 +118,28 @@ class Snapshot:
             f"{self.folder / field} has no condition for {patch.name} that can be read; start from a time that the "
             "solver has written"
         )
+
+
+def loose_files(case: Path) -> list[Path]:
+    """The files in a case's top folder that its dictionaries might include."""
+    return sorted(path for path in case.iterdir() if _may_be_dictionary(path))
+
+
+def named_loose_files(case: Path, files: Iterable[Path]) -> list[Path]:
+    """Those of them that these `files` name in quotes, directly or through one another."""
+    others = loose_files(case)
+    found: list[Path] = []
+    waiting = list(filter(_may_be_dictionary, files))
+    while waiting:
+        names = set(re.findall(rb'([^"/\s]+)"', waiting.pop().read_bytes()))
+        named = [path for path in others if os.fsencode(path.name) in names and path not in found]
+        found += named
+        waiting += named
+    return sorted(found)
+
+
+def _may_be_dictionary(path: Path) -> bool:
+    return path.is_file() and path.stat().st_size <= LARGEST_DICTIONARY_BYTES
 
 
 def files_below(folder: Path) -> Iterator[Path]:

@@ -14,14 +14,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from gala_mpi.envs.plants.openfoam.actuators import Actuators, Boundary
-from gala_mpi.envs.plants.openfoam.case import Snapshot, files_below, time_folders
+from gala_mpi.envs.plants.openfoam.case import Snapshot, files_below, loose_files, time_folders
 from gala_mpi.envs.plants.openfoam.controls import ARRIVAL, DEPARTURE, time_name
 from gala_mpi.envs.plants.openfoam.foam_file import Array, compressed, content_of
 
 # A table's time lies this share of a period after the period's end. At its very time the solver would open the next.
 LATENESS = 1e-3
-# Dictionaries may include files from the case's top folder. Larger ones there are logs and results.
-LARGEST_LOOSE_BYTES = 2**16
 # Before the name of a snapshot that is not in use. As a time, an episode that passes it would write into it.
 SET_ASIDE = "galaSnapshot-"
 SLOTS = ("even", "odd")
@@ -40,9 +38,8 @@ class CaseCopy:
         self.remove()
         for name in ("constant", "system"):
             _copy(source / name, path / name)
-        for loose in source.iterdir():
-            if loose.is_file() and loose.stat().st_size <= LARGEST_LOOSE_BYTES:
-                shutil.copyfile(loose, path / loose.name)
+        for loose in loose_files(source):
+            shutil.copyfile(loose, path / loose.name)
 
     def restore(self, snapshot: Snapshot) -> bool:
         """Make the snapshot the only time of a cleared copy. Returns False if it has yet to be added."""

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.envs.plants.openfoam.actuators import Actuators, actuator_parts
-from gala_mpi.envs.plants.openfoam.case import Case, Snapshot, files_below
+from gala_mpi.envs.plants.openfoam.case import Case, Snapshot, files_below, named_loose_files
 from gala_mpi.envs.plants.openfoam.draft import draft_task
 from gala_mpi.envs.plants.openfoam.entries import read_entries
 from gala_mpi.envs.plants.openfoam.sensors import read_sensors
@@ -54,6 +54,7 @@ class FoamModel(PlantModel):
         self._section = section
         self._coupling = Coupling(case.path, _command(section), starts, evaluation_starts or starts, sensors, entries)
         self.path = case.path
+        self._loose_files = named_loose_files(case.path, self._files_in_folders())
         self.variables = {
             **{name: Variable("output", sensor.unit, advice="it is a sensor") for name, sensor in sensors.items()},
             **starts[0].actuators.variables,
@@ -61,7 +62,10 @@ class FoamModel(PlantModel):
         }
 
     def files(self) -> list[Path]:
-        """Those of constant, system and the snapshots for training."""
+        """Those of constant, system and the snapshots for training, and those of the top folder that they name."""
+        return [*self._files_in_folders(), *self._loose_files]
+
+    def _files_in_folders(self) -> list[Path]:
         snapshots = [start.snapshot.folder for start in self._coupling.starts]
         return [
             file for part in (self.path / "constant", self.path / "system", *snapshots) for file in files_below(part)

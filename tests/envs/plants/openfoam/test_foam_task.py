@@ -186,6 +186,11 @@ def test_the_digest_follows_all_that_decides_an_episode(tmp_path):
     for name in ("2/U", "constant/transportProperties", "system/controlDict"):
         append(case / name, "a 2;")
         digests.append(load(tmp_path, JET).digests)
+    append(case / "system/controlDict", '#include "../settings"')
+    append(case / "settings", '#include "more"')
+    for name in ("more", "settings", "more"):
+        append(case / name, "a 2;")
+        digests.append(load(tmp_path, JET).digests)
     assert len({one["plant"] for one in digests}) == len(digests)
 
 
