@@ -110,6 +110,9 @@ def _command(section: Table) -> tuple[str, ...]:
         return ()
     example = '"mpirun -n 4 pimpleFoam -parallel"'
     try:
-        return tuple(shlex.split(section.text("command", example)))
+        words = tuple(shlex.split(section.text("command", example)))
     except ValueError as error:
         raise wrong(section.label("command"), section.values["command"], f"a command such as {example}") from error
+    if "-case" in words:
+        raise ValueError(f"{section.label('command')} runs in a copy, so that your case stays as it is; delete -case")
+    return words

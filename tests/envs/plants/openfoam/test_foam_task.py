@@ -156,6 +156,7 @@ def test_a_file_that_includes_itself_is_refused(tmp_path):
         ({"sensors": 'pressure = { field = "p", at = [1, 2, 3] }'}, "there is no signal p"),
         ({"section": "snapshots = [0.5, 1.9]"}, "no time 1.9; the nearest are 0.5, 2"),
         ({"section": 'command = "mpirun \'"'}, "must be a command"),
+        ({"section": 'command = "icoFoam -case /home/me/case"'}, "delete -case"),
         ({"section": 'entries.x = { file = "../case/system/controlDict", entry = "deltaT" }'}, "constant or system"),
         ({"section": 'entries.x = { file = "constant/transportProperties", entry = "Nu" }'}, "did you mean nu"),
         ({"section": 'entries.x = { file = "constant/transportProperties", entry = "fluid" }'}, "no single number"),
