@@ -6,6 +6,7 @@ import logging
 import os
 import shlex
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 from gala_mpi.config import EnvironmentConfig
@@ -17,6 +18,7 @@ from gala_mpi.inference.results import Evaluation
 from gala_mpi.storage.comparable import ATARI_TASK
 from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, add_comparisons
 from gala_mpi.storage.run_folder import run_id_of, trained_config
+from gala_mpi.storage.stress_tests import STRESS_FILE, StressTest, write_stress_test
 from gala_mpi.user_code import is_nameless
 
 log = logging.getLogger(__name__)
@@ -56,6 +58,20 @@ def store_comparison(job: Job, found: Evaluation, *, borrowed: bool = False) -> 
     except (OSError, ValueError, UsageError) as error:
         path = options.run / COMPARISONS_FILE
         log.warning("%s cannot be written (%s), so the report will lack this comparison", path, first_line(error))
+
+
+def store_stress_test(job: Job, found: Evaluation, test: StressTest) -> None:
+    """Store the stress test of the policy whose undisturbed episodes are `found`. A failure is only a warning."""
+    run = job.options.run
+    if run is None:
+        return
+    try:
+        changes = " ".join(_changes(job, trained_config(run, RUN).environment, found))
+        write_stress_test(run, run_id_of(run, RUN), replace(test, checkpoints=job.checkpoints, changes=changes))
+    except (OSError, ValueError, UsageError) as error:
+        log.warning(
+            "%s cannot be written (%s), so the report will lack this test", run / STRESS_FILE, first_line(error)
+        )
 
 
 def _unfair_starts(found: Evaluation, baseline: Evaluation) -> str:

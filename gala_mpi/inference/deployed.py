@@ -27,6 +27,13 @@ def deployed(
     return player if config.base_controller is None else _Corrected(config, player, simulators, checked)
 
 
+def in_own_units(
+    config: EnvironmentConfig, player: Policy | Baseline, simulators: Simulators, *, greedy: bool
+) -> Baseline:
+    """A player that `deployed` has given, or a baseline, as one whose actions are in the environment's units."""
+    return player if isinstance(player, Baseline) else _PolicyPlayer(config, player, simulators, greedy)
+
+
 class _PolicyPlayer(Baseline):
     """Like a baseline it takes plain observations, and gives decoded actions. It keeps the windows, if any."""
 

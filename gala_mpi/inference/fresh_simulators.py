@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import logging
 import math
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 
@@ -103,8 +104,12 @@ class FreshSimulators:
 
     def renew(self) -> None:
         """Replace simulators that have played by new ones, unless they are `kept`. Raises ConfigError."""
-        if self.kept or not self._used:
-            return
+        if self._used and not self.kept:
+            self.remake(self._config)
+
+    def remake(self, config: EnvironmentConfig) -> None:
+        """Replace the simulators by those of other settings with the same spaces. Raises ConfigError."""
+        self._config = replace(config, workers=self._config.workers)
         old = self.current
         layout = layout_of(old, self._config)
         old.close()
@@ -125,14 +130,20 @@ class FreshSimulators:
         places: range,
         around_step: AroundStep = nullcontext,
         show: Show | None = None,
+        on_step: Callable[[Step], None] | None = None,
     ) -> list[PlayedEpisode]:
         """The episodes of one of `episodes.rounds`. The other arguments and the errors are those of `episodes.play`."""
         self._used = True
-        on_step = None
+        observers = [on_step] if on_step else []
         if self._first_round is None and not self._kind.resets_exactly:
             self._first_round = rules, block, places
-            on_step = self._opening.note
-        return play(player, self.current, rules, block, places.stop, around_step, show, places.start, on_step)
+            observers.append(self._opening.note)
+
+        def observe(step: Step) -> None:
+            for observer in observers:
+                observer(step)
+
+        return play(player, self.current, rules, block, places.stop, around_step, show, places.start, observe)
 
     @property
     def can_replay(self) -> bool:

@@ -22,9 +22,9 @@ from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.user_code import kind_and_text
 
 
-def needs_own_process(job: Job) -> bool:
-    """Whether several players are to use a model of which each process holds just one instance."""
-    return len(job.players) > 1 and (job.options.simulators or job.config.environment.simulators) == 1
+def needs_own_process(job: Job, *, is_repeated: bool = False) -> bool:
+    """Whether several players, or one repeatedly, are to use a model of which each process holds just one instance."""
+    return (len(job.players) > 1 or is_repeated) and (job.options.simulators or job.config.environment.simulators) == 1
 
 
 def make_players(job: Job, simulators: Simulators, warn: Callable[[str], None]) -> list[Policy | Baseline]:

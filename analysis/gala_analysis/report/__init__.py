@@ -17,9 +17,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gala_analysis.command_line import options, output, read_runs, say
-from gala_analysis.report import baselines, model
 from gala_analysis.report.findings import find
-from gala_analysis.report.page import page
+from gala_analysis.report.page import page, questions
 from gala_analysis.tasks import warn_of_mixed_tasks
 
 OUT = "folder for report.html, or the page's own name, which ends in .html; by default the folder of the first run"
@@ -39,7 +38,7 @@ def main(arguments: Sequence[str]) -> None:
     path.write_text(page(found), "utf-8")
     for one in found:
         say(f"{one.name}:")
-        for _, _, answer in [*baselines.questions([one]), *model.questions([one])]:
+        for _, _, answer in questions([one]):
             verdict = answer(one)
             say(f"  {verdict.head}. {verdict.more}".rstrip())
     say(path)

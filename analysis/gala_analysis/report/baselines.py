@@ -11,7 +11,6 @@ from typing import Any
 
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.series import numbers
-from gala_analysis.report.verdicts import QUESTIONS
 from gala_analysis.report.wording import Verdict
 from gala_mpi.storage.comparisons import BETTER, EQUAL, UNDECIDED, WORSE, Comparison, outcome
 from gala_mpi.units import rounded
@@ -28,11 +27,7 @@ HEADS = {
 
 def flaw(found: Findings, one: Comparison) -> str:
     """Why a comparison does not describe the run as it is now; empty if it does."""
-    if one.changes:
-        return f"played on another environment ({one.changes})"
-    if found.end["goes_on"] or one.checkpoints != found.checkpoints:
-        return "the run has trained on, or its checkpoints have changed"
-    return ""
+    return found.flaw_of(one.changes, one.checkpoints)
 
 
 def current(found: Findings) -> list[Comparison]:
@@ -65,10 +60,9 @@ def beats(found: Findings) -> Verdict:
 
 
 def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
-    """`verdicts.QUESTIONS`, with that on baselines if some run was compared with any."""
-    first, *others = QUESTIONS
+    """The question on baselines, if some run was compared with any."""
     compared = any(found.comparisons or found.comparisons_fault for found in all_found)
-    return [first, *([("learning", "Does it beat the baselines?", beats)] if compared else []), *others]
+    return [("learning", "Does it beat the baselines?", beats)] if compared else []
 
 
 def table(found: Findings) -> Iterator[tuple[str, ...]]:

@@ -133,6 +133,15 @@
       },
       words: (spec, x) => kinds.lines.words(spec, x),
     },
+    dots: {
+      options(spec) {
+        const dots = spec.series
+          .filter((one) => !one.hidden)
+          .map((one) => Plot.dot(one.x, { x: one.x, y: spec.labels, fill: colour(one.colour), r: 4.5, fillOpacity: 0.85 }));
+        // The first player is the one that is judged, so it lies on top.
+        return { marginLeft: 136, y: { label: null, domain: spec.labels, grid: true }, marks: dots.reverse() };
+      },
+    },
     edges: {
       options(spec) {
         const sides = { x1: (e) => e[0] - 0.5, x2: (e) => e[0] + 0.5, y1: (e) => e[1] - 0.5, y2: (e) => e[1] + 0.5 };

@@ -14,6 +14,7 @@ import pandas as pd
 
 from gala_analysis.gradients import smooth
 from gala_analysis.learning_curves import band, unbiased
+from gala_analysis.report import stress
 from gala_analysis.report.baselines import levels
 from gala_analysis.report.findings import SIGNALS, Findings
 from gala_analysis.report.series import Figure, lines, numbers, places, thinned
@@ -54,6 +55,7 @@ def figures(all_found: Sequence[Findings]) -> dict[str, Figure]:
             made[f"{table}-{name}"] = signal(all_found, table, name, unit_s, time)
     for number, found in enumerate(all_found):
         of_one = of_run(found, unit_s, {**time, "to": found.last_s / unit_s})
+        made[f"stress-{number}"] = stress.figure(found)
         made |= {f"{name}-{number}": figure for name, figure in of_one.items()}
     return {name: figure for name, figure in made.items() if figure is not None}
 

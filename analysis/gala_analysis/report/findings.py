@@ -29,6 +29,7 @@ from gala_mpi.storage.comparable import OF_ATARI
 from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, checkpoints_mark, read_comparisons
 from gala_mpi.storage.growing_file import left_open
 from gala_mpi.storage.reader import RunError, read_file
+from gala_mpi.storage.stress_tests import STRESS_FILE, StressTest, read_stress_test
 
 WHEN = ("time_s", "update")
 INTERVALS = 120
@@ -93,6 +94,18 @@ class Findings:
     """Why they cannot be read, if so."""
     checkpoints: str = ""
     """The run's `checkpoints_mark` now."""
+    stress_test: StressTest | None = None
+    """As `gala-mpi eval --stress` has stored it."""
+    stress_fault: str = ""
+    """Why it cannot be read, if so."""
+
+    def flaw_of(self, changes: str, checkpoints: str) -> str:
+        """Why an evaluation that stored these does not describe the run as it is now; empty if it does."""
+        if changes:
+            return f"played on another environment ({changes})"
+        if self.end["goes_on"] or checkpoints != self.checkpoints:
+            return "the run has trained on, or its checkpoints have changed"
+        return ""
 
     @property
     def environment(self) -> str:
@@ -163,6 +176,10 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         comparisons, fault = read_comparisons(run.folder, run.run_id), ""
     except (OSError, ValueError) as error:
         comparisons, fault = [], f"{COMPARISONS_FILE}: {first_line(error)}."
+    try:
+        stress_test, stress_fault = read_stress_test(run.folder, run.run_id), ""
+    except (OSError, ValueError) as error:
+        stress_test, stress_fault = None, f"{STRESS_FILE}: {first_line(error)}."
     return Findings(
         name=name,
         group=group,
@@ -185,7 +202,9 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         metrics=by_metric(learning_curves.metric_curves(run, WINDOW)),
         comparisons=comparisons,
         comparisons_fault=fault,
-        checkpoints=checkpoints_mark(run.folder) if comparisons else "",
+        checkpoints=checkpoints_mark(run.folder) if comparisons or stress_test else "",
+        stress_test=stress_test,
+        stress_fault=stress_fault,
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from importlib.resources import files
 from typing import Any
@@ -17,11 +17,11 @@ from gala_analysis.efficiency import frames_per_step
 from gala_analysis.events import RESTART
 from gala_analysis.health import foremost, told
 from gala_analysis.learning_curves import trusted, unseen
-from gala_analysis.report import baselines, learning, model, verdicts
+from gala_analysis.report import baselines, learning, model, stress, verdicts
 from gala_analysis.report.figures import figures, label, looks, metric_keys
 from gala_analysis.report.findings import INTERVALS, SIGNALS, WINDOW, Findings
 from gala_analysis.report.machines import machines
-from gala_analysis.report.wording import lasting
+from gala_analysis.report.wording import Verdict, lasting
 from gala_analysis.style import clock
 from gala_analysis.throughput import STRAGGLES, speed
 from gala_analysis.user_metrics import MEANINGS, PANELS
@@ -53,10 +53,11 @@ def page(all_found: Sequence[Findings]) -> str:
         looks=looks(all_found),
         summary=[
             (section, question, [(number, answer(found)) for number, found in enumerate(all_found)])
-            for section, question, answer in [*baselines.questions(all_found), *model.questions(all_found)]
+            for section, question, answer in questions(all_found)
         ],
         facts=[dict(_measures(all_found[0]))[name] for name in ("environment", "ranks", "exchange", "time")],
         baselines=[list(baselines.table(found)) for found in all_found],
+        stress=list(map(stress.table, all_found)),
         glance=list(glance(all_found)),
         differing=differing(all_found),
         signals=signals(all_found),
@@ -74,6 +75,12 @@ def page(all_found: Sequence[Findings]) -> str:
         # Within a script only "<" could end it.
         numbers=Markup(numbers.replace("<", "\\u003c")),
     )
+
+
+def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
+    """The summary's questions that apply to these runs, each with its section and the function that answers it."""
+    first, *others = verdicts.QUESTIONS
+    return [first, *baselines.questions(all_found), *stress.questions(all_found), *others, *model.questions(all_found)]
 
 
 def meaning(all_found: Sequence[Findings], table: str) -> str:

@@ -4,6 +4,7 @@ options, configuration, parameters    read by rank 0, for all
 video, window                         rank 0: the first episode of the first policy
 episodes                              in rounds, dealt out over the ranks (see `episodes` and `fresh_simulators`)
 estimates, CSV, JSON, plot            rank 0
+stress test                           on all ranks again (see `stress`)
 """
 
 from __future__ import annotations
@@ -11,9 +12,11 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import logging
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn, TypeVar
 
 from gala_mpi import output
 from gala_mpi.commands.eval.options import FILES, EvalOptions
@@ -28,10 +31,11 @@ from gala_mpi.mpi.waiting import Watchdog
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-    from gala_mpi.commands.eval.rank_evaluation import RankEvaluation
-    from gala_mpi.inference.episodes import PlayedEpisode
+    from gala_mpi.commands.eval.rank_evaluation import Played, RankEvaluation
     from gala_mpi.inference.results import Evaluation
+    from gala_mpi.storage.stress_tests import StressTest
 
+T = TypeVar("T")
 HELP = "Measure the return of a run's policy, or of baselines, over whole episodes: gala-mpi eval runs/pong"
 log = logging.getLogger(__name__)
 
@@ -48,7 +52,7 @@ def run(args: list[str], comm: Intracomm) -> int:
     from gala_mpi.commands.eval import report
     from gala_mpi.commands.eval.rank_evaluation import RankEvaluation, starting
     from gala_mpi.inference.comparison import store_comparison
-    from gala_mpi.inference.results import caveats, summarise
+    from gala_mpi.inference.results import caveats
 
     watchdog = Watchdog(f"[{comm.rank}/{comm.size}]")
 
@@ -57,40 +61,75 @@ def run(args: list[str], comm: Intracomm) -> int:
             return RankEvaluation(options, job, comm.rank, comm.size, watchdog)
 
     evaluation = on_all_ranks(comm, start)
-    by_rank = comm.gather(_play(evaluation, comm))
-    stored = comm.allgather(evaluation.all_stored)
-    if by_rank is None:
-        return EXIT_OK
-    played = [one for part in by_rank for one in part]
-    by_player = [[episode for own, episode in played if own == number] for number in range(len(job.players))]
-    results = summarise(job, by_player)
-    for warning in (text for one in results for text in caveats(job, one, comm.size)):
-        log.warning("%s", warning)
-    told = replace(job, options=replace(options, max_episode_steps=evaluation.rules.max_steps))
-    if options.json:
-        output.say(report.as_json(told, results))
-    else:
-        output.say(report.as_text(told, results, evaluation.shown, options.video, continuous=evaluation.continuous))
-    store_comparison(job, results[0])
-    written = _write(options, results) and all(stored) and (evaluation.shown is not None or options.video is None)
-    return EXIT_OK if written else EXIT_UNWRITTEN
-
-
-def _play(evaluation: RankEvaluation, comm: Intracomm) -> list[tuple[int, PlayedEpisode]]:
-    """This rank's episodes. Collective: a refusal is raised on all ranks; any other error ends the job at once."""
-    played, refusal = [], None
+    stress_test = None
     with contextlib.closing(evaluation):
-        try:
-            played = evaluation.play()
-        except UsageError as error:
-            refusal = error
+        began_s = time.monotonic()
+        by_rank = comm.gather(_play(evaluation.play, comm))
+        results = _summarised(job, by_rank) if by_rank else []
+        for warning in (text for one in results for text in caveats(job, one, comm.size)):
+            log.warning("%s", warning)
+        told = replace(job, options=replace(options, max_episode_steps=evaluation.rules.max_steps))
+        # A stress test takes long, and may fail: what has been measured comes out before it.
+        if results and not options.json:
+            output.say(report.as_text(told, results, evaluation.shown, options.video, continuous=evaluation.continuous))
+        if results:
+            store_comparison(job, results[0])
+        written = not results or (_write(options, results) and (evaluation.shown is not None or options.video is None))
+        if options.stress:
+            busy_ranks = sum(map(bool, by_rank or ()))
+            stress_test = _stress(evaluation, job, results, busy_ranks, time.monotonic() - began_s, comm)
+    stored = all(comm.allgather(evaluation.all_stored))
+    if not results:
+        return EXIT_OK
+    if options.json:
+        output.say(report.as_json(told, results, stress_test))
+    elif stress_test:
+        output.say(report.stress_as_text(stress_test))
+    return EXIT_OK if written and stored else EXIT_UNWRITTEN
 
-    def agree() -> None:
-        if refusal is not None:
-            raise refusal
 
-    on_all_ranks(comm, agree)
-    return played
+def _play(play: Callable[[], T], comm: Intracomm) -> T:
+    """What this rank plays. Collective: a refusal is raised on all ranks; any other error ends the job at once."""
+    try:
+        played = play()
+    except UsageError as error:
+        return on_all_ranks(comm, partial(_refuse, error))
+    return on_all_ranks(comm, lambda: played)
+
+
+def _refuse(error: UsageError) -> NoReturn:
+    raise error
+
+
+def _summarised(job: Job, by_rank: Sequence[Played]) -> list[Evaluation]:
+    from gala_mpi.inference.results import summarise
+
+    played = [one for part in by_rank for one in part]
+    return summarise(job, [[episode for own, episode in played if own == number] for number in range(len(job.players))])
+
+
+def _stress(
+    evaluation: RankEvaluation,
+    job: Job,
+    results: Sequence[Evaluation],
+    busy_ranks: int,
+    taken_s: float,
+    comm: Intracomm,
+) -> StressTest | None:
+    """Play the disturbances; rank 0 stores and returns the test. Collective. Only rank 0 knows the `results`."""
+    from gala_mpi.commands.eval import stress
+    from gala_mpi.inference.comparison import store_stress_test
+
+    plan = comm.bcast(stress.make_plan(evaluation, results, busy_ranks, comm.size) if results else None)
+    if results:
+        output.complain(stress.forecast(plan, results, taken_s))
+    by_rank = comm.gather(_play(lambda: stress.play_share(evaluation, plan, comm.rank), comm))
+    if by_rank is None:
+        return None
+    disturbed = {one: _summarised(job, [own.get(one, []) for own in by_rank]) for one in plan.disturbances}
+    test = stress.as_test(job, plan, results, disturbed)
+    store_stress_test(job, results[0], test)
+    return test
 
 
 def _write(options: EvalOptions, results: Sequence[Evaluation]) -> bool:

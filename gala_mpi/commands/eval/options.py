@@ -29,6 +29,9 @@ class EvalOptions(PlayOptions):
     """Record a video of the first episode: .mp4 or .gif."""
     watch: bool = False
     """Show the first episode in a window."""
+    stress: bool = False
+    """Then play all again under sensor noise, late actions, weaker and stronger actuators, and longer episodes. That
+    takes ten times as many steps. The run's report shows the result."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -6,17 +6,22 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 
 from gala_mpi import output
 from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.eval.screens import find_display
-from gala_mpi.commands.eval.shares import share_of
+from gala_mpi.commands.eval.shares import Series, share_of
 from gala_mpi.commands.eval.showing import Showing
 from gala_mpi.config.keywords import has_placeholder
 from gala_mpi.datasets.recording import record_evaluation
 from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.spaces import Array
 from gala_mpi.inference.baselines import Baseline
+from gala_mpi.inference.deployed import in_own_units
+from gala_mpi.inference.disturbances import Disturbance, Disturbed, Spread, obstacle
 from gala_mpi.inference.episodes import PlayedEpisode, Rules, laid_out, longest_episode, rounds
 from gala_mpi.inference.fresh_simulators import FreshSimulators
 from gala_mpi.inference.players import make_players, needs_own_process, refusing_first_reset
@@ -28,6 +33,8 @@ from gala_mpi.mpi.waiting import Watchdog
 PROGRESS_EVERY_S = 10.0
 # The environment's modules may come from a busy network file system.
 IMPORTS_WITHIN_S = 600.0
+# Episodes, each with the number of its player.
+Played = list[tuple[int, PlayedEpisode]]
 log = logging.getLogger(__name__)
 
 
@@ -53,13 +60,21 @@ class RankEvaluation:
         if shows:
             find_display(needed=options.watch)
         site = site_of(options.run, job.config, options.seed, rank * played.simulators)
+        own_process = needs_own_process(job, is_repeated=options.stress)
         self._simulators = FreshSimulators(
-            played, threads, stream=stream, site=site, rendered=shows, own_process=needs_own_process(job)
+            played, threads, stream=stream, site=site, rendered=shows, own_process=own_process
         )
         first = self._simulators.current
         each = rounds(options.episodes, played.simulators)
         knows_instance = first.chain.knows_instance or any(map(has_placeholder, played.env_kwargs))
-        self._share = share_of(each, len(job.players), rank, size, same_rank=knows_instance)
+        self.share_at = partial(share_of, each, len(job.players), same_rank=knows_instance)
+        """The series of a rank, given its number and that of all ranks."""
+        self._share = self.share_at(rank, size)
+        self._environment = played
+        self.spread = Spread(first.observations, first.agents)
+        """On rank 0 under --stress: that of the first player's first episode."""
+        self._notes_spread = options.stress and rank == 0
+        self._condition = ""
         longest = options.max_episode_steps or longest_episode(played, first)
         self.rules = Rules(options.seed, options.greedy, longest, records=bool(options.plot or options.trace))
         self.continuous = not first.actions.choices
@@ -76,17 +91,49 @@ class RankEvaluation:
             self._simulators.close()
             raise
 
-    def play(self) -> list[tuple[int, PlayedEpisode]]:
+    def play(self) -> Played:
         """This rank's episodes, each with the number of its player. Raises UsageError if one cannot play."""
-        found = []
-        for number, series in self._share:
-            self._renew()
-            for block, places in series:
-                found += [(number, episode) for episode in self._round(self._players[number], block, places)]
-                self._played = len(found)
+        found = self._play_share(self._players)
         if self._speaks and len(self._players) > 1 and self._simulators.can_replay:
             self._renew()
             self._simulators.check_replay(self._around_step)
+        return found
+
+    def obstacle(self, disturbance: Disturbance, longest: int) -> str:
+        """Why a disturbance cannot be played after `play`, whose longest episode had so many steps; else empty."""
+        if disturbance.length > 1:
+            try:
+                kind_of(self._environment).with_episodes_of(disturbance.length * longest)
+            except ValueError as error:
+                return str(error)
+        first = self._simulators.current
+        return obstacle(disturbance, first.observations, first.actions, self.spread.deviations())
+
+    def play_disturbed(self, disturbance: Disturbance, share: list[Series], deviations: Array, longest: int) -> Played:
+        """As `play`, after it. Nothing is shown or recorded. Longer episodes stay so for all later calls."""
+        self._share = share
+        self._condition = f"{disturbance.label}: "
+        self._simulators.current.transcriber = None
+        self.rules = replace(self.rules, records=False)
+        if disturbance.length > 1:
+            steps = disturbance.length * longest
+            self.rules = replace(self.rules, max_steps=steps)
+            with starting(self._watchdog, self._timeout_s):
+                self._simulators.remake(kind_of(self._environment).with_episodes_of(steps))
+        first = self._simulators.current
+        players = [in_own_units(self._environment, one, first, greedy=self.rules.greedy) for one in self._players]
+        return self._play_share(
+            [Disturbed(one, disturbance, first.observations, first.actions, deviations) for one in players]
+        )
+
+    def _play_share(self, players: Sequence[Policy | Baseline]) -> Played:
+        found: Played = []
+        self._played = 0
+        for number, series in self._share:
+            self._renew()
+            for block, places in series:
+                found += [(number, episode) for episode in self._round(players[number], block, places)]
+                self._played = len(found)
         return found
 
     def _renew(self) -> None:
@@ -95,11 +142,14 @@ class RankEvaluation:
 
     def _round(self, policy: Policy | Baseline, block: int, places: range) -> list[PlayedEpisode]:
         showing, self._showing = self._showing, None
+        on_step = self.spread.note if self._notes_spread else None
+        self._notes_spread = False
+        play = partial(self._simulators.play, policy, self.rules, block, places, self._around_step, on_step=on_step)
         if showing is None:
-            return self._simulators.play(policy, self.rules, block, places, self._around_step)
+            return play()
         played: list[PlayedEpisode] = []
         try:
-            played = self._simulators.play(policy, self.rules, block, places, self._around_step, showing.show)
+            played = play(show=showing.show)
         finally:
             showing.close(whole=bool(played))
         self.shown = None if showing.broken else played[0]
@@ -111,7 +161,8 @@ class RankEvaluation:
         if self._speaks and time.monotonic() > self._next_s:
             self._next_s = time.monotonic() + PROGRESS_EVERY_S
             all_episodes = sum(len(places) for series in self._share for _, places in series.rounds)
-            output.complain(f"{self._played:,} of {all_episodes:,} episodes of rank 0; {steps:,} steps into the next")
+            done = f"{self._played:,} of {all_episodes:,} episodes of rank 0"
+            output.complain(f"{self._condition}{done}; {steps:,} steps into the next")
         complaint = f"a simulator: no answer within {self._timeout_s:g} s (the run's --simulator-timeout-s)"
         with self._watchdog.limit(self._timeout_s, complaint, renewed=True):
             yield

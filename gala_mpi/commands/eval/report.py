@@ -17,8 +17,9 @@ from gala_mpi.inference.episodes import PlayedEpisode
 from gala_mpi.inference.estimates import Estimate
 from gala_mpi.inference.protocol import Job
 from gala_mpi.inference.results import Evaluation
-from gala_mpi.storage.comparisons import outcome
+from gala_mpi.storage.comparisons import UNDECIDED, outcome
 from gala_mpi.storage.spreadsheets import as_cell
+from gala_mpi.storage.stress_tests import StressTest
 
 COLUMNS = ("policy", "game", "return", "length", "cut")
 GREEDY_HINT = "These actions are sampled, noise included. Add --greedy for the score of the policy that export writes."
@@ -62,7 +63,7 @@ def as_csv(found: Sequence[Evaluation]) -> str:
     return text.getvalue()
 
 
-def as_json(job: Job, found: Sequence[Evaluation]) -> str:
+def as_json(job: Job, found: Sequence[Evaluation], stress_test: StressTest | None = None) -> str:
     """The summary, without the single episodes."""
     players = [
         {
@@ -90,6 +91,8 @@ def as_json(job: Job, found: Sequence[Evaluation]) -> str:
             }
             for policy, baseline, gain, deterministic in _differences(found)
         ]
+    if stress_test:
+        about["stress"] = {"players": stress_test.players, "conditions": list(map(asdict, stress_test.conditions))}
     return json.dumps(about, indent=1)
 
 
@@ -156,6 +159,23 @@ def as_text(
         where = f" in {video}" if video is not None else ""
         lines.append(f"Shown{where}: an episode of {shown.length:,} steps with a return of {shown.episode_return:,g}.")
     return "\n".join(lines)
+
+
+def stress_as_text(test: StressTest) -> str:
+    """The table of mean returns, and where the first player falls behind a baseline."""
+    is_compared = bool(test.conditions[0].outcomes)
+    rows = [["disturbance", *test.players, f"{test.players[0]} is" if is_compared else ""]]
+    for condition in test.conditions:
+        returns = [_number(value) for value in condition.returns] or ["-"] * len(test.players)
+        rows.append([condition.label, *returns, test.verdict(condition)])
+    if not is_compared:
+        ending = ["Add --baseline to see where the policy falls behind your own controller."]
+    else:
+        ending = test.first_defeats()
+        if any(UNDECIDED in condition.outcomes for condition in test.conditions):
+            ending.append("Where it is undecided, it may be behind: raise --episodes.")
+        ending = ending or ["Under no disturbance does it fall behind a baseline."]
+    return "\n".join(["", "Mean returns under stress:", "", *_table(rows), *ending])
 
 
 def _table(rows: list[list[str]]) -> list[str]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
@@ -216,6 +216,12 @@ class Kind:
     def restart_advice(self) -> str | None:
         """What the error of a step adds if --max-env-restarts cannot cover it; None if it can."""
         return None
+
+    def with_episodes_of(self, steps: int) -> EnvironmentConfig:
+        """Settings whose episodes last so many steps, unless the simulator ends them. Raises ValueError."""
+        if not self.can_be_remade:
+            raise ValueError("the simulator cannot be made again")
+        return replace(self.config, max_episode_steps=steps)
 
     @property
     def resets_exactly(self) -> bool:

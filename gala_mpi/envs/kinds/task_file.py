@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import logging
 import shlex
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.config.keywords import keyword
 from gala_mpi.envs.instance import Instance, current_instance
 from gala_mpi.envs.kinds.kind import Kind
 from gala_mpi.envs.plants.plant_env import FAILED, PlantEnv
@@ -17,6 +19,7 @@ from gala_mpi.envs.plants.stored_task import changed_parts, store_task
 from gala_mpi.envs.plants.wiring import Task, load_task
 from gala_mpi.errors import ConfigError, at_home
 
+DURATION = "duration"
 RECORD = "record"
 log = logging.getLogger(__name__)
 
@@ -64,10 +67,26 @@ class TaskFileKind(Kind):
     def check(self, *, dry: bool = False) -> None:
         """Read the task and the plant's description. None of the plant's code runs."""
         self.check_ranks()
-        allowed = {RECORD} if self._task.file.model.can_record else set()
+        allowed = [DURATION, *([RECORD] if self._task.file.model.can_record else [])]
         if self.options_of(Instance()).keys() - allowed:
-            which = f"only {RECORD}=FOLDER" if allowed else "none"
-            raise ConfigError.because("env_kwargs", f"a task file takes {which}; set values in its [parameters]")
+            remedy = "set values in its [parameters]"
+            raise ConfigError.because("env_kwargs", f"a task file takes only {' and '.join(allowed)}; {remedy}")
+        try:
+            self._played_task()
+        except ValueError as error:
+            raise ConfigError.because("env_kwargs", str(error)) from error
+
+    def _played_task(self) -> Task:
+        """The task, with the duration of --env-kwargs. Raises ValueError."""
+        options = self.options_of(Instance())
+        return self._task.lasting(options[DURATION]) if DURATION in options else self._task
+
+    def with_episodes_of(self, steps: int) -> EnvironmentConfig:
+        """The series must be long enough for that."""
+        duration_s = steps * self._task.file.timing.period_s
+        self._task.lasting(duration_s)
+        others = [text for text in self.config.env_kwargs if keyword(text, Instance())[0] not in (DURATION, RECORD)]
+        return replace(self.config, max_episode_steps=None, env_kwargs=(*others, f"{DURATION}={duration_s!r}"))
 
     def warn_of_settings(self) -> None:
         """Name inputs that nothing sets, and units that differ."""
@@ -92,7 +111,7 @@ class TaskFileKind(Kind):
         tries_step = task.file.model.step_may_be_coarse and instance.index == 0 and not made_later
         if tries_step and (warning := coarse_step_warning(task, instance)):
             log.warning("%s", warning)
-        return PlantEnv(task, instance, record=_record_folder(options))
+        return PlantEnv(self._played_task(), instance, record=_record_folder(options))
 
     @property
     def most_per_process(self) -> int | None:
@@ -101,7 +120,7 @@ class TaskFileKind(Kind):
 
     def rules(self) -> dict[str, Any]:
         """The duration in periods, unless --max-episode-steps is shorter."""
-        periods = self._task.file.timing.periods
+        periods = self._played_task().file.timing.periods
         return {"truncated_after": min(periods, self.step_limit or periods)}
 
     def store(self, run: Path) -> None:

@@ -6,6 +6,7 @@ the series' values, and earlier values of any of the first four.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import hashlib
@@ -15,8 +16,8 @@ from pathlib import Path
 
 from gala_mpi.envs.plants.formula import Formula, Reference
 from gala_mpi.envs.plants.plant import TIME, Value, Variable
-from gala_mpi.envs.plants.tables import as_number, is_whole, nearest, wrong
-from gala_mpi.envs.plants.task_file import TaskFile, about_task, read_task_file
+from gala_mpi.envs.plants.tables import as_number, as_seconds, is_whole, nearest, wrong
+from gala_mpi.envs.plants.task_file import MOST_STEPS, TaskFile, about_task, read_task_file
 from gala_mpi.signals import Signal, Signals
 from gala_mpi.text_files import excerpt
 
@@ -75,6 +76,20 @@ class Task:
                     "appears in a formula; rename them in the header"
                 )
             file.series.load(self._used_columns)
+        self._check_series_length()
+
+    def lasting(self, duration: object) -> Task:
+        """The task with another duration, given as in its file, for playing only. Raises ValueError."""
+        periods = as_seconds("duration", duration) / self.file.timing.period_s
+        if not is_whole(periods) or not 1 <= round(periods) <= MOST_STEPS["duration"]:
+            raise wrong("duration", duration, f"a multiple of the period, {self.file.timing.period_s:g} s")
+        timing = dataclasses.replace(self.file.timing, periods=round(periods))
+        task = copy.copy(self)
+        task.file = dataclasses.replace(self.file, timing=timing)
+        task._check_series_length()
+        return task
+
+    def _check_series_length(self) -> None:
         self.series_starts(evaluation=False)
         self.series_starts(evaluation=True)
 

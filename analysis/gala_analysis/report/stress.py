@@ -1,0 +1,78 @@
+"""What the report says and draws of a run's stress test. As with baselines, only a current one is judged and drawn."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from gala_analysis.report.findings import Findings
+from gala_analysis.report.series import Figure, numbers
+from gala_analysis.report.wording import Verdict
+from gala_mpi.storage.comparisons import BETTER
+from gala_mpi.storage.stress_tests import StressTest
+from gala_mpi.units import rounded
+
+AGAIN = "Run gala-mpi eval with --stress and --baseline."
+ROW_PIXELS = 26
+MARGIN_PIXELS = 62
+COLOURS = 7
+
+
+def current(found: Findings) -> StressTest | None:
+    """The run's stress test, if it describes the run as it is now."""
+    test = found.stress_test
+    return test if test and not found.flaw_of(test.changes, test.checkpoints) else None
+
+
+def withstands(found: Findings) -> Verdict:
+    """Whether the policy stays ahead of its baselines under all disturbances."""
+    test = found.stress_test
+    if test is None:
+        return Verdict("unknown", "There is no stress test", f"{found.stress_fault} {AGAIN}".strip())
+    if why := found.flaw_of(test.changes, test.checkpoints):
+        return Verdict("unknown", "There is no current stress test", f"The last one does not count: {why}. {AGAIN}")
+    if not test.conditions[0].outcomes:
+        return Verdict("unknown", "The stress test has no baseline", AGAIN)
+    if defeats := test.first_defeats():
+        return Verdict("bad", "It falls behind a baseline", " ".join(defeats))
+    if unclear := [one.label for one in test.conditions if set(one.outcomes) - {BETTER}]:
+        return Verdict("look", "It is not always clearly ahead", f"See these disturbances: {', '.join(unclear)}.")
+    return Verdict("good", "It stays ahead of the baselines", "That holds under every disturbance that was played.")
+
+
+def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
+    """The question on stress, if some run was tested."""
+    is_tested = any(found.stress_test or found.stress_fault for found in all_found)
+    return [("learning", "Does it withstand disturbances?", withstands)] if is_tested else []
+
+
+def table(found: Findings) -> list[list[str]]:
+    """A header, and a row for each condition; empty without a current test."""
+    if (test := current(found)) is None:
+        return []
+    rows = [["disturbance", *test.players, "outcome"]]
+    for one in test.conditions:
+        rows.append([one.label, *(list(map(rounded, one.returns)) or [""] * len(test.players)), test.verdict(one)])
+    return rows
+
+
+def figure(found: Findings) -> Figure | None:
+    """Each player's mean return as a dot, in a row for each condition that was played."""
+    if (test := current(found)) is None:
+        return None
+    played = [one for one in test.conditions if one.returns]
+    by_player = list(zip(*(one.returns for one in played), strict=True))
+    series = [
+        {"name": name, "x": numbers(returns), "colour": f"c{number % COLOURS}"}
+        for number, (name, returns) in enumerate(zip(test.players, by_player, strict=True))
+    ]
+    least, most = min(map(min, by_player)), max(map(max, by_player))
+    margin = 0.03 * (most - least) or 1.0
+    return {
+        "kind": "dots",
+        "x": "mean return",
+        "from": least - margin,
+        "to": most + margin,
+        "height": MARGIN_PIXELS + ROW_PIXELS * len(played),
+        "labels": [one.label for one in played],
+        "series": series,
+    }

@@ -1,0 +1,118 @@
+"""The file stress.json of a run: its latest stress test. `eval --stress` writes it, the report reads it. Local.
+
+Its names are only ever shown: nothing in it is imported or run.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from gala_mpi.files import read_file, write_file
+from gala_mpi.formats import NewerFormatError, check_format
+from gala_mpi.storage.comparisons import BETTER, EQUAL, UNDECIDED, WORSE
+
+STRESS_FILE = "stress.json"
+FORMAT = 1
+LARGEST_BYTES = 2**22
+UNDISTURBED = "none"
+
+
+@dataclass(frozen=True)
+class Condition:
+    """The mean return of each player under one disturbance, and the first player's `outcomes` against its baselines.
+
+    Both are empty if it was `skipped`, which says why. Those of a `family` follow each other, the mildest first.
+    """
+
+    family: str
+    label: str
+    returns: tuple[float, ...] = ()
+    outcomes: tuple[str, ...] = ()
+    skipped: str = ""
+
+
+@dataclass(frozen=True)
+class StressTest:
+    """The first of the `players` is judged against the last ones, its baselines. The first condition is undisturbed.
+
+    `checkpoints` and `changes` are those of a `Comparison`.
+    """
+
+    players: tuple[str, ...]
+    conditions: tuple[Condition, ...]
+    greedy: bool
+    episodes: int
+    checkpoints: str = ""
+    changes: str = ""
+
+    def baselines_with(self, condition: Condition, outcome: str) -> list[str]:
+        """The baselines against which the first player has this outcome."""
+        baselines = self.players[len(self.players) - len(condition.outcomes) :]
+        return [name for name, own in zip(baselines, condition.outcomes, strict=True) if own == outcome]
+
+    def verdict(self, condition: Condition) -> str:
+        """The gravest outcome of a condition, in words."""
+        if condition.skipped:
+            return f"not played: {condition.skipped}"
+        for outcome, words in ((WORSE, "behind"), (UNDECIDED, "undecided against"), (EQUAL, "equal to")):
+            if names := self.baselines_with(condition, outcome):
+                return f"{words} {' and '.join(names)}"
+        return "ahead" if condition.outcomes else ""
+
+    def first_defeats(self) -> list[str]:
+        """For each baseline that the first player falls behind: the mildest disturbance of each family that does it."""
+        undisturbed, *others = self.conditions
+        lines = []
+        for name in dict.fromkeys(name for one in self.conditions for name in self.baselines_with(one, WORSE)):
+            mildest: dict[str, str] = {}
+            for condition in others:
+                if name in self.baselines_with(condition, WORSE):
+                    mildest.setdefault(condition.family, condition.label)
+            if name in self.baselines_with(undisturbed, WORSE):
+                lines.append(f"It is behind {name} even without a disturbance.")
+            else:
+                lines.append(f"It first falls behind {name} with {', or with '.join(mildest.values())}.")
+        return lines
+
+
+def write_stress_test(run: Path, run_id: str, test: StressTest) -> None:
+    """Store it in place of the last one. Raises OSError, and NewerFormatError if a later version wrote the file."""
+    try:
+        read_stress_test(run, run_id)
+    except NewerFormatError:
+        raise
+    except ValueError:
+        pass
+    write_file(run / STRESS_FILE, json.dumps({"format": FORMAT, "run_id": run_id, **asdict(test)}, indent=1).encode())
+
+
+def read_stress_test(run: Path, run_id: str) -> StressTest | None:
+    """That of this run, if it has one. Raises OSError, and ValueError if the file is damaged or too new."""
+    try:
+        found = json.loads(read_file(run / STRESS_FILE, LARGEST_BYTES))
+        check_format(found["format"], FORMAT)
+        if found["run_id"] != run_id:
+            return None
+        players = tuple(map(str, found["players"]))
+        conditions = tuple(_condition(one, len(players)) for one in found["conditions"])
+        if not conditions[0].returns:
+            raise ValueError("it has no undisturbed returns")
+        about = str(found["checkpoints"]), str(found["changes"])
+        return StressTest(players, conditions, bool(found["greedy"]), int(found["episodes"]), *about)
+    except FileNotFoundError:
+        return None
+    except (LookupError, TypeError, OverflowError, RecursionError) as error:
+        raise ValueError("it is no stress test") from error
+
+
+def _condition(given: Any, players: int) -> Condition:
+    returns = tuple(map(float, given["returns"]))
+    outcomes = tuple(given["outcomes"])
+    is_whole = len(returns) == (0 if given["skipped"] else players) and all(map(math.isfinite, returns))
+    if not is_whole or len(outcomes) >= players or set(outcomes) - {BETTER, WORSE, UNDECIDED, EQUAL}:
+        raise ValueError("a condition's results do not fit the players")
+    return Condition(str(given["family"]), str(given["label"]), returns, outcomes, str(given["skipped"]))

@@ -1,0 +1,146 @@
+"""eval --stress: each disturbance does what it says, to all players alike, on any number of ranks."""
+
+import json
+import shutil
+from pathlib import Path
+
+import gymnasium
+import numpy as np
+import pytest
+from learned import Alone, Patient, learned_run
+from toy_plant import task_fixture  # noqa: F401
+
+from gala_analysis.report import stress
+from gala_analysis.report.findings import find
+from gala_analysis.report.page import page
+from gala_analysis.runs import read_run
+from gala_mpi.commands.eval import command
+from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.inference.baselines import Baseline
+from gala_mpi.inference.disturbances import Disturbance, Disturbed
+
+RAMP = ["--env", "Ramp-v0", "--import", "ramps", "--episodes", "3", "--stress"]
+
+
+@pytest.fixture
+def evaluate(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(command, "Watchdog", lambda name: Patient())
+    monkeypatch.syspath_prepend(Path(__file__).parent)
+    monkeypatch.chdir(tmp_path)
+
+    def evaluated(*args):
+        assert command.run(list(map(str, args)), Alone()) == 0
+        return capsys.readouterr()
+
+    return evaluated
+
+
+def conditions(printed):
+    return {one["label"]: one["skipped"] or one["returns"] for one in json.loads(printed)["stress"]["conditions"]}
+
+
+def test_each_disturbance_gives_its_known_return(evaluate):
+    said = evaluate(*RAMP, "--baseline", "ramps:rising", "--baseline", "4", "--json")
+    assert conditions(said.out) == {
+        "none": [1 + 3 + 5 + 7 + 9, 20],
+        # The counter that it reads gets no noise.
+        "sensor noise of 10 %": [25, 20],
+        "sensor noise of 30 %": [25, 20],
+        "actions 1 period late": [1 + 1 + 3 + 5 + 7, 20],
+        "actions 2 periods late": [1 + 1 + 1 + 3 + 5, 20],
+        "actuators at 80 %": pytest.approx([20, 16]),
+        "actuators at 60 %": pytest.approx([15, 12]),
+        "actuators at 125 %": [1.25 * 16 + 10, 25],
+        "actuators at 150 %": [1.5 * 9 + 10 + 10, 30],
+        "episodes twice as long": [25 + 5 * 10, 40],
+    }
+    assert "9 conditions, about 300 more steps" in said.err
+
+
+def test_the_table_names_the_mildest_disturbance_that_puts_it_behind(evaluate):
+    said = evaluate(*RAMP, "--baseline", "ramps:rising", "--baseline", "4", "--baseline", "6").out
+    assert "It first falls behind baseline 4 with actions 1 period late." in said
+    assert "It is behind baseline 6 even without a disturbance." in said
+
+
+def test_a_range_without_zero_scales_about_its_middle_and_an_own_end_is_not_lengthened(evaluate):
+    keywords = [word for text in ("low=300", "high=310", "ends_after=2") for word in ("--env-kwargs", text)]
+    found = conditions(evaluate(*RAMP, *keywords, "--baseline", "310", "--json").out)
+    assert found["actuators at 60 %"] == [2 * 308]
+    assert found["episodes twice as long"] == "the episodes end by themselves"
+
+
+def test_a_task_file_gets_a_longer_duration_if_its_series_allows(evaluate, task):
+    path = task().file.path
+    options = ["--env", path, "--baseline", "zero", "--episodes", "1", "--json"]
+    periods = task().file.timing.periods
+    longer = json.loads(evaluate(*options, "--env-kwargs", f"duration={2 * task().file.timing.total_s}").out)
+    assert longer["protocol"]["truncated_after"] == 2 * periods
+    found = conditions(evaluate(*options, "--stress").out)
+    assert found["episodes twice as long"] == [longer["baselines"][0]["mean"]["value"]] != found["none"]
+    task(f"time,wind\n0,1\n{task().file.timing.total_s},2\n", observe='["wind"]')
+    assert "data.csv" in conditions(evaluate(*options, "--stress").out)["episodes twice as long"]
+
+
+class Echo(Baseline):
+    def act(self, observations, where):
+        return observations.copy()
+
+
+def disturbed(deviations, rows, **strength):
+    box = gymnasium.spaces.Box(-100, 100, (2,), np.float64)
+    player = Disturbed(
+        Echo(), Disturbance("", "", **strength), Observations.of(box), Actions.of(box), np.array(deviations)
+    )
+    player.begin(1, rows)
+    return player
+
+
+def test_noise_has_its_share_of_each_sensors_deviation_whoever_plays_beside():
+    pair, single = (disturbed([10.0, 0.0], rows, noise=0.3) for rows in (range(2), range(1, 2)))
+    shown = np.array([pair.act(np.ones((2, 2)), np.ones(2, bool)) for _ in range(2000)])
+    np.testing.assert_allclose(shown.std(axis=0), [[3, 0], [3, 0]], rtol=0.05)
+    np.testing.assert_array_equal(single.act(np.ones((1, 2)), np.ones(1, bool)), shown[0, 1:])
+    assert max(pair.act(np.full((2, 2), 100.0), np.ones(2, bool)).max() for _ in range(20)) == 100
+
+
+def test_no_late_action_crosses_into_the_next_episode():
+    player = disturbed([0, 0], range(2), delay=2)
+    arrived = []
+    for step in range(1, 7):
+        arrived.append(player.act(np.full((2, 2), float(step)), np.ones(2, bool))[:, 0].tolist())
+        player.forget(np.array([step == 3, False]))
+    assert np.transpose(arrived).tolist() == [[1, 1, 1, 4, 4, 4], [1, 1, 1, 2, 3, 4]]
+
+
+def test_ranks_share_the_conditions_and_find_the_same(evaluate, one_mpi):
+    options = [*RAMP, "--baseline", "ramps:doubting", "--baseline", "random", "--json"]
+    alone = conditions(evaluate(*options).out)
+    assert alone["sensor noise of 30 %"][0] < alone["none"][0] == 0
+    done = one_mpi.run(5, "-m", "gala_mpi", "eval", *options, cwd=Path(__file__).parent)
+    assert done.returncode == 0, done.stderr
+    assert "on 4 ranks" in done.stderr
+    assert conditions(done.stdout) == alone
+
+
+def test_the_report_shows_a_runs_test_until_it_is_outdated_or_damaged(evaluate, once, tmp_path):
+    run = shutil.copytree(learned_run(once), tmp_path / "run")
+    options = [run, "--greedy", "--episodes", "3", "--baseline", "random", "--stress", "--json"]
+    found = conditions(evaluate(*options).out)
+    assert found["actuators at 80 %"] == "the actions are discrete"
+    findings = find(read_run(run), "run")
+    assert stress.figure(findings)["series"][0]["x"][0] == pytest.approx(found["none"][0], rel=1e-3)
+    assert "actions 2 periods late" in page([findings])
+
+    path = run / "stress.json"
+    stored = json.loads(path.read_text())
+    for change, words in [
+        ({"checkpoints": "other"}, "has trained on"),
+        ({"format": 2}, "stress.json"),
+        ({"conditions": []}, "stress.json"),
+        ({"players": ["one"]}, "stress.json"),
+    ]:
+        path.write_text(json.dumps(stored | change))
+        findings = find(read_run(run), "run")
+        assert words in stress.withstands(findings).more
+        assert stress.figure(findings) is None
