@@ -51,10 +51,12 @@ class Controls:
         self.shortest_step_s = self._step_s * COLLAPSED_SHARE
         self._longest_step_s = min(number(entries, "maxDeltaT") or math.inf, timing.step_s)
         self._adjusts_step = word(entries, "adjustTimeStep") in SWITCHED_ON
+        units_s = own_step_s if word(entries, "writeControl") in ("", "timeStep") else 1.0
+        self._write_interval_s = (number(entries, "writeInterval") or math.inf) * units_s
 
     def text(self, start_s: float, periods: int, *, writes_fields: bool) -> str:
         """The entries for a run of so many periods, at whose end the solver is held too."""
-        writing = "purgeWrite 0;" if writes_fields else f"writeControl timeStep; writeInterval {NEVER};"
+        writing = self._recording(periods) if writes_fields else f"writeControl timeStep; writeInterval {NEVER};"
         own = [*self._own_functions(), *self._derived_fields()]
         functions = "\n    ".join([*own, *self._probes(), *self._guard(), *self._gate()])
         return f"""
@@ -74,6 +76,11 @@ functions
     {functions}
 }}
 """
+
+    def _recording(self, periods: int) -> str:
+        """Fields at the case's interval, and at least once. Adjusting steps to those times would change the episode."""
+        interval_s = min(self._write_interval_s, periods * self._timing.period_s)
+        return f"purgeWrite 0; writeControl runTime; writeInterval {interval_s!r};"
 
     def _each_period(self, verb: str) -> str:
         """For "write", this also makes an adjusted time step end at the period's end."""

@@ -147,6 +147,21 @@ def test_a_patch_follows_its_series_without_lag(cylinder, tmp_path):
     np.testing.assert_allclose(flows / (2 * 2.2 * 0.01), [0, 0.01, 0.02, 0, -0.02], atol=1e-4)
 
 
+@pytest.mark.parametrize(
+    ("settings", "times"),
+    [
+        ("writeInterval 100;", ["5", "5.125"]),
+        ("writeControl timeStep; writeInterval 10;", ["5", "5.05", "5.1"]),
+        ("adjustTimeStep yes; maxCo 0.7; writeControl adjustableRunTime; writeInterval 0.075;", ["5", "5.075"]),
+    ],
+)
+def test_a_recorded_episode_has_fields_and_is_the_same_episode(cylinder, tmp_path, settings, times):
+    append(tmp_path / "flow/system/controlDict", settings)
+    recorded = episode(cylinder(), [[0.3]] * 4, record=tmp_path / "kept")
+    np.testing.assert_array_equal(recorded, episode(cylinder(), [[0.3]] * 4))
+    assert sorted(path.parent.name for path in tmp_path.glob("kept/*/U")) == times
+
+
 def test_a_solver_that_is_killed_is_a_fault_and_no_divergence(cylinder, tmp_path):
     with PlantEnv(cylinder(), Instance(root=tmp_path)) as env:
         env.reset(seed=0)
