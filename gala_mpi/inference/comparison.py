@@ -86,10 +86,12 @@ def _changes(job: Job, trained: EnvironmentConfig, found: Evaluation) -> Iterato
     from gala_mpi.envs.kinds.registry import kind_of
 
     played = job.config.environment
-    if played.env == trained.env and job.options.run and kind_of(played).changed_files(job.options.run):
+    kind = kind_of(played)
+    if played.env == trained.env and job.options.run and kind.changed_files(job.options.run):
         yield f"--env {shlex.quote(played.env)} (changed since training)"
     for name in ATARI_TASK:
-        if _meaning(played, name) != _meaning(trained, name) and (value := getattr(played, name)) is not None:
+        ours, theirs = (_meaning(config, name, kind.recording_keywords) for config in (played, trained))
+        if ours != theirs and (value := getattr(played, name)) is not None:
             for one in value if isinstance(value, tuple) else [value]:
                 yield f"--{name.replace('_', '-')} {shlex.quote(str(one))}"
     everyone: Sequence[Evaluation] = [found, *found.baselines.values()]
@@ -97,9 +99,11 @@ def _changes(job: Job, trained: EnvironmentConfig, found: Evaluation) -> Iterato
         yield f"--max-episode-steps {job.options.max_episode_steps}"
 
 
-def _meaning(config: EnvironmentConfig, name: str) -> Any:
+def _meaning(config: EnvironmentConfig, name: str, ignored_keywords: Sequence[str]) -> Any:
     """A setting's value, however it is spelled."""
     if name == "env_command" and config.env_command:
         program, *words = shlex.split(config.env_command)
         return os.path.realpath(program), words
-    return config.keywords if name == "env_kwargs" else getattr(config, name)
+    if name == "env_kwargs":
+        return {key: value for key, value in config.keywords.items() if key not in ignored_keywords}
+    return getattr(config, name)

@@ -66,6 +66,8 @@ class Kind:
     """What messages call one of its environments, such as "an Atari game". A kind with `settings` needs it."""
     settings: ClassVar[tuple[str, ...]] = ()
     """The fields of EnvironmentConfig that no other kind reads."""
+    recording_keywords: ClassVar[tuple[str, ...]] = ()
+    """The keys of --env-kwargs that only keep episodes, and change none."""
     most_simulators: ClassVar[int] = SIMULATORS
     """The limit on --simulators."""
 

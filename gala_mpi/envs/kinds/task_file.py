@@ -28,6 +28,7 @@ class TaskFileKind(Kind):
     """The environment is the path of a task file."""
 
     starts_anywhere = False
+    recording_keywords = (RECORD,)
 
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:
