@@ -11,6 +11,8 @@ from foam_cases import append, both_builds, openfoam_fixture  # noqa: F401
 from gala_mpi.envs.instance import Instance
 from gala_mpi.envs.plants.plant_env import PlantEnv
 from gala_mpi.envs.plants.wiring import load_task
+from gala_mpi.storage.comparisons import read_comparisons
+from gala_mpi.storage.run_folder import run_id_of
 
 # k-epsilon with an adjusted time step. The case's own probes write only with its fields.
 JUNCTION = """
@@ -86,6 +88,11 @@ def test_a_turbulent_junction_trains_under_ppo_with_evaluations(openfoam, one_mp
     said = train(one_mpi, tmp_path, "--out", "run", "--total-steps", "20", "--eval-every", "10", "--eval-episodes", "1")
     assert "2 ranks x 1 simulator" in said
     assert re.search(r"finished: \d+ steps.*failed 0\b", said)
+    options = ["--env", "task.toml", "--episodes", "2", "--baseline", "zero", "--env-kwargs", "record=kept"]
+    done = one_mpi.run(1, "-m", "gala_mpi", "eval", "run", *options, cwd=tmp_path, timeout_s=300)
+    assert done.returncode == 0, done.stderr
+    assert len(list(tmp_path.glob("kept/*/U"))) > 1
+    assert [one.changes for one in read_comparisons(tmp_path / "run", run_id_of(tmp_path / "run"))] == [""]
 
 
 @both_builds
