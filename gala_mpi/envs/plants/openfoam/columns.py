@@ -31,6 +31,8 @@ def head_of(path: Path) -> tuple[list[str], list[str]]:
             return names, CELL.findall(line)
         # As in "(total_x total_y total_z)", but not "max(T)".
         names = [name if name.count("(") == name.count(")") else name.strip("()") for name in line[1:].split()]
+        # continuityError writes one before each name.
+        names = [name for name in names if name != "#"]
     return names, []
 
 

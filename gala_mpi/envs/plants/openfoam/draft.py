@@ -106,13 +106,16 @@ def _columns(case: Case, function: str) -> Iterator[str]:
         prefix = [function, path.stem] if len(paths) > 1 else [function]
         # Probes have numbers for names, or none.
         is_named = len(names) > 1 and not names[1].isdigit()
+        # A word, such as a patch's name, marks a row.
+        marks = {index: cell for index, cell in enumerate(cells) if re.match(r"[A-Za-z]", cell)}
+        row = f", row = {quoted(marks[1])}" if 1 in marks else ""
         for index, name in enumerate(names if is_named else cells):
-            if 0 < index <= MOST_LISTED:
+            if 0 < index <= MOST_LISTED and index not in marks:
                 is_tuple = (not is_named or len(names) == len(cells)) and cells[index].startswith("(")
                 column = f"column = {quoted(name) if is_named else index}"
                 component = ', component = "x"' if is_tuple else ""
                 key = _name(*prefix, name if is_named else str(index))
-                yield f"# {key} = {{ function = {quoted(function)}{file}, {column}{component} }}"
+                yield f"# {key} = {{ function = {quoted(function)}{file}, {column}{row}{component} }}"
 
 
 def _actuators(snapshot: Snapshot, fields: dict[str, str]) -> Iterator[str]:

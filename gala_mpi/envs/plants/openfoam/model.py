@@ -23,6 +23,7 @@ from gala_mpi.envs.plants.tables import Table, as_number, wrong
 MOST_PERIODS = 100_000
 # With a later start, the digits of a time's name could not tell a table's time from its period's end.
 LATEST_START_PERIODS = 1e7
+LAUNCHERS = ("mpirun", "mpiexec")
 
 
 class FoamModel(PlantModel):
@@ -115,4 +116,6 @@ def _command(section: Table) -> tuple[str, ...]:
         raise wrong(section.label("command"), section.values["command"], f"a command such as {example}") from error
     if "-case" in words:
         raise ValueError(f"{section.label('command')} runs in a copy, so that your case stays as it is; delete -case")
+    if "-parallel" not in words and any(Path(word).name.startswith(LAUNCHERS) for word in words):
+        raise ValueError(f"{section.label('command')} would solve the whole case on each rank; add -parallel")
     return words

@@ -161,6 +161,7 @@ def test_a_file_that_includes_itself_is_refused(tmp_path):
         ({"section": 'entries.x = { file = "constant/transportProperties", entry = "Nu" }'}, "did you mean nu"),
         ({"section": 'entries.x = { file = "constant/transportProperties", entry = "fluid" }'}, "no single number"),
         ({"section": 'entries.x = { file = "constant/transportProperties", entry = "a" }'}, "keep its old value"),
+        ({"section": 'command = "/usr/bin/mpirun -n 2 icoFoam"'}, "add -parallel"),
         ({"case": "case/system"}, "is no OpenFOAM case"),
     ],
 )
@@ -232,6 +233,14 @@ def test_every_line_of_the_draft_can_be_used(tmp_path):
     path.write_text("\n".join(lines).replace("SENSOR", "forces_total_y").replace("ACTUATOR", "floor_T"))
     units = {name: variable.unit for name, variable in load_task(path).variables.items()}
     assert units.items() >= {"T_probe": "K", "U_probe": "m/s", "lid_jet": "m/s", "floor_T": "K", "nu": "m2/s"}.items()
+
+
+def test_the_drafts_columns_are_numbers_in_a_row_of_their_own(tmp_path):
+    path = channel(tmp_path) / "postProcessing/forces/0/yPlus.dat"
+    path.parent.mkdir(parents=True)
+    path.write_text("# Time # patch # max\n2 floor 5\n2 lid 6\n")
+    lines = [line[2:] for line in report([str(tmp_path)]).splitlines() if "{ function" in line]
+    assert tomllib.loads("\n".join(lines)) == {"forces_max": {"function": "forces", "column": "max", "row": "floor"}}
 
 
 TABLES = {
