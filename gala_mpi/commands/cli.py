@@ -23,7 +23,7 @@ HELP_OF_ALL = """usage: gala-mpi [COMMAND] [OPTIONS]
 commands, each with a --help that lists its settings:
   train      train a policy; the command may be left out
              mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/pong
-  inspect    draft a task file for an FMU or an OpenFOAM case
+  inspect    draft a task file for an FMU or OpenFOAM case: gala-mpi inspect plant.fmu
   check      play a few steps of a simulator, and show its costs, ranges and faults
              gala-mpi check --env Pendulum-v1
   doctor     examine MPI, the nodes and the file system before a run
