@@ -1,7 +1,5 @@
 """Memory that keeps growing gets one warning, wherever below the rank it is. What grows by design gets none."""
 
-import ctypes
-import gc
 import subprocess
 import sys
 import threading
@@ -123,11 +121,9 @@ def test_only_the_ranks_of_its_node_share_the_limit(rank, caplog, monkeypatch, l
 
 @pytest.mark.parametrize("is_replay", [True, False])
 def test_a_replay_that_fills_is_no_leak(rank, caplog, is_replay):
-    # Memory that earlier tests have freed would be filled without any growth.
-    gc.collect()
-    ctypes.CDLL(None).malloc_trim(0)
     row = transition_type(Observations.of(Box(0, 1, (1000,))), Actions.of(Box(0, 1, (1,))))
-    replay = Replay(row, 20_000)
+    # Too large for memory that earlier tests have freed, which calloc would clear, and so touch, all at once.
+    replay = Replay(row, 200_000)
 
     def step():
         replay.add(np.ones(800, row))
