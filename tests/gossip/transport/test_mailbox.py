@@ -16,6 +16,8 @@ PROGRAM = str(PROGRAMS / "stress_mailbox.py")
 TCP = {
     "MPIR_CVAR_NOLOCAL": "1",
     "MPIR_CVAR_CH4_NETMOD": "ofi",
+    # These ranks never wait long: sleeping between polls would only slow them down.
+    "MPIR_CVAR_ENABLE_HEAVY_YIELD": "0",
     "I_MPI_FABRICS": "ofi",
     "FI_PROVIDER": "tcp",
     **UCX_OVER_TCP,
