@@ -1,6 +1,6 @@
 """Which tests `make test` leaves to `make test-rest`: those marked `extended` here, or by themselves.
 
-`make test` has ten minutes on two cores, one MPI library, no root and no system package. To tune it, change costly.txt
+`make test` has 150 seconds on two cores, one MPI library, no root and no system package. To tune it, change costly.txt
 or the tables below. Tests marked `check` stay in it, whatever time they take.
 """
 

@@ -94,7 +94,7 @@ def run(folder, *words, code=0, env=None):
     return done
 
 
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.extended)])
 @pytest.mark.parametrize("case", CASES)
 def test_it_acts_as_predict_does(case, seed, tmp_path):
     (seen, taken, given), policy = CASES[case], exported(tmp_path, *CASES[case], seed)
