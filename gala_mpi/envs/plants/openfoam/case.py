@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, dictionaries, exists, read_dictionary, words
+from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, dictionaries, exists, number, read_dictionary, words
 from gala_mpi.envs.plants.openfoam.mesh import Mesh, Patch
 from gala_mpi.envs.plants.tables import NUMBER, nearest
 from gala_mpi.text_files import excerpt
@@ -24,6 +24,12 @@ def time_folders(folder: Path) -> dict[float, Path]:
     """The folders in `folder` that are named like a time, in rising order."""
     found = {float(path.name): path for path in folder.glob("*/") if re.fullmatch(NUMBER, path.name)}
     return dict(sorted(found.items()))
+
+
+def time_step_s(folder: Path) -> float:
+    """The step with which a solver reached the time of this folder; 0 if no solver has written it."""
+    path = folder / "uniform/time"
+    return (number(read_dictionary(path), "deltaT") or 0.0) if exists(path) else 0.0
 
 
 def unit_of(tokens: list[str]) -> str:

@@ -17,7 +17,7 @@ DEPARTURE = "galaDeparture"
 GATE_FIELD = "galaGate"
 # The function object at which the other ranks of a decomposed case wait for the first.
 BARRIER = "galaBarrier"
-# The function object that ends a run whose adjusted time step has fallen to this share of the case's deltaT.
+# The function object that ends a run whose adjusted time step has fallen to this share of its usual length.
 STEP_GUARD = "galaStepGuard"
 COLLAPSED_SHARE = 1e-3
 NEVER = 2**31 - 1
@@ -30,9 +30,14 @@ def time_name(time_s: float) -> str:
 
 
 class Controls:
-    """Settings for a case with these expanded `entries`. `field` is any that the solver has. Raises ValueError."""
+    """Settings for a case with these expanded `entries`. Raises ValueError.
 
-    def __init__(self, entries: Dictionary, timing: Timing, sensors: Sequence[Sensor], field: str) -> None:
+    `field` is any that the solver has. `developed_step_s` is the time step at a snapshot, or 0.
+    """
+
+    def __init__(
+        self, entries: Dictionary, timing: Timing, sensors: Sequence[Sensor], field: str, developed_step_s: float = 0.0
+    ) -> None:
         self.application = word(entries, "application")
         self._timing = timing
         self._sensors = sensors
@@ -40,6 +45,12 @@ class Controls:
         self._functions = entries.get("functions", {})
         if not isinstance(self._functions, dict):
             raise ValueError("the functions of system/controlDict are a list; put them in { } in place of ( )")
+        for name, function in dictionaries(self._functions).items():
+            if word(function, "type") == "timeActivatedFileUpdate" and word(function, "enabled") in ("", *SWITCHED_ON):
+                raise ValueError(
+                    f"the function {name} of system/controlDict changes files, which an episode does not read again; "
+                    "disable it, and give the case the files that hold after the snapshots"
+                )
         for sensor in sensors:
             if sensor.point is None and sensor.function not in self._functions:
                 problem = f"system/controlDict has no function {sensor.function}"
@@ -48,7 +59,8 @@ class Controls:
         if own_step_s <= 0:
             raise ValueError("system/controlDict has no deltaT above 0; add one")
         self._step_s = timing.period_s / max(math.ceil(timing.period_s / own_step_s * (1 - ROUNDING)), timing.substeps)
-        self.shortest_step_s = self._step_s * COLLAPSED_SHARE
+        # With an adjusted step, deltaT is often only a tiny first one.
+        self.shortest_step_s = max(self._step_s, min(developed_step_s, timing.step_s)) * COLLAPSED_SHARE
         self._longest_step_s = min(number(entries, "maxDeltaT") or math.inf, timing.step_s)
         self._adjusts_step = word(entries, "adjustTimeStep") in SWITCHED_ON
         units_s = own_step_s if word(entries, "writeControl") in ("", "timeStep") else 1.0

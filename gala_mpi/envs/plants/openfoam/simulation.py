@@ -11,12 +11,12 @@ import numpy as np
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.envs.plants.openfoam.actuators import Actuators
-from gala_mpi.envs.plants.openfoam.case import Snapshot
+from gala_mpi.envs.plants.openfoam.case import Snapshot, time_step_s
 from gala_mpi.envs.plants.openfoam.case_copy import LATENESS, CaseCopy
 from gala_mpi.envs.plants.openfoam.columns import Sensors
 from gala_mpi.envs.plants.openfoam.controls import ARRIVAL, DEPARTURE, GATE_FIELD, Controls, time_name
 from gala_mpi.envs.plants.openfoam.entries import Entry
-from gala_mpi.envs.plants.openfoam.foam_file import Reader, exists, number, read_dictionary
+from gala_mpi.envs.plants.openfoam.foam_file import Reader
 from gala_mpi.envs.plants.openfoam.gate import Gate
 from gala_mpi.envs.plants.openfoam.programs import Programs
 from gala_mpi.envs.plants.openfoam.sensors import Sensor
@@ -115,7 +115,8 @@ class FoamPlant(Plant):
         self._programs.run(["foamDictionary", "-expand", CONTROL_DICT], expanded)
         entries = Reader(expanded.read_bytes(), self._coupling.case / CONTROL_DICT).entries()
         sensors = list(self._coupling.sensors.values())
-        return Controls(entries, timing, sensors, self._start.actuators.boundaries[0].field)
+        field = self._start.actuators.boundaries[0].field
+        return Controls(entries, timing, sensors, field, time_step_s(self._start.snapshot.folder))
 
     def _begin(self, start: Start, given: Mapping[str, float]) -> None:
         self._end_episode()
@@ -181,10 +182,8 @@ class FoamPlant(Plant):
     def _failure(self) -> Exception:
         """Why the solver has ended. If its time step has collapsed, it has written that time, with the step."""
         for folder in self._copy.written_times():
-            if exists(folder / "uniform/time"):
-                step_s = number(read_dictionary(folder / "uniform/time"), "deltaT")
-                if step_s and step_s < self._controls.shortest_step_s:
-                    return PlantFailedError(f"the solver's time step fell to {step_s:.2g} s")
+            if 0 < (step_s := time_step_s(folder)) < self._controls.shortest_step_s:
+                return PlantFailedError(f"the solver's time step fell to {step_s:.2g} s")
         return self._programs.failure()
 
     def _end_episode(self) -> None:

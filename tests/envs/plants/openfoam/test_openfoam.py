@@ -115,7 +115,9 @@ def test_a_decomposed_case_gives_the_same_signals(openfoam, cylinder, tmp_path):
     assert not solvers_in(tmp_path)
 
 
-@pytest.mark.parametrize("settings", ["", "adjustTimeStep yes; maxCo 1;"], ids=["overflow", "collapsed step"])
+@pytest.mark.parametrize(
+    "settings", ["", "adjustTimeStep yes; maxCo 1; deltaT 1e-12;"], ids=["overflow", "collapsed step"]
+)
 def test_divergence_costs_the_failure_reward_and_the_next_episode_is_whole(cylinder, tmp_path, settings, caplog):
     append(tmp_path / "flow/system/controlDict", settings)
     top = f"{TOP.replace('0.1', '1')}[actions]\njet = [-1e9, 1e9]"
@@ -191,6 +193,7 @@ def test_training_and_evaluation_draw_their_own_snapshots(cylinder, tmp_path):
         ({"section": 'command = "pimpleFoam -parallel"'}, "", "the mpirun that belongs to OpenFOAM"),
         ({"section": 'command = "buoyantPimpleFoam"'}, "", "FOAM FATAL .*thermophysicalProperties"),
         ({"section": 'command = "checkMesh"'}, "", "ended before its episode did"),
+        ({}, "functions { swap { type timeActivatedFileUpdate; } }", "swap .* changes files"),
         ({}, "functions { coefficients { timeStart 100; } }", "coefficients writes|has written no row"),
     ],
 )
