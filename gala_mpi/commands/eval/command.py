@@ -51,8 +51,6 @@ def run(args: list[str], comm: Intracomm) -> int:
     # Only now: torch takes seconds to import, and a bad option should be told at once.
     from gala_mpi.commands.eval import report
     from gala_mpi.commands.eval.rank_evaluation import RankEvaluation, starting
-    from gala_mpi.inference.comparison import store_comparison
-    from gala_mpi.inference.results import caveats
 
     watchdog = Watchdog(f"[{comm.rank}/{comm.size}]")
 
@@ -61,31 +59,38 @@ def run(args: list[str], comm: Intracomm) -> int:
             return RankEvaluation(options, job, comm.rank, comm.size, watchdog)
 
     evaluation = on_all_ranks(comm, start)
-    stress_test = None
     with contextlib.closing(evaluation):
         began_s = time.monotonic()
-        by_rank = comm.gather(_play(evaluation.play, comm))
-        results = _summarised(job, by_rank) if by_rank else []
-        for warning in (text for one in results for text in caveats(job, one, comm.size)):
-            log.warning("%s", warning)
+        by_rank = comm.gather(_play(evaluation.play, comm)) or []
+        taken_s = time.monotonic() - began_s
+        stored = all(comm.allgather(evaluation.all_stored))
         told = replace(job, options=replace(options, max_episode_steps=evaluation.rules.max_steps))
-        # A stress test takes long, and may fail: what has been measured comes out before it.
-        if results and not options.json:
-            output.say(report.as_text(told, results, evaluation.shown, options.video, continuous=evaluation.continuous))
-        if results:
-            store_comparison(job, results[0])
-        written = not results or (_write(options, results) and (evaluation.shown is not None or options.video is None))
-        if options.stress:
-            busy_ranks = sum(map(bool, by_rank or ()))
-            stress_test = _stress(evaluation, job, results, busy_ranks, time.monotonic() - began_s, comm)
-    stored = all(comm.allgather(evaluation.all_stored))
-    if not results:
-        return EXIT_OK
-    if options.json:
-        output.say(report.as_json(told, results, stress_test))
-    elif stress_test:
-        output.say(report.stress_as_text(stress_test))
-    return EXIT_OK if written and stored else EXIT_UNWRITTEN
+        # A stress test takes long: what has been measured comes out before it.
+        results, written = on_all_ranks(comm, lambda: _report(options, job, told, evaluation, by_rank))
+        if options.stress and (test := _stress(evaluation, job, results, sum(map(bool, by_rank)), taken_s, comm)):
+            output.say(report.as_json(told, results, test) if options.json else report.stress_as_text(test))
+    return EXIT_UNWRITTEN if results and not (written and stored) else EXIT_OK
+
+
+def _report(
+    options: EvalOptions, job: Job, told: Job, evaluation: RankEvaluation, by_rank: Sequence[Played]
+) -> tuple[list[Evaluation], bool]:
+    """Print and store the results; returns them, and whether all was written. Local. Only rank 0 has `by_rank`."""
+    from gala_mpi.commands.eval import report
+    from gala_mpi.inference.comparison import store_comparison
+    from gala_mpi.inference.results import caveats
+
+    if not by_rank:
+        return [], True
+    results = _summarised(job, by_rank)
+    for warning in (text for one in results for text in caveats(job, one, len(by_rank))):
+        log.warning("%s", warning)
+    if not options.json:
+        output.say(report.as_text(told, results, evaluation.shown, options.video, continuous=evaluation.continuous))
+    elif not options.stress:
+        output.say(report.as_json(told, results))
+    store_comparison(job, results[0])
+    return results, _write(options, results) and (evaluation.shown is not None or options.video is None)
 
 
 def _play(play: Callable[[], T], comm: Intracomm) -> T:
@@ -120,7 +125,8 @@ def _stress(
     from gala_mpi.commands.eval import stress
     from gala_mpi.inference.comparison import store_stress_test
 
-    plan = comm.bcast(stress.make_plan(evaluation, results, busy_ranks, comm.size) if results else None)
+    made = on_all_ranks(comm, lambda: stress.make_plan(evaluation, results, busy_ranks, comm.size) if results else None)
+    plan = comm.bcast(made)
     if results:
         output.complain(stress.forecast(plan, results, taken_s))
     by_rank = comm.gather(_play(lambda: stress.play_share(evaluation, plan, comm.rank), comm))

@@ -73,6 +73,8 @@ class RankEvaluation:
         self._environment = played
         self.spread = Spread(first.observations, first.agents)
         """On rank 0 under --stress: that of the first player's first episode."""
+        self._is_stressed = options.stress
+        self._is_closed = False
         self._notes_spread = options.stress and rank == 0
         self._condition = ""
         longest = options.max_episode_steps or longest_episode(played, first)
@@ -92,12 +94,21 @@ class RankEvaluation:
             raise
 
     def play(self) -> Played:
-        """This rank's episodes, each with the number of its player. Raises UsageError if one cannot play."""
-        found = self._play_share(self._players)
-        if self._speaks and len(self._players) > 1 and self._simulators.can_replay:
-            self._renew()
-            self._simulators.check_replay(self._around_step)
-        return found
+        """This rank's episodes, each with the number of its player. Raises UsageError if one cannot play.
+
+        It closes what no stress test needs: other ranks may take hours longer, or end the job.
+        """
+        try:
+            found = self._play_share(self._players)
+            is_compared = len(self._players) > 1 or self._is_stressed
+            if self._speaks and is_compared and self._simulators.can_replay:
+                self._renew()
+                self._simulators.check_replay(self._around_step)
+            return found
+        finally:
+            self._close_file()
+            if not self._is_stressed:
+                self.close()
 
     def obstacle(self, disturbance: Disturbance, longest: int) -> str:
         """Why a disturbance cannot be played after `play`, whose longest episode had so many steps; else empty."""
@@ -113,7 +124,6 @@ class RankEvaluation:
         """As `play`, after it. Nothing is shown or recorded. Longer episodes stay so for all later calls."""
         self._share = share
         self._condition = f"{disturbance.label}: "
-        self._simulators.current.transcriber = None
         self.rules = replace(self.rules, records=False)
         if disturbance.length > 1:
             steps = disturbance.length * longest
@@ -168,6 +178,15 @@ class RankEvaluation:
             yield
 
     def close(self) -> None:
-        """Close the file of transitions, and free the simulators."""
-        self.all_stored = self._file is None or self._file.close()
-        self._simulators.close()
+        """Close the file of transitions, and free the simulators, unless that is done."""
+        if not self._is_closed:
+            self._is_closed = True
+            self._close_file()
+            self._simulators.close()
+
+    def _close_file(self) -> None:
+        file = self._file
+        self._file = None
+        if file is not None:
+            self._simulators.current.transcriber = None
+            self.all_stored = file.close()

@@ -6,6 +6,7 @@ Where they leave ranks idle, those form further crews, and the crews share the d
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -68,10 +69,11 @@ def forecast(plan: Plan, results: Sequence[Evaluation], undisturbed_s: float) ->
 
 
 def play_share(evaluation: RankEvaluation, plan: Plan, rank: int) -> dict[Disturbance, Played]:
-    """This rank's episodes under each disturbance of its crew. Local. Raises UsageError."""
+    """This rank's episodes under each disturbance of its crew. Then it closes. Local. Raises UsageError."""
     crew, position = divmod(rank, plan.crew)
     share = evaluation.share_at(position, plan.crew)
-    return {one: evaluation.play_disturbed(one, share, plan.deviations, plan.longest) for one in plan.of_crew(crew)}
+    with contextlib.closing(evaluation):
+        return {one: evaluation.play_disturbed(one, share, plan.deviations, plan.longest) for one in plan.of_crew(crew)}
 
 
 def as_test(

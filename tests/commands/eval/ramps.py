@@ -8,10 +8,15 @@ class Ramp(gymnasium.Env):
     """Shows the step's number twice: as it is, and with a fraction that the seed draws."""
 
     observation_space = gymnasium.spaces.Box(-np.inf, np.inf, (2,), np.float64)
+    open_instances = 0
 
     def __init__(self, low=-10.0, high=10.0, ends_after=None):
         self.action_space = gymnasium.spaces.Box(low, high, (1,), np.float64)
         self.ends_after = ends_after
+        Ramp.open_instances += 1
+
+    def close(self):
+        Ramp.open_instances -= 1
 
     def reset(self, *, seed=None, options=None):
         super().reset(seed=seed)

@@ -7,6 +7,7 @@ from pathlib import Path
 import gymnasium
 import numpy as np
 import pytest
+import ramps
 from learned import Alone, Patient, learned_run
 from toy_plant import task_fixture  # noqa: F401
 
@@ -16,10 +17,13 @@ from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
 from gala_mpi.commands.eval import command
 from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import Baseline
 from gala_mpi.inference.disturbances import Disturbance, Disturbed
 
 RAMP = ["--env", "Ramp-v0", "--import", "ramps", "--episodes", "3", "--stress"]
+# Several simulators need no worker, which takes a second to start.
+QUICK = ["--env", "Ramp-v0", "--import", "ramps", "--episodes", "2", "--baseline", "4"]
 
 
 @pytest.fixture
@@ -28,8 +32,8 @@ def evaluate(tmp_path, capsys, monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parent)
     monkeypatch.chdir(tmp_path)
 
-    def evaluated(*args):
-        assert command.run(list(map(str, args)), Alone()) == 0
+    def evaluated(*args, comm=None):
+        assert command.run(list(map(str, args)), comm or Alone()) == 0
         return capsys.readouterr()
 
     return evaluated
@@ -144,3 +148,33 @@ def test_the_report_shows_a_runs_test_until_it_is_outdated_or_damaged(evaluate, 
         findings = find(read_run(run), "run")
         assert words in stress.withstands(findings).more
         assert stress.figure(findings) is None
+
+
+def test_a_rank_frees_its_simulators_before_it_waits_for_the_others(evaluate):
+    class Watching(Alone):
+        def gather(self, value):
+            still_open.append(ramps.Ramp.open_instances - before)
+            return [value]
+
+    before = ramps.Ramp.open_instances
+    still_open = []
+    evaluate(*QUICK, comm=Watching())
+    evaluate(*QUICK, "--stress", comm=Watching())
+    assert still_open == [0, 2, 0]
+
+
+@pytest.mark.parametrize("failing", ["report.as_text", "stress.make_plan"])
+def test_all_ranks_hear_of_a_refusal_on_rank_0(evaluate, monkeypatch, failing):
+    class Listening(Alone):
+        def allgather(self, value):
+            heard.append(value)
+            return [value]
+
+    def refuse(*args, **keywords):
+        raise UsageError("the task file is gone")
+
+    heard = []
+    monkeypatch.setattr(f"gala_mpi.commands.eval.{failing}", refuse)
+    with pytest.raises(UsageError):
+        evaluate(*QUICK, "--stress", comm=Listening())
+    assert "is gone" in str(heard[-1])
