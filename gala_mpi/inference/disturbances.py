@@ -13,6 +13,7 @@ from gala_mpi.inference.baselines import Baseline, Bools
 
 # Keeps the sensors' noise apart from that of a random baseline, which has the same seed.
 NOISE_STREAM = 1
+OWN_END = "the episodes end by themselves"
 
 
 @dataclass(frozen=True)

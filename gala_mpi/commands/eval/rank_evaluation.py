@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -21,7 +22,7 @@ from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Array
 from gala_mpi.inference.baselines import Baseline
 from gala_mpi.inference.deployed import in_own_units
-from gala_mpi.inference.disturbances import Disturbance, Disturbed, Spread, obstacle
+from gala_mpi.inference.disturbances import OWN_END, Disturbance, Disturbed, Spread, obstacle
 from gala_mpi.inference.episodes import PlayedEpisode, Rules, laid_out, longest_episode, rounds
 from gala_mpi.inference.fresh_simulators import FreshSimulators
 from gala_mpi.inference.players import make_players, needs_own_process, refusing_first_reset
@@ -113,10 +114,13 @@ class RankEvaluation:
     def obstacle(self, disturbance: Disturbance, longest: int) -> str:
         """Why a disturbance cannot be played after `play`, whose longest episode had so many steps; else empty."""
         if disturbance.length > 1:
+            kind = kind_of(self._environment)
             try:
-                kind_of(self._environment).with_episodes_of(disturbance.length * longest)
+                kind.with_episodes_of(disturbance.length * longest)
             except ValueError as error:
                 return str(error)
+            if longest < min(kind.longest_episode() or math.inf, self.rules.max_steps):
+                return OWN_END
         first = self._simulators.current
         return obstacle(disturbance, first.observations, first.actions, self.spread.deviations())
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from gala_mpi.commands.eval.rank_evaluation import Played, RankEvaluation
 from gala_mpi.envs.spaces import Array
-from gala_mpi.inference.disturbances import DISTURBANCES, Disturbance
+from gala_mpi.inference.disturbances import DISTURBANCES, OWN_END, Disturbance
 from gala_mpi.inference.protocol import Job
 from gala_mpi.inference.results import Evaluation
 from gala_mpi.storage.comparisons import outcome
@@ -84,7 +84,7 @@ def as_test(
     for one in DISTURBANCES:
         why = plan.skipped.get(one, "")
         if not why and one.length > 1 and _longest(disturbed[one]) <= plan.longest:
-            why = "the episodes end by themselves"
+            why = OWN_END
         if why:
             conditions.append(Condition(one.family, one.label, skipped=why))
         else:

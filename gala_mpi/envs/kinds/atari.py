@@ -91,6 +91,10 @@ class Atari(Kind):
         found = {name: getattr(self.config, name) for name in RULES}
         return found | {"fire_after_lost_life": self.config.episodic_life}
 
+    def with_episodes_of(self, steps: int) -> EnvironmentConfig:
+        """A game has no limit in steps."""
+        raise ValueError("an Atari game keeps its --max-frames")
+
     def longest_episode(self) -> int:
         """The steps that --max-frames allows."""
         return math.ceil(self.config.max_frames / self.config.frame_skip)

@@ -16,6 +16,8 @@ from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
 from gala_mpi.commands.eval import command
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import Baseline
@@ -178,3 +180,14 @@ def test_all_ranks_hear_of_a_refusal_on_rank_0(evaluate, monkeypatch, failing):
     with pytest.raises(UsageError):
         evaluate(*QUICK, "--stress", comm=Listening())
     assert "is gone" in str(heard[-1])
+
+
+def test_no_step_is_spent_on_longer_episodes_unless_a_limit_has_ended_one(evaluate):
+    assert "8 conditions" in evaluate(*QUICK, "--stress", "--env-kwargs", "ends_after=2").err
+    cut = evaluate(*QUICK, "--stress", "--json", "--max-episode-steps", "2").out
+    assert conditions(cut)["episodes twice as long"] == [16]
+
+
+def test_an_atari_game_is_not_given_a_step_limit_that_it_refuses():
+    with pytest.raises(ValueError, match="max-frames"):
+        kind_of(EnvironmentConfig(env="ALE/Pong-v5")).with_episodes_of(10)
