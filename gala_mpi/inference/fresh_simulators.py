@@ -45,6 +45,7 @@ class FreshSimulators:
 
     Attributes:
         current: The simulators that play now.
+        has_failed: Set it after an error: `renew` then replaces even those that are `kept`.
         no_worker: Why a model that was to have its own process is in this one; empty otherwise.
     """
 
@@ -69,6 +70,7 @@ class FreshSimulators:
         self._kind = kind_of(config)
         self.kept = kept or self._kind.resets_exactly or not self._kind.can_be_remade
         self._used = False
+        self.has_failed = False
         self._opening = _Recording(math.inf if self.kept else OPENING_STEPS)
         self._first_round: tuple[Rules, int, range] | None = None
         seed_at_start(*stream)
@@ -104,7 +106,7 @@ class FreshSimulators:
 
     def renew(self) -> None:
         """Replace simulators that have played by new ones, unless they are `kept`. Raises ConfigError."""
-        if self._used and not self.kept:
+        if self.has_failed or (self._used and not self.kept):
             self.remake(self._config)
 
     def remake(self, config: EnvironmentConfig) -> None:
@@ -121,6 +123,7 @@ class FreshSimulators:
         self.current.succeed(old)
         adopt(self.current, self._config, layout, "its first instance")
         self._used = False
+        self.has_failed = False
 
     def play(
         self,

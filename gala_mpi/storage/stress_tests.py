@@ -26,6 +26,8 @@ class Condition:
     """The mean return of each player under one disturbance, and the first player's `outcomes` against its baselines.
 
     Both are empty if it was `skipped`, which says why. Those of a `family` follow each other, the mildest first.
+    `failure` names the players that met an error, and the first error. Both are empty then too, unless restarted
+    simulators have played other episodes instead.
     """
 
     family: str
@@ -33,6 +35,7 @@ class Condition:
     returns: tuple[float, ...] = ()
     outcomes: tuple[str, ...] = ()
     skipped: str = ""
+    failure: str = ""
 
 
 @dataclass(frozen=True)
@@ -58,10 +61,16 @@ class StressTest:
         """The gravest outcome of a condition, in words."""
         if condition.skipped:
             return f"not played: {condition.skipped}"
+        if condition.failure:
+            return "unknown: an episode failed"
         for outcome, words in ((WORSE, "behind"), (UNDECIDED, "undecided against"), (EQUAL, "equal to")):
             if names := self.baselines_with(condition, outcome):
                 return f"{words} {' and '.join(names)}"
         return "ahead" if condition.outcomes else ""
+
+    def failures(self) -> list[str]:
+        """A line for each condition under which an episode failed."""
+        return [f"With {one.label}, an episode failed for {one.failure}" for one in self.conditions if one.failure]
 
     def first_defeats(self) -> list[str]:
         """For each baseline that the first player falls behind: the mildest disturbance of each family that does it."""
@@ -112,7 +121,10 @@ def read_stress_test(run: Path, run_id: str) -> StressTest | None:
 def _condition(given: Any, players: int) -> Condition:
     returns = tuple(map(float, given["returns"]))
     outcomes = tuple(given["outcomes"])
-    is_whole = len(returns) == (0 if given["skipped"] else players) and all(map(math.isfinite, returns))
+    skipped = str(given["skipped"])
+    failure = str(given.get("failure", ""))
+    counts = (0, players) if failure else (0 if skipped else players,)
+    is_whole = len(returns) in counts and all(map(math.isfinite, returns))
     if not is_whole or len(outcomes) >= players or set(outcomes) - {BETTER, WORSE, UNDECIDED, EQUAL}:
         raise ValueError("a condition's results do not fit the players")
-    return Condition(str(given["family"]), str(given["label"]), returns, outcomes, str(given["skipped"]))
+    return Condition(str(given["family"]), str(given["label"]), returns, outcomes, skipped, failure)

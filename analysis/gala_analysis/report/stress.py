@@ -30,6 +30,8 @@ def withstands(found: Findings) -> Verdict:
         return Verdict("unknown", "There is no stress test", f"{found.stress_fault} {AGAIN}".strip())
     if why := found.flaw_of(test.changes, test.checkpoints):
         return Verdict("unknown", "There is no current stress test", f"The last one does not count: {why}. {AGAIN}")
+    if failures := test.failures():
+        return Verdict("bad", "Episodes fail under a disturbance", "; ".join([*failures, *test.first_defeats()]))
     if not test.conditions[0].outcomes:
         return Verdict("unknown", "The stress test has no baseline", AGAIN)
     if defeats := test.first_defeats():

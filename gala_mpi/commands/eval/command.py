@@ -77,12 +77,13 @@ def _report(
 ) -> tuple[list[Evaluation], bool]:
     """Print and store the results; returns them, and whether all was written. Local. Only rank 0 has `by_rank`."""
     from gala_mpi.commands.eval import report
+    from gala_mpi.commands.eval.rank_evaluation import summarised
     from gala_mpi.inference.comparison import store_comparison
     from gala_mpi.inference.results import caveats
 
     if not by_rank:
         return [], True
-    results = _summarised(job, by_rank)
+    results = summarised(job, by_rank)
     for warning in (text for one in results for text in caveats(job, one, len(by_rank))):
         log.warning("%s", warning)
     if not options.json:
@@ -106,13 +107,6 @@ def _refuse(error: UsageError) -> NoReturn:
     raise error
 
 
-def _summarised(job: Job, by_rank: Sequence[Played]) -> list[Evaluation]:
-    from gala_mpi.inference.results import summarise
-
-    played = [one for part in by_rank for one in part]
-    return summarise(job, [[episode for own, episode in played if own == number] for number in range(len(job.players))])
-
-
 def _stress(
     evaluation: RankEvaluation,
     job: Job,
@@ -132,8 +126,7 @@ def _stress(
     by_rank = comm.gather(_play(lambda: stress.play_share(evaluation, plan, comm.rank), comm))
     if by_rank is None:
         return None
-    disturbed = {one: _summarised(job, [own.get(one, []) for own in by_rank]) for one in plan.disturbances}
-    test = stress.as_test(job, plan, results, disturbed)
+    test = stress.as_test(job, plan, results, by_rank)
     store_stress_test(job, results[0], test)
     return test
 

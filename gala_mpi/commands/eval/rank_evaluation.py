@@ -28,14 +28,18 @@ from gala_mpi.inference.fresh_simulators import FreshSimulators
 from gala_mpi.inference.players import make_players, needs_own_process, refusing_first_reset
 from gala_mpi.inference.policy import site_of
 from gala_mpi.inference.protocol import Job
+from gala_mpi.inference.results import Evaluation, summarise
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.user_code import one_line
 
 PROGRESS_EVERY_S = 10.0
 # The environment's modules may come from a busy network file system.
 IMPORTS_WITHIN_S = 600.0
 # Episodes, each with the number of its player.
 Played = list[tuple[int, PlayedEpisode]]
+# By the number of a player: the first error that it has met.
+Failures = dict[int, str]
 log = logging.getLogger(__name__)
 
 
@@ -44,6 +48,12 @@ def starting(watchdog: Watchdog, timeout_s: float) -> contextlib.AbstractContext
     limit_s = IMPORTS_WITHIN_S + timeout_s
     complaint = f"a simulator has not started within {limit_s:g} s (the run's --simulator-timeout-s)"
     return watchdog.limit(limit_s, complaint, renewed=True)
+
+
+def summarised(job: Job, parts: Sequence[Played]) -> list[Evaluation]:
+    """The evaluations of the job's players, from what the ranks have played."""
+    played = [one for part in parts for one in part]
+    return summarise(job, [[episode for own, episode in played if own == number] for number in range(len(job.players))])
 
 
 class RankEvaluation:
@@ -99,8 +109,11 @@ class RankEvaluation:
 
         It closes what no stress test needs: other ranks may take hours longer, or end the job.
         """
+        found: Played = []
         try:
-            found = self._play_share(self._players)
+            for series in self._share:
+                self._renew()
+                found += self._play_series(self._players[series.player], series)
             is_compared = len(self._players) > 1 or self._is_stressed
             if self._speaks and is_compared and self._simulators.can_replay:
                 self._renew()
@@ -124,9 +137,15 @@ class RankEvaluation:
         first = self._simulators.current
         return obstacle(disturbance, first.observations, first.actions, self.spread.deviations())
 
-    def play_disturbed(self, disturbance: Disturbance, share: list[Series], deviations: Array, longest: int) -> Played:
-        """As `play`, after it. Nothing is shown or recorded. Longer episodes stay so for all later calls."""
+    def play_disturbed(
+        self, disturbance: Disturbance, share: list[Series], deviations: Array, longest: int
+    ) -> tuple[Played, Failures]:
+        """As `play`, after it. Nothing is shown or recorded. Longer episodes stay so for all later calls.
+
+        A failure ends only its series, if the simulators can be made again.
+        """
         self._share = share
+        self._played = 0
         self._condition = f"{disturbance.label}: "
         self.rules = replace(self.rules, records=False)
         if disturbance.length > 1:
@@ -134,20 +153,39 @@ class RankEvaluation:
             self.rules = replace(self.rules, max_steps=steps)
             with starting(self._watchdog, self._timeout_s):
                 self._simulators.remake(kind_of(self._environment).with_episodes_of(steps))
-        first = self._simulators.current
-        players = [in_own_units(self._environment, one, first, greedy=self.rules.greedy) for one in self._players]
-        return self._play_share(
-            [Disturbed(one, disturbance, first.observations, first.actions, deviations) for one in players]
-        )
-
-    def _play_share(self, players: Sequence[Policy | Baseline]) -> Played:
         found: Played = []
-        self._played = 0
-        for number, series in self._share:
-            self._renew()
-            for block, places in series:
-                found += [(number, episode) for episode in self._round(players[number], block, places)]
-                self._played = len(found)
+        failures: Failures = {}
+        for series in share:
+            current = self._simulators.current
+            plain = in_own_units(self._environment, self._players[series.player], current, greedy=self.rules.greedy)
+            player = Disturbed(plain, disturbance, current.observations, current.actions, deviations)
+            played, failure = self._try_series(player, series)
+            found += played
+            if failure:
+                log.warning("%s%s", self._condition, failure)
+                failures.setdefault(series.player, failure)
+        return found, failures
+
+    def _try_series(self, player: Baseline, series: Series) -> tuple[Played, str]:
+        """Its episodes, and the first failure or else the empty text. A restart is one: it hides an episode."""
+        self._renew()
+        self._simulators.current.take_restarts()
+        try:
+            played = self._play_series(player, series)
+        except Exception as error:
+            if not kind_of(self._environment).can_be_remade:
+                output.complain(f"{self._condition}the stress test fails, and the simulator cannot be made again")
+                raise
+            self._simulators.has_failed = True
+            return [], one_line(error)
+        restarts = self._simulators.current.take_restarts()
+        return played, restarts[0].reason if restarts else ""
+
+    def _play_series(self, player: Policy | Baseline, series: Series) -> Played:
+        found: Played = []
+        for block, places in series.rounds:
+            found += [(series.player, episode) for episode in self._round(player, block, places)]
+            self._played += len(places)
         return found
 
     def _renew(self) -> None:
@@ -178,7 +216,7 @@ class RankEvaluation:
             done = f"{self._played:,} of {all_episodes:,} episodes of rank 0"
             output.complain(f"{self._condition}{done}; {steps:,} steps into the next")
         complaint = f"a simulator: no answer within {self._timeout_s:g} s (the run's --simulator-timeout-s)"
-        with self._watchdog.limit(self._timeout_s, complaint, renewed=True):
+        with self._watchdog.limit(self._timeout_s, self._condition + complaint, renewed=True):
             yield
 
     def close(self) -> None:

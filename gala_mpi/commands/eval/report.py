@@ -174,8 +174,9 @@ def stress_as_text(test: StressTest) -> str:
         ending = test.first_defeats()
         if any(UNDECIDED in condition.outcomes for condition in test.conditions):
             ending.append("Where it is undecided, it may be behind: raise --episodes.")
-        ending = ending or ["Under no disturbance does it fall behind a baseline."]
-    return "\n".join(["", "Mean returns under stress:", "", *_table(rows), *ending])
+        if not ending and not test.failures():
+            ending = ["Under no disturbance does it fall behind a baseline."]
+    return "\n".join(["", "Mean returns under stress:", "", *_table(rows), *test.failures(), *ending])
 
 
 def _table(rows: list[list[str]]) -> list[str]:

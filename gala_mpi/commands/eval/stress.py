@@ -9,9 +9,9 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from gala_mpi.commands.eval.rank_evaluation import Played, RankEvaluation
+from gala_mpi.commands.eval.rank_evaluation import Failures, Played, RankEvaluation, summarised
 from gala_mpi.envs.spaces import Array
 from gala_mpi.inference.disturbances import DISTURBANCES, OWN_END, Disturbance
 from gala_mpi.inference.protocol import Job
@@ -19,6 +19,9 @@ from gala_mpi.inference.results import Evaluation
 from gala_mpi.storage.comparisons import outcome
 from gala_mpi.storage.stress_tests import UNDISTURBED, Condition, StressTest
 from gala_mpi.units import count_of, duration
+
+# What a rank has played.
+Share = dict[Disturbance, tuple[Played, Failures]]
 
 
 @dataclass(frozen=True)
@@ -68,7 +71,7 @@ def forecast(plan: Plan, results: Sequence[Evaluation], undisturbed_s: float) ->
     )
 
 
-def play_share(evaluation: RankEvaluation, plan: Plan, rank: int) -> dict[Disturbance, Played]:
+def play_share(evaluation: RankEvaluation, plan: Plan, rank: int) -> Share:
     """This rank's episodes under each disturbance of its crew. Then it closes. Local. Raises UsageError."""
     crew, position = divmod(rank, plan.crew)
     share = evaluation.share_at(position, plan.crew)
@@ -76,26 +79,32 @@ def play_share(evaluation: RankEvaluation, plan: Plan, rank: int) -> dict[Distur
         return {one: evaluation.play_disturbed(one, share, plan.deviations, plan.longest) for one in plan.of_crew(crew)}
 
 
-def as_test(
-    job: Job, plan: Plan, undisturbed: Sequence[Evaluation], disturbed: Mapping[Disturbance, Sequence[Evaluation]]
-) -> StressTest:
-    """All results together."""
-    conditions = [_condition(UNDISTURBED, UNDISTURBED, undisturbed)]
-    for one in DISTURBANCES:
-        why = plan.skipped.get(one, "")
-        if not why and one.length > 1 and _longest(disturbed[one]) <= plan.longest:
-            why = OWN_END
-        if why:
-            conditions.append(Condition(one.family, one.label, skipped=why))
-        else:
-            conditions.append(_condition(one.family, one.label, disturbed[one]))
+def as_test(job: Job, plan: Plan, undisturbed: Sequence[Evaluation], shares: Sequence[Share]) -> StressTest:
+    """The results of all ranks together."""
+    conditions = [_with_results(Condition(UNDISTURBED, UNDISTURBED), undisturbed)]
+    conditions += [_condition(job, plan, one, [own[one] for own in shares if one in own]) for one in DISTURBANCES]
     return StressTest(tuple(job.players), tuple(conditions), job.options.greedy, job.options.episodes)
+
+
+def _condition(job: Job, plan: Plan, disturbance: Disturbance, parts: Sequence[tuple[Played, Failures]]) -> Condition:
+    """It has returns only if all episodes were played: the mean of those that did not fail would flatter."""
+    condition = Condition(disturbance.family, disturbance.label, skipped=plan.skipped.get(disturbance, ""))
+    if failures := {number: text for _, own in parts for number, text in own.items()}:
+        names = " and ".join(job.players[number] for number in sorted(failures))
+        condition = replace(condition, failure=f"{names}: {failures[min(failures)]}")
+    played = [own for own, _ in parts]
+    if sum(map(len, played)) < len(job.players) * job.options.episodes:
+        return condition
+    results = summarised(job, played)
+    if disturbance.length > 1 and not failures and _longest(results) <= plan.longest:
+        return replace(condition, skipped=OWN_END)
+    return _with_results(condition, results)
 
 
 def _longest(results: Sequence[Evaluation]) -> int:
     return max(episode.length for one in results for episode in one.episodes)
 
 
-def _condition(family: str, label: str, results: Sequence[Evaluation]) -> Condition:
+def _with_results(condition: Condition, results: Sequence[Evaluation]) -> Condition:
     outcomes = tuple(outcome(gain.low, gain.high) for gain in results[0].differences.values())
-    return Condition(family, label, tuple(one.mean_return for one in results), outcomes)
+    return replace(condition, returns=tuple(one.mean_return for one in results), outcomes=outcomes)

@@ -10,9 +10,10 @@ class Ramp(gymnasium.Env):
     observation_space = gymnasium.spaces.Box(-np.inf, np.inf, (2,), np.float64)
     open_instances = 0
 
-    def __init__(self, low=-10.0, high=10.0, ends_after=None):
+    def __init__(self, low=-10.0, high=10.0, ends_after=None, bursts_above=np.inf):
         self.action_space = gymnasium.spaces.Box(low, high, (1,), np.float64)
         self.ends_after = ends_after
+        self.bursts_above = bursts_above
         Ramp.open_instances += 1
 
     def close(self):
@@ -24,6 +25,9 @@ class Ramp(gymnasium.Env):
         return np.array([0, self.fraction]), {}
 
     def step(self, action):
+        if action[0] > self.bursts_above:
+            self.bursts_above = -np.inf
+            raise OverflowError("the pipe has burst")
         self.steps += 1
         return np.array([self.steps, self.steps + self.fraction]), action[0], self.steps == self.ends_after, False, {}
 

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import gymnasium
@@ -22,6 +23,7 @@ from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import Baseline
 from gala_mpi.inference.disturbances import Disturbance, Disturbed
+from gala_mpi.storage.stress_tests import read_stress_test, write_stress_test
 
 RAMP = ["--env", "Ramp-v0", "--import", "ramps", "--episodes", "3", "--stress"]
 # Several simulators need no worker, which takes a second to start.
@@ -191,3 +193,36 @@ def test_no_step_is_spent_on_longer_episodes_unless_a_limit_has_ended_one(evalua
 def test_an_atari_game_is_not_given_a_step_limit_that_it_refuses():
     with pytest.raises(ValueError, match="max-frames"):
         kind_of(EnvironmentConfig(env="ALE/Pong-v5")).with_episodes_of(10)
+
+
+def test_a_failure_under_one_disturbance_is_told_and_the_others_are_played(evaluate):
+    options = [*QUICK, "--baseline", "1", "--stress", "--env-kwargs", "bursts_above=5.5"]
+    found = conditions(evaluate(*options, "--json").out)
+    assert found["actuators at 150 %"] == []
+    assert found["episodes twice as long"] == [40, 10]
+    said = evaluate(*options).out
+    assert "With actuators at 150 %, an episode failed for baseline 4: OverflowError: the pipe has burst" in said
+    assert "Under no disturbance" not in said
+
+
+def test_a_restart_does_not_hide_a_failure(evaluate, monkeypatch, tmp_path):
+    def with_restarts(options):
+        job = prepare(options)
+        return replace(job, config=replace(job.config, environment=replace(job.config.environment, max_env_restarts=9)))
+
+    def bursts_once(self, action):
+        if action[0] == 6 and next(bursts, False):
+            raise OverflowError("the pipe has burst")
+        return step(self, action)
+
+    prepare = command.prepare
+    step = ramps.Ramp.step
+    bursts = iter([True])
+    tests = []
+    monkeypatch.setattr(command, "prepare", with_restarts)
+    monkeypatch.setattr(ramps.Ramp, "step", bursts_once)
+    monkeypatch.setattr("gala_mpi.inference.comparison.store_stress_test", lambda job, found, test: tests.append(test))
+    assert "With actuators at 150 %, an episode failed" in evaluate(*QUICK, "--stress").out
+    write_stress_test(tmp_path, "id", *tests)
+    (failed,) = (one for one in read_stress_test(tmp_path, "id").conditions if one.failure)
+    assert failed.returns == (30,)
