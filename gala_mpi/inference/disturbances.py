@@ -81,7 +81,9 @@ class Spread:
             distance = values - self._mean
             self._mean += distance / self._count
             self._squares += distance * (values - self._mean)
-            self._is_real |= values != np.round(values)
+            # Large numbers have no fraction, such as 100 bar in Pa as float32.
+            has_no_room = np.spacing(np.abs(step.observations[row].ravel())) >= 1
+            self._is_real |= (values != np.round(values)) | has_no_room
 
     def deviations(self) -> Array:
         """The standard deviations (size,). They are 0 for whole numbers, such as choices, masks and counters."""

@@ -20,9 +20,10 @@ from gala_mpi.commands.eval import command
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.envs.steps import Step
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import Baseline
-from gala_mpi.inference.disturbances import Disturbance, Disturbed
+from gala_mpi.inference.disturbances import Disturbance, Disturbed, Spread
 from gala_mpi.storage.stress_tests import read_stress_test, write_stress_test
 
 RAMP = ["--env", "Ramp-v0", "--import", "ramps", "--episodes", "3", "--stress"]
@@ -226,3 +227,11 @@ def test_a_restart_does_not_hide_a_failure(evaluate, monkeypatch, tmp_path):
     write_stress_test(tmp_path, "id", *tests)
     (failed,) = (one for one in read_stress_test(tmp_path, "id").conditions if one.failure)
     assert failed.returns == (30,)
+
+
+def test_a_sensor_too_large_for_fractions_is_not_taken_for_a_counter():
+    spread = Spread(Observations.of(gymnasium.spaces.Box(0, np.inf, (2,), np.float32)), agents=1)
+    no = np.zeros(1, bool)
+    for row in [1e7 + 0.3, 1], [1e7 + 200.3, 2]:
+        spread.note(Step(np.array([row], np.float32), np.zeros(1), no, no, ~no, no, None))
+    assert spread.deviations().tolist() == [100, 0]
