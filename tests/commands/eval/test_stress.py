@@ -186,7 +186,7 @@ def test_all_ranks_hear_of_a_refusal_on_rank_0(evaluate, monkeypatch, failing):
 
 
 def test_no_step_is_spent_on_longer_episodes_unless_a_limit_has_ended_one(evaluate):
-    assert "8 conditions" in evaluate(*QUICK, "--stress", "--env-kwargs", "ends_after=2").err
+    assert "8 conditions" in evaluate(*QUICK, "--stress", "--env-kwargs", "ends_after=3").err
     cut = evaluate(*QUICK, "--stress", "--json", "--max-episode-steps", "2").out
     assert conditions(cut)["episodes twice as long"] == [16]
 
