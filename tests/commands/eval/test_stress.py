@@ -143,6 +143,9 @@ def test_the_report_shows_a_runs_test_until_it_is_outdated_or_damaged(evaluate, 
 
     path = run / "stress.json"
     stored = json.loads(path.read_text())
+    failed = stored["conditions"][1] | {"returns": [], "outcomes": [], "failure": "a pipe burst"}
+    path.write_text(json.dumps(stored | {"conditions": [stored["conditions"][0], failed]}))
+    assert "a pipe burst" in page([find(read_run(run), "run")])
     for change, words in [
         ({"checkpoints": "other"}, "has trained on"),
         ({"format": 2}, "stress.json"),
