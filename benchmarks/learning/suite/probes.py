@@ -2,13 +2,35 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import gymnasium
 import numpy as np
 from gymnasium.spaces import Box, Discrete
 
+from gala_mpi.gossip.traffic import ExchangeCounters
 from suite.plants import Array, Design, Heater, Plant
+
+
+@contextmanager
+def slow_mixes(delay_s: float) -> Iterator[None]:
+    """Within the block, each exchange spins for so much processor time, as MPI does on a slow link."""
+    timed = ExchangeCounters.timed
+
+    @contextmanager
+    def delayed(counters: ExchangeCounters) -> Iterator[None]:
+        with timed(counters):
+            until_s = time.thread_time() + delay_s
+            while time.thread_time() < until_s:
+                pass
+            yield
+
+    with mock.patch.object(ExchangeCounters, "timed", delayed if delay_s else timed):
+        yield
 
 
 class TimedHeater(Heater):

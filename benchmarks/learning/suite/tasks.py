@@ -40,6 +40,8 @@ class Task:
     """The task on whose environment the policy is trained first."""
     prior_steps: int = 0
     """So many steps of an untrained policy are given to --replay-from."""
+    mix_delay_s: float = 0.0
+    """Each mix takes so much more processor time, as on a slow link."""
 
     def score(self, mean_return: float) -> float:
         """Not clipped: below 0 is worse than the baseline."""
@@ -89,9 +91,10 @@ PROBES = {
     "cartpole": Task("CartPole-v1", 30_000, 10, 22, 475),
     "continuedcartpole": Task("CartPole-v1", 6000, 10, 22, 475, init_from="cartpole"),
     "continuedks": replace(TASKS["ks"], steps=5000, init_from="ks"),
-    "replayedks": replace(TASKS["ks"], steps=8000, prior_steps=3000),
+    "replayedks": replace(TASKS["ks"], steps=5000, prior_steps=1500),
     "walker": Task("Walker2d-v5", 60_000, 10, 90, 1000),
     "setpoint": Task("suite.probes:Setpoint", 4000, 50, -5 / 3, 0),
+    "slowlink": Task("suite.probes:Setpoint", 1024, 50, -5 / 3, 0, mix_delay_s=0.002),
     "mountaincar": Task("MountainCar-v0", 80_000, 10, -200, -110),
     "corridor": Task("suite.probes:Corridor", 20_000, 1, 0, 1),
     "recall": Task("suite.probes:Recall", 2000, 20, -8, 0),

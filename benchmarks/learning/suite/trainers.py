@@ -11,16 +11,20 @@ import os
 import shutil
 import sys
 import time
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import torch
 from harness.host import machine
 
 import gala_mpi
 from suite.ablation import CONSTANTS, overridden
 from suite.peers import DROQ, make_peer
+from suite.plants import Array
+from suite.probes import slow_mixes
 from suite.results import PEER_LABELS, Run, append, read
 from suite.tasks import TASKS_AND_PROBES, Task, evaluate
 
@@ -68,6 +72,19 @@ def recorded(task: Task, run: Run, folder: Path) -> Path:
     return out
 
 
+def player(out: Path) -> Callable[[Array], Array]:
+    """A run's greedy policy. It carries a recurrent state along, for which all episodes must have one length."""
+    policy = gala_mpi.load_policy(out)
+    state = None
+
+    def act(observations: Array) -> Array:
+        nonlocal state
+        actions, state = policy.predict(observations, state)
+        return np.asarray(actions)
+
+    return act
+
+
 def train_ours(run: Run, folder: Path) -> Run | None:
     """The result, on rank 0. Collective."""
     from mpi4py.MPI import COMM_WORLD
@@ -84,7 +101,7 @@ def train_ours(run: Run, folder: Path) -> Run | None:
     if task.prior_steps:
         given["replay_from"] = [str(recorded(task, run, folder))]
     try:
-        with overridden(constants):
+        with overridden(constants), slow_mixes(task.mix_delay_s):
             result = gala_mpi.train(out=out, verbose=False, **given, **settings)
     except gala_mpi.TrainingError as error:
         # Only divergence is a result of the settings. After another fault the run is to be repeated.
@@ -95,8 +112,7 @@ def train_ours(run: Run, folder: Path) -> Run | None:
     if COMM_WORLD.rank:
         return None
     if not result.diverged:
-        policy = gala_mpi.load_policy(out)
-        run = replace(run, mean_return=evaluate(task, folder, lambda seen: policy.predict(seen)[0]))
+        run = replace(run, mean_return=evaluate(task, folder, player(out)))
     shutil.rmtree(out)
     return run
 

@@ -7,8 +7,10 @@ CENTRING = "gala_mpi.learning.policies.reward_centring:HEURISTICS"
 # As on 32 ranks, each of eight has one simulator and minibatches of eight steps.
 SMALL_SHARES = {"total_simulators": 8, "batch_steps": 512}
 NO_RELAY = SMALL_SHARES | {"relay_gradients": False}
+SMALL_CORE = {"core": "gru", "core_size": 16, "hidden": [16], "epochs": 4}
 
 ABLATIONS = [
+    Ablation("sum", "", "gantry ks lunarlander", settings={"initial_value_gain": 1.0, "initial_value_bias": 0.0, "entropy_weight": 0.0}),
     Ablation(
         "interleaving",
         "A rank that mixes once per rollout overfits its own samples. Classic PPO also lacks the relay, the action "
@@ -33,6 +35,13 @@ ABLATIONS = [
         "A penalty of 1 pulls a policy back, which the clip does not. It allows a clip range of 0.6 in place of 0.2.",
         "gantry design ks pendulum",
         settings={"kl_penalty": 0.0, "clip_range": 0.2},
+    ),
+    Ablation(
+        "KL penalty, at five times the rate",
+        "Large steps need the pull most.",
+        "ks invertedpendulum",
+        settings={"kl_penalty": 0.0, "clip_range": 0.2},
+        given={"learning_rate": 0.005},
     ),
     Ablation(
         "action penalty",
@@ -75,11 +84,10 @@ ABLATIONS = [
     ),
     Ablation(
         "loose gradient clipping, on small minibatches",
-        "A rank without a relay has only a few samples in each.",
-        "gantry",
+        "One of many ranks has only a few samples in each, here 8.",
+        "ks",
         settings={"max_grad_norm": 0.5},
-        given=NO_RELAY,
-        ranks=8,
+        given={"total_simulators": 1, "batch_steps": 64},
         budget_factor=0.4,
     ),
     Ablation(
@@ -94,6 +102,25 @@ ABLATIONS = [
         "setpoint",
         settings={"initial_value_gain": 1.0},
         seeds=6,
+    ),
+    Ablation(
+        "small first values, with sparse rewards",
+        "There nothing else outweighs a random critic.",
+        "corridor mountaincar",
+        settings={"initial_value_gain": 1.0},
+    ),
+    Ablation(
+        "random biases, at a set point",
+        "There the cost is an even function.",
+        "setpoint",
+        settings={"initial_value_bias": 0.0},
+        seeds=6,
+    ),
+    Ablation(
+        "entropy bonus, with sparse rewards",
+        "There exploration matters most.",
+        "corridor mountaincar",
+        settings={"entropy_weight": 0.0},
     ),
     Ablation(
         "random biases of the critic",
@@ -190,8 +217,8 @@ ABLATIONS = [
         "gantry",
         settings={"clip_range_scaling": "none"},
         given=NO_RELAY | {"kl_penalty": 0.0, "clip_range": 0.2, "clip_range_scaling": "ranks"},
-        ranks=8,
-        budget_factor=0.4,
+        ranks=4,
+        budget_factor=0.15,
     ),
     Ablation(
         "relayed gradients",
@@ -204,13 +231,18 @@ ABLATIONS = [
     ),
     Ablation(
         "skipping slow mixes",
-        "Mixes of over 1 ms take at most a quarter of the time. This is for slow links, which the suite lacks.",
+        "Mixes of over 1 ms take at most a quarter of the time. Measured with 2 ms added to each.",
+        "slowlink",
+        constants={"gala_mpi.train.control.pacing:CHEAP_S": 1e9},
+        given={"batch_steps": 128, "relay_gradients": False},
+        ranks=2,
+        timed=True,
     ),
     Ablation(
         "sequences of 16 steps",
         "A recurrent core cannot learn to remember for longer than it is unrolled.",
         "recall",
         constants={f"{PPO}.shortest_sequence": 1},
-        given={"core": "gru", "core_size": 16, "hidden": [16], "total_simulators": 1, "batch_steps": 32, "epochs": 4},
+        given=SMALL_CORE | {"total_simulators": 1, "batch_steps": 32, "minibatches": 8, "learning_rate": 0.003},
     ),
 ]
