@@ -90,6 +90,7 @@ RETUNED = {
         "walker2d",
         "environment policy learner",
     ),
+    4: ("acrobot bipedalwalker cartpole-ppo hopper pendulum ppo", "policy learner"),
 }
 # A comment, so that all readers of format 2 take it. A configuration of that format without it has revision 2.
 REVISION_MARK = "# Revision of the built-in presets: "

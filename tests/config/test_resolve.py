@@ -133,7 +133,7 @@ def test_a_change_of_a_built_in_preset_has_its_revision():
     plain = flat(TrainConfig()).items()
     presets = [sorted(flat(files.load_preset(name)).items() - plain) for name in files.preset_names()]
     found = max(migration.RETUNED), hashlib.sha256(repr(presets).encode()).hexdigest()[:8]
-    assert found == (3, "f4c35079"), (
+    assert found == (4, "d840a3ed"), (
         "list what is retuned since the last release in migration.RETUNED, then update this"
     )
 
@@ -172,7 +172,7 @@ def test_the_probability_floor_is_not_inherited_with_a_network(trained, preset, 
         ("--preset job.toml", "hidden", "preset job.toml"),
         ("--resume 899859e-ppo", "gamma", "resumed run"),
         ("--init-from 899859e-ppo --preset ppo", "hidden", "--init-from run"),
-        ("--env-command false", "entropy_weight", "preset ppo, until the spaces choose"),
+        ("--env-command false", "learning_rate", "preset ppo, until the spaces choose"),
         ("--env solver", "simulators", "default beside an MPI solver"),
     ],
 )

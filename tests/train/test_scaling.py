@@ -169,9 +169,9 @@ def test_the_smallest_batch_leaves_only_the_budget_to_change():
 
 
 @pytest.mark.parametrize("core", ["none", "gru"])
-def test_the_default_critic_starts_flat_beside_the_same_actor(core):
+def test_a_small_value_gain_gives_a_flat_critic_beside_the_same_actor(core):
     task = Observations.of(spaces.Box(-1, 1, (3,))), Actions.of(spaces.Discrete(2))
-    configs = (configured(f"--core {core} {more}", 1).policy for more in ("", "--initial-value-gain 1"))
+    configs = (configured(f"--core {core} {more}", 1).policy for more in ("--initial-value-gain 0.01", ""))
     flat, plain = (
         torch.cat([head[-1].weight for head in make_policy(config, *task, drawn_by(1)).heads]) for config in configs
     )
@@ -183,8 +183,9 @@ def test_the_default_critic_starts_flat_beside_the_same_actor(core):
     ("args", "shown", "actions", "expected"),
     [
         ("", spaces.Box(0, 1, (3,)), spaces.Box(0, 1, (1,)), (RATE, 0.0, True)),
-        ("", spaces.Tuple([spaces.Discrete(5)]), spaces.Discrete(2), (RATE, 0.01, False)),
-        ("", spaces.Box(0, 255, (40, 40, 3), np.uint8), spaces.Discrete(2), (RATE / 4, 0.01, False)),
+        ("", spaces.Tuple([spaces.Discrete(5)]), spaces.Discrete(2), (RATE, 0.0, False)),
+        ("--from-spaces entropy_weight", spaces.Discrete(5), spaces.Discrete(2), (RATE, 0.01, False)),
+        ("", spaces.Box(0, 255, (40, 40, 3), np.uint8), spaces.Discrete(2), (RATE / 4, 0.0, False)),
         ("--hidden 512 --lr 1 --ent-coef 2 --no-norm-obs", spaces.Box(0, 1, (3,)), spaces.Discrete(2), (1, 2, False)),
     ],
 )

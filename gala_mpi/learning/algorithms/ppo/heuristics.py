@@ -37,8 +37,8 @@ class Heuristics:
     """Interleaved PPO divides advantages by their root mean square over about so many rows, or over its window. It does
     not centre them, because the mean of one rank's short trajectory is signal. Off: 0, which standardises a window."""
     shortest_sequence: int = 16
-    """A recurrent core is unrolled over at least so many steps, even if that leaves fewer minibatches. It cannot learn
-    to remember for longer than a sequence. Off: 1."""
+    """A recurrent core is unrolled over at least so many steps, even if that leaves fewer minibatches. That saves time.
+    Off: 1."""
     first_horizon: float = 10.0
     """The discount's warm-up begins at this horizon, in steps, so that quick effects are learned first. Off:
     --gamma-warmup 0."""
