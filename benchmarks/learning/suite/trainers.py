@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -67,7 +68,7 @@ def recorded(task: Task, run: Run, folder: Path) -> Path:
     exists = out.exists()
     meet()
     if not exists:
-        given = {"total_steps": task.prior_steps, "seed": run.seed, "learning_rate": 1e-9, "epochs": 1}
+        given: dict[str, Any] = {"total_steps": task.prior_steps, "seed": run.seed, "learning_rate": 1e-9, "epochs": 1}
         gala_mpi.train(out=out, verbose=False, record_transitions=True, **task.keywords(folder), **given)
     return out
 

@@ -10,7 +10,6 @@ NO_RELAY = SMALL_SHARES | {"relay_gradients": False}
 SMALL_CORE = {"core": "gru", "core_size": 16, "hidden": [16], "epochs": 4}
 
 ABLATIONS = [
-    Ablation("sum", "", "gantry ks lunarlander", settings={"initial_value_gain": 1.0, "initial_value_bias": 0.0, "entropy_weight": 0.0}),
     Ablation(
         "interleaving",
         "A rank that mixes once per rollout overfits its own samples. Classic PPO also lacks the relay, the action "
@@ -77,54 +76,9 @@ ABLATIONS = [
         budget_factor=0.4,
     ),
     Ablation(
-        "loose gradient clipping",
-        "Clipping the gradient of a few samples biases it, so the largest norm is 20 in place of 0.5.",
-        "gantry ks pendulum heater",
-        settings={"max_grad_norm": 0.5},
-    ),
-    Ablation(
-        "loose gradient clipping, on small minibatches",
-        "One of many ranks has only a few samples in each, here 8.",
-        "ks",
-        settings={"max_grad_norm": 0.5},
-        given={"total_simulators": 1, "batch_steps": 64},
-        budget_factor=0.4,
-    ),
-    Ablation(
-        "small first values",
-        "A random critic's slope can outweigh the rewards, so its last layer starts with a gain of 0.01.",
-        "gantry heater design ks pendulum",
-        settings={"initial_value_gain": 1.0},
-    ),
-    Ablation(
-        "small first values, on short episodes",
-        "There most returns end in the critic's value.",
-        "setpoint",
-        settings={"initial_value_gain": 1.0},
-        seeds=6,
-    ),
-    Ablation(
-        "small first values, with sparse rewards",
-        "There nothing else outweighs a random critic.",
-        "corridor mountaincar",
-        settings={"initial_value_gain": 1.0},
-    ),
-    Ablation(
-        "random biases, at a set point",
-        "There the cost is an even function.",
-        "setpoint",
-        settings={"initial_value_bias": 0.0},
-        seeds=6,
-    ),
-    Ablation(
-        "entropy bonus, with sparse rewards",
-        "There exploration matters most.",
-        "corridor mountaincar",
-        settings={"entropy_weight": 0.0},
-    ),
-    Ablation(
         "random biases of the critic",
-        "With biases of 0, a tanh network is slow to learn a cost that grows on both sides of a set point.",
+        "With biases of 0, a tanh network is slow to learn a cost that grows on both sides of a set point. "
+        "The held-out springs fell from 0.90 to 0.80.",
         "gantry heater ks pendulum",
         settings={"initial_value_bias": 0.0},
     ),
@@ -177,18 +131,13 @@ ABLATIONS = [
         "Beyond 16 inputs an actor fits the noise of its advantages.",
         "film",
         settings={"learning_rate": 0.001, "critic_rate_factor": 4.0},
+        budget_factor=0.3,
     ),
     Ablation(
         "more optimiser steps",
         "Small dense networks can afford 12 epochs of 8 minibatches, in place of 8 of 4.",
         "gantry ks",
         settings={"epochs": 8, "minibatches": 4},
-    ),
-    Ablation(
-        "entropy bonus",
-        "A weight of 0.01 keeps discrete actions from becoming certain too early.",
-        "acrobot lunarlander reservoirs",
-        settings={"entropy_weight": 0.0},
     ),
     Ablation(
         "normalised observations",
@@ -240,9 +189,10 @@ ABLATIONS = [
     ),
     Ablation(
         "sequences of 16 steps",
-        "A recurrent core cannot learn to remember for longer than it is unrolled.",
+        "A recurrent core is unrolled for at least so long, which leaves fewer optimiser steps and saves time.",
         "recall",
         constants={f"{PPO}.shortest_sequence": 1},
         given=SMALL_CORE | {"total_simulators": 1, "batch_steps": 32, "minibatches": 8, "learning_rate": 0.003},
+        timed=True,
     ),
 ]

@@ -22,8 +22,8 @@ ABLATIONS = [
     ),
     experiment(
         "random first biases",
-        "Without them a layer norm hides the size of the inputs.",
-        "heater",
+        "Without them a layer norm hides the size of the inputs. The held-out springs fell from 0.88 to 0.81.",
+        "heater design",
         constants={f"{SAC}.first_bias_deviation": 0.0},
     ),
     experiment(
@@ -39,10 +39,17 @@ ABLATIONS = [
         constants={f"{SAC}.initial_temperature": 1.0},
     ),
     experiment(
-        "faster temperature",
-        "It follows the target entropy with five times the rate, and less momentum.",
-        "ks",
-        constants={f"{SAC}.temperature_rate": 0.001, f"{SAC}.temperature_momentum": 0.9},
+        "bolder losses",
+        "Values lie near the critics' mean, the entropy bonus is centred, and the temperature learns faster. "
+        "The held-out hopper fell from 0.46 to 0.24, with a wide spread.",
+        "gantry ks walker",
+        constants={
+            f"{SAC}.target_pessimism": 1.0,
+            f"{SAC}.actor_pessimism": 1.0,
+            f"{SAC}.centres_entropy_bonus": False,
+            f"{SAC}.temperature_rate": 0.001,
+            f"{SAC}.temperature_momentum": 0.9,
+        },
     ),
     experiment(
         "delayed actor",
@@ -50,24 +57,6 @@ ABLATIONS = [
         "ks",
         constants={f"{SAC}.actor_every": 1},
         timed=True,
-    ),
-    experiment(
-        "mild pessimism",
-        "The minimum of two critics underestimates what is seldom tried.",
-        "heater ks",
-        constants={f"{SAC}.target_pessimism": 1.0},
-    ),
-    experiment(
-        "actor follows the critics' mean",
-        "It is smoother than their minimum.",
-        "ks",
-        constants={f"{SAC}.actor_pessimism": 1.0},
-    ),
-    experiment(
-        "centred entropy bonus",
-        "It pays neither to end an episode nor to drag it out.",
-        "ks",
-        constants={f"{SAC}.centres_entropy_bonus": False},
     ),
     experiment(
         "recent transitions first",
@@ -78,7 +67,7 @@ ABLATIONS = [
     experiment(
         "centred values",
         "An offset of the rewards costs no time.",
-        "heater",
+        "heater design",
         constants={f"{REPLAY}.centres_values": False},
     ),
     experiment(
@@ -102,7 +91,7 @@ ABLATIONS = [
     experiment(
         "fading action penalty",
         "It keeps the actor from exploiting the errors of a young critic.",
-        "ks",
+        "gantry ks",
         constants={f"{SAC}.first_action_penalty": 0.0},
     ),
     experiment(
@@ -119,7 +108,7 @@ ABLATIONS = [
     ),
     experiment(
         "longer returns if episodes terminate",
-        "They tell of a termination sooner.",
+        "They tell of a termination sooner. The held-out hopper fell from 0.46 to 0.20, with a wide spread.",
         "walker",
         constants={f"{SAC}.terminations_lengthen_returns": False},
     ),
@@ -170,7 +159,7 @@ ABLATIONS = [
     experiment(
         "inherited reward statistics",
         "After `--init-from` they stay if 64 rewards fit them. One alone often misleads.",
-        "continuedks",
+        "continuedks continuedpendulum",
         constants={f"{REPLAY}.rewards_to_judge_statistics": 1},
     ),
     experiment(
@@ -189,17 +178,5 @@ ABLATIONS = [
         ranks=2,
         budget_factor=0.05,
         timed=True,
-    ),
-    experiment(
-        "sum",
-        "",
-        "gantry ks walker",
-        constants={f"{SAC}.target_pessimism": 1.0, f"{SAC}.actor_pessimism": 1.0, f"{SAC}.centres_entropy_bonus": False, f"{SAC}.temperature_rate": 0.001, f"{SAC}.temperature_momentum": 0.9},
-    ),
-    experiment(
-        "cautious start",
-        "",
-        "ks",
-        settings={"cautious_steps": 0},
     ),
 ]
