@@ -1,6 +1,6 @@
 """The model-based learner's heuristics, each with its reason and the value that switches it off. Local.
 
-docs/model-based.md says which of them have a measured effect. Costs are in deviations of the rewards.
+None has an ablation yet. Costs are in deviations of the rewards.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ class Heuristics:
     gradient_limit: float = 3.0
     """At each step no rollout's gradient exceeds so many times the typical one, since some explode. Off: infinite."""
 
-    effort: float = 0.3
+    effort: float = 1.0
     """The squared action costs so many times the error of imagined rewards on unseen steps. Off: 0."""
-    roughness: float = 0.3
+    roughness: float = 1.0
     """The same for the action's squared move. Off: 0."""
     straying: float = 1.0
     """The cost of each deviation by which sensors leave the data's range, where the model only guesses. Off: 0."""
