@@ -1,0 +1,42 @@
+"""The model-based learner with its preset on real ranks: earlier data, a controller, a resume, the report, exports."""
+
+from pathlib import Path
+
+import numpy as np
+from test_model_based import Tank
+
+import gala_mpi
+from gala_analysis.report.findings import find
+from gala_analysis.report.model import trusts
+from gala_analysis.runs import read_run
+from gala_mpi.commands.export import command as export
+
+PROGRAM = """
+import gala_mpi
+from test_model_based import Tank
+from test_model_based_jobs import half_open
+
+usual = {"algorithm": "model-based", "budget": "per-rank"}
+gala_mpi.train(Tank, total_steps=200, out="first", **usual)
+gala_mpi.train(Tank, total_steps=400, resume="first")
+gala_mpi.train(Tank, total_steps=20, replay_from="first", out="replayed", **usual)
+gala_mpi.train(Tank, total_steps=400, base_controller=half_open, out="corrected", **usual)
+"""
+
+
+def half_open(observation):
+    return np.float32([50])
+
+
+def test_it_learns_from_its_own_and_earlier_steps_and_beside_a_controller(one_mpi, tmp_path):
+    here = Path(__file__).parent
+    done = one_mpi.run(2, "-c", PROGRAM, cwd=tmp_path, env={"PYTHONPATH": f"{here}:{here.parent}"})
+    assert done.returncode == 0, done.stderr
+    idle = gala_mpi.evaluate(half_open, Tank).mean_return
+    for run, given in (("first", {}), ("replayed", {}), ("corrected", {"base_controller": half_open})):
+        assert gala_mpi.evaluate(tmp_path / run, Tank, greedy=True, **given).mean_return > idle / 3, run
+    assert trusts(find(read_run(tmp_path / "first"), "first")).tone == "good"
+    for kind in ("c", "pt2"):
+        out = tmp_path / f"policy.{kind}"
+        export.report([str(tmp_path / "first"), "--env", "test_model_based:Tank", "--out", str(out)])
+        assert out.stat().st_size
