@@ -108,16 +108,24 @@ def solver(words: list[str]) -> gymnasium.Env[Any, Any]:
 
 
 def evaluate(task: Task, built: Path, act: Callable[[Array], Any]) -> float:
-    """The mean return of the task's whole episodes, from fixed seeds. `act` maps observations (N, ...) to N actions."""
+    """The mean return of the task's whole episodes, from fixed seeds. `act` maps observations (N, ...) to N actions.
+
+    An episode that has ended keeps its row, so that `act` can carry a state for each.
+    """
     with ExitStack() as stack:
         envs = [stack.enter_context(task.make(built)) for _ in range(task.episodes)]
-        running, total = {env: env.reset(seed=seed)[0] for seed, env in enumerate(envs, FIRST_SEED)}, 0.0
+        seen = [env.reset(seed=seed)[0] for seed, env in enumerate(envs, FIRST_SEED)]
+        running = list(range(task.episodes))
+        total = 0.0
         while running:
-            for env, action in zip(list(running), act(np.array(list(running.values()))), strict=True):
-                running[env], reward, terminated, truncated, _ = env.step(action)
+            actions = list(act(np.array(seen)))
+            for index in list(running):
+                observation, reward, terminated, truncated, _ = envs[index].step(actions[index])
                 total += float(reward)
                 if terminated or truncated:
-                    del running[env]
+                    running.remove(index)
+                else:
+                    seen[index] = observation
     return total / task.episodes
 
 

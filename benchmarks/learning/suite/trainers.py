@@ -74,7 +74,7 @@ def recorded(task: Task, run: Run, folder: Path) -> Path:
 
 
 def player(out: Path) -> Callable[[Array], Array]:
-    """A run's greedy policy. It carries a recurrent state along, for which all episodes must have one length."""
+    """A run's greedy policy. It carries its state along."""
     policy = gala_mpi.load_policy(out)
     state = None
 
