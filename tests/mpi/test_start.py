@@ -48,7 +48,7 @@ def test_a_missing_library_is_told_once_with_what_helps(mpich: Mpi, compiler: bo
     mpicc = tmp_path / "mpicc"
     if compiler:
         mpicc.touch(0o755)
-    env = {"MPI4PY_LIBMPI": "/nonexistent/libmpi.so", "PATH": f"{tmp_path}:/usr/bin:/bin"}
+    env = {"MPI4PY_LIBMPI": "/nonexistent/libmpi.so", "PATH": str(tmp_path)}
     done = mpich.run(2, "-m", "gala_mpi", "train", env=env)
     assert done.returncode == 2, done.stderr
     [line] = [line for line in done.stderr.splitlines() if "error:" in line]
