@@ -68,24 +68,26 @@ class TaskFileKind(Kind):
     def check(self, *, dry: bool = False) -> None:
         """Read the task and the plant's description. None of the plant's code runs."""
         self.check_ranks()
-        allowed = [DURATION, *([RECORD] if self._task.file.model.can_record else [])]
+        task = self._task
+        allowed = [DURATION, *([RECORD] if task.file.model.can_record else [])]
         if self.options_of(Instance()).keys() - allowed:
             remedy = "set values in its [parameters]"
             raise ConfigError.because("env_kwargs", f"a task file takes only {' and '.join(allowed)}; {remedy}")
         try:
-            self._played_task()
+            self._as_played(task)
         except ValueError as error:
             raise ConfigError.because("env_kwargs", str(error)) from error
 
-    def _played_task(self) -> Task:
+    def _as_played(self, task: Task) -> Task:
         """The task, with the duration of --env-kwargs. Raises ValueError."""
         options = self.options_of(Instance())
-        return self._task.lasting(options[DURATION]) if DURATION in options else self._task
+        return task.lasting(options[DURATION]) if DURATION in options else task
 
     def with_episodes_of(self, steps: int) -> EnvironmentConfig:
         """The series must be long enough for that."""
-        duration_s = steps * self._task.file.timing.period_s
-        self._task.lasting(duration_s)
+        task = self._task
+        duration_s = steps * task.file.timing.period_s
+        task.lasting(duration_s)
         others = [text for text in self.config.env_kwargs if keyword(text, Instance())[0] not in (DURATION, RECORD)]
         return replace(self.config, max_episode_steps=None, env_kwargs=(*others, f"{DURATION}={duration_s!r}"))
 
@@ -112,7 +114,7 @@ class TaskFileKind(Kind):
         tries_step = task.file.model.step_may_be_coarse and instance.index == 0 and not made_later
         if tries_step and (warning := coarse_step_warning(task, instance)):
             log.warning("%s", warning)
-        return PlantEnv(self._played_task(), instance, record=_record_folder(options))
+        return PlantEnv(self._as_played(task), instance, record=_record_folder(options))
 
     @property
     def most_per_process(self) -> int | None:
@@ -121,7 +123,7 @@ class TaskFileKind(Kind):
 
     def rules(self) -> dict[str, Any]:
         """The duration in periods, unless --max-episode-steps is shorter."""
-        periods = self._played_task().file.timing.periods
+        periods = self._as_played(self._task).file.timing.periods
         return {"truncated_after": min(periods, self.step_limit or periods)}
 
     def store(self, run: Path) -> None:
