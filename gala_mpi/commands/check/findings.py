@@ -64,7 +64,9 @@ def _of_actions(trials: Trials) -> Iterator[Finding]:
     if trials.replay.differs_at is not None:
         yield Finding("the effect of actions, which shows only if episodes repeat", is_warning=False)
         return
-    idle, only_rewarded, unknown = [], [], []
+    idle = []
+    only_rewarded = []
+    unknown = []
     for index, effect in enumerate(trials.effects):
         # An episode of a single step has no observation that an action could change.
         if effect.on_observations or (effect.on_reward and (actions.choices or _has_single_steps(trials))):

@@ -36,7 +36,7 @@ class Controls:
     """
 
     def __init__(
-        self, entries: Dictionary, timing: Timing, sensors: Sequence[Sensor], field: str, developed_step_s: float = 0.0
+        self, entries: Dictionary, timing: Timing, sensors: Sequence[Sensor], field: str, developed_step_s: float
     ) -> None:
         self.application = word(entries, "application")
         self._timing = timing
