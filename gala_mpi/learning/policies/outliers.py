@@ -14,7 +14,7 @@ from functools import partial
 import numpy as np
 
 from gala_mpi.learning.policies.fence import LEAST_EVIDENCE, Array, Fence, Report
-from gala_mpi.learning.policies.running_statistics import RunningStatistics
+from gala_mpi.learning.policies.running_statistics import RunningStatistics, for_kernels
 
 # Distances beyond the usual range, in widths of it: below and above.
 OBSERVATION_REACH = (50, 50)
@@ -93,7 +93,7 @@ class ObservationOutliers:
         statistics = self._statistics
         if fence.unused:
             fence.assume(statistics.count, statistics.mean, statistics.deviation * ~statistics.constant)
-        rows = np.ascontiguousarray(rows, np.float64)
+        rows = for_kernels(rows)
         spoiled = fence.take(rows)
         statistics.update(rows if fence.outliers(rows) is None else fence.replaced(rows))
         if spoiled is not None:

@@ -25,6 +25,12 @@ GUARDED_UPDATES = 256
 SPOILED_VARIANCE = 16
 
 
+def for_kernels(rows: Array) -> Array:
+    """Return the rows as contiguous, aligned float64. A field of one packed record is contiguous, but not aligned."""
+    rows = np.ascontiguousarray(rows, np.float64)
+    return rows if rows.flags.aligned else rows.copy()
+
+
 class RunningStatistics:
     """Count, mean and M2 of n values over all rows so far, in `moments` (3, n), which others may change as well."""
 
@@ -59,7 +65,7 @@ class RunningStatistics:
         """
         if not len(rows):
             return
-        rows = np.ascontiguousarray(rows, np.float64)
+        rows = for_kernels(rows)
         _native.update_moments(rows, self.count, self.mean, self._squares)
         if self._guarded_updates:
             self._guard(rows)
@@ -68,7 +74,7 @@ class RunningStatistics:
         """Forget the statistics of some columns, which outliers have spoiled, and begin with `rows` (N, n) if given."""
         fresh = np.zeros_like(self._own)
         if rows is not None:
-            _native.update_moments(np.ascontiguousarray(rows, np.float64), *fresh)
+            _native.update_moments(for_kernels(rows), *fresh)
         self._own[:, columns] = fresh[:, columns]
         self._moments[:, columns] = fresh[:, columns]
         self._restarted[columns] = True

@@ -32,3 +32,16 @@ def test_the_scale_of_values_is_kept_only_for_rewards_that_fit(old, new, kept):
     scales.change_environment()
     expected = counted(old if kept else new).of_values(0.99)
     assert counted(new, scales).of_values(0.99) == pytest.approx(expected, rel=0.1 if kept else 1e-9)
+
+
+@pytest.mark.parametrize("kind", ["f4", "f8"])
+def test_one_stored_transition_counts_wherever_it_lies_in_memory(kind):
+    """A resume that has one step to learn from gets the last of the packed rows."""
+    normaliser = Normaliser(1, (2,), 0.99, observations=True, rewards=False)
+    scales = Scales(normaliser, np.zeros((3, 3)), None)
+    rows = np.zeros(8, [("observation", kind, 2), *ROW[1:], ("odd", bool)])
+    rows["observation"] = np.arange(16).reshape(8, 2)
+    rows["reward"] = 3
+    for place in range(8):
+        scales.count(rows[place : place + 1], np.zeros(1))
+    assert normaliser.linear_form()[0] == pytest.approx([7, 8])
