@@ -20,6 +20,7 @@ from gala_mpi.envs.environments import Episode, Simulators, Step
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Array
 from gala_mpi.episode_means import SUCCESS, info_means
+from gala_mpi.inference.actuation import Actuation, Odometer
 from gala_mpi.inference.baselines import Baseline
 from gala_mpi.inference.trajectory import Trajectory
 from gala_mpi.learning.policies.networks import Policy
@@ -38,7 +39,8 @@ class PlayedEpisode:
     `cut`: it was ended after the most steps that were allowed, and counts as it stood. `trace` is a digest of
     its actions and rewards under --greedy: episodes that repeat each other have the same. `values` are those of the
     logged info keys. Only the first episode has a `trajectory`, and only if the rules ask for it. `start` is a digest
-    of its first observation, and `course` one of all its observations, actions and rewards.
+    of its first observation, and `course` one of all its observations, actions and rewards. `actuation` is None for
+    discrete actions.
     """
 
     number: int
@@ -50,6 +52,7 @@ class PlayedEpisode:
     trajectory: Trajectory | None = field(default=None, compare=False, repr=False)
     start: bytes = field(default=b"", compare=False, repr=False)
     course: bytes = field(default=b"", compare=False, repr=False)
+    actuation: Actuation | None = field(default=None, compare=False, repr=False)
 
 
 @dataclass(frozen=True)
@@ -153,6 +156,8 @@ class _Round:
         self._traces = [hashlib.blake2b(digest_size=8) for _ in places]
         self._courses = [hashlib.blake2b(digest_size=8) for _ in places]
         self._trajectory = Trajectory.of(simulators) if rules.records and self._numbers[0] == 0 else None
+        actions = simulators.actions
+        self._odometer = None if actions.choices else Odometer(actions, simulators.count, self._agents)
         self._starts: list[bytes] = []
         self._found: dict[int, PlayedEpisode] = {}
         self._resting = np.arange(count) >= len(places)
@@ -178,6 +183,8 @@ class _Round:
             for episode in step.episodes:
                 if not episode.broken:
                     self._note(episode, cut=False)
+                elif self._odometer:
+                    self._odometer.finish(episode.env_index)
             for episode in simulators.under_way if steps >= longest else ():
                 if episode.length >= longest:
                     self._note(episode, cut=True)
@@ -201,6 +208,8 @@ class _Round:
         self._note_course(actions)
         self._note_course(step.rewards)
         player.forget(step.over)
+        if self._odometer and step.taken is not None:
+            self._odometer.note(step.taken, step.valid, step.over)
         if self._trajectory and not self._resting[0]:
             self._trajectory.note(observations, acting, step)
         return step
@@ -220,6 +229,7 @@ class _Round:
             totals = episode.episode_return, episode.length, cut
             trace, start = self._traces[index].digest(), self._starts[index]
             course = self._courses[index].digest()
+            actuation = self._odometer.finish(index) if self._odometer else None
             self._found[index] = PlayedEpisode(
-                self._numbers[index], *totals, trace, dict(episode.values), trajectory, start, course
+                self._numbers[index], *totals, trace, dict(episode.values), trajectory, start, course, actuation
             )

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.episode_means import info_means
+from gala_mpi.inference.actuation import Actuator, actuators_of
 from gala_mpi.inference.episodes import PlayedEpisode, shortfalls
 from gala_mpi.inference.estimates import Estimate, difference, estimate
 from gala_mpi.inference.protocol import Job
@@ -49,6 +50,11 @@ class Evaluation:
         """Whether there are several episodes, and all had the same observations, actions and rewards."""
         outcomes = {(episode.course, episode.episode_return) for episode in self.episodes}
         return len(self.episodes) > 1 and len(outcomes) == 1
+
+    @property
+    def actuators(self) -> list[Actuator]:
+        """Of each continuous action: its `name`, `travel` in an episode, `largest_change` and share `at_bound`."""
+        return actuators_of([episode.actuation for episode in self.episodes if episode.actuation])
 
     @property
     def info(self) -> dict[str, float]:

@@ -12,6 +12,7 @@ from typing import Any
 
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.episode_means import coverage
+from gala_mpi.inference.actuation import NEAR_BOUND
 from gala_mpi.inference.baseline_names import label
 from gala_mpi.inference.episodes import PlayedEpisode
 from gala_mpi.inference.estimates import Estimate
@@ -22,6 +23,7 @@ from gala_mpi.storage.spreadsheets import as_cell
 from gala_mpi.storage.stress_tests import StressTest
 
 COLUMNS = ("policy", "game", "return", "length", "cut")
+MOST_ACTUATORS = 8
 GREEDY_HINT = "These actions are sampled, noise included. Add --greedy for the score of the policy that export writes."
 
 
@@ -74,6 +76,7 @@ def as_json(job: Job, found: Sequence[Evaluation], stress_test: StressTest | Non
             "deterministic": one.deterministic,
             **{name: asdict(value) for name, value in one.estimates.items()},
             **({"info": one.info, "info_episodes": one.info_episodes} if one.info else {}),
+            **({"actuators": list(map(asdict, one.actuators))} if one.actuators else {}),
         }
         for one in found
     ]
@@ -118,6 +121,20 @@ def _on_determinism(found: Sequence[Evaluation], compares: bool) -> Iterator[str
         yield "One episode gives no interval. If the simulator is deterministic, --episodes 2 shows that and decides."
 
 
+def _on_actuators(found: Sequence[Evaluation]) -> list[str]:
+    """A row for each actuator and player; none for discrete actions."""
+    by_actuator = list(zip(*(one.actuators for one in found), strict=True))
+    rows = [
+        [use.name, one.policy, _number(use.travel), _number(use.largest_change), f"{100 * use.at_bound:.0f} %"]
+        for uses in by_actuator[:MOST_ACTUATORS]
+        for one, use in zip(found, uses, strict=True)
+    ]
+    if len(by_actuator) > MOST_ACTUATORS:
+        rows.append([f"{len(by_actuator) - MOST_ACTUATORS:,} more", "see --json", "", "", ""])
+    at_bound = f"steps within {100 * NEAR_BOUND:g} % of a bound"
+    return _table([["actuator", "moved by", "travel per episode", "largest change", at_bound], *rows]) if rows else []
+
+
 def as_text(
     job: Job, found: Sequence[Evaluation], shown: PlayedEpisode | None, video: Path | None, *, continuous: bool = False
 ) -> str:
@@ -146,6 +163,7 @@ def as_text(
     ]
     if gains:
         lines += _table([["policy", "compared with", "difference of means", "outcome"], *gains])
+    lines += _on_actuators(found)
     if len(found[0].episodes) > 1:
         paired = "; of a difference, Student's t over pairs with the same seed" if gains else ""
         lines.append(f"In brackets: 95 % confidence interval, by bootstrap over episodes{paired}.")
