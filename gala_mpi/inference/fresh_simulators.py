@@ -104,14 +104,17 @@ class FreshSimulators:
                 self._config = config
         return self._make()
 
-    def renew(self) -> None:
-        """Replace simulators that have played by new ones, unless they are `kept`. Raises ConfigError."""
-        if self.has_failed or (self._used and not self.kept):
-            self.remake(self._config)
+    def renew(self, config: EnvironmentConfig | None = None) -> None:
+        """Replace simulators that have played by new ones, unless they are `kept`. Raises ConfigError.
 
-    def remake(self, config: EnvironmentConfig) -> None:
-        """Replace the simulators by those of other settings with the same spaces. Raises ConfigError."""
-        self._config = replace(config, workers=self._config.workers)
+        With a `config` of other settings they are replaced in any case. It must give the same spaces.
+        """
+        wanted = replace(config or self._config, workers=self._config.workers)
+        if self.has_failed or (self._used and not self.kept) or wanted != self._config:
+            self._config = wanted
+            self._remake()
+
+    def _remake(self) -> None:
         old = self.current
         layout = layout_of(old, self._config)
         old.close()

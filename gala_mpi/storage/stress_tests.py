@@ -22,7 +22,7 @@ UNDISTURBED = "none"
 
 
 @dataclass(frozen=True)
-class Condition:
+class Row:
     """The mean return of each player under one disturbance, and the first player's `outcomes` against its baselines.
 
     Both are empty if it was `skipped`, which says why. Those of a `family` follow each other, the mildest first.
@@ -46,18 +46,18 @@ class StressTest:
     """
 
     players: tuple[str, ...]
-    conditions: tuple[Condition, ...]
+    conditions: tuple[Row, ...]
     greedy: bool
     episodes: int
     checkpoints: str = ""
     changes: str = ""
 
-    def baselines_with(self, condition: Condition, outcome: str) -> list[str]:
+    def baselines_with(self, condition: Row, outcome: str) -> list[str]:
         """The baselines against which the first player has this outcome."""
         baselines = self.players[len(self.players) - len(condition.outcomes) :]
         return [name for name, own in zip(baselines, condition.outcomes, strict=True) if own == outcome]
 
-    def verdict(self, condition: Condition) -> str:
+    def verdict(self, condition: Row) -> str:
         """The gravest outcome of a condition, in words."""
         if condition.skipped:
             return f"not played: {condition.skipped}"
@@ -118,7 +118,7 @@ def read_stress_test(run: Path, run_id: str) -> StressTest | None:
         raise ValueError("it is no stress test") from error
 
 
-def _condition(given: Any, players: int) -> Condition:
+def _condition(given: Any, players: int) -> Row:
     returns = tuple(map(float, given["returns"]))
     outcomes = tuple(given["outcomes"])
     skipped = str(given["skipped"])
@@ -127,4 +127,4 @@ def _condition(given: Any, players: int) -> Condition:
     is_whole = len(returns) in counts and all(map(math.isfinite, returns))
     if not is_whole or len(outcomes) >= players or set(outcomes) - {BETTER, WORSE, UNDECIDED, EQUAL}:
         raise ValueError("a condition's results do not fit the players")
-    return Condition(str(given["family"]), str(given["label"]), returns, outcomes, skipped, failure)
+    return Row(str(given["family"]), str(given["label"]), returns, outcomes, skipped, failure)

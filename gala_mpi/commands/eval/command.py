@@ -50,7 +50,8 @@ def run(args: list[str], comm: Intracomm) -> int:
     options, job = comm.bcast(on_all_ranks(comm, lambda: _prepare(args) if comm.rank == 0 else None))
     # Only now: torch takes seconds to import, and a bad option should be told at once.
     from gala_mpi.commands.eval import report
-    from gala_mpi.commands.eval.rank_evaluation import RankEvaluation, starting
+    from gala_mpi.commands.eval.progress import starting
+    from gala_mpi.commands.eval.rank_evaluation import RankEvaluation
 
     watchdog = Watchdog(f"[{comm.rank}/{comm.size}]")
 
@@ -117,13 +118,15 @@ def _stress(
 ) -> StressTest | None:
     """Play the disturbances; rank 0 stores and returns the test. Collective. Only rank 0 knows the `results`."""
     from gala_mpi.commands.eval import stress
+    from gala_mpi.commands.eval.variants import Crews, forecast, play_share
     from gala_mpi.inference.comparison import store_stress_test
 
-    made = on_all_ranks(comm, lambda: stress.make_plan(evaluation, results, busy_ranks, comm.size) if results else None)
-    plan = comm.bcast(made)
+    spreads = comm.gather(evaluation.spreads)
+    made = on_all_ranks(comm, lambda: stress.make_plan(evaluation, results, spreads) if spreads else None)
+    plan, crews = comm.bcast((made, Crews(busy_ranks, comm.size // busy_ranks)) if results else None)
     if results:
-        output.complain(stress.forecast(plan, results, taken_s))
-    by_rank = comm.gather(_play(lambda: stress.play_share(evaluation, plan, comm.rank), comm))
+        output.complain(forecast(plan.variants, crews, results, taken_s))
+    by_rank = comm.gather(_play(lambda: play_share(evaluation, plan.variants, crews, comm.rank), comm))
     if by_rank is None:
         return None
     test = stress.as_test(job, plan, results, by_rank)

@@ -17,13 +17,14 @@ from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
 from gala_mpi.commands.eval import command
+from gala_mpi.commands.eval import stress as stress_command
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.disturbances import Disturbance, Spread
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.envs.steps import Step
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import Baseline
-from gala_mpi.inference.disturbances import Disturbance, Disturbed, Spread
+from gala_mpi.inference.disturbances import Disturbed
 from gala_mpi.storage.stress_tests import read_stress_test, write_stress_test
 
 RAMP = ["--env", "Ramp-v0", "--import", "ramps", "--episodes", "3", "--stress"]
@@ -63,7 +64,7 @@ def test_each_disturbance_gives_its_known_return(evaluate):
         "actuators at 150 %": [1.5 * 9 + 10 + 10, 30],
         "episodes twice as long": [25 + 5 * 10, 40],
     }
-    assert "9 conditions, about 300 more steps" in said.err
+    assert "9 variants, about 300 more steps" in said.err
 
 
 def test_the_table_names_the_mildest_disturbance_that_puts_it_behind(evaluate):
@@ -168,7 +169,7 @@ def test_a_rank_frees_its_simulators_before_it_waits_for_the_others(evaluate):
     still_open = []
     evaluate(*QUICK, comm=Watching())
     evaluate(*QUICK, "--stress", comm=Watching())
-    assert still_open == [0, 2, 0]
+    assert still_open == [0, 2, 2, 0]
 
 
 @pytest.mark.parametrize("failing", ["report.as_text", "stress.make_plan"])
@@ -189,7 +190,7 @@ def test_all_ranks_hear_of_a_refusal_on_rank_0(evaluate, monkeypatch, failing):
 
 
 def test_no_step_is_spent_on_longer_episodes_unless_a_limit_has_ended_one(evaluate):
-    assert "8 conditions" in evaluate(*QUICK, "--stress", "--env-kwargs", "ends_after=3").err
+    assert "8 variants" in evaluate(*QUICK, "--stress", "--env-kwargs", "ends_after=3").err
     cut = evaluate(*QUICK, "--stress", "--json", "--max-episode-steps", "2").out
     assert conditions(cut)["episodes twice as long"] == [16]
 
@@ -233,8 +234,26 @@ def test_a_restart_does_not_hide_a_failure(evaluate, monkeypatch, tmp_path):
 
 
 def test_a_sensor_too_large_for_fractions_is_not_taken_for_a_counter():
-    spread = Spread(Observations.of(gymnasium.spaces.Box(0, np.inf, (2,), np.float32)), agents=1)
-    no = np.zeros(1, bool)
+    spread = Spread(2)
     for row in [1e7 + 0.3, 1], [1e7 + 200.3, 2]:
-        spread.note(Step(np.array([row], np.float32), np.zeros(1), no, no, ~no, no, None))
+        spread.note(np.array([row], np.float32))
     assert spread.deviations().tolist() == [100, 0]
+
+
+def test_a_sensor_that_is_steady_within_an_episode_gets_noise_by_all_episodes(evaluate, monkeypatch):
+    def steady(self, action):
+        shown.append(self.fraction)
+        return np.array([0, self.fraction]), *step(self, action)[1:]
+
+    def plan(*args):
+        plans.append(make_plan(*args))
+        return replace(plans[0], variants=plans[0].variants[:1])
+
+    step = ramps.Ramp.step
+    make_plan = stress_command.make_plan
+    shown = []
+    plans = []
+    monkeypatch.setattr(ramps.Ramp, "step", steady)
+    monkeypatch.setattr(stress_command, "make_plan", plan)
+    evaluate(*RAMP, "--baseline", "4", "--simulators", "2")
+    assert plans[0].variants[0].deviations == pytest.approx([0, np.std(shown[:15])])

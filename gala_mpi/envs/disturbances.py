@@ -1,0 +1,150 @@
+"""Sensor noise, late actions and other gains: what `eval --stress` tests, and `train --disturb` draws. Local."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+from gymnasium import spaces
+
+from gala_mpi.envs.spaces import Actions, Array, Observations, has_bounds
+from gala_mpi.envs.steps import Bools
+
+# Keeps the draws of disturbances apart from those of simulators and of random baselines, which have the same seeds.
+STREAM = 1
+
+
+@dataclass(frozen=True)
+class Disturbance:
+    """What comes between a controller and its plant. Those of a `family` differ only in their strength.
+
+    Attributes:
+        noise: The deviation of white noise on each sensor, as a share of that sensor's own.
+        delay: The periods by which actions arrive late. An episode's first action arrives at once, and is held.
+        gain: The factor on an action's distance from 0, or from the middle of a range that does not hold 0.
+        length: The factor on the episodes' length.
+    """
+
+    family: str
+    label: str
+    noise: float = 0.0
+    delay: int = 0
+    gain: float = 1.0
+    length: int = 1
+
+
+# The milder of a family comes first.
+DISTURBANCES = (
+    NOISY := Disturbance("noise", "sensor noise of 10 %", noise=0.1),
+    Disturbance("noise", "sensor noise of 30 %", noise=0.3),
+    LATE := Disturbance("delay", "actions 1 period late", delay=1),
+    Disturbance("delay", "actions 2 periods late", delay=2),
+    WEAKER := Disturbance("weaker", "actuators at 80 %", gain=0.8),
+    Disturbance("weaker", "actuators at 60 %", gain=0.6),
+    STRONGER := Disturbance("stronger", "actuators at 125 %", gain=1.25),
+    Disturbance("stronger", "actuators at 150 %", gain=1.5),
+    Disturbance("length", "episodes twice as long", length=2),
+)
+
+
+def obstacle(disturbance: Disturbance, observations: Observations, actions: Actions) -> str:
+    """Why a disturbance has no meaning for these spaces; empty if it has one."""
+    if disturbance.noise and observations.dtype.kind != "f":
+        return "the observations are whole numbers"
+    if disturbance.gain != 1 and actions.choices:
+        return "the actions are discrete"
+    if disturbance.delay and observations.inner is not None:
+        return "the mask may forbid a late action"
+    return ""
+
+
+class Spread:
+    """How far each of the `size` numbers of an observation varies."""
+
+    def __init__(self, size: int) -> None:
+        self._count = 0
+        self._mean = np.zeros(size)
+        self._squares = np.zeros(size)
+        self._is_real = np.zeros(size, np.bool_)
+
+    def note(self, observations: Array) -> None:
+        """Add some rows (n, ...)."""
+        if observations.dtype.kind != "f" or not len(observations):
+            return
+        rows = observations.reshape(len(observations), -1)
+        values = rows.astype(np.float64)
+        mean = values.mean(0)
+        # Large numbers have no fraction, such as 100 bar in Pa as float32.
+        is_real = (rows != np.round(rows)) | (np.spacing(np.abs(rows)) >= 1)
+        self._merge(len(rows), mean, ((values - mean) ** 2).sum(0), is_real.any(0))
+
+    def add(self, other: Spread) -> None:
+        """Add the rows that another has noted."""
+        if other._count:
+            self._merge(other._count, other._mean, other._squares, other._is_real)
+
+    def _merge(self, count: int, mean: Array, squares: Array, is_real: Array) -> None:
+        """By the pairwise formula of Chan, Golub and LeVeque (1979)."""
+        share = count / (self._count + count)
+        distance = mean - self._mean
+        self._squares += squares + distance**2 * self._count * share
+        self._mean += distance * share
+        self._count += count
+        self._is_real |= is_real
+
+    def deviations(self) -> Array:
+        """The standard deviations (size,). They are 0 for whole numbers, such as choices, masks and counters."""
+        return np.where(self._is_real, np.sqrt(self._squares / max(self._count, 1)), 0.0)
+
+
+def with_noise(observations: Array, noise: Array, bounds: Array) -> Array:
+    """Rows (n, ...) plus `noise` (n, size). It takes no value out of its `bounds` (2, size), or further out."""
+    values = observations.reshape(len(observations), -1)
+    low, high = bounds
+    noisy = np.clip(values + noise, np.minimum(low, values), np.maximum(high, values))
+    shown: Array = noisy.astype(observations.dtype).reshape(observations.shape)
+    return shown
+
+
+class Actuators:
+    """What becomes of the actions of so many rows, whose actuators may be up to `longest_delay` periods late.
+
+    Attributes:
+        delays: Those of the rows (n,). The caller sets them between episodes.
+        gains: Likewise. Discrete actions have none.
+    """
+
+    def __init__(self, actions: Actions, count: int, longest_delay: int) -> None:
+        space = actions.space
+        self.delays = np.zeros(count, np.int64)
+        self.gains = np.ones(count)
+        self._space = space
+        # The newest first.
+        self._asked = np.zeros((longest_delay + 1, count, *(space.shape or ())), space.dtype)
+        self._is_new = np.ones(count, np.bool_)
+        if isinstance(space, spaces.Box):
+            bounded = has_bounds(space)
+            low = np.where(bounded, space.low, 0).astype(np.float64)
+            high = np.where(bounded, space.high, 0).astype(np.float64)
+            self._rest = np.where((low > 0) | (high < 0), (low + high) / 2, 0)
+
+    def forget(self, rows: Bools) -> None:
+        """Note that a new episode begins in these rows (n,): no earlier action arrives in it."""
+        self._is_new |= rows
+
+    def arriving(self, actions: Array, where: Bools | None = None) -> Array:
+        """The actions (n, ...) that reach the plant when these are asked for. Only the rows `where` (n,) act."""
+        self._asked[1:] = self._asked[:-1]
+        self._asked[0] = actions
+        self._asked[:, self._is_new] = actions[self._is_new]
+        self._is_new &= False if where is None else ~where
+        late: Array = self._asked[self.delays, np.arange(len(actions))]
+        return late if (self.gains == 1).all() else self._amplified(late)
+
+    def _amplified(self, actions: Array) -> Array:
+        """An actuator's bounds still hold."""
+        box = self._space
+        assert isinstance(box, spaces.Box)
+        gains = self.gains.reshape(-1, *(1 for _ in box.shape))
+        amplified: Array = np.clip(self._rest + gains * (actions - self._rest), box.low, box.high)
+        return amplified.astype(box.dtype)
