@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from gala_analysis.command_line import Given
 from gala_analysis.progress import warn
-from gala_mpi.storage.comparable import task_settings
+from gala_mpi.storage.comparable import VARIATIONS, task_settings
 
 
 def tasks_of(runs: Sequence[Given]) -> list[str]:
@@ -42,7 +42,8 @@ def _variants(runs: Sequence[Given]) -> Iterator[dict[str, list[Given]]]:
     """For each id whose runs differ: those runs by their task."""
     for env in dict.fromkeys(given.run.env_id for given in runs):
         of = {given: _settings(given) for given in runs if given.run.env_id == env}
-        differing = [name for name in task_settings(env) if len({own.get(name) for own in of.values()}) > 1]
+        names = (*task_settings(env), *VARIATIONS)
+        differing = [name for name in names if len({own.get(name) for own in of.values()}) > 1]
         variants: dict[str, list[Given]] = {}
         for given, own in of.items():
             flags = [f"--{name.replace('_', '-')} {own[name]}" for name in differing if own[name]]
@@ -56,8 +57,9 @@ def _settings(given: Given) -> dict[str, str]:
     stored = given.run.config.get("environment")
     values = stored if isinstance(stored, dict) else {}
     found = {}
-    for name in set(task_settings(given.run.env_id)) - {given.by.lstrip("-").replace("-", "_")}:
-        value = values.get(name)
+    for name in {*task_settings(given.run.env_id), *VARIATIONS} - {given.by.lstrip("-").replace("-", "_")}:
+        # An earlier release has stored nothing where a later one stores false.
+        value = None if values.get(name) is False else values.get(name)
         words = [str(one) for one in (value if isinstance(value, list | tuple) else [value]) if one is not None]
         found[name] = " ".join(sorted(words, key=lambda one: one.partition("=")[0]) if name == "env_kwargs" else words)
     return found

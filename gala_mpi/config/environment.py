@@ -103,6 +103,9 @@ class EnvironmentConfig:
     the sensors miss a part of the state, such as velocities, or if actions take effect late. Not for images."""
     action_history: int | None = field(default=None, kw_only=True)
     """The last actions that the policy sees, if not as many as --history. Cover the plant's dead time."""
+    disturb: bool = field(default=False, kw_only=True)
+    """Train for robustness: each episode draws sensor noise, a delay of the actions and a gain of the actuators, up to
+    the milder strengths of eval --stress. Evaluations and exports have none."""
 
     def __post_init__(self) -> None:
         # The emulators' own spelling: they are imported in any case.

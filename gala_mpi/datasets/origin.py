@@ -13,7 +13,7 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.config.keywords import has_placeholder, keyword
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
-from gala_mpi.storage.comparable import TASK
+from gala_mpi.storage.comparable import TASK, VARIATIONS
 
 # These arguments change neither dynamics nor rewards.
 HARMLESS = ("render_mode", "max_episode_steps")
@@ -30,17 +30,20 @@ class Origin:
     command: str | None = None
     max_episode_steps: int | None = None
     entry_point: str | None = None
+    disturb: bool = False
 
     @classmethod
     def of(cls, config: EnvironmentConfig) -> Origin:
         """Return the origin of the transitions that these settings make."""
-        return cls._of_settings({name: getattr(config, name) for name in TASK})
+        return cls._of_settings({name: getattr(config, name) for name in (*TASK, *VARIATIONS)})
 
     @classmethod
     def read(cls, environment: Any) -> Origin | None:
         """Read what `environment_of` gave for a file of transitions. Returns None if that is missing or damaged."""
         try:
-            return cls._of_settings(dict(zip(TASK, json.loads(environment), strict=False)))
+            values = json.loads(environment)
+            variations = values[-1] if isinstance(values[-1], dict) else {}
+            return cls._of_settings(dict(zip(TASK, values, strict=False)) | variations)
         except DAMAGED:
             return None
 
@@ -52,7 +55,14 @@ class Origin:
             for text in settings["env_kwargs"]
         }
         wrappers = tuple(map(str, settings["wrapper"]))
-        return cls(str(settings["env"]), keywords, wrappers, settings["env_command"], settings["max_episode_steps"])
+        return cls(
+            str(settings["env"]),
+            keywords,
+            wrappers,
+            settings["env_command"],
+            settings["max_episode_steps"],
+            disturb=bool(settings.get("disturb")),
+        )
 
     @classmethod
     def of_spec(cls, env_spec: Any) -> Origin | None:
@@ -82,6 +92,8 @@ class Origin:
             yield f"--wrapper is {there} there, but {here} here"
         if self.command != other.command:
             yield f"--env-command is {other.command!r} there, but {self.command!r} here"
+        if self.disturb != other.disturb:
+            yield f"--disturb is given only {'here' if self.disturb else 'there'}"
 
     def make(self) -> gymnasium.Env[Any, Any]:
         """Make the environment, if Gymnasium alone can. Raises ValueError, which says why it cannot."""
@@ -89,6 +101,8 @@ class Origin:
             raise ValueError(f"{self.env} is not one of Gymnasium's own ids")
         if self.wrappers:
             raise ValueError("it has a --wrapper")
+        if self.disturb:
+            raise ValueError("it was recorded under --disturb")
         if any(isinstance(value, str) and has_placeholder(value) for value in self.keywords.values()):
             raise ValueError("its --env-kwargs differ by simulator")
         limit: dict[str, Any] = {"max_episode_steps": self.max_episode_steps} if self.max_episode_steps else {}

@@ -1,4 +1,4 @@
-"""The environment as a policy sees it: under its base controller, and then with its history. Local."""
+"""The environment as a policy sees it: disturbed, under its base controller, and then with its history. Local."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import numpy as np
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.corrected import corrected, corrected_spaces
+from gala_mpi.envs.disturbed import disturbed
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.history import History
 from gala_mpi.envs.spaces import Actions, Array, Observations
@@ -29,7 +30,7 @@ def policy_spaces(
 
 def policy_view(config: EnvironmentConfig, simulators: Simulators) -> Simulators:
     """The simulators with those spaces. Their layout must be final. Raises ConfigError."""
-    simulators = corrected(config, simulators)
+    simulators = corrected(config, disturbed(config, simulators))
     history = History.of(config, simulators.observations, simulators.actions)
     return simulators if history is None else cast(Simulators, HistorySimulators(history, simulators))
 

@@ -7,6 +7,8 @@ from typing import Any
 
 # Of the environment's settings those that returns depend on.
 TASK = ("env", "env_kwargs", "wrapper", "max_episode_steps", "env_command")
+# Returns in training depend on these too, but no release has stored them.
+VARIATIONS = ("disturb",)
 ATARI_RULES = ("frame_skip", "noop_max", "sticky_actions", "max_frames")
 ATARI_TASK = (*TASK, *ATARI_RULES)
 # No other environment reads these.
@@ -37,4 +39,9 @@ def environment_of(config: dict[str, Any]) -> str:
         return "[]"
     # The metrics of the first release lack these.
     environment = {"env_kwargs": [], "wrapper": []} | environment
-    return json.dumps([environment.get(name) for name in task_settings(str(environment.get("env")))])
+    values: list[object] = [environment.get(name) for name in task_settings(str(environment.get("env")))]
+    # Without them the text is the one that earlier releases have stored with their transitions.
+    variations: dict[str, object] = {name: environment[name] for name in VARIATIONS if environment.get(name)}
+    if variations:
+        values.append(variations)
+    return json.dumps(values)

@@ -14,6 +14,7 @@ from gala_mpi.config.algorithms import spec_for
 from gala_mpi.datasets.recording import record, transcribe
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.checks.scales import action_warnings, scale_warnings, watch_signals
+from gala_mpi.envs.disturbed import disturbance_lines
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
@@ -234,6 +235,7 @@ def _around(
     chosen = [
         device_line(comm, device),
         *kind_of(config.environment).first_lines(info.folder, comm.size, evaluating_ranks(config, comm.size)),
+        *disturbance_lines(config.environment, simulators),
         *describe(config, comm.size, counted, simulators.agents, group_size),
         *precision,
         *stored,

@@ -1,0 +1,142 @@
+"""--disturb: each episode of training draws sensor noise, a delay and a gain (domain randomisation). Local.
+
+To the learner, the disturbances are a part of the environment. Its transitions, its history and a base controller have
+the noisy observations and the actions that were asked for, as a deployed controller would. The draws reach up to the
+milder strength of each family of the stress test, so the stronger ones stay unseen.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, cast
+
+import numpy as np
+
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.disturbances import LATE, NOISY, STREAM, STRONGER, WEAKER, Actuators, Spread, obstacle, with_noise
+from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.spaces import Array
+from gala_mpi.envs.transitions import Transcriber
+from gala_mpi.errors import ConfigError
+
+# The noise is scaled by so many recent episodes. Those of a poor early policy vary far more than later ones.
+RECENT_EPISODES = 10
+DRAWN = {
+    NOISY: f"sensor noise of up to {100 * NOISY.noise:g} %",
+    LATE: f"a delay of 0 or {LATE.delay} period",
+    WEAKER: f"an actuator gain of {100 * WEAKER.gain:g} to {100 * STRONGER.gain:g} %",
+}
+
+
+def disturbed(config: EnvironmentConfig, simulators: Simulators) -> Simulators:
+    """The simulators under --disturb, if that is given. Their layout must be final. Raises ConfigError."""
+    if not config.disturb:
+        return simulators
+    obstacles = [obstacle(one, simulators.observations, simulators.actions) for one in DRAWN]
+    if all(obstacles):
+        raise ConfigError.because("disturb", f"nothing can be disturbed: {'; '.join(obstacles)}; leave it out")
+    return cast(Simulators, DisturbedSimulators(simulators))
+
+
+def disturbance_lines(config: EnvironmentConfig, simulators: Simulators) -> list[str]:
+    """What the start of a run says of its disturbances."""
+    if not config.disturb:
+        return []
+    drawn = [text for one, text in DRAWN.items() if not obstacle(one, simulators.observations, simulators.actions)]
+    return [f"disturbances: each episode draws {', '.join(drawn)}; evaluations have none"]
+
+
+class DisturbedSimulators:
+    """As `Simulators`. Groups may step in threads of their own, so each has its own draws and statistics."""
+
+    def __init__(self, simulators: Simulators) -> None:
+        self._raw = simulators
+        self._groups: list[_Group] = []
+        self.transcriber: Transcriber | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._raw, name)
+
+    def reset(self, seed: int) -> Array:
+        """As `Simulators.reset`. The seed fixes the draws too. No sensor has varied yet, so there is no noise."""
+        observations = self._raw.reset(seed)
+        self._groups = [_Group(self._raw, number, seed) for number in range(len(self._raw.groups))]
+        if self.transcriber:
+            self.transcriber.begin(observations)
+        return observations
+
+    def step(self, actions: Array, group: int = 0) -> Step:
+        """As `Simulators.step`."""
+        return self.take(self._raw.actions.decode(actions), group)
+
+    def take(self, taken: Array, group: int = 0) -> Step:
+        """As `Simulators.take`, for the actions that are asked for."""
+        own = self._groups[group]
+        step = self._raw.take(own.actuators.arriving(taken), group)
+        own.follow(step)
+        if self.transcriber:
+            step.transitions = self.transcriber.note(self._raw.rows(group), taken, step.raw_rewards, step, step.finals)
+        return step
+
+    def state(self) -> None:
+        """A resume begins new episodes, with new draws."""
+
+    def restore(self, state: object) -> None:
+        """Raises ValueError."""
+        raise ValueError("the state of disturbances cannot be restored")
+
+
+class _Group:
+    """The disturbances of one group of simulators. All agents of a simulator get the same strengths."""
+
+    def __init__(self, simulators: Simulators, number: int, seed: int) -> None:
+        rows = simulators.rows(number)
+        count = rows.stop - rows.start
+        self._agents = simulators.agents
+        self._first_row = rows.start
+        self._bounds = simulators.observations.bounds
+        self._size = math.prod(simulators.observations.shape)
+        self._possible = [one for one in DRAWN if not obstacle(one, simulators.observations, simulators.actions)]
+        self._generator = np.random.default_rng([seed, number, STREAM])
+        self._noise = np.zeros((count, 1))
+        self.actuators = Actuators(simulators.actions, count, LATE.delay)
+        self._spread = Spread(self._size)
+        self._episodes = 0
+        # None until RECENT_EPISODES have ended. Until then the steps so far give the scale.
+        self._deviations: Array | None = None
+        for row in range(0, count, self._agents):
+            self._draw(row)
+
+    def follow(self, step: Step) -> None:
+        """Add noise to what the step shows, and draw anew for the episodes that begin."""
+        has_noise = NOISY in self._possible
+        if has_noise:
+            self._spread.note(step.observations[step.valid & ~step.over])
+        if has_noise and (step.terminated | step.truncated).any():
+            step.finals = self._noisy(step.last_observations())
+            if step.final_observations is not None:
+                step.final_observations = step.finals[step.truncated]
+        self.actuators.forget(step.over)
+        for episode in step.episodes:
+            self._draw(episode.env_index * self._agents - self._first_row)
+        self._episodes += len(step.episodes)
+        if self._episodes >= RECENT_EPISODES:
+            self._deviations = self._spread.deviations()
+            self._spread = Spread(self._size)
+            self._episodes = 0
+        if has_noise:
+            step.observations = self._noisy(step.observations)
+
+    def _draw(self, first_row: int) -> None:
+        rows = slice(first_row, first_row + self._agents)
+        generator = self._generator
+        self._noise[rows] = generator.uniform(0, NOISY.noise)
+        if LATE in self._possible:
+            self.actuators.delays[rows] = generator.integers(LATE.delay, endpoint=True)
+        if WEAKER in self._possible:
+            self.actuators.gains[rows] = math.exp(generator.uniform(math.log(WEAKER.gain), math.log(STRONGER.gain)))
+
+    def _noisy(self, observations: Array) -> Array:
+        deviations = self._spread.deviations() if self._deviations is None else self._deviations
+        drawn = self._generator.standard_normal((len(observations), self._size))
+        return with_noise(observations, self._noise * deviations * drawn, self._bounds)
