@@ -66,13 +66,40 @@ static int take_curves(struct held *held, PyObject *object, size_t terms, struct
     return take_floats(held, given[3], "corners", terms, &of->corners);
 }
 
+static int take_program(struct held *held, PyObject *object, size_t features, struct program *program)
+{
+    PyObject *given[2];
+    struct taken *codes;
+    *program = (struct program){0};
+    if (object == Py_None)
+        return 0;
+    if (!PyArg_Parse(object, "(OOf)", given, given + 1, &program->fallback) ||
+        (codes = take_aligned(held, given[0], "codes", INT64, READ)) == NULL)
+        return -1;
+    program->codes = codes->view.buf;
+    program->length = items_in(codes) / 3;
+    if (program->length < 1 || program->length > WIDEST || 3 * program->length != items_in(codes))
+        return refuse("codes: expected 1 to 2**24 whole instructions");
+    for (size_t m = 0; m < program->length; m++) {
+        const int64_t *code = program->codes + 3 * m;
+        uint64_t sources = code[0] == OP_LOAD ? features : m;
+        if ((uint64_t)code[0] > OP_LOAD || (uint64_t)code[1] >= sources || (uint64_t)code[2] >= sources)
+            return refuse("codes: expected operations on features or on earlier instructions");
+    }
+    if (take_floats(held, given[1], "numbers", 2 * program->length, &program->numbers) < 0)
+        return -1;
+    program->scratch = reserve(held, 2 * IMAGINED_ROWS * program->length, sizeof *program->scratch);
+    return program->scratch ? 0 : -1;
+}
+
 static int take_reward(struct held *held, PyObject *object, size_t features, struct reward *reward)
 {
-    PyObject *given[5];
+    PyObject *given[5], *program;
     struct taken *mixing;
     reward->network.activation = SILU;
-    if (!PyArg_Parse(object, "((OO)OOOfffp)", given, given + 1, given + 2, given + 3, given + 4, &reward->gain,
-                     &reward->highest, &reward->final, &reward->terminates) ||
+    if (!PyArg_Parse(object, "((OO)OOOfffpOf)", given, given + 1, given + 2, given + 3, given + 4, &reward->gain,
+                     &reward->highest, &reward->final, &reward->terminates, &program, &reward->forfeit) ||
+        take_program(held, program, features, &reward->program) < 0 ||
         take_network(held, given, features, 1, &reward->network) < 0 ||
         (mixing = take_float32(held, given[2], "mixing", READ)) == NULL)
         return -1;

@@ -3,6 +3,7 @@
 #include <math.h>
 
 #include "layers.h"
+#include "program.h"
 
 _Static_assert((int)IMAGINED_ROWS == (int)ROWS, "a call serves one block");
 
@@ -264,6 +265,12 @@ INLINE float slope_of(const struct curves *of, size_t k, float term)
     return of->slopes[k] + 2.0f * of->curvatures[k] * term + of->kinks[k] * sign(term - of->corners[k]);
 }
 
+/* `Reward.extra` */
+INLINE float extra(const struct reward *reward, float ordinary)
+{
+    return reward->final - reward->forfeit * ordinary;
+}
+
 /* `Reward.of` */
 static void judge(const struct rollout *rollout, const struct step *step)
 {
@@ -271,6 +278,7 @@ static void judge(const struct rollout *rollout, const struct step *step)
     size_t features = rollout->at.end / ROWS;
     multiply(reward->terms, (struct product){features, features, 1, ROWS, 0, NULL}, reward->mixing, step->x, step->terms);
     sum_curves(&reward->simple, reward->terms, step->terms, step->rewards);
+    add_program(&reward->program, step->x, step->rewards);
     sum_curves(&reward->hazard, reward->terms, step->terms, step->endings);
     const float *out = step->reward_pass ? forward(&reward->network, step->x, step->reward_pass) : NULL;
     for (size_t r = 0; r < ROWS; r++) {
@@ -289,9 +297,10 @@ static void through_reward(const struct rollout *rollout, const struct step *ste
     float by_reward[ROWS], by_logit[ROWS], *restrict terms = step->terms;
     for (size_t r = 0; r < ROWS; r++) {
         float ending = step->endings[r];
-        by_reward[r] = step->rewards[r] >= reward->highest ? 0.0f : -weights[r];
-        by_logit[r] = weights[r] * (rollout->objective->gamma * values[r] - reward->final) * ending * (1.0f - ending);
+        by_reward[r] = step->rewards[r] >= reward->highest ? 0.0f : -weights[r] * (1.0f - reward->forfeit * ending);
+        by_logit[r] = weights[r] * (rollout->objective->gamma * values[r] - extra(reward, step->rewards[r])) * ending * (1.0f - ending);
     }
+    through_program(&reward->program, step->x, by_reward, by_x);
     EACH_ROW(k, reward->terms)
         terms[i] = by_reward[r] * slope_of(&reward->simple, k, terms[i]) + by_logit[r] * slope_of(&reward->hazard, k, terms[i]);
     multiply(features, (struct product){reward->terms, 1, features, ROWS, 1, NULL}, reward->mixing, terms, by_x);
@@ -421,7 +430,7 @@ double imagine_policy(const struct plant *plant, const struct reward *reward, co
         through_actor(&rollout, &step, weights, costs, by_x, by_next, grad);
         limit(window_of(plant), objective->gradient_limit, by_x, by_next);
         for (size_t r = 0; r < ROWS; r++) {
-            float earned = step.rewards[r] + step.endings[r] * reward->final;
+            float earned = step.rewards[r] + step.endings[r] * extra(reward, step.rewards[r]);
             losses[r] += weights[r] * (costs[r] - earned);
             values[r] = earned + objective->gamma * (1.0f - step.endings[r]) * values[r];
         }

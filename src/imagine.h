@@ -34,6 +34,20 @@ struct curves {
     float bias;
 };
 
+/* `program.OPERATIONS`, and then `program.LOAD`. */
+enum operation {
+    OP_ADD, OP_SUBTRACT, OP_MULTIPLY, OP_DIVIDE, OP_POWER, OP_MIN, OP_MAX,
+    OP_NEGATIVE, OP_ABS, OP_SQRT, OP_EXP, OP_LOG, OP_SIN, OP_COS, OP_TANH, OP_LOAD
+};
+
+/* `program.Program`, or None at a `length` of 0. `scratch` has 2 * IMAGINED_ROWS floats for each instruction. */
+struct program {
+    size_t length;
+    const int64_t *codes;
+    const float *numbers;
+    float fallback, *scratch;
+};
+
 /* `world.Reward`, of so many `terms`. */
 struct reward {
     size_t terms;
@@ -42,6 +56,8 @@ struct reward {
     struct curves simple, hazard;
     float gain, highest, final;
     int terminates;
+    struct program program;
+    float forfeit;
 };
 
 /* `networks.Actor` */

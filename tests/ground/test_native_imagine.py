@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from gala_mpi import _native
 
 ROWS = 32
+LOAD = 15
 LAYOUTS = st.tuples(st.integers(1, 40), st.integers(1, 9), st.integers(0, 3), st.integers(0, 3))
 HIDDEN = st.lists(st.integers(1, 70), max_size=3)
 
@@ -27,8 +28,8 @@ def assert_is_slope(call, parameters):
 
 
 @settings(max_examples=30, deadline=None, derandomize=True)
-@given(LAYOUTS, HIDDEN, HIDDEN, st.integers(1, 6), st.integers(1, 90))
-def test_each_gradient_is_the_slope_of_its_loss(layout, hidden, actor_hidden, steps, terms):
+@given(LAYOUTS, HIDDEN, HIDDEN, st.integers(1, 6), st.integers(1, 90), st.booleans())
+def test_each_gradient_is_the_slope_of_its_loss(layout, hidden, actor_hidden, steps, terms, has_program):
     generator = np.random.default_rng(0)
     sensors, actuators, changes, actions = layout
     window = (1 + changes) * sensors + actions * actuators
@@ -51,11 +52,23 @@ def test_each_gradient_is_the_slope_of_its_loss(layout, hidden, actor_hidden, st
     outcomes = normal(ROWS, features), 1 + normal(ROWS)
     assert_is_slope(lambda out: _native.reward_gradient(reward_network, outcomes, out), reward_network[1])
 
+    # Each operation takes the first action and the last change, moved to about 2 and 1, and the results are summed.
+    codes = [(LOAD, window, 0), (LOAD, features - 1, 0)]
+    for operation in range(LOAD):
+        codes += [(operation, 0, 1), (0, len(codes) - 1, len(codes))]
+    numbers = np.tile(np.float32([0.05, 2]), (len(codes), 1))
+    numbers[1, 1] = 1
+    program = (np.array(codes, np.int64), numbers, 0.0) if has_program else None
     curves = *normal(4, terms), 0.0
-    reward = reward_network, 0.1 * normal(terms, features), curves, curves, 1.0, 1e4, 0.0, False
+    reward = reward_network, 0.1 * normal(terms, features), curves, curves, 1.0, 1e4, 0.0, False, program, 0.0
     actor_network = network(window, *actor_hidden, 2 * actuators)
     actor = actor_network, False, *normal(2, window), 10.0
     # With even weights and without a limit, the gradient is the loss's own.
     objective = *normal(2, sensors) + np.float32([[-1], [1]]), 0.9, 0.5, 0.5, 1.0, 0.1, 0.0, 1e30
     parts = plant, reward, actor, objective, (windows, noise)
     assert_is_slope(lambda out: _native.policy_gradient(*parts, out), actor_network[1])
+
+    for fault in ((LOAD, features, 0), (LOAD, -1, 0), (LOAD + 1, 0, 0), (-1, 0, 0), (0, 2, 0), (0, 0, 2)):
+        damaged = np.array([*codes[:2], fault], np.int64), numbers[:3], 0.0
+        with pytest.raises(ValueError, match="codes"):
+            _native.policy_gradient(plant, (*reward[:-2], damaged, 0.0), *parts[2:], actor_network[1].copy())

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import gymnasium
 from gymnasium.vector import VectorEnv
@@ -24,6 +24,9 @@ from gala_mpi.envs.kinds.wrapping import wrapped
 from gala_mpi.envs.pictures import Shown, rendered_view
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import ConfigError
+
+if TYPE_CHECKING:
+    from gala_mpi.envs.plants.known_reward import KnownReward
 
 Env = gymnasium.Env[Any, Any]
 Vector = VectorEnv[Any, Any, Any]
@@ -265,6 +268,10 @@ class Kind:
 
     def reward_threshold(self) -> float | None:
         """The return at which the environment counts as solved, if it has one."""
+        return None
+
+    def known_reward(self) -> KnownReward | None:
+        """What a formula says of the reward, in the policy's observations and actions; None without a formula."""
         return None
 
     def first_lines(self, run: Path, ranks: int, evaluators: int) -> list[str]:

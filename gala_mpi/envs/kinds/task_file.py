@@ -13,6 +13,7 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.config.keywords import keyword
 from gala_mpi.envs.instance import Instance, current_instance
 from gala_mpi.envs.kinds.kind import Kind
+from gala_mpi.envs.plants.known_reward import KnownReward, known_reward
 from gala_mpi.envs.plants.plant_env import FAILED, PlantEnv
 from gala_mpi.envs.plants.step_trial import coarse_step_warning
 from gala_mpi.envs.plants.stored_task import changed_parts, store_task
@@ -125,6 +126,10 @@ class TaskFileKind(Kind):
         """The duration in periods, unless --max-episode-steps is shorter."""
         periods = self._as_played(self._task).file.timing.periods
         return {"truncated_after": min(periods, self.step_limit or periods)}
+
+    def known_reward(self) -> KnownReward:
+        """The summands of `reward` that name only observed signals, actions and constants."""
+        return known_reward(self._task, self.config)
 
     def store(self, run: Path) -> None:
         """Keep a copy of the task file, and the hashes of the task's parts."""

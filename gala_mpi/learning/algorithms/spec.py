@@ -130,6 +130,10 @@ class Spec(ABC):
         """About how often it does so in an update."""
         return config.rollout_steps
 
+    def first_lines(self, config: TrainConfig) -> list[str]:
+        """Return lines of its own for the start of a run's output, and of a dry run's."""
+        return []
+
     def describe(self, config: TrainConfig, ranks: int, rows: int) -> list[str]:
         """Its part of a run's opening line, where a rank's rollout has so many `rows`."""
         return []

@@ -49,6 +49,11 @@ class Warnings:
         for fence in self.fences:
             fence.flush_reports()
 
+    def once(self, key: str, text: str) -> None:
+        """Log any other warning, unless some rank has done so under this `key`."""
+        if self._is_first(key):
+            log.warning("%s", text)
+
     def _is_first(self, key: str) -> bool:
         first = key not in self._warned and self._is_first_rank(key)
         self._warned.add(key)

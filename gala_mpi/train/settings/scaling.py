@@ -70,6 +70,7 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, g
     return [
         f"batch: {count_of(batch, 'step')} (ranks x simulators x rollout = {sizes}), {count_of(updates, 'update')}",
         f"learner: {', '.join(how)}",
+        *spec_for(learner.algorithm).first_lines(config),
     ]
 
 

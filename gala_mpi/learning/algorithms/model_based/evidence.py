@@ -83,8 +83,8 @@ class Evidence:
         windows, changes = _predictions(plant, unseen.windows[starts], actions)
         plant_errors = _sensor_errors(changes, unseen.changes[paths], is_real & ~unseen.terminated[paths])
 
-        rewards = unseen.rewards - reward.final * unseen.terminated
         features = features_of(unseen.windows, unseen.actions, known_changes(unseen, plant))
+        rewards = unseen.rewards - reward.extra(reward.of(features)[0]) * unseen.terminated
         candidates = [reward.with_flexibility(share).of(features)[0] for share in HEURISTICS.flexibilities]
         reward_errors = (torch.stack(candidates) - rewards).abs().mean(1)
 

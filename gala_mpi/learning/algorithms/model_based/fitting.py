@@ -10,6 +10,7 @@ from gala_mpi.envs.history import HistoryLayout
 from gala_mpi.learning.algorithms.descent import Descent
 from gala_mpi.learning.algorithms.model_based.costs import choose_terms, fit_costs, fit_hazard
 from gala_mpi.learning.algorithms.model_based.experience import Experience, tensor
+from gala_mpi.learning.algorithms.model_based.formula import Formula
 from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Autograd
 from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.model_based.losses import Outcomes, Stretches
@@ -54,12 +55,15 @@ class Networks:
 class Fit:
     """The `plant` and the `reward` that fit this `experience`, with the whole of their networks."""
 
-    def __init__(self, experience: Experience, networks: Networks) -> None:
+    def __init__(self, experience: Experience, networks: Networks, formula: Formula | None = None) -> None:
         self.experience = experience
         self._networks = networks
         self.plant = _fit_plant(experience, networks)
         features = features_of(experience.windows, experience.actions, known_changes(experience, self.plant))
-        self.reward, corrections = _fit_reward(experience, self.plant, features, networks.reward.network)
+        unexplained = formula.rest(experience, features) if formula else experience
+        self.reward, corrections = _fit_reward(unexplained, self.plant, features, networks.reward.network)
+        if formula:
+            self.reward = formula.completed(self.reward, experience, REWARD_HEADROOM)
         self._outcomes = Outcomes(features, corrections)
 
         self._paths = experience.paths[: HEURISTICS.fitted_steps]

@@ -14,6 +14,7 @@ from gala_mpi import _native
 from gala_mpi.learning.algorithms.model_based import losses
 from gala_mpi.learning.algorithms.model_based.losses import Objective, Outcomes, Starts, Stretches
 from gala_mpi.learning.algorithms.model_based.networks import Actor, Network
+from gala_mpi.learning.algorithms.model_based.program import Program
 from gala_mpi.learning.algorithms.model_based.world import Curves, Plant, Reward
 
 ROWS = 32
@@ -72,6 +73,6 @@ def _arrays(fields: Iterable[object]) -> tuple[Any, ...]:
 def _array(field: object) -> Any:
     if isinstance(field, Network):
         return field.widths, field.data.numpy()
-    if isinstance(field, Curves):
+    if isinstance(field, Curves | Program):
         return _arrays(field)
     return field.numpy() if isinstance(field, torch.Tensor) else field

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from functools import partial
 from typing import cast
 
 import numpy as np
 import torch
 
 from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.base import Context
 from gala_mpi.learning.algorithms.descent import Descent
 from gala_mpi.learning.algorithms.model_based.evidence import Evidence
 from gala_mpi.learning.algorithms.model_based.experience import Experience, Units, tensor
 from gala_mpi.learning.algorithms.model_based.fitting import Fit, Networks
+from gala_mpi.learning.algorithms.model_based.formula import FormulaGuard
 from gala_mpi.learning.algorithms.model_based.gradients import Autograd, Fused
 from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.model_based.imagination import Imagination
@@ -26,6 +29,7 @@ from gala_mpi.learning.algorithms.off_policy.scales import Scales
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
 from gala_mpi.learning.algorithms.schedule import decayed, scheduled
 from gala_mpi.learning.policies.normalisation import NormalisedSimulators
+from gala_mpi.learning.policies.outliers import Warnings
 from gala_mpi.learning.rollout.engine import autograd_requested
 
 # The model is fitted to so many of the newest transitions at most.
@@ -55,6 +59,9 @@ class ModelBasedLearner(OffPolicyLearner):
         self._gradients = Autograd() if autograd_requested() else Fused()
         self.engine = self._gradients.name
 
+        known = kind_of(context.config.environment).known_reward()
+        warn = partial(cast(Warnings, simulators.normaliser.warnings).once, "formula")
+        self._guard = FormulaGuard(known, self._layout, simulators.actions, warn)
         self._evidence = Evidence()
         self._networks = Networks(self._layout, torch.Generator())
         self._has_started = False
@@ -124,7 +131,8 @@ class ModelBasedLearner(OffPolicyLearner):
 
         rows, successors = self.replay.newest(MOST_ROWS)
         units = Units.of(rows, self._layout)
-        self._fit = Fit(self._experience(rows, successors, units), self._networks)
+        formula = self._guard.formula_for(rows, successors, units)
+        self._fit = Fit(self._experience(rows, successors, units), self._networks, formula)
         self._fitted_rows = self.replay.added
         if last is None:
             for _ in range(min(len(rows), MOST_FIRST_FITS)):

@@ -125,7 +125,7 @@ def policy_loss(plant: Plant, reward: Reward, actor: Actor, objective: Objective
         costs = action_cost(means, windows[:, plant.layout.action_columns], objective)
         costs = costs + straying_cost(plant.sensors_after(windows, changes), objective)
         # Ending an episode must not pay as a way to escape the costs of caution.
-        losses = losses + survivals.detach() * costs - survivals * (rewards + endings * reward.final)
+        losses = losses + survivals.detach() * costs - survivals * (rewards + endings * reward.extra(rewards))
         shortfalls += reward.highest - rewards.detach()
         survivals = survivals * objective.gamma * (1 - endings)
         windows = plant.shift(windows, actions, changes)

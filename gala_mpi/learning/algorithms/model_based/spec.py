@@ -70,3 +70,14 @@ class ModelBased(OffPolicy):
         floor, cap = replay_ratios(config)
         ratio = f"{floor:g} to {cap:g}" if cap > floor else f"{floor:g}"
         return [f"{ratio} gradient steps per step of the job", "a model on each rank"]
+
+    def first_lines(self, config: TrainConfig) -> list[str]:
+        from gala_mpi.envs.kinds.registry import kind_of
+
+        known = kind_of(config.environment).known_reward()
+        if known is None:
+            return ["reward: learned from the observations and actions"]
+        if not known.obstacle:
+            return ["reward: by the task's formula, while that reproduces the stored rewards"]
+        how = "learned" if known.term is None else "partly by the task's formula, and partly learned"
+        return [f"reward: {how}; for the whole formula to be used, {known.obstacle}"]

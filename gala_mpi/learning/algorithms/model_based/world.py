@@ -11,6 +11,7 @@ import torch
 
 from gala_mpi.envs.history import HistoryLayout
 from gala_mpi.learning.algorithms.model_based.networks import Network
+from gala_mpi.learning.algorithms.model_based.program import Program
 
 # It keeps a rollout of an unstable model finite.
 LARGEST_CHANGE = 30.0
@@ -78,7 +79,8 @@ class Reward(NamedTuple):
     """Predicts a step's reward as `simple` curves plus `gain` times a network, and at most as `highest`.
 
     `mixing` (K, W + A + D) makes the curves' terms of a step's features. If the plant `terminates`, `hazard` gives the
-    logit of that, and such a step earns `final` too.
+    logit of that, and such a step earns `final` too, and loses the share `forfeit` of its ordinary reward.
+    A `program` adds what a formula says of the reward.
     """
 
     network: Network
@@ -89,12 +91,20 @@ class Reward(NamedTuple):
     highest: float
     final: float
     terminates: bool
+    program: Program | None = None
+    forfeit: float = 0.0
 
     def of(self, features: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the rewards (...) of steps without `final`, and the probabilities (...) of a termination."""
         terms = features @ self.mixing.T
         rewards = self.simple.of(terms) + self.gain * self.network(features)[..., 0]
+        if self.program is not None:
+            rewards = rewards + self.program.of(features)
         return rewards.clamp(max=self.highest), self.terminates * self.hazard.of(terms).sigmoid()
+
+    def extra(self, rewards: torch.Tensor) -> torch.Tensor:
+        """Return what a termination adds to these ordinary rewards (...)."""
+        return self.final - self.forfeit * rewards
 
     def with_flexibility(self, share: float) -> Reward:
         """Return the model with only this share of its network's correction."""
