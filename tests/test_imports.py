@@ -55,6 +55,7 @@ LAYERS = {
     "learning": ["policies", "rollout", "algorithms"],
     "train": [
         "settings",
+        "auto",
         "coordination",
         "checkpoints",
         "records",

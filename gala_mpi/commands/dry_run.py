@@ -30,7 +30,7 @@ from gala_mpi.gossip.topology.relay_groups import relay_group_of
 from gala_mpi.legacy.old_presets import warn_of_format
 from gala_mpi.machine.libraries import launch
 from gala_mpi.storage.outcome import counted_steps
-from gala_mpi.train.settings.checks import read_settings
+from gala_mpi.train.auto.choice import OpenChoice, read_or_open
 from gala_mpi.train.settings.defaults import FEW_INPUTS, for_spaces
 from gala_mpi.train.settings.resolve import Resolution
 from gala_mpi.train.settings.scaling import budget_warning, describe, for_ranks, ranks_that_count
@@ -47,7 +47,8 @@ def report(args: list[str]) -> str:
     size = DryRunOptions(given.pop("dry_run"), given.pop("ranks", None)).ranks or launch(os.environ).size
     output.log_as(0, size)
     of_launch = launch_defaults(given)
-    found = read_settings(given | of_launch, size, dry=True)
+    read = read_or_open(given | of_launch, size, dry=True)
+    found = read.decide() if isinstance(read, OpenChoice) else read
     now, ranks = found.settings, size // found.settings.values["ranks_per_simulator"]
     now.sources |= dict.fromkeys(of_launch, "default beside an MPI solver")
     found.notes += _check_folders(now.config)

@@ -10,9 +10,10 @@ from gala_mpi.config import TrainConfig, arguments
 from gala_mpi.errors import ConfigError
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.train.auto.choice import read_or_open
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.launch import Launch
-from gala_mpi.train.settings.checks import check, read_settings
+from gala_mpi.train.settings.checks import check
 from gala_mpi.train.settings.resolve import resolve
 from gala_mpi.train.signals import StopRequest
 from gala_mpi.user_code import let_go
@@ -45,7 +46,7 @@ def run(
     callbacks: Sequence[Callback] = (),
 ) -> int:
     """Train; returns the exit code. Collective. What it adds to `at_end` is to be told the code that is the run's."""
-    started = Launch(lambda: read_settings(flags(args), comm.size), stop, at_end, callbacks)
+    started = Launch(lambda: read_or_open(flags(args), comm.size), stop, at_end, callbacks)
     code = started.run(comm, Watchdog(f"[{comm.rank}/{comm.size}]"))
     if started.result is not None and started.result.lost:
         let_go()

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from gala_mpi.config import TrainConfig, arguments, settings
-from gala_mpi.config.algorithms import ALGORITHMS, spec_for
+from gala_mpi.config.algorithms import ALGORITHMS, AUTO, spec_for
 from gala_mpi.config.files import load_preset
 from gala_mpi.config.ranges import at_least
 from gala_mpi.config.sections import DERIVED_FROM
@@ -47,7 +47,7 @@ COMMON = {
     },
     "learning": {
         "--preset": 'A built-in preset, or your own TOML file, which may begin with extends = "ppo".',
-        "--algorithm": "sac and model-based suit small budgets.",
+        "--algorithm": "sac and model-based suit small budgets; auto chooses.",
         "--learning-rate": "Base learning rate.",
         "--gamma": "Discount factor.",
         "--hidden": "Widths of the hidden layers.",
@@ -96,6 +96,11 @@ def help_text(args: list[str]) -> str:
 
 def defaults(given: Mapping[str, Any]) -> tuple[str, dict[str, str]]:
     """Whose defaults apply beside the `given` settings, and each of them as text."""
+    algorithm = given.get("algorithm")
+    if algorithm == AUTO:
+        about, shown = defaults({**given, "algorithm": "ppo"})
+        about += "\nIf auto chooses another algorithm, its preset applies; --dry-run shows that."
+        return about, shown | {"algorithm": AUTO, "total_steps": "from the time of a step"}
     if given.keys() & {"preset", "env", "env_command"} or default_preset({**given, "env": ""}) == default_preset(given):
         preset = given.get("preset") or default_preset(given)
         others = {} if "preset" in given else _of_other_algorithms(preset, given)

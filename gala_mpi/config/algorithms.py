@@ -18,11 +18,16 @@ ALGORITHMS = {
     "sac": "gala_mpi.learning.algorithms.sac.spec:SAC",
     "model-based": "gala_mpi.learning.algorithms.model_based.spec:ModelBased",
 }
+# Stands for one of them, which `train.auto` chooses before a run has any settings.
+AUTO = "auto"
 
 
 @functools.cache
 def spec_for(name: str) -> Spec:
     """That of a name in ALGORITHMS. Raises ConfigError for another."""
+    if name == AUTO:
+        reason = "a preset or config is made for one algorithm; name that there, and give auto as a flag or keyword"
+        raise ConfigError.because("algorithm", reason)
     if name not in ALGORITHMS:
         raise ConfigError("algorithm", name, " or ".join(ALGORITHMS))
     spec: Spec = pkgutil.resolve_name(ALGORITHMS[name])()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
-from gala_mpi.config.algorithms import ALGORITHMS
+from gala_mpi.config.algorithms import ALGORITHMS, AUTO
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
 from gala_mpi.legacy.positional import takes_released_orders
@@ -25,7 +25,7 @@ LOWER_RATE = "a lower --learning-rate (--learning-rate-max, if the rate is at th
 
 def algorithm_names() -> tuple[str, ...]:
     """The choices of `algorithm`. Flags, keywords, files and the help ask for them anew each time."""
-    return tuple(ALGORITHMS)
+    return *ALGORITHMS, AUTO
 
 
 @takes_released_orders
@@ -37,7 +37,8 @@ class LearnerConfig:
     """a2c: advantage actor-critic, one step for each rollout; ppo: proximal policy optimisation, several steps on
     minibatches of each rollout; sac: soft actor-critic, which replays every step many times, for slow simulators with
     continuous actions; model-based: fits a model of the plant and improves the policy inside it, for the same with
-    only hundreds of steps."""
+    only hundreds of steps; auto: ppo, sac or model-based, by the budget and a short trial of the simulator. It also
+    sets the budget if you give none."""
     rollout_steps: int = 5
     """Steps of every simulator between two updates (T)."""
     batch_steps: int | None = None

@@ -15,10 +15,10 @@ from gala_mpi.errors import UsageError
 from gala_mpi.exit_codes import EXIT_ERROR, EXIT_OK, EXIT_STOPPED
 from gala_mpi.mpi.collective import RankFailureError, alike_on_all_ranks, leave, on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.train.auto.choice import read_or_open
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.launch import LATE, START_WITHIN_S, Launch
 from gala_mpi.train.result import TrainingError, TrainingInterrupted, TrainResult
-from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.keywords import Keywords, checked_config, stored_code
 from gala_mpi.train.signals import StopRequest, heard_by
 from gala_mpi.user_code import kind_and_text
@@ -92,7 +92,7 @@ def train(
             alike_on_all_ranks(comm, lambda: (None, {"callables": keywords.names}))
             # Messages of the run meet none of the caller's.
             own = comm.Dup()
-        launch = Launch(partial(read_settings, values, comm.size, config), stop, [], listeners, verbose)
+        launch = Launch(partial(read_or_open, values, comm.size, config), stop, [], listeners, verbose)
         return _judged(_run(launch, own, watchdog), launch)
 
 

@@ -6,6 +6,7 @@ Both `gala_mpi.train` and the command are layers over this.
 from __future__ import annotations
 
 import gc
+import math
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -21,7 +22,7 @@ from gala_mpi.errors import UsageError
 from gala_mpi.legacy.old_presets import warn_of_format
 from gala_mpi.machine.libraries import launch, singletons
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
-from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.mpi.waiting import Watchdog, wait_until
 from gala_mpi.self_check import check_kernels
 from gala_mpi.storage.lease import End, Lease
 from gala_mpi.storage.run_folder import (
@@ -30,6 +31,7 @@ from gala_mpi.storage.run_folder import (
     discard_run,
     reopen_run,
 )
+from gala_mpi.train.auto.choice import OpenChoice
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.rank import STUCK_FILES, Setup
 from gala_mpi.train.result import TrainResult
@@ -50,7 +52,7 @@ _unfreed: list[object] = []
 class Launch:
     """`read` gives the checked settings, on rank 0. `at_end` must be told the run's exit code."""
 
-    read: Callable[[], Resolution]
+    read: Callable[[], Resolution | OpenChoice]
     stop: StopRequest
     at_end: list[Callable[[int], None]]
     callbacks: Sequence[Callback] = ()
@@ -75,6 +77,8 @@ class Launch:
                 raise UsageError(f"{finding.message}; fix: {finding.fix} (run gala-mpi doctor for details)")
             on_all_ranks(comm, check_kernels)
             nodes = len(set(node_leaders(comm)))
+        if isinstance(found, OpenChoice):
+            found = _decide(found, comm, watchdog)
         config = found.settings.config
         seed_at_start(config.run.seed, comm.rank)
         learn = partial(self._learn, config, found, watchdog, nodes)
@@ -129,6 +133,23 @@ class Launch:
             ending.free()
             _unfreed.remove(ending)
         return result.exit_code
+
+
+def _decide(choice: OpenChoice, comm: Intracomm, watchdog: Watchdog) -> Resolution:
+    """The settings that rank 0 chooses. Collective. Raises UsageError or RankFailureError on all ranks."""
+
+    def on_first_rank() -> Resolution | None:
+        try:
+            return choice.decide() if comm.rank == 0 else None
+        finally:
+            # A blocking call would spin, and slow the simulator that is being timed. The watchdog bounds this wait.
+            wait_until(comm.Ibarrier().Test, math.inf)
+
+    limit_s = START_WITHIN_S + choice.longest_s
+    complaint = f"--algorithm auto: the trial of a simulator takes over {limit_s:g} s (--simulator-timeout-s)"
+    with watchdog.limit(limit_s, complaint):
+        found: Resolution = comm.bcast(on_all_ranks(comm, on_first_rank))
+    return found
 
 
 @contextmanager

@@ -271,7 +271,10 @@ def test_every_setting_is_explained_in_the_help() -> None:
             "--learning-rat=1 --xy 1",
             "--learning-rat: no such option (did you mean --learning-rate?); --xy: no such option",
         ),
-        ("--algorithm dqn", "--algorithm: invalid value 'dqn'; expected one of 'a2c', 'ppo', 'sac', 'model-based'"),
+        (
+            "--algorithm dqn",
+            "--algorithm: invalid value 'dqn'; expected one of 'a2c', 'ppo', 'sac', 'model-based', 'auto'",
+        ),
         ("--learning-rate fast", "--learning-rate: invalid value 'fast'; expected a number such as 0.001"),
         (
             "--simulators many",

@@ -25,6 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from harness.launch import ROOT
 
+from gala_mpi.train.auto.rule import CANDIDATES
 from suite.jobs import make_runs, our_version
 from suite.peers import DROQ
 from suite.results import PEER, PEER_LABELS, Run, read, tables
@@ -35,7 +36,7 @@ GROUPS = {
     "held-out": [name for name, task in TASKS.items() if task.held_out],
 }
 # What each algorithm adds to the name of a column.
-SUFFIXES = {"ppo": "", "sac": " SAC", "model-based": " model-based"}
+SUFFIXES = {"ppo": "", "sac": " SAC", "model-based": " model-based", "auto": " auto"}
 FIXED = {"env", "env_command", "total_steps", "seed", "exchange", "out", "verbose"}
 
 
@@ -44,7 +45,9 @@ def options() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--ranks", nargs="+", type=int, default=[], help="train gala-mpi on jobs of these sizes")
     parser.add_argument("--exchange", nargs="+", choices=["gossip", "allreduce"], default=["gossip"])
-    parser.add_argument("--algorithm", choices=SUFFIXES, default="ppo", help="of both; only ppo runs discrete tasks")
+    parser.add_argument(
+        "--algorithm", choices=SUFFIXES, default="ppo", help="of both; sac and model-based skip discrete tasks"
+    )
     parser.add_argument("--peer", nargs="?", const=PEER, choices=PEER_LABELS, help=f"train {PEER}, or the one named")
     parser.add_argument("--tasks", nargs="+", choices=[*GROUPS, *TASKS], default=["tuning"])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
@@ -63,8 +66,8 @@ def missing(args: argparse.Namespace, tasks: list[str]) -> list[Run]:
         raise ValueError(f"--settings must be a JSON object without {', '.join(sorted(FIXED))}")
     if args.label.startswith(PEER_LABELS):
         raise ValueError(f"--label {args.label} is reserved; use --peer")
-    if args.peer and args.algorithm == "model-based":
-        raise ValueError("the peers have no model-based learner; give --algorithm sac with --peer")
+    if args.peer and args.algorithm in ("model-based", "auto"):
+        raise ValueError(f"the peers have no {args.algorithm} learner; give --algorithm sac with --peer")
     suffix = SUFFIXES[args.algorithm]
     chosen = {"algorithm": args.algorithm} if suffix else {}
     jobs = [
@@ -73,7 +76,7 @@ def missing(args: argparse.Namespace, tasks: list[str]) -> list[Run]:
             ranks,
             exchange if ranks > 1 else "gossip",
             chosen | args.settings,
-            our_version(args.algorithm),
+            "; ".join(map(our_version, CANDIDATES if args.algorithm == "auto" else [args.algorithm])),
         )
         for ranks, exchange in product(args.ranks, args.exchange)
     ]
@@ -100,7 +103,7 @@ def main() -> int:
     """Make the runs that are missing, and print the tables."""
     args = options().parse_args()
     tasks = [task for name in args.tasks for task in GROUPS.get(name, [name])]
-    tasks = [task for task in tasks if args.algorithm == "ppo" or task not in DISCRETE]
+    tasks = [task for task in tasks if args.algorithm in ("ppo", "auto") or task not in DISCRETE]
     try:
         if code := make_runs(missing(args, tasks), args.out):
             return code

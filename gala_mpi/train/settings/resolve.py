@@ -45,7 +45,7 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
     """The settings with the `given` flags or keywords on top. `base` takes the preset's place. Raises ConfigError."""
     check_named_once(given.get("env"), given.get("env_command"))
     given = dict(given)
-    found = Resolution(Sourced(), saved=_saved(given["resume"]) if "resume" in given else None)
+    found = Resolution(Sourced(), saved=saved_run(given["resume"]) if "resume" in given else None)
     if base is not None:
         _start_from_config(found, base, given)
     elif found.saved is not None and "preset" not in given:
@@ -168,7 +168,8 @@ def _of(config: TrainConfig, names: Iterable[str]) -> dict[str, Any]:
     return {name: values[name] for name in names}
 
 
-def _saved(resume: Path) -> TrainConfig | None:
+def saved_run(resume: Path) -> TrainConfig | None:
+    """The settings of the run to be resumed; None if it was killed before it had any. Raises ConfigError."""
     folder = at_home("resume", resume)
     with reaching("resume", resume):
         if not folder.is_dir():
