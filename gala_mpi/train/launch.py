@@ -102,6 +102,7 @@ class Launch:
             with _for_good():
                 from gala_mpi.train import loop, shutdown
                 from gala_mpi.train.assembly.assemble import assemble
+                from gala_mpi.train.evaluation.verdict import conclude
                 from gala_mpi.train.records import announcements
                 from gala_mpi.train.trainer import Trainer
 
@@ -122,8 +123,9 @@ class Launch:
             self.error, self.speaks = ending.error, comm.rank == rank.parts.run_table.logging_rank
             if self.speaks:
                 energy_j = [0.0, 0.0] if result.lost else ending.energy_j[1].tolist()
+                verdict = conclude(rank, result, trainer.stages, ending.stage_sums)
                 if self.verbose:
-                    output.say(announcements.closing(rank, result, nodes, energy_j))
+                    output.say(announcements.closing(rank, result, nodes, energy_j, verdict))
                 with rank.limit(STUCK_FILES):
                     # Where checkpoints could not be written, the next start is not to count on them.
                     rank.setup.lease.end(End(not result.unwritten, result.exit_code, result.total_steps))

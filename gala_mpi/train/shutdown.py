@@ -49,8 +49,12 @@ class Shutdown:
         self._diverged, self._all_written = False, True
         self.error: BaseException | None = None
         """What has ended this rank."""
-        self.energy_j = np.zeros((2, 2))
-        """Of GPUs and processors: this host's, and the sum of all. While that is under way, both stay in place."""
+        # This rank's numbers, and the sums of all. While those are under way, both stay in place.
+        self._summed = np.zeros((2, 2 + trainer.stages.sums.size))
+        self.energy_j = self._summed[:, :2]
+        """Of GPUs and processors: this host's, and the sum of all."""
+        self.stage_sums = self._summed[1, 2:].reshape(trainer.stages.sums.shape)
+        """`Stages.sums` of all ranks, once they have met."""
 
     @contextlib.contextmanager
     def guarding(self) -> Iterator[None]:
@@ -153,6 +157,7 @@ class Shutdown:
         """With its last event, which is written before all is known of the others."""
         rank = self._rank
         self.energy_j[0] = rank.gauges.close()
+        self._summed[0, 2:] = self._trainer.stages.sums.ravel()
         reason = self._trainer.stopping.reason() if self.error is None else None
         rank.journal.log("ended", f"exit code {self._exit_code(self._run_table.lost)}{f': {reason}' if reason else ''}")
         rank.journal.write(rank.position.update)
@@ -211,7 +216,7 @@ class Shutdown:
             log.warning("a callback failed after training had ended (%s)", summary(error))
 
     def _wait_for_all(self) -> list[int]:
-        """The ranks that are lost. Where there are none, all have met and the hosts' energy is summed."""
+        """The ranks that are lost. Where there are none, all have met, and energy and stages are summed."""
         run_table, failed = self._run_table, self.error is not None
         met: list[Request] = []
         next_poll_s = 0.0
@@ -239,7 +244,7 @@ class Shutdown:
                 stream = self._rank.parts.stream
                 if not met and self._exchange.arrived() and (stream is None or stream.arrived()):
                     # A sum has all ranks' parts: it is known to none before the last has come.
-                    met.append(self._comm.Iallreduce(*self.energy_j))
+                    met.append(self._comm.Iallreduce(*self._summed))
                 return bool(met) and bool(met[0].Test())
 
         with self._rank.limit(STUCK):

@@ -19,6 +19,7 @@ from gala_mpi.train.control.stopping import Stopping
 from gala_mpi.train.control.tally import Tally
 from gala_mpi.train.coordination.handover import RolloutAbandonedError
 from gala_mpi.train.evaluation.periodic import PeriodicEvaluation
+from gala_mpi.train.evaluation.stages import Stages
 from gala_mpi.train.process_state import take_process_back
 from gala_mpi.train.rank import Rank
 from gala_mpi.train.result import Score
@@ -48,7 +49,8 @@ class Trainer(Controls):
         self.scores: list[Score] = []
         if rank.evaluator is not None:
             self.events.add([PeriodicEvaluation(rank, rank.evaluator, self.stopping, self.events, self.scores)])
-        self.events.add([*builtin_callbacks(rank, verbose=verbose), *callbacks])
+        self.stages = Stages(rank, self.stopping)
+        self.events.add([self.stages, *builtin_callbacks(rank, verbose=verbose), *callbacks])
         batch = size * rank.simulators.count * config.learner.rollout_steps
         self.near_the_end = 1 - NEAR_THE_END * batch / config.run.total_steps
         timeout_s = config.environment.simulator_timeout_s

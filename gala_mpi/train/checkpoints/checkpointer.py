@@ -105,6 +105,11 @@ class Checkpointer:
                 "reach --stop-at-return; if its episodes do not end, set --max-episode-steps"
             )
 
+    @property
+    def best_return(self) -> float:
+        """That of this rank's best checkpoint; minus infinity without one."""
+        return self._best_return
+
     def due(self, time_s: float) -> bool:
         """Whether the interval has passed."""
         return time_s >= self._next_s

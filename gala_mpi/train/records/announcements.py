@@ -57,8 +57,8 @@ def _graph(config: TrainConfig, topology: Topology) -> str:
     return f"topology {called(config.exchange.topology, topology)}"
 
 
-def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[float]) -> str:
-    """How the run has ended, what it took, and how to continue it."""
+def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[float], verdict: Sequence[str]) -> str:
+    """How the run has ended, with the lines of its `verdict`, what it took, and how to continue it."""
     # Not at the top: that import starts MPI.
     from gala_mpi.train.records.monitor import per_second, returns_line
 
@@ -87,7 +87,7 @@ def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[floa
     onward = "" if rank.setup.lease.lost or not result.folder.is_dir() else _onward(result, new_steps, spent)
     if rank.parts.run_table.interrupted:
         lines += rank.parts.algorithm.interruption_lines()
-    return "\n".join([*lines, *result.faults, summary, f"metrics in {result.folder}{onward}"])
+    return "\n".join([*lines, *verdict, *result.faults, summary, f"metrics in {result.folder}{onward}"])
 
 
 def _onward(result: TrainResult, new_steps: int, spent: bool) -> str:

@@ -1,0 +1,67 @@
+"""Evaluation that costs no step: the training episodes of all ranks, summed by the stage in which they ended. Local.
+
+Rank 0 remembers its policy at the start of each stage. The sums travel with the ranks' meeting at the end of the run,
+so no rank waits for them. They are of this start alone, and not of one before a resume.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from gala_mpi.envs.environments import Episode
+from gala_mpi.storage.checkpoint import Checkpoint
+from gala_mpi.train.callbacks.base import Callback
+from gala_mpi.train.callbacks.state import TrainingState
+from gala_mpi.train.control.stopping import Stopping
+from gala_mpi.train.rank import Rank
+
+STAGES = 10
+# A larger snapshot is not kept in memory. Such a run has only the best of its ordinary checkpoints.
+LARGEST_BYTES = 2**23
+
+
+class Stages(Callback):
+    """Divides the rest of the budget, or the time limit if that ends sooner, into STAGES equal parts.
+
+    Attributes:
+        sums: Of each stage (STAGES, 3): this rank's episodes, the sum of their returns, and that of their squares.
+        snapshots: On rank 0, by the stage at whose start they were taken.
+        earlier_best: The return of the best checkpoint from before a resume, or minus infinity.
+    """
+
+    def __init__(self, rank: Rank, stopping: Stopping) -> None:
+        self._rank = rank
+        self._stopping = stopping
+        self._first_progress = stopping.progress()
+        self._stage = 0
+        self.sums = np.zeros((STAGES, 3))
+        self.snapshots: dict[int, Checkpoint] = {}
+        self.earlier_best = rank.checkpointer.best_return
+
+    def on_start(self, state: TrainingState) -> None:
+        """Begin the first stage."""
+        self._remember_policy(state)
+
+    def on_episode(self, state: TrainingState, episode: Episode) -> None:
+        """Count a whole episode."""
+        if not episode.broken:
+            self.sums[self._stage] += 1, episode.episode_return, episode.episode_return**2
+
+    def on_update(self, state: TrainingState) -> None:
+        """Begin another stage, if one is due."""
+        of_steps = (self._stopping.progress() - self._first_progress) / max(1 - self._first_progress, 1e-12)
+        of_time = (state.time_s - self._rank.origin.time_s) / (state.config.run.time_limit_s or math.inf)
+        stage = int(STAGES * max(of_steps, of_time))
+        if self._stage < stage < STAGES:
+            self._stage = stage
+            self._remember_policy(state)
+
+    def _remember_policy(self, state: TrainingState) -> None:
+        if state.rank or state.config.run.eval_every is not None:
+            return
+        with self._rank.handover.locked():
+            snapshot = self._rank.checkpointer.snapshot(state.update, state.agent_steps, state.time_s)
+        if sum(tensor.nbytes for tensor in snapshot.tensors.values()) <= LARGEST_BYTES:
+            self.snapshots[self._stage] = snapshot

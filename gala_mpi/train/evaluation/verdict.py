@@ -1,0 +1,149 @@
+"""Whether a run has ended below its best, or below a baseline that `eval` has stored in its folder. Local.
+
+The evidence is that of --eval-every, or else the training episodes of `stages`.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+import numpy.typing as npt
+
+from gala_mpi.config.files import CONFIG_BYTES, read_config
+from gala_mpi.errors import ConfigError
+from gala_mpi.files import first_line, read_file
+from gala_mpi.inference.estimates import student_quantile
+from gala_mpi.storage.comparable import environment_of
+from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, read_comparisons
+from gala_mpi.storage.run_folder import config_file
+from gala_mpi.train.evaluation.stages import Stages
+from gala_mpi.train.rank import STUCK_FILES, Rank
+from gala_mpi.train.result import Score, TrainResult
+from gala_mpi.units import count_of
+
+# A mean needs so many episodes, and as many as the job has simulators: short episodes end first.
+LEAST_EPISODES = 5
+# The 95 % interval of a difference is widened by this factor, since the best of several means is a lucky one.
+WIDENING = 1.5
+# A fall by less than this share of the span of all means is not worth a line.
+LEAST_SHARE = 0.05
+# Means of equal returns differ by less than this share.
+ROUNDING = 1e-6
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Sample:
+    """The returns of some `episodes`. `index` is that of their middle stage, or of their evaluation."""
+
+    episodes: int
+    mean: float
+    variance: float
+    index: int
+
+
+def merged_stages(sums: npt.NDArray[np.float64], least: int) -> list[Sample]:
+    """Merge the stages of `sums` (stages, 3), from the last one back, until each has the `least` episodes."""
+    samples: list[Sample] = []
+    filled = np.flatnonzero(sums[:, 0]).tolist()
+    merged: list[int] = []
+    for stage in reversed(filled):
+        merged.append(stage)
+        episodes, total, squares = sums[merged].sum(0).tolist()
+        if episodes >= least:
+            variance = max(squares - total**2 / episodes, 0) / (episodes - 1)
+            samples.insert(0, Sample(round(episodes), total / episodes, variance, (stage + merged[0]) // 2))
+            merged = []
+    return samples
+
+
+def is_below(low: Sample, high: Sample) -> bool:
+    """Whether the noise of the episodes cannot explain that the mean of `low` is lower."""
+    freedom = max(low.episodes + high.episodes - 2, 1)
+    error = math.sqrt(low.variance / low.episodes + high.variance / high.episodes)
+    return high.mean - low.mean > WIDENING * student_quantile(freedom) * error + ROUNDING * abs(high.mean)
+
+
+def better_than_last(samples: Sequence[Sample]) -> Sample | None:
+    """The best of the `samples`, if the last one is clearly worse."""
+    best = max(samples, key=lambda sample: sample.mean)
+    span = best.mean - min(sample.mean for sample in samples)
+    matters = best.mean - samples[-1].mean > LEAST_SHARE * span
+    return best if matters and is_below(samples[-1], best) else None
+
+
+def conclude(rank: Rank, result: TrainResult, stages: Stages, sums: npt.NDArray[np.float64]) -> list[str]:
+    """The lines for the end of a run, from the `sums` of all ranks' stages. For rank 0.
+
+    If the run has fallen, the policy of its best stage becomes the best checkpoint, unless that has a higher return.
+    """
+    config = rank.config
+    # Ranks that share nothing have no common policy, and `eval` plays their best one anyway.
+    if result.faults or config.exchange.exchange == "none":
+        return []
+    if config.run.eval_every is None:
+        simulators = rank.setup.comm.size * config.environment.simulators
+        samples = merged_stages(sums, max(LEAST_EPISODES, simulators))
+        kind = "training episode"
+    else:
+        samples = [_sample_of(score, index) for index, score in enumerate(result.evaluations)]
+        kind = "evaluation episode"
+    if not samples:
+        return []
+
+    last = samples[-1]
+    ending = f"mean return {last.mean:.4g} over the last {count_of(last.episodes, kind)}"
+    lines = []
+    if stages.earlier_best > -math.inf:
+        samples.insert(0, replace(last, mean=stages.earlier_best, index=-1))
+    if best := better_than_last(samples):
+        with rank.limit(STUCK_FILES):
+            when = _keep(rank, result, stages, best)
+        advice = "use --policy best" if rank.checkpointer.best_return > -math.inf else "--eval-every would keep it"
+        lines.append(f"below its best: {ending}, but {best.mean:.4g} {when}; {advice}")
+    with rank.limit(STUCK_FILES):
+        baseline = max(_known_baselines(rank), key=lambda one: one.baseline_return, default=None)
+    if baseline and is_below(last, replace(last, mean=baseline.baseline_return, episodes=max(baseline.episodes, 1))):
+        advice = f"use {baseline.baseline}, unless gala-mpi eval --greedy finds the policy better"
+        lines.append(f"below a baseline: {ending}, but {baseline.baseline_return:.4g} in {COMPARISONS_FILE}; {advice}")
+    return lines
+
+
+def _sample_of(score: Score, index: int) -> Sample:
+    variance = float(np.var(score.returns, ddof=1)) if len(score.returns) > 1 else 0.0
+    return Sample(len(score.returns), score.mean_return, variance, index)
+
+
+def _keep(rank: Rank, result: TrainResult, stages: Stages, best: Sample) -> str:
+    """Offer the policy of the `best` sample as the best checkpoint. Returns when the run had that return."""
+    if best.index < 0:
+        return "before the resume"
+    if rank.config.run.eval_every is not None:
+        return f"after {count_of(result.evaluations[best.index].total_steps, 'step')}"
+    # A long update of rank 0 may have spanned the start of that stage.
+    taken = [stage for stage in stages.snapshots if stage <= best.index]
+    if not taken:
+        return "earlier"
+    snapshot = stages.snapshots[max(taken)]
+    rank.checkpointer.keep_if_best(snapshot, best.mean)
+    return f"after {count_of(snapshot.facts.total_steps, 'step')}"
+
+
+def _known_baselines(rank: Rank) -> list[Comparison]:
+    """Those that were played in this environment. There are none if a resume has changed it."""
+    info = rank.setup.info
+    try:
+        found = [one for one in read_comparisons(info.folder, info.run_id) if not one.changes]
+        for segment in range(info.segment) if found else ():
+            text = read_file(config_file(info.folder, segment), CONFIG_BYTES).decode()
+            earlier = read_config(text, "resume", str(info.folder))
+            if environment_of(earlier.as_dict()) != environment_of(rank.config.as_dict()):
+                return []
+    except (OSError, ValueError, ConfigError) as error:
+        log.warning("the run is not compared with the baselines in %s (%s)", COMPARISONS_FILE, first_line(error))
+        return []
+    return found

@@ -1,0 +1,108 @@
+"""A run that ends below its best, or below a baseline, says so and keeps the better policy."""
+
+import re
+from pathlib import Path
+
+import gymnasium
+import numpy as np
+import pytest
+
+from gala_mpi.storage.checkpoint import BEST, read_facts
+from gala_mpi.train.evaluation.verdict import better_than_last, merged_stages
+
+PROGRAM = """
+import gala_mpi
+from test_verdict import Hill
+
+def train(title, **settings):
+    gala_mpi.train(Hill, callbacks=Title(title), **settings)
+
+class Title(gala_mpi.Callback):
+    def __init__(self, title):
+        self.title = title
+
+    def on_start(self, state):
+        if state.rank == 0:
+            print("title:", self.title, flush=True)
+
+small = {"simulators": 1, "hidden": (8,), "budget": "per-rank", "total_steps": 240}
+ppo = {"rollout_steps": 4, "epochs": 1, "minibatches": 1}
+train("ppo", out="ppo", **small, **ppo)
+for name in ("sac", "model-based"):
+    train(name, out=name, algorithm=name, learning_starts=1000, **small)
+train("rising", out="rising", env_kwargs={"peak": 1000}, **small, **ppo)
+train("resumed", resume="ppo", total_steps=288)
+"""
+ALONE = """
+import gala_mpi
+from test_verdict import Hill
+
+small = {"simulators": 1, "hidden": (8,), "rollout_steps": 4, "epochs": 1, "minibatches": 1}
+gala_mpi.train(Hill, env_kwargs={"effort": 1000}, total_steps=8, out="run", verbose=False, **small)
+gala_mpi.evaluate("run", Hill, baseline=["zero"], episodes=5)
+gala_mpi.train(Hill, total_steps=408, resume="run", time_limit_s=10**6)
+"""
+
+
+class Hill(gymnasium.Env):
+    """Rewards are highest at a simulator's step `peak`. An episode has 8 steps: too few for an ordinary best."""
+
+    observation_space = gymnasium.spaces.Box(-1, 1, (1,))
+    action_space = gymnasium.spaces.Box(-1, 1, (1,))
+
+    def __init__(self, peak=56, effort=0):
+        self.peak = peak
+        self.effort = effort
+        self.steps = 0
+
+    def reset(self, *, seed=None, options=None):
+        return np.zeros(1, np.float32), {}
+
+    def step(self, action):
+        self.steps += 1
+        reward = -abs(self.steps - self.peak) - self.effort * abs(action.item())
+        return np.zeros(1, np.float32), reward, False, self.steps % 8 == 0, {}
+
+
+def sums_of(stages):
+    return np.array([[len(returns), sum(returns), sum(np.square(returns))] for returns in stages], float)
+
+
+def test_stages_are_merged_from_the_end_until_they_have_enough_episodes():
+    samples = merged_stages(sums_of([[9], [1, 2], [], [3], [4], [5, 6], []]), 3)
+    assert [(one.episodes, one.mean, one.index) for one in samples] == [(3, 2, 2), (3, 5, 4)]
+    assert [one.variance for one in samples] == pytest.approx([1, 1])
+
+
+@pytest.mark.parametrize("episodes", [5, 50])
+def test_noise_is_seldom_taken_for_a_fall_and_a_fall_is_seldom_missed(episodes):
+    returns = np.random.default_rng(0).normal(12_000, 1, (100, 10, episodes))
+
+    def falls():
+        return sum(better_than_last(merged_stages(sums_of(run), 5)) is not None for run in returns)
+
+    assert falls() <= 6
+    returns[:, -1] -= 8 / episodes**0.5
+    assert falls() >= 94
+
+
+def run(one_mpi, ranks, program, folder):
+    done = one_mpi.run(ranks, "-c", program, cwd=folder, env={"PYTHONPATH": str(Path(__file__).parent)})
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.extended
+def test_every_algorithm_keeps_the_policy_of_its_peak_from_the_episodes_of_all_ranks(one_mpi, tmp_path):
+    said = dict(part.split("\n", 1) for part in run(one_mpi, 2, PROGRAM, tmp_path).split("title: ")[1:])
+    for name in ("ppo", "sac", "model-based"):
+        assert re.search(r"^below its best: .* training episodes, .* use --policy best$", said[name], re.M), name
+        (best,) = (tmp_path / name).rglob(BEST)
+        assert 24 <= read_facts(best).agent_steps <= 72
+    assert "below its best" not in said["rising"] and not list((tmp_path / "rising").rglob(BEST))
+    assert re.search(r"^below its best: .* before the resume", said["resumed"], re.M)
+
+
+@pytest.mark.extended
+def test_a_baseline_of_an_earlier_evaluation_is_named(one_mpi, tmp_path):
+    assert re.search(r"^below a baseline: .* use zero,", run(one_mpi, 1, ALONE, tmp_path), re.M)
