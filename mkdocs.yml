@@ -36,6 +36,7 @@ nav:
       - SAC for slow simulators: sac.md
       - PPO and A2C: algorithms.md
       - Starting from your controller: base-controller.md
+      - Limiting how fast actions change: rate-limits.md
       - Networks: networks.md
       - Settings and presets: settings.md
       - Python API: python.md

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from gala_mpi.config.action_changes import checked_changes
 from gala_mpi.config.keywords import keyword
 from gala_mpi.config.marks import Repeated
 from gala_mpi.config.ranges import above_zero, at_least, fraction
@@ -103,6 +105,12 @@ class EnvironmentConfig:
     the sensors miss a part of the state, such as velocities, or if actions take effect late. Not for images."""
     action_history: int | None = field(default=None, kw_only=True)
     """The last actions that the policy sees, if not as many as --history. Cover the plant's dead time."""
+    max_action_change: tuple[float, ...] = field(default=(), kw_only=True)
+    """The most that a continuous action may change in one step, in its own units: one number, or one for each action,
+    with inf for no limit. It holds in training, evaluation and exports. A task file has [max_rates] for it."""
+    initial_action: tuple[float, ...] = field(default=(), kw_only=True)
+    """With --max-action-change: where the actuators stand when an episode begins. By default as near to 0 as their
+    bounds allow; for a task file, at their values during the warm-up."""
     disturb: bool = field(default=False, kw_only=True)
     """Train for robustness: each episode draws sensor noise, a delay of the actions and a gain of the actuators, up to
     the milder strengths of eval --stress. Evaluations and exports have none."""
@@ -137,6 +145,10 @@ class EnvironmentConfig:
         if not 0 < self.max_correction <= 1:
             raise ConfigError("max_correction", self.max_correction, "a share of the action range above 0, up to 1")
         at_least(self, 0, "history", "action_history", below=2**10)
+        object.__setattr__(self, "max_action_change", checked_changes(self.max_action_change))
+        for value in self.initial_action:
+            if not math.isfinite(value):
+                raise ConfigError("initial_action", value, "a finite number")
 
     def require_wrappers(self, trained: tuple[str, ...]) -> None:
         """Raise ConfigError unless the wrappers that a run was `trained` with are among these, in their order."""

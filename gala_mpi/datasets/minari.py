@@ -20,7 +20,7 @@ from minari.dataset.minari_dataset import parse_dataset_id
 from minari.dataset.minari_storage import MinariStorage
 
 from gala_mpi.datasets.minari_layout import escaped_keys, nested, stored_key, with_stored_keys
-from gala_mpi.datasets.minari_reader import DATA, ENVIRONMENTS, FLATTENED, without_file_locks
+from gala_mpi.datasets.minari_reader import DATA, ENVIRONMENTS, FLATTENED, MAX_ACTION_CHANGE, without_file_locks
 from gala_mpi.datasets.origin import Origin
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.spaces import Array, Observations, Space
@@ -51,6 +51,7 @@ def write_dataset(run: Path, folder: Path) -> tuple[int, int]:
         "author": {AUTHOR},
         ENVIRONMENTS: environments,
         FLATTENED: own.flattened,
+        MAX_ACTION_CHANGE: own.max_action_change,
     }
     spec = _env_spec(environments, own)
     folder.mkdir(parents=True, exist_ok=True)

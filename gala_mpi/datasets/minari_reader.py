@@ -14,12 +14,13 @@ from gymnasium.spaces import Box
 
 from gala_mpi.datasets.minari_layout import escaped_keys, flat, with_keys_of
 from gala_mpi.datasets.origin import Origin
-from gala_mpi.datasets.spaces import Spaces, fill_column
+from gala_mpi.datasets.spaces import Spaces, fill_column, read_changes
 from gala_mpi.envs.spaces import Actions, Array, Observations
 
 DATA, METADATA = "data", "metadata.json"
 # Keys of the metadata, for what the files of a converted run say about themselves.
 ENVIRONMENTS, FLATTENED = "gala_mpi_environments", "gala_mpi_flattened"
+MAX_ACTION_CHANGE = "gala_mpi_max_action_change"
 # A dataset is thinned in stretches of at most so many steps of one episode.
 STRETCH = 256
 
@@ -61,7 +62,9 @@ class Dataset:
             for key in escaped_keys(storage.observation_space):
                 raise ValueError(f"Minari cannot read the key {key!r} from HDF5; convert the run again, or rename it")
         observations = Observations.of(with_keys_of(own.observations.space, storage.observation_space))
-        self.spaces = Spaces(observations, Actions.of(storage.action_space), tuple(metadata.get(FLATTENED, ())))
+        flattened = tuple(metadata.get(FLATTENED, ()))
+        changes = read_changes(metadata.get(MAX_ACTION_CHANGE, []))
+        self.spaces = Spaces(observations, Actions.of(storage.action_space), flattened, max_action_change=changes)
         self.count = int(storage.total_steps)
         self.origins = [Origin.read(environment) for environment in metadata.get(ENVIRONMENTS, ())]
         if not self.origins:

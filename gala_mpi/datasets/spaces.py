@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from gymnasium.spaces import Box
 
+from gala_mpi.config.action_changes import changes_in_words, same_changes
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.finite import LARGEST_OBSERVATION, LARGEST_REWARD
 from gala_mpi.envs.history import History
@@ -25,25 +26,31 @@ RELATIVE_ROUNDING = float(np.finfo(np.float32).eps)
 class Spaces:
     """Those of some transitions. `flattened` names the parts that a wrapper has put into one Box, if that is known.
 
-    With a `history`, the observations are its windows.
+    With a `history`, the observations are its windows. With a `max_action_change`, they end with the last action, and
+    the actions are moves or corrections.
     """
 
     observations: Observations
     actions: Actions
     flattened: tuple[str, ...] = ()
     history: History | None = None
+    max_action_change: tuple[float, ...] = ()
 
     @classmethod
     def of(cls, simulators: Simulators) -> Spaces:
         """Without action masks."""
         history = getattr(simulators, "history", None)
-        return cls(simulators.observations.unmasked, simulators.actions, tuple(simulators.chain.flattened), history)
+        limit = getattr(simulators, "rate_limit", None)
+        flattened = tuple(simulators.chain.flattened)
+        changes = tuple(limit.most.tolist()) if limit else ()
+        return cls(simulators.observations.unmasked, simulators.actions, flattened, history, changes)
 
     @classmethod
     def read(cls, about: dict[str, Any]) -> Spaces:
         """The inverse of `described`. Raises ValueError."""
         seen, taken = spaces_from(about.get("spaces"))
         spaces = cls(Observations.of(seen), Actions.of(taken), tuple(about.get("flattened", ())))
+        spaces = replace(spaces, max_action_change=read_changes(about.get("max_action_change", [])))
         return replace(spaces, history=_read_history(about["history"], spaces)) if "history" in about else spaces
 
     @property
@@ -54,7 +61,10 @@ class Spaces:
     @property
     def described(self) -> dict[str, Any]:
         """As JSON values."""
-        found = {"spaces": describe_spaces(self.observations.space, self.actions.space), "flattened": self.flattened}
+        spaces = describe_spaces(self.observations.space, self.actions.space)
+        found: dict[str, Any] = {"spaces": spaces, "flattened": self.flattened}
+        if self.max_action_change:
+            found["max_action_change"] = self.max_action_change
         if self.history is None:
             return found
         layout = self.history.layout
@@ -68,6 +78,10 @@ class Spaces:
 
     def columns_in(self, other: Spaces, *, bounds: bool = True) -> Array:
         """Where each observed value lies in the rows of `other`. Raises ValueError, which names what differs."""
+        if not same_changes(self.max_action_change, other.max_action_change):
+            here, there = (changes_in_words(one.max_action_change) for one in (self, other))
+            fault = f"--max-action-change is {there} there, but {here} here"
+            raise ValueError(f"{fault}; use the transitions of training under the same limit")
         for difference in self._differences(other, bounds):
             raise ValueError(f"{difference}; use transitions of the same environment and wrappers")
         parts = dict(zip(other.observations.boxes, other.observations.parts, strict=True))
@@ -110,6 +124,13 @@ class Spaces:
             return
         if phrase := _outside([rows["action"]], Observations.of(self.actions.space)):
             yield phrase.replace("observation", "action", 1)
+
+
+def read_changes(stored: Any) -> tuple[float, ...]:
+    """The `max_action_change` of JSON values. Raises ValueError."""
+    if not isinstance(stored, list | tuple) or not all(isinstance(value, float) for value in stored):
+        raise ValueError("its rate limit is damaged")
+    return tuple(stored)
 
 
 def _read_history(described: Any, windows: Spaces) -> History:

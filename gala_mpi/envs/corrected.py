@@ -21,7 +21,7 @@ from gala_mpi.envs.transitions import Transcriber
 from gala_mpi.errors import ConfigError
 from gala_mpi.signals import Signal
 
-SETTING, KEY = "base_controller", "base_action"
+SETTING = "base_controller"
 
 
 class Correction:
@@ -37,14 +37,9 @@ class Correction:
             raise ConfigError.because(SETTING, f"{fault}; give it real ones")
         reach = np.asarray(config.max_correction * (box.high.astype(np.float64) - box.low), box.dtype)
         self._box, self._name, self._raw = box, str(config.base_controller), (observations, actions)
-        self.observations = Observations.of(_with_action(observations.space, box))
-        if observations.plain and not any(part.sides for part in observations.parts):
-            # The rows of a Tuple are float32, which would round what a Box of several axes has in float64.
-            self.observations = replace(self.observations, dtype=np.result_type(observations.dtype, np.float32))
+        self.observations = followed_by_action(observations, actions, "base_action")
         self.actions = Actions.of(spaces.Box(np.asarray(-reach), reach, box.shape, box.dtype.type), scaled=True)
         self.actions = replace(self.actions, signals=actions.signals)
-        if observations.signals:
-            self.observations = replace(self.observations, signals=(*observations.signals, *base_signals(actions)))
 
     @cached_property
     def controller(self) -> Controller:
@@ -70,19 +65,31 @@ class Correction:
         return taken
 
 
-def base_signals(actions: Actions) -> list[Signal]:
-    """The names and units of the base controller's action."""
-    return [replace(one, name=f"base_{one.name}") for one in map(actions.signal, range(actions.count))]
+def base_signals(actions: Actions, prefix: str = "base") -> list[Signal]:
+    """The names and units of the base controller's action, or of the one that `prefix` names."""
+    return [replace(one, name=f"{prefix}_{one.name}") for one in map(actions.signal, range(actions.count))]
 
 
-def _with_action(seen: Space, box: spaces.Box) -> Space:
+def followed_by_action(observations: Observations, actions: Actions, key: str) -> Observations:
+    """The observations with a continuous action behind all else. Its names begin as its `key` in a Dict does."""
+    assert isinstance(actions.space, spaces.Box)
+    found = Observations.of(_with_action(observations.space, actions.space, key))
+    if not any(part.sides for part in observations.parts):
+        # The rows of a Tuple are float32, which would round what a Box of several axes has in float64.
+        found = replace(found, dtype=np.result_type(observations.dtype, np.float32))
+    if observations.signals:
+        found = replace(found, signals=(*observations.signals, *base_signals(actions, key.removesuffix("_action"))))
+    return found
+
+
+def _with_action(seen: Space, box: spaces.Box, key: str) -> Space:
     """The space with an action behind all else. A vector stays a vector, and a Dict a Dict."""
     if isinstance(seen, spaces.Box) and len(seen.shape) == 1:
         kind = np.result_type(seen.dtype, np.float32)
         low, high = (np.append(getattr(seen, end), getattr(box, end)).astype(kind) for end in ("low", "high"))
         return spaces.Box(low, high, dtype=kind.type)
-    if isinstance(seen, spaces.Dict) and KEY not in seen.spaces:
-        return spaces.Dict([*seen.items(), (KEY, box)])
+    if isinstance(seen, spaces.Dict) and key not in seen.spaces:
+        return spaces.Dict([*seen.items(), (key, box)])
     return spaces.Tuple([seen, box])
 
 
@@ -128,16 +135,22 @@ class CorrectedSimulators:
     def step(self, actions: Array, group: int = 0) -> Step:
         """As `Simulators.step`, for corrections."""
         rows = self._raw.rows(group)
-        step = self._raw.take(self._correction.taken(self._base[rows], actions), group)
+        step = self.take(self._correction.taken(self._base[rows], actions), group)
+        if self.transcriber:
+            corrections = self.actions.decode(actions)
+            step.transitions = self.transcriber.note(rows, corrections, step.raw_rewards, step, step.finals)
+        return step
+
+    def take(self, taken: Array, group: int = 0) -> Step:
+        """As `Simulators.take`: these actions include the controller's. It makes no transitions."""
+        rows = self._raw.rows(group)
+        step = self._raw.take(taken, group)
         step.finals = self._finals(step, rows) if (step.terminated | step.truncated).any() else None
         if step.finals is not None and step.final_observations is not None:
             step.final_observations = step.finals[step.truncated]
         self._controllers.forget(step.over, rows)
         self._base[rows] = self._controllers.act(step.observations, rows, step.present)
         step.observations = self._correction.shown(step.observations, self._base[rows])
-        if self.transcriber:
-            corrections = self.actions.decode(actions)
-            step.transitions = self.transcriber.note(rows, corrections, step.raw_rewards, step, step.finals)
         return step
 
     def _finals(self, step: Step, rows: slice) -> Array:

@@ -1,4 +1,4 @@
-"""The environment as a policy sees it: disturbed, under its base controller, and then with its history. Local."""
+"""The environment as a policy sees it: disturbed, under its base controller and rate limit, with its history. Local."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from typing import Any, cast
 import numpy as np
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.corrected import corrected, corrected_spaces
+from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.disturbed import disturbed
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.history import History
+from gala_mpi.envs.rate_limit import LimitedSimulators, RateLimit, limited_spaces
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.envs.transitions import Transcriber
 
@@ -23,14 +24,17 @@ def policy_spaces(
     config: EnvironmentConfig, observations: Observations, actions: Actions
 ) -> tuple[Observations, Actions]:
     """What the network sees and gives in an environment of these spaces. Raises ConfigError."""
-    observations, actions = corrected_spaces(config, observations, actions)
+    observations, actions = limited_spaces(config, observations, actions)
     history = History.of(config, observations, actions)
     return observations if history is None else history.observations, actions
 
 
 def policy_view(config: EnvironmentConfig, simulators: Simulators) -> Simulators:
     """The simulators with those spaces. Their layout must be final. Raises ConfigError."""
+    limit = RateLimit.of(config, simulators.observations, simulators.actions)
     simulators = corrected(config, disturbed(config, simulators))
+    if limit:
+        simulators = cast(Simulators, LimitedSimulators(limit, simulators))
     history = History.of(config, simulators.observations, simulators.actions)
     return simulators if history is None else cast(Simulators, HistorySimulators(history, simulators))
 

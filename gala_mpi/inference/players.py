@@ -14,7 +14,7 @@ from gala_mpi.envs.policy_view import policy_spaces
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.baselines import Baseline, make_baseline
 from gala_mpi.inference.controller_digests import check_unedited
-from gala_mpi.inference.deployed import deployed
+from gala_mpi.inference.deployed import deployed, under_limit
 from gala_mpi.inference.episodes import AroundStep
 from gala_mpi.inference.policy import as_trained, make_again
 from gala_mpi.inference.protocol import Job
@@ -49,7 +49,8 @@ def make_players(job: Job, simulators: Simulators, warn: Callable[[str], None]) 
     players = [
         deployed(environment, policy, simulators, greedy=job.options.greedy, checked=True) for policy in policies
     ]
-    return [*players, *(make_baseline(name, seen, actions, count) for name in job.options.baseline)]
+    baselines = [make_baseline(name, seen, actions, count) for name in job.options.baseline]
+    return [*players, *(under_limit(environment, baseline, simulators) for baseline in baselines)]
 
 
 def refusing_first_reset(env: str, around_step: AroundStep = contextlib.nullcontext) -> AroundStep:

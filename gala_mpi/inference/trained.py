@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from gala_mpi.envs.corrected import corrected_spaces
 from gala_mpi.envs.history import History
 from gala_mpi.envs.masks import Masked
+from gala_mpi.envs.rate_limit import RateLimit, limited_spaces
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.inference.batches import mask_rows, observation_rows, unbatched
 from gala_mpi.inference.calls import Code, Codes, call_from_python, one_policy
@@ -48,10 +48,13 @@ class TrainedPolicy:
         seed: int | None,
         control: BaseControl | None = None,
         history: History | None = None,
+        limit: RateLimit | None = None,
     ) -> None:
+        self._limit = limit
         self._control = control
         self._history = history
         self._state_size = policy.state_size + (history.layout.state_size if history else 0)
+        self._state_size += limit.state_size if limit else 0
         self._calls_without_state = 0
         self._policy, self._observations, self._actions, self._masked = policy, observations, actions, masked
         # For `evaluate`: the run, the parameters, and the network and base controller as the caller named them.
@@ -77,8 +80,9 @@ class TrainedPolicy:
         Args:
             observation: As the environment gives it. A batch of N has a leading axis on every array, as from a vector
                 environment, or is a list of observations.
-            state: What the previous call returned; None at the start. It holds the recurrent state and the history.
-                It is not modified, unless the policy has a base controller: it then holds that one's instances too.
+            state: What the previous call returned; None at the start. It holds the recurrent state, the history, and
+                under a rate limit the last action. It is not modified, unless the policy has a base controller: it
+                then holds that one's instances too.
             episode_start: A flag, or (N,) flags: the state is reset where an episode begins.
             deterministic: Take the most likely action. False samples, as in training.
             action_masks: A mask, or N masks, with 1 for allowed actions. A policy that was trained with masks requires
@@ -86,7 +90,8 @@ class TrainedPolicy:
 
         Returns:
             The action for `env.step`, or (N, ...) actions; and the next state, (size,) or (N, size), which is None
-            unless the policy is recurrent or has a history. With a base controller the action is the corrected one.
+            unless the policy is recurrent, or has a history or a rate limit. With a base controller the action is the
+            corrected one.
 
         Raises:
             ValueError: An argument has the wrong shape, an observation is not finite, or a mask allows nothing.
@@ -108,14 +113,26 @@ class TrainedPolicy:
                 raise ValueError("action_masks requires discrete actions, but the action space is a Box")
             masks = mask_rows(self._masks, batch, action_masks)
         states = self._state(state, episode_start, len(rows))
-        actions, states = self._act(rows, states, self._actions, deterministic, masks)
+        if self._limit:
+            actions, states = self._act_within(self._limit, rows, states, deterministic)
+        else:
+            actions, states = self._act(rows, states, self._actions, deterministic, masks)
         return actions[which], states[which] if self._state_size else None
 
     def _note_dropped_state(self, state: object, episode_start: Any) -> None:
         dropped = state is None and not np.all(episode_start)
         self._calls_without_state = self._calls_without_state + 1 if dropped else 0
-        if self._history and self._calls_without_state == FRESH_CALLS:
-            log.warning("predict starts the policy's history anew at each call; pass it the state that it returned")
+        if (self._history or self._limit) and self._calls_without_state == FRESH_CALLS:
+            lost = "rate limit" if self._limit else "history"
+            log.warning("predict starts the policy's %s anew at each call; pass it the state that it returned", lost)
+
+    def _act_within(self, limit: RateLimit, rows: Array, states: Array, deterministic: bool) -> tuple[Array, Array]:
+        """As `_act`, with the actions that the environment takes. A state ends with that of the limit."""
+        others, own = np.split(states, [-limit.state_size], 1)
+        shown = limit.shown(own, rows)
+        chosen, others = self._act(shown, others, limit.actions, deterministic)
+        taken = limit.taken(own, shown, chosen)
+        return taken, np.concatenate([others, limit.after(taken)], 1)
 
     def _act(
         self, rows: Array, states: Array, actions: Actions, deterministic: bool, masks: Array | None = None
@@ -140,7 +157,11 @@ class TrainedPolicy:
         held = control.state(state, episode_start, len(rows))
         base, correction = held.controllers.act(rows), control.correction
         states = self._state(held.recurrent, episode_start, len(rows))
-        corrections, held.recurrent = self._act(correction.shown(rows, base), states, correction.actions, deterministic)
+        shown = correction.shown(rows, base)
+        if self._limit:
+            taken, held.recurrent = self._act_within(self._limit, shown, states, deterministic)
+            return taken[which], held
+        corrections, held.recurrent = self._act(shown, states, correction.actions, deterministic)
         return correction.added(base, corrections)[which], held
 
     def _state(self, state: Any, episode_start: Any, count: int) -> Array:
@@ -210,7 +231,8 @@ def load_policy(
         if config.environment.base_controller:
             check_unedited(options.run, config.environment.base_controller)
         masked = config.environment.action_masks
-        history = History.of(config.environment, *corrected_spaces(config.environment, observations, actions))
+        history = History.of(config.environment, *limited_spaces(config.environment, observations, actions))
+        limit = RateLimit.of(config.environment, observations, actions)
         return TrainedPolicy(
-            made, observations, actions, source, masked=masked, seed=seed, control=control, history=history
+            made, observations, actions, source, masked=masked, seed=seed, control=control, history=history, limit=limit
         )

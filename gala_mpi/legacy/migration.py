@@ -73,7 +73,13 @@ ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {
     },
 }
 ADDED_IN_FORMAT_4: dict[str, dict[str, Any]] = {
-    "environment": {"history": 0, "action_history": None, "disturb": False},
+    "environment": {
+        "history": 0,
+        "action_history": None,
+        "max_action_change": [],
+        "initial_action": [],
+        "disturb": False,
+    },
 }
 ADDED_SINCE = {1: ADDED_IN_FORMAT_2, 2: ADDED_IN_FORMAT_3, 3: ADDED_IN_FORMAT_4}
 NEWER_THAN_FORMAT_1 = {name for added in ADDED_SINCE.values() for section in added.values() for name in section}

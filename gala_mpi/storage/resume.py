@@ -47,6 +47,7 @@ FIXED = (
     *("normalise_observations", "normalise_rewards", "centre_rewards", "normalise_frames", "centre_gradients"),
     *("scale_actions", "variance_floor", "image_scale", "action_masks"),
     *("base_controller", "max_correction", "history", "action_history"),
+    *("max_action_change", "initial_action"),
     "optimiser",
     "seed",
     *("sketch_every_s", "sketch_dimension"),

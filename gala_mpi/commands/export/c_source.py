@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from importlib import resources
 from pathlib import Path
 from string import Template
+from typing import cast
 
 import numpy as np
 import torch
@@ -21,6 +22,7 @@ from gala_mpi.commands.export.windows import action_scaling
 from gala_mpi.config import TrainConfig
 from gala_mpi.envs.history import History
 from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.rate_limit import RateLimit
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.files import write_file
@@ -33,6 +35,11 @@ MARK = "Written by gala-mpi export."
 LACKS = """
 /* This policy corrects a base controller, which is not in this file. An observation ends with the controller's action,
    clipped to the action bounds. Add the policy's action to that, and clip the sum. */"""
+LIMITED = """
+/* Each action stays within a rate limit of the last, which is in the state. Zeros stand for the initial action. */"""
+LIMITED_LACKS = """
+/* This policy corrects a base controller, which is not in this file. An observation ends with the controller's action,
+   clipped to the action bounds. The action that the policy gives includes it: add nothing. */"""
 # Of the self-test, in units of the network's outputs.
 TOLERANCE = 1e-3
 C_TYPES = {"observation": "const double", "action": "double", "state": "float", "mask": "const int"}
@@ -46,11 +53,12 @@ def write_sources(
     seen: Observations,
     actions: Actions,
     period_s: float | None = None,
+    limit: RateLimit | None = None,
 ) -> list[Path]:
     """Write `out`, and the other two files beside it. Raises ConfigError, rather than replace the user's code."""
-    fields = policy_fields(prefix, config, policy, seen, actions)
+    fields, source = policy_source(prefix, config, policy, seen, actions, limit)
     fields.update(signal_fields(prefix, seen, actions, period_s))
-    header, source, alone, module = (filled(name, fields) for name in ("policy.h", "policy.c", "alone.c", "policy.f90"))
+    header, alone, module = (filled(name, fields) for name in ("policy.h", "alone.c", "policy.f90"))
     files = {
         out: header + source + alone,
         out.with_suffix(".h"): header,
@@ -81,7 +89,47 @@ def _template(name: str) -> str:
     return (resources.files(__package__) / "templates" / f"{name}.in").read_text("utf-8")
 
 
-def policy_fields(
+def policy_source(
+    prefix: str, config: TrainConfig, policy: Policy, seen: Observations, actions: Actions, limit: RateLimit | None
+) -> tuple[dict[str, object], str]:
+    """The fields of the templates, and the C that acts. The spaces are those before any limit. Raises ConfigError."""
+    if limit is None:
+        fields = _policy_fields(prefix, config, policy, seen, actions)
+        return fields, filled("policy.c", fields)
+    network = _policy_fields(f"{prefix}_network", config, policy, limit.observations, limit.actions)
+    state = cast(int, network["state"]) + limit.state_size
+    fields = network | _interface(prefix, seen, actions, state, 0)
+    fields["lacks"] = LIMITED + LIMITED_LACKS if limit.corrects else LIMITED
+    arrays = {name: getattr(limit, name) for name in ("low", "high", "initial", "most")}
+    if not limit.corrects:
+        arrays["moves"] = limit.is_limited.astype(int)
+    parts = [
+        f"\nstatic int {prefix}_network_act({network['parameters']});\nstatic int {prefix}_network_self_test(void);",
+        filled("policy.c", network),
+        *(array_definition(f"limit_{name}", values) for name, values in arrays.items()),
+        filled("limit.c", fields | {"corrects": int(limit.corrects), "rounding": repr(limit.rounding)}),
+    ]
+    return fields, "\n".join(parts)
+
+
+def _interface(prefix: str, seen: Observations, actions: Actions, state: int, mask: int) -> dict[str, object]:
+    """The fields that describe the call, whose state and mask have these sizes."""
+    counts = math.prod(seen.shape), actions.count, state, mask
+    sizes = {name: count for name, count in zip(C_TYPES, counts, strict=True) if count}
+    shapes: dict[str, tuple[int, ...]] = {name: (size,) for name, size in sizes.items()}
+    shapes["observation"] = seen.shape
+    shapes["action"] = actions.space.shape or (1,)
+    return dict(
+        zip(("observations", "actions", "state", "mask"), counts, strict=True),
+        prefix=prefix,
+        PREFIX=prefix.upper(),
+        parameters=", ".join(f"{C_TYPES[name]} *{name}" for name in sizes),
+        arguments=", ".join(sizes),
+        **module_fields(prefix, shapes, _template("shaped.f90")),
+    )
+
+
+def _policy_fields(
     prefix: str, config: TrainConfig, policy: Policy, seen: Observations, actions: Actions
 ) -> dict[str, object]:
     """The fields of the templates for a policy with these spaces, before any history. Raises ConfigError."""
@@ -91,16 +139,8 @@ def policy_fields(
     history = History.of(environment, seen, actions)
     shown = history.observations if history else seen
     layers = Layers(policy, shown)
-    counts = (
-        math.prod(seen.shape),
-        actions.count,
-        state_size(policy, history),
-        sum(actions.choices) * environment.action_masks,
-    )
-    sizes = {name: count for name, count in zip(C_TYPES, counts, strict=True) if count}
-    shapes: dict[str, tuple[int, ...]] = {name: (size,) for name, size in sizes.items()}
-    shapes["observation"] = seen.shape
-    shapes["action"] = actions.space.shape or (1,)
+    mask = sum(actions.choices) * environment.action_masks
+    interface = _interface(prefix, seen, actions, state_size(policy, history), mask)
     arrays = _of_observations(policy, seen, math.prod(shown.shape))
     defines = _macros(config, policy, layers, actions, history)
     defines["CLIPPED"] = bool(np.isfinite(arrays["farthest"]).all())
@@ -109,22 +149,17 @@ def policy_fields(
     if history and history.layout.actions and not actions.choices:
         arrays |= zip(("window_centre", "window_unit"), action_scaling(history), strict=True)
     return dict(
-        zip(("observations", "actions", "state", "mask"), counts, strict=True),
+        interface,
         mark=MARK,
         lacks=LACKS * bool(environment.base_controller),
-        prefix=prefix,
-        PREFIX=prefix.upper(),
-        parameters=", ".join(f"{C_TYPES[name]} *{name}" for name in sizes),
-        arguments=", ".join(sizes),
         seen="float" if shown.dtype == np.float32 else "double",
         width=math.prod(shown.shape),
-        history=filled("history.c", {"observations": counts[0], "actions": actions.count}) if history else "",
+        history=filled("history.c", interface) if history else "",
         examples=EXAMPLES,
         defines="\n".join(f"#define {name} {int(value)}" for name, value in defines.items()),
         arrays="\n".join(array_definition(*item) for item in arrays.items()),
         layers="\n    ".join(layers.statements),
         outputs=layers.outputs,
-        **module_fields(prefix, shapes, _template("shaped.f90")),
     )
 
 

@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 HELP = "Write a run's policy for programs without this package: gala-mpi export runs/pong --out policy.onnx"
 FMU, MODELICA = ".fmu", ".mo"
 SUFFIXES = (".onnx", ".pt2", ".c", FMU, MODELICA)
-CORRECTS = (
-    "append the controller's action, clipped to the action bounds, to each flat observation",
-    "the file gives a correction: add it to that action, and clip the sum to the bounds",
-)
+APPENDS = "append the controller's action, clipped to the action bounds, to each flat observation"
+CORRECTS = "the file gives a correction: add it to that action, and clip the sum to the bounds"
+INCLUDES = "the file gives the corrected action within its rate limit: add nothing to it"
+KEEPS_LIMIT = "the rate limit needs the state: pass it on from step to step, and zeros when an episode begins"
 KEEPS_HISTORY = "the state holds the history: pass it on from step to step, and zeros when an episode begins"
 # Fortran allows 63 characters, with the longest suffix.
 PREFIX = re.compile("[A-Za-z][A-Za-z0-9_]{0,39}")
@@ -93,10 +93,12 @@ def report(args: list[str]) -> str:
     from gala_mpi.commands.export.controller import Controller
     from gala_mpi.commands.export.formats import FORMATS
     from gala_mpi.commands.export.fortran_module import order_notes
-    from gala_mpi.commands.export.program import MASKS, Program, differences, example_masks, examples, state_size
+    from gala_mpi.commands.export.limited import LimitedProgram
+    from gala_mpi.commands.export.program import MASKS, Program, example_masks, examples
     from gala_mpi.commands.export.sampled import write_block, write_fmu
     from gala_mpi.envs.corrected import corrected_spaces
     from gala_mpi.envs.history import History
+    from gala_mpi.envs.rate_limit import RateLimit
     from gala_mpi.inference.policy import make_again
 
     form = FORMATS[suffix]() if (suffix := out.suffix.lower()) in FORMATS else None
@@ -108,21 +110,28 @@ def report(args: list[str]) -> str:
         sampled = Controller.of(config, policy, observations, actions, signals.period_s)
         lines = write_fmu(out, sampled, options.fmi_version) if suffix == FMU else write_block(out, sampled)
         return "\n  ".join([f"{options.out}: {learned.name}, update {learned.update:,}", *lines, *notes])
+    limit = RateLimit.of(config.environment, observations, actions)
     if controller := config.environment.base_controller:
         observations, actions = corrected_spaces(config.environment, observations, actions)
-        notes += [f"the file lacks the base controller {controller}", *CORRECTS]
-    if history := History.of(config.environment, observations, actions):
+        notes += [f"the file lacks the base controller {controller}", APPENDS, INCLUDES if limit else CORRECTS]
+    shown = limit.observations if limit else observations
+    if history := History.of(config.environment, shown, limit.actions if limit else actions):
         notes.append(KEEPS_HISTORY)
+    if limit:
+        notes.append(KEEPS_LIMIT)
     if form is None:
         # The stored spaces do without the wrappers, but a solver that is to run alone cannot.
         trained = replace(config, environment=trained_config(options.run, RUN).environment) if stored else config
-        files = write_sources(out, options.prefix, trained, policy, observations, actions, signals.period_s)
+        files = write_sources(out, options.prefix, trained, policy, observations, actions, signals.period_s, limit)
         notes += order_notes(options.prefix, observations, actions)
         names = ", ".join(str(options.out.with_name(path.name)) for path in files)
         return "\n  ".join([f"{names}: {learned.name}, update {learned.update:,}", *notes])
-    program = Program(policy, actions, masked=config.environment.action_masks, history=history)
-    inputs = examples(observations, state_size(policy, history))
-    if config.environment.action_masks:
+    masked = config.environment.action_masks
+    program = (
+        LimitedProgram(policy, limit, history) if limit else Program(policy, actions, masked=masked, history=history)
+    )
+    inputs = examples(observations, program.state_size)
+    if masked:
         inputs[MASKS] = example_masks(actions.choices)
     try:
         data = form.make(program, inputs)
@@ -130,7 +139,7 @@ def report(args: list[str]) -> str:
     except Exception as error:
         # Of a network of the user's, say, that goes by the values of what it sees.
         raise UsageError(f"--out: the exporter cannot take this policy ({kind_and_text(error)})") from error
-    if unlike := list(differences(policy, actions, inputs, found, history)):
+    if unlike := list(program.differences(inputs, found)):
         raise UsageError(
             f"--out: nothing is written, as the exported policy differs from the run's: {'; '.join(unlike)}"
         )

@@ -10,9 +10,10 @@ from typing import Any
 import numpy as np
 from gymnasium.spaces import Box
 
-from gala_mpi.commands.export.c_source import array_definition, filled, policy_fields
+from gala_mpi.commands.export.c_source import array_definition, filled, policy_source
 from gala_mpi.config import TrainConfig
 from gala_mpi.envs.corrected import base_signals, corrected_spaces
+from gala_mpi.envs.rate_limit import RateLimit
 from gala_mpi.envs.spaces import UNBOUNDED, Actions, Array, Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.networks import Policy
@@ -57,20 +58,26 @@ class Controller:
     ) -> Controller:
         """That of a policy in an environment with these spaces. Raises ConfigError if C cannot hold it."""
         corrects = config.environment.base_controller is not None
-        fields = policy_fields(PREFIX, config, policy, *corrected_spaces(config.environment, seen, actions))
+        limit = RateLimit.of(config.environment, seen, actions)
+        fields, acts = policy_source(
+            PREFIX, config, policy, *corrected_spaces(config.environment, seen, actions), limit
+        )
         fields["period"] = repr(period_s)
         low, high = _bounds(actions)
         source = f"static int {PREFIX}_act({fields['parameters']});\nstatic int {PREFIX}_self_test(void);\n"
-        source += filled("policy.c", fields) + f"\n#define CORRECTS {int(corrects)}\n"
+        source += f"{acts}\n#define CORRECTS {int(corrects)}\n#define RATE_LIMITED {int(limit is not None)}\n"
         if corrects:
             source += f"{array_definition('lowest', low)}\n{array_definition('highest', high)}\n"
         mask_width = sum(actions.choices) if config.environment.action_masks else 0
+        starts = limit.initial if limit else np.clip(0, low, high)
         return cls(
             period_s,
             measurements=tuple(Port(seen.signal(column)) for column in range(math.prod(seen.shape))),
             base_inputs=tuple(map(Port, base_signals(actions))) if corrects else (),
             masks=tuple(Port(Signal(f"action_mask[{index}]"), "Boolean", 1) for index in range(mask_width)),
-            outputs=tuple(_output(actions, index, low[index], high[index]) for index in range(actions.count)),
+            outputs=tuple(
+                _output(actions, index, *ends) for index, ends in enumerate(zip(starts, low, high, strict=True))
+            ),
             fields=fields,
             source=source + filled("sample.c", fields),
         )
@@ -100,11 +107,11 @@ def _bounds(actions: Actions) -> tuple[Array, Array]:
     return first, first + np.array(actions.choices) - 1
 
 
-def _output(actions: Actions, index: int, low: float, high: float) -> Port:
-    signal, start = actions.signal(index), float(np.clip(0, low, high))
+def _output(actions: Actions, index: int, start: float, low: float, high: float) -> Port:
+    signal = actions.signal(index)
     if not actions.choices:
         least, greatest = (float(bound) if abs(bound) < UNBOUNDED else None for bound in (low, high))
-        return Port(signal, "Real", start, least, greatest)
+        return Port(signal, "Real", float(start), least, greatest)
     if low < INT32.min or high > INT32.max:
         raise ConfigError.because("out", f"{actions.element(index)} exceeds an integer of 32 bits; export to C instead")
     return Port(signal, "Integer", int(start), int(low), int(high))

@@ -1,7 +1,7 @@
 """The policy as a program of its own: from what an environment gives to what it takes, in torch alone.
 
 observations (N, ...)    as the environment gives them; of a Dict and the like as flat rows, float32
-state (N, state_size)    the recurrent state, then that of the history, if any; zeros where an episode begins
+state (N, state_size)    the recurrent state, the history's and the rate limit's; zeros where an episode begins
 action_masks (N, width)  of a policy that was trained with masks alone; bool, True where an action is allowed
 ->
 actions (N, ...)         the likeliest ones, as the environment takes them: shifted, or scaled and clipped
@@ -12,7 +12,7 @@ new_state                of a policy with a state alone
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -48,7 +48,9 @@ class Program(nn.Module):
     ) -> None:
         super().__init__()
         self._policy, self._space, self._masked = policy, actions.space, masked
-        self.recurrent = state_size(policy, history) > 0
+        self._actions = actions
+        self._history = history
+        self.state_size = state_size(policy, history)
         self._windows = Windows(history) if history else None
         for name in ("low", "high", "start"):
             self.register_buffer(name, torch.as_tensor(np.asarray(getattr(actions.space, name, 0))), persistent=False)
@@ -59,6 +61,15 @@ class Program(nn.Module):
             self.register_buffer(name, torch.tensor(values, dtype=dtype), persistent=False)
 
     @property
+    def recurrent(self) -> bool:
+        """Whether it takes a state, and gives a new one."""
+        return self.state_size > 0
+
+    def differences(self, inputs: Arrays, found: Arrays) -> Iterator[str]:
+        """In what the results `found` of its exported form are not those of the policy itself."""
+        return differences(self._policy, self._actions, inputs, found, self._history)
+
+    @property
     def names(self) -> tuple[list[str], list[str]]:
         """Those of what goes in and comes out."""
         inputs = [OBSERVATIONS, *[STATE] * self.recurrent, *[MASKS] * self._masked]
@@ -66,16 +77,21 @@ class Program(nn.Module):
 
     def forward(self, observations: torch.Tensor, *others: torch.Tensor) -> tuple[torch.Tensor, ...]:
         """See above."""
-        states = others[:1] if self.recurrent else ()
+        return self.act(observations, others[:1] if self.recurrent else (), others[-1] if self._masked else None)
+
+    def act(
+        self, observations: torch.Tensor, states: Sequence[torch.Tensor], masks: torch.Tensor | None
+    ) -> tuple[torch.Tensor, ...]:
+        """As `forward`. `states` has the state, if there is one."""
         if self._windows is not None:
             core_size = self._policy.state_size
-            observations = self._windows.shown(others[0][:, core_size:], observations)
-            states = (others[0][:, :core_size],) if core_size else ()
+            observations = self._windows.shown(states[0][:, core_size:], observations)
+            states = (states[0][:, :core_size],) if core_size else ()
         outputs, values, *new_states = (
             self._policy.step(observations, *states) if states else self._policy(observations)
         )
-        if self._masked:
-            outputs = forbid(outputs, others[-1])
+        if masks is not None:
+            outputs = forbid(outputs, masks)
         taken = self._taken(outputs)
         if self._windows is not None:
             new_states = [torch.cat([*new_states, self._windows.after(observations, taken)], 1)]

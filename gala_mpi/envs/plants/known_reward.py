@@ -89,6 +89,7 @@ class _Translation:
         self._observed = [formula.tree for formula in task.file.observe]
         self._changes, self._past_actions = config.history_lengths
         self._is_corrected = config.base_controller is not None
+        self._is_limited = bool(config.max_action_change)
         self._missing: list[Reference] = []
 
     def obstacle(self) -> str:
@@ -140,9 +141,12 @@ class _Translation:
         age = round(-reference.shift_s / self._task.file.timing.period_s)
         if reference.name not in actions or self._task.variables[reference.name].type == "integer":
             return None
+        index = list(actions).index(reference.name)
+        if self._is_limited:
+            # The policy gives only a move, and its next observation ends with the action that the plant has taken.
+            return Sensor(index - len(actions), age) if age <= self._changes + 1 else None
         if age > self._past_actions or (self._is_corrected and age > self._changes):
             return None
-        index = list(actions).index(reference.name)
         if not self._is_corrected:
             return Action(index, age)
         corrected = Applied("+", (Sensor(index - len(actions), age + 1), Action(index, age)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from gala_mpi.config import PolicyConfig, TrainConfig, settings
+from gala_mpi.config.action_changes import changes_in_words, same_changes
 from gala_mpi.errors import ConfigError
 
 # With other values the same tensors would fit, and be another policy.
@@ -11,7 +12,9 @@ MEANING = (
     *("normalise_frames", "normalise_observations", "variance_floor"),
 )
 HISTORY = ("history", "action_history")
-INHERITED = {*MEANING, *HISTORY, "action_masks", "centre_rewards", *vars(PolicyConfig())} - {"probability_floor"}
+LIMIT = ("max_action_change", "initial_action")
+INHERITED = {*MEANING, *HISTORY, *LIMIT, "action_masks", "centre_rewards", *vars(PolicyConfig())}
+INHERITED -= {"probability_floor"}
 
 
 def check_meaning(config: TrainConfig, trained: TrainConfig) -> None:
@@ -20,6 +23,10 @@ def check_meaning(config: TrainConfig, trained: TrainConfig) -> None:
     if bool(here["base_controller"]) != bool(there["base_controller"]):
         reason = f"{config.run.init_from} was trained with {there['base_controller'] or 'none'}"
         raise ConfigError.because("base_controller", f"{reason}; --init-from needs one in both runs, or in neither")
+    if not same_changes(here["max_action_change"], there["max_action_change"]):
+        own, theirs = (changes_in_words(one["max_action_change"]) for one in (here, there))
+        reason = f"{config.run.init_from} was trained with {theirs}, not {own}"
+        raise ConfigError.because("max_action_change", f"{reason}; --init-from needs the same limit")
     here |= zip(HISTORY, config.environment.history_lengths, strict=True)
     there |= zip(HISTORY, trained.environment.history_lengths, strict=True)
     for name in (*MEANING, *HISTORY):

@@ -52,6 +52,8 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
         yield ("eval_episodes", "eval_greedy"), "--eval-every is not given"
     if config.environment.base_controller is None:
         yield ("max_correction",), "--base-controller is not given"
+    if not config.environment.max_action_change:
+        yield ("initial_action",), "--max-action-change is not given"
     if policy.core == "none":
         yield ("core_size",), "--core is none"
     if not spec.hidden_widths(policy):

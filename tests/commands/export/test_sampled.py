@@ -31,6 +31,7 @@ HERE = Path(__file__).parent
 ENV = ["--env", "boilers:Boiler"]
 BASE = ["--base-controller", "boilers:proportional"]
 HISTORY = [*BASE, "--history", "2"]
+LIMIT = [*BASE, "--max-action-change", "4", "--initial-action", "20"]
 VERSIONS = pytest.mark.parametrize("version", [2, 3])
 KINDS = ("CoSimulation", "ModelExchange")
 
@@ -290,7 +291,7 @@ end Loop;
 """
 
 
-@pytest.mark.parametrize(("flags", "case"), [(BASE, "lstm"), (HISTORY, "choices")])
+@pytest.mark.parametrize(("flags", "case"), [(BASE, "lstm"), (HISTORY, "choices"), (LIMIT, "lstm")])
 def test_openmodelica_simulates_two_blocks_in_a_closed_loop(once, tmp_path, flags, case):
     if not shutil.which("omc"):
         (pytest.fail if os.environ.get("GALA_MPI_REQUIRE_MODELICA") else pytest.skip)("OpenModelica is not installed")

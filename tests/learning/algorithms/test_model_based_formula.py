@@ -70,7 +70,11 @@ def fit_after(steps, given):
     return fit, algorithm.learner.replay.newest(steps)[0], unit * rewards, unit * fit.reward.extra(rewards)
 
 
-@pytest.mark.parametrize("given", [{}, {"base_controller": "test_model_based_formula:pump", "max_correction": 0.5}])
+CORRECTED = {"base_controller": "test_model_based_formula:pump", "max_correction": 0.5}
+LIMITED = {"max_action_change": (0.2,)}
+
+
+@pytest.mark.parametrize("given", [{}, CORRECTED, LIMITED, CORRECTED | LIMITED])
 def test_the_model_earns_what_the_task_pays(task, given, caplog):
     fit, rows, rewards, _ = fit_after(30, settings_for(task, EVERY_FUNCTION, **given))
     # The first two steps of an episode read values from before its start.
