@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import shlex
 from collections import Counter
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 
 from gala_mpi.envs.instance import Instance
@@ -14,6 +16,7 @@ from gala_mpi.envs.plants.openfoam.actuators import Actuators, actuator_parts
 from gala_mpi.envs.plants.openfoam.case import Case, Snapshot, files_below, named_loose_files
 from gala_mpi.envs.plants.openfoam.draft import draft_task
 from gala_mpi.envs.plants.openfoam.entries import read_entries
+from gala_mpi.envs.plants.openfoam.foam_file import read_dictionary, word
 from gala_mpi.envs.plants.openfoam.sensors import read_sensors
 from gala_mpi.envs.plants.openfoam.simulation import Coupling, FoamPlant, Start
 from gala_mpi.envs.plants.plant import TIME, Plant, PlantModel, Timing, Variable
@@ -73,9 +76,14 @@ class FoamModel(PlantModel):
         ]
 
     def digest(self) -> str:
-        """The hash of the files, the sensors, the actuators and the entries. How the solver is launched may change."""
+        """The hash of the files, the sensors, actuators, entries and solver. How that is launched may change."""
         declared = [self._section.section(key) for key in ("sensors", "actuators", "entries")]
         digest = hashlib.sha256(json.dumps(declared, sort_keys=True).encode())
+        if command := self._coupling.command:
+            application = word(read_dictionary(self.path / "system/controlDict"), "application")
+            # The case's own application is among its files.
+            if (solver := _solver_words(command, application)) != [application]:
+                digest.update(json.dumps(solver).encode())
         for path in self.files():
             if not path.name.startswith((".", "decomposeParDict")) and not path.name.endswith("~"):
                 with path.open("rb") as file:
@@ -104,6 +112,19 @@ def _check_times(timing: Timing, snapshots: Sequence[Snapshot]) -> None:
     for snapshot in snapshots:
         if abs(snapshot.time_s) > LATEST_START_PERIODS * timing.period_s:
             raise ValueError(f"the time {snapshot.folder.name} is too late for so short a period; rename it to 0")
+
+
+def _solver_words(command: Sequence[str], application: str) -> list[str]:
+    """Those that name the solver: the last that is named like one of OpenFOAM's, with the module of foamRun.
+
+    Any other program cannot be told from its launcher's arguments, so then all but options and numbers count.
+    """
+    names = [Path(part).name for part in command]
+    modules = [value for option, value in pairwise(command) if option == "-solver"]
+    solvers = [name for name in names if name in (application, "foamRun") or re.fullmatch(r"[a-z]\w*Foam\w*", name)]
+    if solvers:
+        return [solvers[-1], *modules]
+    return [name for name in names if not (name.startswith(("-", "srun", *LAUNCHERS)) or name.isdigit())]
 
 
 def _command(section: Table) -> tuple[str, ...]:

@@ -196,6 +196,20 @@ def test_the_digest_follows_all_that_decides_an_episode(tmp_path):
     assert len({one["plant"] for one in digests}) == len(digests)
 
 
+def test_the_digest_follows_the_solver_but_not_its_launcher(tmp_path):
+    channel(tmp_path / "case")
+    solvers = [
+        ["icoFoam", "/opt/bin/mpirun -n 4 --bind-to none icoFoam -parallel"],
+        ["pisoFoam", "srun --mpi pmix /opt/bin/pisoFoam -fileHandler collated -parallel"],
+        ["foamRun -solver fluid", "nice foamRun -solver fluid"],
+        ["foamRun -solver incompressibleFluid"],
+        ["/opt/mine", "mpiexec -np 2 /opt/mine -parallel"],
+        ["mpiexec -np 2 /opt/other -parallel"],
+    ]
+    found = [{load(tmp_path, JET, section=f'command = "{one}"').digests["plant"] for one in same} for same in solvers]
+    assert all(len(digests) == 1 for digests in found) and len(set.union(*found)) == len(solvers)
+
+
 @pytest.mark.parametrize(("said", "copies"), [("FOAM FATAL ERROR", 0), ("FOAM FATAL IO ERROR", 1)])
 def test_only_a_fault_leaves_a_copy_of_a_temporary_log(tmp_path, monkeypatch, said, copies):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
