@@ -86,6 +86,11 @@ def find(run: Path, names: Sequence[str], config: TrainConfig) -> list[Learned]:
     return found
 
 
+def newest_checkpoint(run: Path) -> Checkpoint:
+    """The newest checkpoint of the first rank that has one. Raises ConfigError if there is none."""
+    return next(_newest_of(run, [one.rank for one in _members(run)]))
+
+
 def _of_rank(run: Path, name: str) -> Learned:
     ranks = ranks_with_checkpoints(run)
     if not name.isdecimal() or int(name) not in ranks:

@@ -5,6 +5,7 @@
     spaces.json             the environment's spaces and their layout (see `spaces_file`)
     signals.json            names, units and the control period, if the environment declares any (see `signals`)
     controller.json         digests of the base controller, if there is one (see `controller_file`)
+    prediction.json         real steps and what a model had predicted, if the learner has one (see `prediction`)
     .warned-of-*            empty; made by the first rank of a start that gives some warning
     lease.json              whether it goes on (see `lease`)
     rank-00000.h5           metrics of rank 0; segment-1/rank-00000.h5 and so on of each later segment

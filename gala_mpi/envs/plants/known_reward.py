@@ -62,6 +62,8 @@ class KnownReward:
 
 def known_reward(task: Task, config: EnvironmentConfig) -> KnownReward:
     """Return the summands of the task's reward that a window of `config`'s history and an action determine."""
+    if config.disturb:
+        return KnownReward(None, "leave out --disturb, which hides the true signals", task.file.failure_reward)
     translation = _Translation(task, config)
     term, is_whole = translation.of(task.file.reward.tree)
     obstacle = "" if is_whole else translation.obstacle()

@@ -16,6 +16,7 @@ from gala_mpi.learning.algorithms.optimisers import Optimiser
 from gala_mpi.learning.policies.model import Model
 from gala_mpi.learning.rollout.engine import Array, Scalar
 from gala_mpi.learning.rollout.rollout import Observer
+from gala_mpi.signals import Signal
 from gala_mpi.stopwatch import Stopwatch
 
 
@@ -101,6 +102,13 @@ class Saved:
     """False if `of_rank` is of an earlier update than the parameters."""
 
 
+class Inherited(NamedTuple):
+    """Transitions (n,) of the run of --init-from, and the tensors of one of its checkpoints; none on a resume."""
+
+    rows: Array
+    state: Mapping[str, Array]
+
+
 class Earlier(NamedTuple):
     """Transitions from disk: those of each source of --replay-from, and this rank's part of the run's `own`.
 
@@ -112,6 +120,20 @@ class Earlier(NamedTuple):
     own: Array
     steps: int
     unlearned: int
+    inherited: Inherited | None = None
+
+
+class Prediction(NamedTuple):
+    """The values (T, K) of K `signals` after consecutive steps: the `real` ones, and those that a model `predicted`.
+
+    It had been fitted to `fitted_steps` other steps, and its rollouts had `horizon` steps.
+    """
+
+    signals: tuple[Signal, ...]
+    real: Array
+    predicted: Array
+    fitted_steps: int
+    horizon: int
 
 
 class Algorithm(ABC):
@@ -147,6 +169,11 @@ class Algorithm(ABC):
     def behind(self) -> bool:
         """Whether its next update only learns from transitions on disk. It gets that even if the budget is spent."""
         return False
+
+    @property
+    def prediction(self) -> Prediction | None:
+        """The latest test of its model of the plant, if it has one, for the report. Another thread reads this."""
+        return None
 
     def finish(self) -> Update | None:
         """After the last update: wait for the simulators' steps that are under way, if any. It does not learn."""

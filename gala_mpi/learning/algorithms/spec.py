@@ -49,6 +49,8 @@ class Spec(ABC):
     """What the easiest environments take. A smaller budget gets a warning."""
     usual_updates = 1
     """What harder environments take."""
+    inherited_transitions = 0
+    """Up to so many transitions of the run of --init-from reach it as `Earlier.inherited`, for its model."""
 
     @abstractmethod
     def build(self, context: Context) -> Algorithm:

@@ -24,6 +24,7 @@ from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.resume import Resumption
 from gala_mpi.storage.stored_steps import Listing, RankProgress, stored_progress
 from gala_mpi.storage.transitions import CHECKSUM, Stored, examine
+from gala_mpi.train.assembly.inherited import load_inherited
 from gala_mpi.train.checkpoints.origin import NOT_WRITTEN
 from gala_mpi.train.checkpoints.since import count_stored_steps
 from gala_mpi.train.rank import Setup
@@ -62,6 +63,14 @@ class StoredTransitions:
 
     def load(self) -> Earlier:
         """Read as many as the algorithm has room for. Collective. Raises UsageError on all ranks."""
+        comm = self._setup.comm
+        earlier = self._for_replay()
+        read = partial(load_inherited, self._config, self._spaces, self.resumption)
+        inherited, lines = comm.bcast(on_all_ranks(comm, lambda: read() if comm.rank == 0 else None))
+        self.lines += lines
+        return earlier._replace(inherited=inherited)
+
+    def _for_replay(self) -> Earlier:
         comm = self._setup.comm
         info = self._setup.info
         room = room_of(self._config, self._spaces)

@@ -11,6 +11,7 @@ from typing import SupportsFloat
 from gala_mpi.train.callbacks.base import Dispatcher
 from gala_mpi.train.control.tally import Tally
 from gala_mpi.train.rank import STUCK_FILES, Rank
+from gala_mpi.train.records.predictions import keep_prediction
 
 # A job that is preempted has half a minute, mostly.
 LONGEST_TURN_S = 5.0
@@ -92,6 +93,8 @@ class Saver:
                 self._saved_update, self._saved_absences = position.update, rank.handover.absences
                 self._unannounced = path
                 rank.journal.log("checkpoint", f"of update {position.update}")
+                if rank.setup.comm.rank == 0 and (prediction := rank.parts.algorithm.prediction):
+                    keep_prediction(rank.setup.info, prediction)
 
     def save_in_turn(self) -> None:
         """The same where all ranks do so at once: one after the other, as nearly as they can without a message."""

@@ -48,6 +48,11 @@ CASES = {
     "changes": (Box(-3, 5, (2, 2), float), Box(-np.inf, np.inf, (2,), float), {"history": 3, "action_history": 0}),
     "actions": (Dict(a=Discrete(3), b=VECTOR), VALVES, {"action_history": 1, "scale_actions": False}),
     "choices": (VECTOR, MultiDiscrete([3, 4], start=[-1, 5]), {"history": 2, "core": "lstm", "action_masks": True}),
+    "model-based": (
+        Dict(a=Discrete(3), b=VECTOR),
+        VALVES,
+        {"algorithm": "model-based", "history": 2, "action_history": 8, "normalise_observations": True},
+    ),
 }
 FORTRAN = """
 use Jet_module

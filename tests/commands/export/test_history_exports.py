@@ -14,7 +14,7 @@ from gala_mpi.commands.export import command
 from gala_mpi.commands.export.formats import FORMATS
 from gala_mpi.commands.export.program import MASKS, Program, differences, example_masks, examples, state_size
 
-HISTORIES = {name: CASES[name] for name in ("history", "changes", "actions", "choices")} | {
+HISTORIES = {name: CASES[name] for name in ("history", "model-based", "changes", "actions", "choices")} | {
     "discrete": (Box(0, 9, (2,), np.int64), Discrete(3, start=2), {"history": 1}),
     "switches": (VECTOR, MultiBinary((2, 2)), {"history": 2}),
 }

@@ -10,6 +10,8 @@ from gala_analysis.report.findings import find
 from gala_analysis.report.model import trusts
 from gala_analysis.runs import read_run
 from gala_mpi.commands.export import command as export
+from gala_mpi.storage.prediction import read_prediction
+from gala_mpi.storage.run_folder import run_id_of
 
 PROGRAM = """
 import gala_mpi
@@ -21,6 +23,10 @@ gala_mpi.train(Tank, total_steps=200, out="first", **usual)
 gala_mpi.train(Tank, total_steps=400, resume="first")
 gala_mpi.train(Tank, total_steps=20, replay_from="first", out="replayed", **usual)
 gala_mpi.train(Tank, total_steps=400, base_controller=half_open, out="corrected", **usual)
+gala_mpi.train(Tank, total_steps=20, init_from="first", out="heir", **usual)
+gala_mpi.train(Tank, total_steps=80, resume="heir")
+short = {"total_steps": 120, "simulators": 2, "replay_ratio": 0.25, **usual}
+gala_mpi.train("valves:Crew", exchange="allreduce", out="crew", **short)
 """
 
 
@@ -33,9 +39,12 @@ def test_it_learns_from_its_own_and_earlier_steps_and_beside_a_controller(one_mp
     done = one_mpi.run(2, "-c", PROGRAM, cwd=tmp_path, env={"PYTHONPATH": f"{here}:{here.parent}"})
     assert done.returncode == 0, done.stderr
     idle = gala_mpi.evaluate(half_open, Tank).mean_return
-    for run, given in (("first", {}), ("replayed", {}), ("corrected", {"base_controller": half_open})):
+    for run, given in (("first", {}), ("replayed", {}), ("heir", {}), ("corrected", {"base_controller": half_open})):
         assert gala_mpi.evaluate(tmp_path / run, Tank, greedy=True, **given).mean_return > idle / 3, run
     assert trusts(find(read_run(tmp_path / "first"), "first")).tone == "good"
+    assert done.stdout.count("model: continues that of") == 2
+    for run in ("first", "heir", "crew"):
+        assert read_prediction(tmp_path / run, run_id_of(tmp_path / run)).courses[-1].name == "reward"
     for kind in ("c", "pt2"):
         out = tmp_path / f"policy.{kind}"
         export.report([str(tmp_path / "first"), "--env", "test_model_based:Tank", "--out", str(out)])

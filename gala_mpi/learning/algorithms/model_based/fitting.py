@@ -98,7 +98,8 @@ def _fit_plant(experience: Experience, networks: Networks) -> Plant:
     inputs = torch.cat([experience.windows, experience.actions], 1)[ordinary]
     changes = experience.changes[ordinary]
     weight, bias = ridge(inputs, changes)
-    gains = _gains(changes - inputs @ weight.T - bias)
+    # The network must not let a sensor drift that has never moved, such as a set point.
+    gains = _gains(changes - inputs @ weight.T - bias) * changes.any(0)
     units = experience.units
     ratios = tensor(units.change / units.scales[networks.layout.observation_columns])
     return Plant(networks.layout, networks.plant.network, weight, bias, gains, ratios)

@@ -82,11 +82,18 @@ class FormulaGuard:
         if is_whole and (fault := self._fault(known.term, rows[is_testable], units.reward)):
             self._warn(
                 f"the reward is learned, as the task's formula {fault}; look for a --wrapper that changes "
-                "observations, actions or rewards, or for --replay-from of another task"
+                "observations, actions or rewards, or for transitions of another task"
             )
             return None
         program = compile_term(known.term, self._layout, self._actions, units)
         return Formula(program, is_whole, torch.from_numpy(failed), known.failure_reward / units.reward)
+
+    def relabel(self, rows: Array) -> None:
+        """Give another run's transitions (n,) a whole formula's rewards. A termination may be a failure, and stays."""
+        known = self._known
+        if known is not None and known.term is not None and not known.obstacle:
+            computed = self._computed(known.term, rows)
+            np.copyto(rows["reward"], computed, where=np.isfinite(computed) & ~rows["terminated"])
 
     def _fault(self, term: Term, rows: Array, deviation: float) -> str:
         """Say how the term misses a reward of the transitions, if it does."""
@@ -94,16 +101,22 @@ class FormulaGuard:
         sensors = layout.observation_size
         if any(leaf.index >= (sensors if isinstance(leaf, Sensor) else layout.action_size) for leaf in leaves(term)):
             return "names a signal that the policy lacks"
-        windows = rows["observation"].astype(np.float64)
-        changes = rows["next_observation"][:, :sensors] - windows[:, :sensors]
-        features = torch.from_numpy(np.hstack([windows, self._actions.encode(rows["action"]), changes]))
-        raw = Units(np.zeros(layout.size), np.ones(layout.size), np.ones(sensors), 1.0)
-        computed = compile_term(term, layout, self._actions, raw).values(features).numpy()
+        computed = self._computed(term, rows)
         agrees = np.isclose(computed, rows["reward"], ROUNDING, TOLERANCE * deviation)
         first = agrees.argmin()
         return (
             "" if agrees[first] else f"gives {computed[first]:.6g} for a step that earned {rows['reward'][first]:.6g}"
         )
+
+    def _computed(self, term: Term, rows: Array) -> Array:
+        layout = self._layout
+        sensors = layout.observation_size
+        windows = rows["observation"].astype(np.float64)
+        changes = rows["next_observation"][:, :sensors] - windows[:, :sensors]
+        features = torch.from_numpy(np.hstack([windows, self._actions.encode(rows["action"]), changes]))
+        raw = Units(np.zeros(layout.size), np.ones(layout.size), np.ones(sensors), 1.0)
+        computed: Array = compile_term(term, layout, self._actions, raw).values(features).numpy()
+        return computed
 
 
 def _steps_back(term: Term) -> int:

@@ -22,7 +22,9 @@ from gala_mpi.learning.algorithms.model_based.formula import FormulaGuard
 from gala_mpi.learning.algorithms.model_based.gradients import Autograd, Fused
 from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.model_based.imagination import Imagination
+from gala_mpi.learning.algorithms.model_based.inheritance import Inheritance
 from gala_mpi.learning.algorithms.model_based.networks import Actor, Network
+from gala_mpi.learning.algorithms.model_based.prediction import predict
 from gala_mpi.learning.algorithms.off_policy.learner import OffPolicyLearner
 from gala_mpi.learning.algorithms.off_policy.replay import Replay
 from gala_mpi.learning.algorithms.off_policy.scales import Scales
@@ -34,7 +36,7 @@ from gala_mpi.learning.rollout.engine import autograd_requested
 
 # The model is fitted to so many of the newest transitions at most.
 MOST_ROWS = 10_000
-# It is tested and refitted once its data has grown by this share, and by so many transitions.
+# It is tested and refitted once the run's own data has grown by this share, and by so many transitions.
 GROWTH = 0.08
 FEWEST_NEW_ROWS = 16
 # New networks take a step for each transition before the policy relies on them, up to so many.
@@ -64,6 +66,7 @@ class ModelBasedLearner(OffPolicyLearner):
         self._guard = FormulaGuard(known, self._layout, simulators.actions, warn)
         self._evidence = Evidence()
         self._networks = Networks(self._layout, torch.Generator())
+        self._inheritance: Inheritance | None = None
         self._has_started = False
         self._fit: Fit | None = None
         self._fitted_rows = 0
@@ -105,9 +108,12 @@ class ModelBasedLearner(OffPolicyLearner):
             "plant_errors": self._evidence.plant_errors,
             "reward_errors": self._evidence.reward_errors,
             "evidence": self._evidence.sums,
+            **(self._inheritance.state() if self._inheritance else {}),
         }
 
     def restore(self, state: Mapping[str, Array]) -> None:
+        if self._inheritance and not self._inheritance.state().keys() <= state.keys():
+            self._inheritance = None
         for name, own in self.state().items():
             saved = state.get(name)
             if saved is not None and saved.shape == own.shape and np.isfinite(saved).all():
@@ -117,22 +123,33 @@ class ModelBasedLearner(OffPolicyLearner):
         """Draw this rank's own networks, once the generator has its seed. They stay if the policy is replaced."""
         if not self._has_started:
             self._networks = Networks(self._layout, torch.Generator().manual_seed(int(self.generator.integers(2**63))))
+            self._inherit()
         self._has_started = True
+
+    def _inherit(self) -> None:
+        if self.inherited is not None:
+            self.restore(self.inherited.state)
+            self._inheritance = Inheritance(self.inherited.rows) if len(self.inherited.rows) else None
 
     def _current_fit(self) -> Fit:
         """Return the model. If enough transitions are new to it, test it on them first, and fit it anew."""
         last = self._fit
         if last is not None:
             new_rows = min(self.replay.added - self._fitted_rows, MOST_ROWS)
-            if new_rows < max(GROWTH * len(last.experience), FEWEST_NEW_ROWS):
+            own_rows = min(self._fitted_rows - self.replay.pinned, MOST_ROWS)
+            if new_rows < max(GROWTH * own_rows, FEWEST_NEW_ROWS):
                 return last
-            unseen = self._experience(*self.replay.newest(new_rows), last.experience.units)
+            rows, successors = self.replay.newest(new_rows)
+            unseen = self._experience(rows, successors, last.experience.units)
+            self.prediction = predict(last, self._evidence, unseen, rows, self._simulators.observations)
+            if self._inheritance:
+                self._inheritance.judge(last, self._evidence, unseen)
             self._evidence.test(last.plant, last.reward, unseen)
 
         rows, successors = self.replay.newest(MOST_ROWS)
-        units = Units.of(rows, self._layout)
-        formula = self._guard.formula_for(rows, successors, units)
-        self._fit = Fit(self._experience(rows, successors, units), self._networks, formula)
+        if self._inheritance:
+            rows, successors = self._with_inherited(self._inheritance, rows, successors)
+        self._fit = self._fitted(rows, successors, Units.of(rows, self._layout))
         self._fitted_rows = self.replay.added
         if last is None:
             for _ in range(min(len(rows), MOST_FIRST_FITS)):
@@ -140,6 +157,20 @@ class ModelBasedLearner(OffPolicyLearner):
         self._imagination = Imagination(self._fit, self._evidence, self._config.gamma)
         self.metrics |= self._evidence.metrics()
         return self._fit
+
+    def _fitted(self, rows: Array, successors: Array, units: Units) -> Fit:
+        formula = self._guard.formula_for(rows, successors, units)
+        return Fit(self._experience(rows, successors, units), self._networks, formula)
+
+    def _with_inherited(self, inheritance: Inheritance, own: Array, own_successors: Array) -> tuple[Array, Array]:
+        """Return the transitions to fit and their successors, and fit the rival that has only the run's own."""
+        rows, successors = inheritance.before(own, own_successors)
+        inheritance.rival = None
+        if len(rows) > len(own):
+            if self._guard.formula_for(own, own_successors, Units.of(own, self._layout)):
+                self._guard.relabel(rows[: -len(own)])
+            inheritance.rival = self._fitted(own, own_successors, Units.of(rows, self._layout))
+        return rows, successors
 
     def _experience(self, rows: Array, successors: Array, units: Units) -> Experience:
         return Experience(rows, successors, units, self._simulators.actions, HEURISTICS.longest_horizon)

@@ -30,6 +30,7 @@ class ModelBased(OffPolicy):
     family = "model-based"
     preset = "model-based"
     settings = tuple(name for name in OffPolicy.settings if name != "replay_batch")
+    inherited_transitions = 10_000
     ignores = (*OffPolicy.ignores, "critic_rate_factor")
 
     def make_learner(self, context: Context, replay: Replay, scales: Scales) -> OffPolicyLearner:

@@ -11,7 +11,7 @@ import torch
 
 from gala_mpi.envs.environments import Episode, Step
 from gala_mpi.envs.spaces import Array
-from gala_mpi.learning.algorithms.base import Algorithm, Context, Earlier, Saved, Update
+from gala_mpi.learning.algorithms.base import Algorithm, Context, Earlier, Prediction, Saved, Update
 from gala_mpi.learning.algorithms.off_policy.collection import Collection
 from gala_mpi.learning.algorithms.off_policy.credit import Credit
 from gala_mpi.learning.algorithms.off_policy.heuristics import HEURISTICS
@@ -58,7 +58,9 @@ class OffPolicyAlgorithm(Algorithm):
         self._unreported_episodes: list[Episode] = []
 
     def refill(self, load: Callable[[], Earlier]) -> None:
-        self._credit = Credit(load(), self._replay)
+        earlier = load()
+        self.learner.inherited = earlier.inherited
+        self._credit = Credit(earlier, self._replay)
         self._pace.begin(self._credit.stored_steps, self._credit.unlearned_steps)
 
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
@@ -176,6 +178,10 @@ class OffPolicyAlgorithm(Algorithm):
     @property
     def growing_bytes(self) -> int:
         return self._replay.used_bytes
+
+    @property
+    def prediction(self) -> Prediction | None:
+        return self.learner.prediction
 
     def change_environment(self) -> None:
         self._scales.change_environment()

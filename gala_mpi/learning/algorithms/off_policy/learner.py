@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from gala_mpi.envs.spaces import Array
-from gala_mpi.learning.algorithms.base import Context
+from gala_mpi.learning.algorithms.base import Context, Inherited, Prediction
 from gala_mpi.learning.algorithms.off_policy.heuristics import batch_rows
 from gala_mpi.learning.algorithms.off_policy.replay import Batch, Replay
 from gala_mpi.learning.algorithms.off_policy.scales import Scales
@@ -26,6 +26,10 @@ class OffPolicyLearner(ABC):
     """The constructor makes them. Checkpoints hold their state under these names."""
     engine = "autograd"
     """What computes the gradients, for --profile."""
+    inherited: Inherited | None = None
+    """Set before the first `reset`, if its spec has `inherited_transitions`."""
+    prediction: Prediction | None = None
+    """The latest test of its model of the plant, if it has one."""
 
     def __init__(self, context: Context, replay: Replay, scales: Scales) -> None:
         self.context = context

@@ -1,0 +1,25 @@
+"""Keeps the latest prediction of a learner's model in the run's folder, for the report. Local."""
+
+from __future__ import annotations
+
+import logging
+
+from gala_mpi.files import first_line
+from gala_mpi.learning.algorithms.base import Prediction
+from gala_mpi.storage.prediction import PREDICTION_FILE, Course, StoredPrediction, write_prediction
+from gala_mpi.storage.run_folder import RunInfo
+
+log = logging.getLogger(__name__)
+
+
+def keep_prediction(info: RunInfo, prediction: Prediction) -> None:
+    """Write it in place of the last one. A failure is a warning."""
+    columns = zip(prediction.signals, prediction.real.T.tolist(), prediction.predicted.T.tolist(), strict=True)
+    courses = tuple(Course(one.name, one.unit, tuple(real), tuple(predicted)) for one, real, predicted in columns)
+    try:
+        write_prediction(
+            info.folder, info.run_id, StoredPrediction(courses, prediction.fitted_steps, prediction.horizon)
+        )
+    except (OSError, ValueError) as error:
+        path = info.folder / PREDICTION_FILE
+        log.warning("%s cannot be written (%s), so the report lacks the latest prediction", path, first_line(error))
