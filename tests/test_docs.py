@@ -302,6 +302,8 @@ DESCRIBES = {
         "gala_mpi/commands/export/*.py",
         "gala_mpi/learning/algorithms/ppo/interleaved.py",
         "gala_mpi/envs/transitions.py",
+        "gala_mpi/datasets/minari_reader.py",
+        "gala_mpi/storage/prediction.py",
     ),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
     "openfoam.md": ("gala_mpi/envs/plants/**/*.py",),

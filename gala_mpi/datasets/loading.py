@@ -13,7 +13,7 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.datasets.minari_reader import Dataset, data_folder
 from gala_mpi.datasets.origin import Origin
 from gala_mpi.datasets.spaces import Spaces
-from gala_mpi.datasets.windows import episode_with_windows, file_with_windows
+from gala_mpi.datasets.windows import episode_with_windows, file_with_windows, has_whole_window
 from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.files import first_line
@@ -60,10 +60,13 @@ def newest(files: Sequence[Stored], share: float, spaces: Spaces, *, bounds: boo
 def _episodes(dataset: Dataset, spaces: Spaces, most: int) -> Array:
     columns = spaces.plain.columns_in(dataset.spaces)
     with closing(dataset.episodes(most)) as episodes:
-        return joined(
-            (episode_with_windows(spaces.plain.adopt(rows, columns), spaces)[chosen] for rows, chosen in episodes),
-            spaces,
-        )
+        parts = (episode_with_windows(spaces.plain.adopt(rows, columns), spaces)[chosen] for rows, chosen in episodes)
+        found = joined(parts, spaces)
+    if spaces.history is None:
+        return found
+    is_continued = np.isin(found["trajectory"], list(dataset.continued_episodes()))
+    known: Array = found[~is_continued | has_whole_window(found["step"], spaces.history)]
+    return known
 
 
 def load(source: Path, spaces: Spaces, most: int, environment: EnvironmentConfig | None = None) -> tuple[Array, int]:

@@ -20,9 +20,17 @@ from minari.dataset.minari_dataset import parse_dataset_id
 from minari.dataset.minari_storage import MinariStorage
 
 from gala_mpi.datasets.minari_layout import escaped_keys, nested, stored_key, with_stored_keys
-from gala_mpi.datasets.minari_reader import DATA, ENVIRONMENTS, FLATTENED, MAX_ACTION_CHANGE, without_file_locks
+from gala_mpi.datasets.minari_reader import (
+    CONTINUED,
+    DATA,
+    ENVIRONMENTS,
+    FLATTENED,
+    MAX_ACTION_CHANGE,
+    without_file_locks,
+)
 from gala_mpi.datasets.origin import Origin
 from gala_mpi.datasets.spaces import Spaces
+from gala_mpi.datasets.windows import episode_starts
 from gala_mpi.envs.spaces import Array, Observations, Space
 from gala_mpi.storage.transitions import Stored, examine, transition_files
 
@@ -59,10 +67,13 @@ def write_dataset(run: Path, folder: Path) -> tuple[int, int]:
         data = Path(scratch, DATA).absolute()
         storage = MinariStorage.new(data, observed, own.actions.space, spec, jpeg_encoding=False)
         storage.update_metadata(metadata)
-        storage.update_episodes(_buffer(observed, own.actions.space, rows) for rows in _checked_episodes(files, own))
+        continued: list[bool] = []
+        episodes = _checked_episodes(files, own, continued)
+        storage.update_episodes(_buffer(observed, own.actions.space, rows) for rows in episodes)
         if not storage.total_steps:
             raise ValueError(f"all transitions of {run} are damaged; restore its files")
-        storage.update_episode_metadata(list(storage.apply(minari.EpisodeMetadataCallback())))
+        described = zip(storage.apply(minari.EpisodeMetadataCallback()), continued, strict=True)
+        storage.update_episode_metadata([about | {CONTINUED: mark} for about, mark in described])
         counts = storage.total_episodes, storage.total_steps
         shutil.rmtree(folder / DATA, ignore_errors=True)
         data.rename(folder / DATA)
@@ -112,13 +123,17 @@ def _env_spec(environments: list[Any], own: Spaces) -> EnvSpec | None:
         return None
 
 
-def _checked_episodes(files: list[Stored], own: Spaces) -> Iterator[Array]:
-    """Yield the episodes of all files. After the last, warn of values that are rounded or outside the spaces."""
+def _checked_episodes(files: list[Stored], own: Spaces, continued: list[bool]) -> Iterator[Array]:
+    """Yield the episodes of all files, and append to `continued` whether the start of each may be missing.
+
+    After the last, warn of values that are rounded or outside the spaces.
+    """
     largest = np.zeros(own.row["observation"].shape)
     outside: list[str] = []
     for file in files:
         columns = own.columns_in(Spaces.read(file.about).plain, bounds=False)
-        for rows in _episodes(own.adopt(one, columns) for one in file.chunks()):
+        for rows, has_start in _episodes((own.adopt(one, columns) for one in file.chunks()), file.count):
+            continued.append(not has_start)
             for name in ("observation", "next_observation"):
                 ends = np.abs([rows[name].min(0), rows[name].max(0)], dtype=float)
                 largest = np.fmax(largest, np.where(np.isfinite(ends), ends, 0).max(0))
@@ -144,15 +159,17 @@ def _rounded_parts(observations: Observations, largest: Array, windowed: bool) -
             yield f"{name} ({box.dtype}) by up to {np.spacing(np.float32(size)) / 2:.2g}"
 
 
-def _episodes(chunks: Iterable[Array]) -> list[Array]:
-    """The episodes in a file's rows. One that breaks off counts as truncated."""
+def _episodes(chunks: Iterable[Array], count: int) -> list[tuple[Array, bool]]:
+    """The episodes in a file of `count` rows, and whether each has its start. One that breaks off is truncated."""
     if not (valid := list(filter(len, chunks))):
         return []
     rows = np.concatenate(valid)
     rows = rows[np.lexsort((rows["step"], rows["trajectory"]))]
+    starts = episode_starts(rows, damaged=len(rows) < count)
     breaks = np.append((np.diff(rows["trajectory"]) != 0) | (np.diff(rows["step"]) != 1), True)
     rows["truncated"] |= breaks & ~rows["terminated"]
-    return np.split(rows, np.flatnonzero(rows["terminated"] | rows["truncated"])[:-1] + 1)
+    firsts = np.flatnonzero(rows["terminated"] | rows["truncated"])[:-1] + 1
+    return list(zip(np.split(rows, firsts), starts[[0, *firsts]].tolist(), strict=True))
 
 
 def _buffer(observed: Space, taken: Space, rows: Array) -> Any:

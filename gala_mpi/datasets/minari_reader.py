@@ -21,6 +21,8 @@ DATA, METADATA = "data", "metadata.json"
 # Keys of the metadata, for what the files of a converted run say about themselves.
 ENVIRONMENTS, FLATTENED = "gala_mpi_environments", "gala_mpi_flattened"
 MAX_ACTION_CHANGE = "gala_mpi_max_action_change"
+# A key of an episode's metadata: it may have begun before its first step, as when a run was resumed within it.
+CONTINUED = "gala_mpi_continued"
 # A dataset is thinned in stretches of at most so many steps of one episode.
 STRETCH = 256
 
@@ -83,6 +85,13 @@ class Dataset:
                 except ValueError as error:
                     raise ValueError(f"in episode {index}, {error}; repair or remove that episode") from error
                 yield rows, slice(None) if chosen is None else np.sort(np.concatenate(chosen[index]))
+
+    def continued_episodes(self) -> set[int]:
+        """The ids of the episodes that are marked as CONTINUED."""
+        indices = range(self._storage.total_episodes)
+        with without_file_locks():
+            marks = [about.get(CONTINUED) for about in self._storage.get_episode_metadata(indices)]
+        return {index for index, mark in zip(indices, marks, strict=True) if mark}
 
     def _lengths(self) -> list[int]:
         indices = range(self._storage.total_episodes)

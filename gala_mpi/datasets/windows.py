@@ -15,11 +15,30 @@ def episode_with_windows(rows: Array, spaces: Spaces) -> Array:
     return rows if spaces.history is None else _with_windows(rows, np.arange(len(rows)), spaces, spaces.history)
 
 
+def has_whole_window(ages: Array, history: History) -> Array:
+    """Whether so many known steps (n,) before a row determine its window, wherever its episode began."""
+    return ages >= max(history.layout.changes, history.layout.actions)
+
+
+def episode_starts(rows: Array, *, damaged: bool) -> Array:
+    """Which of a file's rows (n,), sorted by trajectory and step, surely begin an episode.
+
+    `damaged` says that any gap in the steps may stand for lost rows.
+    """
+    same_agent = np.append(False, np.diff(rows["trajectory"]) == 0)
+    follows = np.append(False, np.diff(rows["step"]) == 1)
+    after_end = same_agent & np.roll(rows["terminated"] | rows["truncated"], 1)
+    # A resumed run's simulators may continue their episodes.
+    first_of_run = (rows["step"] == 1) & (rows["trajectory"] >> AGENT_BITS == 0)
+    starts: Array = first_of_run | (after_end & (follows | (not damaged)))
+    return starts
+
+
 def file_with_windows(rows: Array, spaces: Spaces, *, damaged: bool) -> Array:
     """The plain transitions (n,) of one file as rows of these `spaces`, which have a history, in the same order.
 
     Where the start of an episode may be missing, the rows whose windows would reach back to it are left out.
-    `damaged` says that any gap in the steps may stand for lost rows.
+    For `damaged`, see `episode_starts`.
     """
     history = spaces.history
     assert history is not None
@@ -29,14 +48,11 @@ def file_with_windows(rows: Array, spaces: Spaces, *, damaged: bool) -> Array:
     rows = rows[order]
     same_agent = np.append(False, np.diff(rows["trajectory"]) == 0)
     follows = same_agent & np.append(False, np.diff(rows["step"]) == 1)
-    after_end = same_agent & np.roll(rows["terminated"] | rows["truncated"], 1)
-    # A resumed run's simulators may continue their episodes.
-    first_of_run = (rows["step"] == 1) & (rows["trajectory"] >> AGENT_BITS == 0)
-    starts_episode = first_of_run | (after_end & (follows | (not damaged)))
+    starts_episode = episode_starts(rows, damaged=damaged)
     places = np.arange(len(rows))
-    firsts = np.maximum.accumulate(np.where(follows & ~after_end, 0, places))
+    firsts = np.maximum.accumulate(np.where(follows & ~starts_episode, 0, places))
     ages = places - firsts
-    known = starts_episode[firsts] | (ages >= max(history.layout.changes, history.layout.actions))
+    known = starts_episode[firsts] | has_whole_window(ages, history)
     found: Array = _with_windows(rows, ages, spaces, history)[known]
     return found[np.argsort(order[known])]
 

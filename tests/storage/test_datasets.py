@@ -3,6 +3,7 @@
 import fcntl
 import sys
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 
 import gymnasium
@@ -21,6 +22,7 @@ from gala_mpi.datasets.recording import record, transcribe
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.policy_view import policy_view
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import UsageError
 from gala_mpi.train.assembly.replay import load_prior
@@ -210,6 +212,19 @@ def test_rounded_parts_are_named_and_do_not_overflow(tmp_path, root, caplog):
     assert "['pressure'] (float64) by up to 0.0039" in warning and "['time'] (int32)" in warning
     assert "count" not in warning and "outside" not in caplog.text
     assert (minari.load_dataset("set-v0")[0].observations["time"] == 2**31 - 1).all()
+
+
+def test_an_episode_that_may_continue_after_a_resume_gets_no_made_up_windows(tmp_path, root):
+    environment = settings(env="Pendulum-v1", max_episode_steps=4)
+    for segment in (0, 1):
+        recorded(tmp_path, environment, segment)
+    write_dataset(tmp_path, root / "set-v0")
+    with closing(make_simulators(environment, 1)) as raw:
+        spaces = Spaces.of(policy_view(replace(environment, history=3), raw))
+    from_run, from_dataset = (load(source, spaces, ALL)[0] for source in (tmp_path, root / "set-v0"))
+    assert len(from_dataset) == 12 - 3
+    np.testing.assert_array_equal(from_dataset["observation"], from_run["observation"])
+    assert len(load(root / "set-v0", spaces.plain, ALL)[0]) == 12
 
 
 def test_minari_recovers_the_environment_and_combines_datasets(tmp_path, root, caplog):
