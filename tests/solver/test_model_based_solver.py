@@ -3,6 +3,7 @@
 import os
 import signal
 
+import pytest
 from conftest import finish, rank_process, wait_while_running
 from solver_programs import built_probe
 from test_sac_jobs import stored
@@ -11,6 +12,7 @@ from gala_mpi.storage.prediction import read_prediction
 from gala_mpi.storage.run_folder import run_id_of
 
 
+@pytest.mark.extended
 def test_a_solver_goes_on_after_a_rank_is_lost(mpich, once, tmp_path):
     solver = ("--env-command", built_probe(once), "--max-episode-steps", "20", "--total-steps", "1M")
     given = (

@@ -1,6 +1,7 @@
 """The model-based learner with awkward data: constant or disturbed sensors, and mostly earlier steps."""
 
 import numpy as np
+import pytest
 import torch
 from test_model_based import drift, fitted, single_steps, started, tracking, train
 from test_model_based_formula import fit_after, settings_for
@@ -23,6 +24,7 @@ def test_disturbed_sensors_do_not_go_into_a_formula(task, caplog):
     assert fit.reward.program is None and not caplog.messages
 
 
+@pytest.mark.extended
 def test_the_model_is_tested_on_the_first_own_steps_whatever_came_before():
     source, _ = started(learning_starts=10_000)
     train(source, 100)

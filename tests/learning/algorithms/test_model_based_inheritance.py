@@ -9,6 +9,8 @@ from toy_plant import task_fixture  # noqa: F401
 from gala_mpi.learning.algorithms.base import Inherited
 from gala_mpi.learning.algorithms.model_based.inheritance import Inheritance
 
+pytestmark = pytest.mark.extended
+
 
 def heir_of(source, **given):
     """A learner that starts from the source's model, and takes few gradient steps."""
