@@ -318,10 +318,11 @@ static void stray(const struct rollout *rollout, const struct step *step, const 
 {
     const struct objective *objective = rollout->objective;
     float weight = objective->straying / (float)rollout->plant->sensors;
+    float peril = objective->peril / (float)rollout->plant->sensors;
     EACH_ROW(s, rollout->plant->sensors) {
         float beyond = step->next[i] - clamp(step->next[i], objective->lowest[s], objective->highest[s]);
-        costs[r] += weight * fabsf(beyond);
-        by_next[i] += weights[r] * weight * sign(beyond);
+        costs[r] += weight * fabsf(beyond) + peril * step->next[i] * step->next[i];
+        by_next[i] += weights[r] * (weight * sign(beyond) + 2.0f * peril * step->next[i]);
     }
 }
 

@@ -70,7 +70,7 @@ struct actor {
 /* `losses.Objective` */
 struct objective {
     const float *lowest, *highest;
-    float gamma, effort, roughness, straying, saturation, evenness, gradient_limit;
+    float gamma, effort, roughness, straying, peril, saturation, evenness, gradient_limit;
 };
 
 /* Floats of scratch memory for so many steps through `count` networks, with so many `inputs` and terms in all. */

@@ -18,6 +18,7 @@ from gala_mpi.learning.algorithms.model_based.evidence import Evidence
 from gala_mpi.learning.algorithms.model_based.experience import Experience, Units
 from gala_mpi.learning.algorithms.model_based.fitting import Fit, Networks
 from gala_mpi.learning.algorithms.model_based.gradients import Fused
+from gala_mpi.learning.algorithms.model_based.imagination import Imagination
 from gala_mpi.learning.algorithms.model_based.regression import ridge
 from gala_mpi.learning.algorithms.model_based.world import features_of
 from gala_mpi.learning.algorithms.off_policy.replay import Replay
@@ -117,6 +118,54 @@ def test_the_cost_of_a_tracking_error_is_found_and_holds_beyond_the_data():
     fit = fitted(single_steps(100, drift, tracking))
     far = single_steps(50, lambda states, *_: 2 * states, tracking, seed=1)
     np.testing.assert_allclose(judged(fit, far)[0], far["reward"], atol=0.05)
+
+
+def test_a_wild_start_does_not_hide_the_cost_of_small_errors():
+    """The sensors see only a part of the cost, so its error grows with it."""
+    generator = np.random.default_rng(0)
+    rows = single_steps(400, lambda states, *_: 0 * states, tracking)
+    states = generator.standard_normal((400, 2)) * np.repeat([30, 1], [40, 360])[:, None]
+    rows["observation"] = rows["next_observation"] = states
+    rows["reward"] = -np.square(states).sum(1) * generator.uniform(0.5, 1.5, 400)
+    fit = fitted(rows)
+    calm = rows[40:]
+    assert np.abs(judged(fit, calm)[0] - calm["reward"]).mean() < 1
+    assert fit.reward.highest * fit.experience.units.reward < 2
+
+
+@pytest.mark.parametrize(
+    ("reward", "ends_at_random", "is_perilous"), [(1, False, True), (-1, False, False), (1, True, False)]
+)
+def test_unusual_states_cost_only_if_they_end_episodes_that_pay(reward, ends_at_random, is_perilous):
+    rows = single_steps(300, drift, lambda states, actions: reward)
+    rows["terminated"] = np.arange(300) % 10 == 0 if ends_at_random else abs(rows["observation"][:, 0] - 300) > 0.9
+    assert (Imagination(fitted(rows), Evidence(), 0.99)._objective.peril > 0) == is_perilous
+
+
+def test_imagined_errors_are_as_large_as_those_on_unseen_steps():
+    def noisy(states, actions, generator):
+        return 0.1 * generator.standard_normal(states.shape)
+
+    fit = fitted(single_steps(8, noisy, tracking))
+    evidence = Evidence()
+    own_errors = Imagination(fit, evidence, 0.99)._errors.abs().mean()
+    evidence.test(fit.plant, fit.reward, experience_of(single_steps(99, noisy, tracking, 1), fit.experience.units))
+    assert evidence.step_error > own_errors
+    assert Imagination(fit, evidence, 0.99)._errors.abs().mean() == pytest.approx(evidence.step_error, rel=0.1)
+
+
+def test_exploration_falls_only_while_the_model_predicts_well():
+    learner = started()[0].learner
+    fit = fitted(single_steps(100, drift, tracking))
+    sizes = []
+    for change, reward in [(drift, tracking), (lambda states, *_: states, lambda states, actions: actions)]:
+        for seed in range(1, 9):
+            unseen = experience_of(single_steps(20, change, reward, seed), fit.experience.units)
+            learner._evidence.test(fit.plant, fit.reward, unseen)
+        learner.follow_schedules(1.0, 0)
+        sizes.append(learner._noise_size)
+    assert sizes[0] == pytest.approx(0.06, abs=0.005)
+    assert sizes[1] > 0.2
 
 
 def test_the_simple_reward_never_curves_upwards():

@@ -63,7 +63,7 @@ class Random:
 
     def objective(self):
         reach = self.normal(self.sensors).abs()
-        return Objective(-reach, reach, 0.9, 0.4, 0.7, 1.3, 0.6, 0.8, 1.5)
+        return Objective(-reach, reach, 0.9, 0.4, 0.7, 1.3, 0.2, 0.6, 0.8, 1.5)
 
     def starts(self, steps):
         return Starts(self.normal(ROWS, self.layout.size), self.normal(steps, ROWS, self.sensors))

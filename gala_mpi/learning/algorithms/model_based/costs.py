@@ -8,6 +8,7 @@ environment's own units. There are n steps and K terms.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import torch
 
@@ -23,6 +24,8 @@ LEAST_EXPLAINED = 0.1
 # Differences are judged on about so many steps, and only among so many sensors: the search grows with their square.
 SCREENED_ROWS = 500
 MOST_SCREENED_SENSORS = 40
+# A reward within so many deviations of the best one is as good.
+LEAST_SHORTFALL = 1e-3
 TINY = 1e-6
 
 
@@ -83,11 +86,25 @@ def _shapes(terms: torch.Tensor, corners: torch.Tensor, terminated: torch.Tensor
     return torch.cat([terms, terms.square(), is_inside * (terms - corners).abs(), terminated[:, None]], 1)
 
 
+def best_and_shortfall(experience: Experience) -> tuple[float, float]:
+    """Return the best reward, and by how much the others fall short of it in the median. Terminations are left out."""
+    rewards = experience.ordinary_rewards
+    shortfalls = rewards.max() - rewards
+    shortfalls = shortfalls[shortfalls > LEAST_SHORTFALL]
+    return float(rewards.max()), float(shortfalls.median()) if len(shortfalls) else LEAST_SHORTFALL
+
+
 def fit_costs(terms: torch.Tensor, corners: torch.Tensor, experience: Experience) -> tuple[Curves, float]:
     """Fit the rewards. Return concave curves, which promise nothing far from the data, and a termination's extra."""
     count = len(corners)
     columns = _shapes(terms, corners, experience.terminated)
-    weight, bias = _concave(ridge, columns, experience.rewards, slice(count, -1))
+    best, typical_shortfall = best_and_shortfall(experience)
+    # Weights that follow a step's own reward favour lucky steps, so a second fit takes them from the first.
+    expected = torch.where(experience.terminated, best - typical_shortfall, experience.rewards)
+    for _ in range(2):
+        spreads = ((best - expected).clamp(min=0) + typical_shortfall) ** HEURISTICS.relative_errors
+        weight, bias = _concave(partial(ridge, spreads=spreads), columns, experience.rewards, slice(count, -1))
+        expected = columns[:, :-1] @ weight[:-1] + bias
     slopes, curvatures, kinks = weight[:-1].chunk(3)
     return Curves(slopes, curvatures, kinks, corners, bias), float(weight[-1])
 

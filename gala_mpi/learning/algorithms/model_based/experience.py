@@ -117,6 +117,11 @@ class Experience:
     def __len__(self) -> int:
         return len(self.rewards)
 
+    @property
+    def ordinary_rewards(self) -> torch.Tensor:
+        """The rewards of the steps that do not terminate, unless all do."""
+        return self.rewards if self.terminated.all() else self.rewards[~self.terminated]
+
     def draw(self, generator: np.random.Generator, count: int) -> torch.Tensor:
         """Draw indices. Their density rises in a straight line to the newest, which are closest to the policy."""
         return torch.from_numpy((len(self) * np.sqrt(generator.random(count))).astype(np.int64))

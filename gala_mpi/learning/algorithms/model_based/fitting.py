@@ -8,7 +8,7 @@ import torch
 from gala_mpi.config import LearnerConfig
 from gala_mpi.envs.history import HistoryLayout
 from gala_mpi.learning.algorithms.descent import Descent
-from gala_mpi.learning.algorithms.model_based.costs import choose_terms, fit_costs, fit_hazard
+from gala_mpi.learning.algorithms.model_based.costs import best_and_shortfall, choose_terms, fit_costs, fit_hazard
 from gala_mpi.learning.algorithms.model_based.experience import Experience, tensor
 from gala_mpi.learning.algorithms.model_based.formula import Formula
 from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Autograd
@@ -21,7 +21,7 @@ from gala_mpi.learning.algorithms.optimisers import Adam
 
 # A network's outputs count in units of what the simple part leaves, but at least of this.
 LEAST_GAIN = 0.01
-# Imagined rewards may exceed the best real one by so many of their deviations.
+# Imagined rewards may exceed the best real one by this share of the typical shortfall.
 REWARD_HEADROOM = 0.5
 HIDDEN = 64, 64
 WEIGHT_DECAY = 0.02
@@ -63,7 +63,7 @@ class Fit:
         unexplained = formula.rest(experience, features) if formula else experience
         self.reward, corrections = _fit_reward(unexplained, self.plant, features, networks.reward.network)
         if formula:
-            self.reward = formula.completed(self.reward, experience, REWARD_HEADROOM)
+            self.reward = formula.completed(self.reward, experience, _headroom(experience))
         self._outcomes = Outcomes(features, corrections)
 
         self._paths = experience.paths[: HEURISTICS.fitted_steps]
@@ -93,6 +93,13 @@ def known_changes(experience: Experience, plant: Plant) -> torch.Tensor:
     return changes
 
 
+@torch.no_grad()
+def errors_of(plant: Plant, experience: Experience) -> torch.Tensor:
+    """Return what the real changes (n, D) add to the predicted ones; 0 at a termination."""
+    errors = experience.changes - plant.change(experience.windows, experience.actions)
+    return errors * ~experience.terminated[:, None]
+
+
 def _fit_plant(experience: Experience, networks: Networks) -> Plant:
     ordinary = ~experience.terminated
     inputs = torch.cat([experience.windows, experience.actions], 1)[ordinary]
@@ -117,8 +124,13 @@ def _fit_reward(
     rewards = experience.rewards - final * terminated
     residuals = rewards - simple.of(terms)
     gain = float(_gains(residuals))
-    highest = float(rewards.max()) + REWARD_HEADROOM
+    highest = float(rewards.max()) + _headroom(experience)
     return Reward(network, mixing, simple, hazard, gain, highest, final, bool(terminated.any())), residuals / gain
+
+
+def _headroom(experience: Experience) -> float:
+    _, typical_shortfall = best_and_shortfall(experience)
+    return REWARD_HEADROOM * typical_shortfall
 
 
 def _gains(residuals: torch.Tensor) -> torch.Tensor:

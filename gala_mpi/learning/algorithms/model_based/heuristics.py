@@ -20,18 +20,24 @@ class Heuristics:
     """The simple reward may have so many differences of sensors, as tracking a set point needs. Off: 0."""
     robust_passes: int = 5
     """Least squares are repeated so often with clipped residuals, so that jumps of a set point bend no fit. Off: 0."""
+    relative_errors: float = 1.0
+    """The reward's errors count in this power of a step's cost, so that a wild start hides no fine control. Off: 0."""
     fitted_steps: int = 6
     """The plant's network learns from so many steps of its own predictions, as rollouts will use it. Off: 1."""
     fits_per_step: int = 4
     """The networks take so many steps for one of the policy, which costs several times as much. Off: 1."""
 
     longest_horizon: int = 80
-    """Rollouts have up to so many steps, and none is longer than the longest real stretch. Off: 1."""
+    """Rollouts have up to so many steps. Off: 1."""
+    extrapolation: int = 2
+    """They last up to so many times the longest real stretch, so that the next fall is in sight. Off: 1."""
     horizon_shrinkage: float = 5.0
     """The horizon is divided by 1 plus so many times the error of the sensors on unseen steps. Off: 0."""
     disturbance: float = 1.0
     """Rollouts get this share of the errors that the model made after their real start. So they have the plant's noise
     and the jumps of its set points. Off: 0."""
+    most_enlargement: float = 4.0
+    """Those errors are enlarged up to so many times, to their size on unseen steps: a fit hides its own. Off: 1."""
     evenness: float = 1.0
     """A rollout's weight falls with this power of its cost, so that bad starts do not drown fine control. Off: 0."""
     gradient_limit: float = 3.0
@@ -45,6 +51,11 @@ class Heuristics:
     """The cost of each deviation by which sensors leave the data's range, where the model only guesses. Off: 0."""
     doomed_steps: int = 20
     """So many steps before a termination do not widen that range, since the model may miss its cause. Off: 0."""
+    peril: float = 0.005
+    """Where unusual states end episodes, they cost this share of that risk. It stops a slow drift, which ends an
+    episode only beyond the horizon. Off: 0."""
+    forgetting: float = 1.0
+    """The weight decay of the policy's first layer, so that it drops what earlier models taught it. Off: 0."""
     saturation: float = 0.05
     """The cost of the squared excess of an action before its tanh, from which no gradient would return. Off: 0."""
 
@@ -52,6 +63,8 @@ class Heuristics:
     """Exploration is correlated from step to step, since a slow plant averages white noise away. Off: 0."""
     last_noise_share: float = 0.25
     """Exploration falls to this share over the budget, so that late data shows the plant under control. Off: 1."""
+    curiosity: float = 1.5
+    """Yet it keeps a share of so many times the model's error on unseen steps, as a poor model needs data. Off: 0."""
 
 
 HEURISTICS = Heuristics()

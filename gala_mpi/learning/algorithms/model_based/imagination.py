@@ -7,14 +7,20 @@ import torch
 
 from gala_mpi.learning.algorithms.model_based.evidence import Evidence
 from gala_mpi.learning.algorithms.model_based.experience import Experience
-from gala_mpi.learning.algorithms.model_based.fitting import Fit, known_changes
+from gala_mpi.learning.algorithms.model_based.fitting import Fit, errors_of
 from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Autograd
 from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.model_based.losses import Objective, Starts
 from gala_mpi.learning.algorithms.model_based.networks import Actor
+from gala_mpi.learning.algorithms.model_based.world import Reward
 
 # Straying begins this share of the sensors' range beyond it.
 MARGIN = 0.1
+# Sensors count as unusual at terminations if they are so by this many standard errors.
+SIGNIFICANCE = 2.0
+# In steps. It keeps the value of going on finite at a discount of 1.
+LONGEST_LIFE = 100
+TINY = 1e-9
 
 
 class Imagination:
@@ -26,12 +32,15 @@ class Imagination:
         self._experience = experience
         self._paths = experience.paths[: evidence.horizon]
         self._on_path = experience.on_path[: evidence.horizon]
+        self._steps = min(evidence.horizon, HEURISTICS.extrapolation * len(self._paths))
         self._plant = fit.plant.with_flexibility(evidence.plant_flexibility)
         self._reward = fit.reward.with_flexibility(evidence.reward_flexibility)
-        predicted = self._plant.change(experience.windows, experience.actions)
-        self._errors = HEURISTICS.disturbance * (known_changes(experience, self._plant) - predicted)
+        errors = errors_of(self._plant, experience)
+        optimism = evidence.step_error / (float(errors.abs().mean()) + TINY)
+        self._errors = HEURISTICS.disturbance * min(max(optimism, 1), HEURISTICS.most_enlargement) * errors
 
-        lowest, highest = _safe_range(experience, self._plant.layout.observation_columns)
+        sensors = self._plant.layout.observation_columns
+        lowest, highest = _safe_range(experience, sensors)
         self._objective = Objective(
             lowest=lowest,
             highest=highest,
@@ -39,6 +48,7 @@ class Imagination:
             effort=HEURISTICS.effort * evidence.doubt,
             roughness=HEURISTICS.roughness * evidence.doubt,
             straying=HEURISTICS.straying,
+            peril=HEURISTICS.peril * _peril(experience, sensors, self._reward, gamma),
             saturation=HEURISTICS.saturation,
             evenness=HEURISTICS.evenness,
             gradient_limit=HEURISTICS.gradient_limit,
@@ -49,8 +59,9 @@ class Imagination:
         experience = self._experience
         starts = experience.draw(generator, ROWS)
         # Beyond the end of its real path, a rollout gets the errors of other steps.
-        others = experience.draw(generator, len(self._paths) * ROWS).view(-1, ROWS)
-        sources = torch.where(self._on_path[:, starts], self._paths[:, starts], others)
+        sources = experience.draw(generator, self._steps * ROWS).view(-1, ROWS)
+        within_paths = sources[: len(self._paths)]
+        within_paths[:] = torch.where(self._on_path[:, starts], self._paths[:, starts], within_paths)
         batch = Starts(experience.windows[starts], self._errors[sources])
         return gradients.of_policy(self._plant, self._reward, actor, self._objective, batch)
 
@@ -62,3 +73,20 @@ def _safe_range(experience: Experience, sensors: slice) -> tuple[torch.Tensor, t
     lowest, highest = windows[:, sensors].aminmax(dim=0)
     margin = MARGIN * (highest - lowest)
     return lowest - margin, highest + margin
+
+
+def _peril(experience: Experience, sensors: slice, reward: Reward, gamma: float) -> float:
+    """Return the slope of what terminations forfeit over the sensors' mean square, by least squares.
+
+    It is 0 if a termination pays, or comes in usual states too, as a time limit does.
+    """
+    ended = experience.terminated
+    if not ended.any() or ended.all():
+        return 0.0
+    squares = experience.windows[:, sensors].square().mean(1)
+    standard_error = squares.std() / ended.sum().sqrt()
+    excess = squares[ended].mean() - squares.mean() - SIGNIFICANCE * standard_error
+    slope = ended.float().mean() * excess.relu() / (squares.var() + TINY)
+    usual_reward = experience.ordinary_rewards.mean()
+    forfeited = usual_reward / max(1 - gamma, 1 / LONGEST_LIFE) - reward.extra(usual_reward)
+    return float(slope * forfeited.relu())

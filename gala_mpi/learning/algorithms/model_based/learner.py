@@ -77,7 +77,8 @@ class ModelBasedLearner(OffPolicyLearner):
         self._rate = decayed(self.context.rate(), self._config.learning_rate_decay, progress)
         self._fit_rate = scheduled(*FIT_RATES, progress)
         first_noise = math.exp(self.context.config.policy.initial_log_std)
-        self._noise_size = first_noise * HEURISTICS.last_noise_share ** min(progress, 1)
+        scheduled_share = HEURISTICS.last_noise_share ** min(progress, 1)
+        self._noise_size = first_noise * max(scheduled_share, HEURISTICS.curiosity * self._evidence.ignorance)
 
     @torch.no_grad()
     def act(self, observations: Array) -> Array:
@@ -98,6 +99,7 @@ class ModelBasedLearner(OffPolicyLearner):
         self.metrics["policy_loss"] = self._imagination.differentiate(actor, self._gradients, self.generator)
 
     def descend(self) -> None:
+        self._policy.first_weights.mul_(1 - self._rate * HEURISTICS.forgetting)
         self.metrics["grad_norm"] = float(self._descent.step(self._rate)["grad_norm"])
 
     def state(self) -> dict[str, Array]:

@@ -56,6 +56,7 @@ class Objective(NamedTuple):
     effort: float
     roughness: float
     straying: float
+    peril: float
     saturation: float
     evenness: float
     gradient_limit: float
@@ -92,8 +93,9 @@ def action_cost(means: torch.Tensor, past_actions: torch.Tensor, objective: Obje
 
 
 def straying_cost(sensors: torch.Tensor, objective: Objective) -> torch.Tensor:
-    """Return the cost (N,) of sensors (N, D) that leave the range of the data."""
-    return objective.straying * (sensors - sensors.clamp(objective.lowest, objective.highest)).abs().mean(1)
+    """Return the cost (N,) of sensors (N, D) that leave the range of the data, or its middle where that is perilous."""
+    beyond = sensors - sensors.clamp(objective.lowest, objective.highest)
+    return (objective.straying * beyond.abs() + objective.peril * sensors.square()).mean(1)
 
 
 def limited(gradients: torch.Tensor, limit: float) -> torch.Tensor:

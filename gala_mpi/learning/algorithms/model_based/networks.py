@@ -58,6 +58,7 @@ class Network:
         self.grad = grad
         linear = [layer for layer in layers.children() if isinstance(layer, nn.Linear)]
         self.widths = np.array([linear[0].in_features, *(layer.out_features for layer in linear)], np.int64)
+        self.first_weights = linear[0].weight.data
         self.has_relu = any(isinstance(layer, nn.ReLU) for layer in layers.children())
 
     @classmethod

@@ -19,25 +19,31 @@ LEAST_DEVIATION = 1e-5
 TINY = 1e-9
 
 
-def ridge(inputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+def ridge(
+    inputs: torch.Tensor, targets: torch.Tensor, spreads: torch.Tensor | None = None
+) -> tuple[torch.Tensor, torch.Tensor]:
     """Fit `targets` (n, K) as a linear function of `inputs` (n, F). Return its weight (K, F) and bias (K,), float32.
 
     Generalised cross-validation chooses each target's penalty. Further passes clip the residuals, which tends to
-    Huber's estimate, so that rare jumps do not bend the fit. Without rows the function is 0.
+    Huber's estimate, so that rare jumps do not bend the fit. `spreads` (n,) are the relative sizes of the rows' errors,
+    where those differ. Without rows the function is 0.
     """
     if not len(inputs):
         return torch.zeros(targets.shape[1], inputs.shape[1]), torch.zeros(targets.shape[1])
-    standard, centres, factors = _standardised(inputs)
-    variances, axes = torch.linalg.eigh(standard.T @ standard / len(inputs))
+    weights = torch.ones(len(inputs)).double() if spreads is None else spreads.double() ** -2
+    weights /= weights.mean()
+    roots = weights.sqrt()[:, None]
+    standard, centres, factors = _standardised(inputs, weights)
+    variances, axes = torch.linalg.eigh(weights * standard.T @ standard / len(inputs))
     components = standard @ axes
 
     targets = clipped = targets.double()
     for _ in range(1 + HEURISTICS.robust_passes):
-        means = clipped.mean(0)
-        coefficients = _shrunk(components, variances.clamp(min=0), clipped - means)
+        means = weights @ clipped / len(inputs)
+        coefficients = _shrunk(roots * components, variances.clamp(min=0), roots * (clipped - means))
         fitted = components @ coefficients + means
         residuals = targets - fitted
-        corner = HUBER_CORNER * residuals.abs().median(0).values
+        corner = HUBER_CORNER * (roots * residuals).abs().median(0).values / roots
         clipped = fitted + residuals.clamp(-corner, corner)
     weight = (axes @ coefficients).T * factors
     return weight.float().contiguous(), (means - weight @ centres).float()
@@ -57,7 +63,7 @@ def _shrunk(components: torch.Tensor, variances: torch.Tensor, targets: torch.Te
 
 def logistic(inputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Fit the logit of one target (n, 1) of zeros and ones by Newton's method. Returns what `ridge` does."""
-    standard, centres, factors = _standardised(inputs)
+    standard, centres, factors = _standardised(inputs, torch.ones(len(inputs)).double())
     standard = torch.cat([standard, torch.ones(len(standard), 1)], 1)
     prior = LOGIT_PENALTY * torch.eye(standard.shape[1], dtype=torch.float64)
     coefficients = torch.zeros(standard.shape[1], 1, dtype=torch.float64)
@@ -71,10 +77,10 @@ def logistic(inputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor,
     return weight.float(), (coefficients[-1] - weight @ centres).float()
 
 
-def _standardised(inputs: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Return (inputs - centres) * factors, the centres and the factors. A constant input has the factor 0."""
+def _standardised(inputs: torch.Tensor, weights: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+    """Return (inputs - centres) * factors, the weighted centres and the factors. A constant input has the factor 0."""
     inputs = inputs.double()
-    centres = inputs.mean(0)
+    centres = weights @ inputs / weights.sum()
     deviations = inputs.std(0, correction=0)
     factors = torch.where(deviations > LEAST_DEVIATION, 1 / deviations, 0)
     return (inputs - centres) * factors, centres, factors
