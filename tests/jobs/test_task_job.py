@@ -22,7 +22,7 @@ def test_a_job_on_an_openfoam_case_queues_itself_and_continues(openfoam, one_mpi
 
 
 def interrupt_and_continue(one_mpi, tmp_path, *settings):
-    arguments = (*settings, "--total-steps")
+    arguments = (*settings, "--algorithm", "ppo", "--total-steps")
     where = {"environment": forks(one_mpi.python).environment, "given": {**SLURM, **dict(one_mpi.environment)}}
     first = start(tmp_path, *arguments, "100M", **where)
     begun(tmp_path)

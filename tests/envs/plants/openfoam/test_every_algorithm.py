@@ -31,7 +31,8 @@ def test_every_algorithm_trains_resumes_and_evaluates_on_a_case(openfoam, one_mp
 def test_a_run_whose_episodes_all_diverge_needs_no_restart(openfoam, one_mpi, once, tmp_path):
     task = openfoam.cylinder(once, tmp_path) / "task.toml"
     task.write_text(task.read_text().replace("[-0.4, 0.4]", "[-1e5, 1e5]").replace("fail_when", "# fail_when"))
-    arguments = ["train", "--env", "task.toml", "--total-steps", "16", "--max-env-restarts", "0", "--out", "run"]
+    arguments = ["train", "--env", "task.toml", "--algorithm", "ppo", "--total-steps", "16"]
+    arguments += ["--max-env-restarts", "0", "--out", "run"]
     done = one_mpi.run(1, "-m", "gala_mpi", *arguments, cwd=tmp_path, timeout_s=300)
     assert done.returncode == 0, done.stderr
     assert "sigFpe" in done.stderr

@@ -208,7 +208,7 @@ def test_the_trial_names_what_is_wrong(cylinder, tmp_path, given, settings, mess
 def test_no_solver_outlives_its_rank(openfoam, cylinder, one_mpi, tmp_path, workers):
     task = cylinder(section=f'command = "{openfoam.launcher} -n 2 pimpleFoam -parallel"', top=TOP.replace("0.1", "9"))
     program = "import os, sys, gala_mpi.commands.cli as cli; open('pid', 'w').write(str(os.getpid())); cli.main()"
-    arguments = ["train", "--env", str(task.file.path), "--workers", workers, "--out", "run"]
+    arguments = ["train", "--env", str(task.file.path), "--algorithm", "ppo", "--workers", workers, "--out", "run"]
     job = one_mpi.start(1, "-c", program, *arguments, cwd=tmp_path, forked=True)
     wait_while_running(job, lambda: len(solvers_in(tmp_path / "run")) >= 3, "the solver's ranks")
     os.kill(int((tmp_path / "pid").read_text()), signal.SIGKILL)

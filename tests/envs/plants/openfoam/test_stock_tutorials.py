@@ -85,7 +85,8 @@ def test_a_turbulent_junction_trains_under_ppo_with_evaluations(openfoam, one_mp
     sucked, held_back = last_observations(task, [-5], [15])
     assert sucked[0] < held_back[0] - 0.5, "the left branch flows towards -y"
     assert [signal.unit for signal in task.signals.actions] == ["m2/s2"]
-    said = train(one_mpi, tmp_path, "--out", "run", "--total-steps", "20", "--eval-every", "10", "--eval-episodes", "1")
+    evaluating = ["--eval-every", "10", "--eval-episodes", "1"]
+    said = train(one_mpi, tmp_path, "--algorithm", "ppo", "--out", "run", "--total-steps", "20", *evaluating)
     assert "2 ranks x 1 simulator" in said
     assert re.search(r"finished: \d+ steps.*failed 0\b", said)
     options = ["--env", "task.toml", "--episodes", "2", "--baseline", "zero", "--env-kwargs", "record=kept"]
