@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from gala_mpi.config.action_changes import checked_changes
+from gala_mpi.config.conditions import parse_conditions
 from gala_mpi.config.keywords import keyword
 from gala_mpi.config.marks import Repeated
 from gala_mpi.config.ranges import above_zero, at_least, fraction
@@ -113,7 +114,14 @@ class EnvironmentConfig:
     bounds allow; for a task file, at their values during the warm-up."""
     disturb: bool = field(default=False, kw_only=True)
     """Train for robustness: each episode draws sensor noise, a delay of the actions and a gain of the actuators, up to
-    the milder strengths of eval --stress. Evaluations and exports have none."""
+    the milder strengths of eval --stress. Evaluations and exports have none. A policy without memory then gets
+    --history 2, by which it can tell them."""
+    condition: Repeated = field(default=(), kw_only=True)
+    """An operating condition to train in, as NAME:key=value: an argument of the environment or the solver, or a key of
+    the task file. Repeat the option for each key and each condition. A name alone is one of the task file's, or
+    nominal: the environment as it is. The simulators take the conditions in turn, and eval reports each."""
+    unseen_condition: Repeated = field(default=(), kw_only=True)
+    """The same for a condition that only eval plays."""
 
     def __post_init__(self) -> None:
         # The emulators' own spelling: they are imported in any case.
@@ -128,6 +136,8 @@ class EnvironmentConfig:
         at_least(self, 0, "workers", below=2**16)
         at_least(self, 1, "max_episode_steps", below=2**31)
         _ = self.keywords
+        parse_conditions(self.condition)
+        parse_conditions(self.unseen_condition, unseen=True)
         at_least(self, 0, "max_env_restarts", below=2**31)
         for key in self.log_info:
             if not key.isprintable() or not 0 < len(key.encode()) <= 48:

@@ -31,6 +31,7 @@ class Origin:
     max_episode_steps: int | None = None
     entry_point: str | None = None
     disturb: bool = False
+    conditions: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, config: EnvironmentConfig) -> Origin:
@@ -62,6 +63,7 @@ class Origin:
             settings["env_command"],
             settings["max_episode_steps"],
             disturb=bool(settings.get("disturb")),
+            conditions=tuple(map(str, settings.get("condition", ()))),
         )
 
     @classmethod
@@ -92,6 +94,9 @@ class Origin:
             yield f"--wrapper is {there} there, but {here} here"
         if self.command != other.command:
             yield f"--env-command is {other.command!r} there, but {self.command!r} here"
+        if set(self.conditions) != set(other.conditions):
+            here, there = (" ".join(one.conditions) or "not given" for one in (self, other))
+            yield f"--condition is {there:.80} there, but {here:.80} here"
         if self.disturb != other.disturb:
             yield f"--disturb is given only {'here' if self.disturb else 'there'}"
 
@@ -101,8 +106,8 @@ class Origin:
             raise ValueError(f"{self.env} is not one of Gymnasium's own ids")
         if self.wrappers:
             raise ValueError("it has a --wrapper")
-        if self.disturb:
-            raise ValueError("it was recorded under --disturb")
+        if self.disturb or self.conditions:
+            raise ValueError("it was recorded under --disturb or --condition")
         if any(isinstance(value, str) and has_placeholder(value) for value in self.keywords.values()):
             raise ValueError("its --env-kwargs differ by simulator")
         limit: dict[str, Any] = {"max_episode_steps": self.max_episode_steps} if self.max_episode_steps else {}

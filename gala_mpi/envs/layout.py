@@ -33,6 +33,23 @@ def layout_of(simulators: Simulators, config: EnvironmentConfig) -> Layout:
     }
 
 
+def spaces_of(simulators: Simulators) -> dict[str, object]:
+    """What must be equal for one policy to play in two environments, by name."""
+    return {
+        "observation space": simulators.observations.space,
+        "action space": simulators.actions.space,
+        "number of agents": simulators.agents,
+    }
+
+
+def check_same_spaces(simulators: Simulators, expected: dict[str, object], whose: str) -> None:
+    """Raise ConfigError unless the simulators have what `spaces_of` gave for `whose`."""
+    for name, own in spaces_of(simulators).items():
+        if own != expected[name]:
+            here, there = (" ".join(f"{one!s:.120}".split()) for one in (own, expected[name]))
+            raise ConfigError.because("env", f"its {name} is {here}, but {whose} has {there}; make them the same")
+
+
 def adopt(simulators: Simulators, config: EnvironmentConfig, layout: Layout, whose: str) -> list[str]:
     """Give the simulators the `layout` that `whose` has, before their first reset; returns warnings.
 

@@ -18,7 +18,7 @@ from gala_mpi.inference.results import Evaluation
 from gala_mpi.storage.comparable import ATARI_TASK
 from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, add_comparisons
 from gala_mpi.storage.run_folder import run_id_of, trained_config
-from gala_mpi.storage.stress_tests import STRESS_FILE, StressTest, write_stress_test
+from gala_mpi.storage.stress_tests import StressTest, write_stress_test
 from gala_mpi.user_code import is_nameless
 
 log = logging.getLogger(__name__)
@@ -61,7 +61,7 @@ def store_comparison(job: Job, found: Evaluation, *, borrowed: bool = False) -> 
 
 
 def store_stress_test(job: Job, found: Evaluation, test: StressTest) -> None:
-    """Store the stress test of the policy whose undisturbed episodes are `found`. A failure is only a warning."""
+    """Store a test of the policy whose plain episodes are `found`. A failure is only a warning."""
     run = job.options.run
     if run is None:
         return
@@ -69,9 +69,7 @@ def store_stress_test(job: Job, found: Evaluation, test: StressTest) -> None:
         changes = " ".join(_changes(job, trained_config(run, RUN).environment, found))
         write_stress_test(run, run_id_of(run, RUN), replace(test, checkpoints=job.checkpoints, changes=changes))
     except (OSError, ValueError, UsageError) as error:
-        log.warning(
-            "%s cannot be written (%s), so the report will lack this test", run / STRESS_FILE, first_line(error)
-        )
+        log.warning("%s cannot be written (%s), so the report will lack this test", run / test.file, first_line(error))
 
 
 def _unfair_starts(found: Evaluation, baseline: Evaluation) -> str:
@@ -94,6 +92,8 @@ def _changes(job: Job, trained: EnvironmentConfig, found: Evaluation) -> Iterato
         if ours != theirs and (value := getattr(played, name)) is not None:
             for one in value if isinstance(value, tuple) else [value]:
                 yield f"--{name.replace('_', '-')} {shlex.quote(str(one))}"
+    for text in job.options.condition:
+        yield f"--condition {shlex.quote(text)}"
     everyone: Sequence[Evaluation] = [found, *found.baselines.values()]
     if job.options.max_episode_steps and any(episode.cut for one in everyone for episode in one.episodes):
         yield f"--max-episode-steps {job.options.max_episode_steps}"

@@ -61,6 +61,7 @@ def evaluate(
     noop_max: int | None = None,
     sticky_actions: float | None = None,
     record_transitions: str | os.PathLike[str] | None = None,
+    condition: str | Sequence[str] = (),
 ) -> Evaluation:
     """Play the episodes that `gala-mpi eval` plays. Local; needs no MPI, and runs no code but what is passed here.
 
@@ -89,6 +90,8 @@ def evaluate(
         noop_max: Atari: replaces the run's setting.
         sticky_actions: Likewise.
         record_transitions: A new folder that gets every transition.
+        condition: The one operating condition to play: its name, or texts "NAME:key=value". By default the first of
+            training.
 
     Raises:
         UsageError: As for `load_policy`, the environment cannot be made, or a controller fails. What the
@@ -111,10 +114,13 @@ def evaluate(
         given |= {"episodes": episodes, "greedy": greedy, "seed": seed, "max_episode_steps": max_episode_steps}
         given |= {"simulators": simulators, "noop_max": noop_max, "sticky_actions": sticky_actions}
         given |= {"record_transitions": None if record_transitions is None else Path(record_transitions)}
+        given |= {"condition": several(condition)}
         options = PlayOptions(policy=one_policy(policy), env_command=env_command, log_info=several(log_info), **given)
         check_unused(options.record_transitions)
         borrowed = isinstance(env, gymnasium.Env)
         job = prepare(options, keywords=True, environment=not borrowed, loaded=loaded)
+        if options.condition and (borrowed or len(job.conditions) > 1):
+            raise ConfigError.because("condition", "name one in each call, and give env as an id or a factory")
         bare = options.run if borrowed and not wrapper else None
         if bare and (trained := trained_config(bare, RUN).environment.wrapper):
             log.warning("env is played as it is; make sure that it has the run's wrappers: %s", ", ".join(trained))

@@ -20,7 +20,7 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.envs.layout import adopt, layout_of
+from gala_mpi.envs.layout import adopt, check_same_spaces, layout_of, spaces_of
 from gala_mpi.envs.making import MakeEnv, check_environment, make_one, make_simulators
 from gala_mpi.envs.seeding import save_globals, seed_at_start
 from gala_mpi.envs.spaces import Array
@@ -111,10 +111,11 @@ class FreshSimulators:
         """
         wanted = replace(config or self._config, workers=self._config.workers)
         if self.has_failed or (self._used and not self.kept) or wanted != self._config:
-            self._config = wanted
-            self._remake()
+            self._remake(wanted)
 
-    def _remake(self) -> None:
+    def _remake(self, config: EnvironmentConfig) -> None:
+        has_other_settings = config != self._config
+        self._config = config
         old = self.current
         layout = layout_of(old, self._config)
         old.close()
@@ -125,6 +126,8 @@ class FreshSimulators:
         self.current = self._make()
         self.current.succeed(old)
         adopt(self.current, self._config, layout, "its first instance")
+        if has_other_settings:
+            check_same_spaces(self.current, spaces_of(old), "the first condition")
         self._used = False
         self.has_failed = False
 

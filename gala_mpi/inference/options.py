@@ -79,6 +79,7 @@ def configuration(
         trained = replace(trained, base_controller=options.base_controller)
     if not environment:
         trained = replace(trained, env_kwargs=(), import_=(), wrapper=(), env_command=None)
+        trained = replace(trained, condition=(), unseen_condition=())
     config = replace(config, environment=_environment(options, trained))
     named = {f"--{name.rstrip('_').replace('_', '-')}" for name, value in vars(options).items() if value}
     named |= set() if environment else {"--env"}
@@ -131,10 +132,14 @@ def _environment(options: RunOptions, trained: EnvironmentConfig) -> Environment
     if not same and provided(env) and trained.env_kwargs and not options.env_kwargs:
         log.warning("%s is not the run's %s, so it does not get %s", env, trained.env, " ".join(trained.env_kwargs))
     arguments = (*(trained.env_kwargs if same else ()), *options.env_kwargs)
+    # A task file's path has other spellings in other folders.
+    keeps_conditions = same or (trained.is_task_file and Path(env).name == Path(trained.env).name)
     return replace(
         trained,
         env=env,
         env_kwargs=tuple({text.partition("=")[0]: text for text in arguments}.values()),
+        condition=trained.condition if keeps_conditions else (),
+        unseen_condition=trained.unseen_condition if keeps_conditions else (),
         import_=options.import_ or trained.import_,
         wrapper=options.wrapper or trained.wrapper,
         env_command=options.env_command or (None if options.env else trained.env_command),

@@ -7,6 +7,7 @@ from numbers import Integral
 from pathlib import Path
 
 from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
+from gala_mpi.config.conditions import Condition
 from gala_mpi.config.environment import check_named_once
 from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, at_home
@@ -52,6 +53,11 @@ class PlayOptions(RunOptions):
     """A key of the environment's info to report, beside the run's and is_success. Repeat the option for each."""
     record_transitions: Path | None = None
     """Store every transition in this new folder, for --replay-from or as a dataset."""
+    condition: Repeated = ()
+    """Play only this operating condition: the name of one of the run or its task file, or NAME:key=value. Repeat the
+    option for several. By default all are played. The first gives the main table, the files and the stress test."""
+    unseen_condition: Repeated = ()
+    """Play this condition too, as NAME:key=value. Repeat the option for each key and each condition."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -98,6 +104,8 @@ class Job:
     layout: dict[str, list[str]] | None = None
     checkpoints: str = ""
     """The run's `checkpoints_mark` from before its policies were read."""
+    conditions: tuple[Condition, ...] = ()
+    """The operating conditions to play. The simulators of `config` have the first."""
 
     @property
     def players(self) -> list[str]:
@@ -110,7 +118,8 @@ def prepare(
 ) -> Job:
     """Read the run, and its policies unless one is `loaded`. The flags are those of `configuration`."""
     if options.run is None:
-        return Job(options, TrainConfig(environment=_environment(options, _named_environment(options))), [])
+        named = _environment(options, _named_environment(options))
+        return _with_conditions(Job(options, TrainConfig(environment=named), []))
     config = configuration(options, keywords=keywords, environment=environment)
     if options.action_masks and not config.environment.action_masks:
         raise ConfigError.because("action_masks", "the run was trained without masks; leave it out")
@@ -119,7 +128,21 @@ def prepare(
     policies = [loaded] if loaded else find(options.run, options.policy, config)
     if loaded and options.baseline and not _is_current(loaded, options.run, config):
         mark = ""
-    return Job(options, config, policies, stored_layout(options), mark)
+    return _with_conditions(Job(options, config, policies, stored_layout(options), mark))
+
+
+def _with_conditions(job: Job) -> Job:
+    # They import Gymnasium, which takes a while.
+    from gala_mpi.envs.conditions import in_condition
+    from gala_mpi.inference.conditions import chosen_conditions
+
+    options = job.options
+    environment = job.config.environment
+    conditions = chosen_conditions(environment, options.run, options.condition, options.unseen_condition)
+    if options.condition or environment.condition:
+        # Transitions that are recorded then name just that one.
+        environment = in_condition(environment, conditions[0])
+    return replace(job, config=replace(job.config, environment=environment), conditions=tuple(conditions))
 
 
 def _is_current(loaded: Learned, run: Path, config: TrainConfig) -> bool:

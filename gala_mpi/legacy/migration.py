@@ -79,6 +79,8 @@ ADDED_IN_FORMAT_4: dict[str, dict[str, Any]] = {
         "max_action_change": [],
         "initial_action": [],
         "disturb": False,
+        "condition": [],
+        "unseen_condition": [],
     },
 }
 ADDED_SINCE = {1: ADDED_IN_FORMAT_2, 2: ADDED_IN_FORMAT_3, 3: ADDED_IN_FORMAT_4}

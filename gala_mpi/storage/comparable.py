@@ -8,7 +8,7 @@ from typing import Any
 # Of the environment's settings those that returns depend on.
 TASK = ("env", "env_kwargs", "wrapper", "max_episode_steps", "env_command")
 # Returns in training depend on these too, but no release has stored them.
-VARIATIONS = ("disturb",)
+VARIATIONS = ("disturb", "condition")
 ATARI_RULES = ("frame_skip", "noop_max", "sticky_actions", "max_frames")
 ATARI_TASK = (*TASK, *ATARI_RULES)
 # No other environment reads these.

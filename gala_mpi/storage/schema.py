@@ -309,7 +309,7 @@ READING = {
     "value": "as your environment or callback defines it. Bad: not finite: means and curves leave it out",
     "total_steps": "rises; of evaluations about `--eval-every` apart. Bad: much further: they take longer than that",
     "share": "rises to 1 within each update. Bad: it stands still for longer than a step takes",
-    "episodes": "`--eval-episodes`. Bad: so few that `mean_return` is mostly noise",
+    "episodes": "`--eval-episodes`, for each condition of training. Bad: so few that `mean_return` is mostly noise",
     "mean_return": "as `episode_return` of the table `episodes`",
     "std_return": "small beside the gain in `mean_return`. Bad: larger: evaluate on more episodes",
     "mean_length": "as `length` of the table `episodes`",

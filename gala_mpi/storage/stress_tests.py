@@ -9,13 +9,12 @@ import json
 import math
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar, TypeVar
 
 from gala_mpi.files import read_file, write_file
 from gala_mpi.formats import NewerFormatError, check_format
 from gala_mpi.storage.comparisons import BETTER, EQUAL, UNDECIDED, WORSE
 
-STRESS_FILE = "stress.json"
 FORMAT = 1
 LARGEST_BYTES = 2**22
 UNDISTURBED = "none"
@@ -45,12 +44,21 @@ class StressTest:
     `checkpoints` and `changes` are those of a `Comparison`.
     """
 
+    file: ClassVar[str] = "stress.json"
+    heading: ClassVar[str] = "Stress test"
+    subject: ClassVar[str] = "disturbance"
+    """What the rows differ in."""
+
     players: tuple[str, ...]
     conditions: tuple[Row, ...]
     greedy: bool
     episodes: int
     checkpoints: str = ""
     changes: str = ""
+
+    def title(self, row: Row) -> str:
+        """What a table calls the row."""
+        return row.label
 
     def baselines_with(self, condition: Row, outcome: str) -> list[str]:
         """The baselines against which the first player has this outcome."""
@@ -88,34 +96,37 @@ class StressTest:
         return lines
 
 
+T = TypeVar("T", bound=StressTest)
+
+
 def write_stress_test(run: Path, run_id: str, test: StressTest) -> None:
     """Store it in place of the last one. Raises OSError, and NewerFormatError if a later version wrote the file."""
     try:
-        read_stress_test(run, run_id)
+        read_test(type(test), run, run_id)
     except NewerFormatError:
         raise
     except ValueError:
         pass
-    write_file(run / STRESS_FILE, json.dumps({"format": FORMAT, "run_id": run_id, **asdict(test)}, indent=1).encode())
+    write_file(run / test.file, json.dumps({"format": FORMAT, "run_id": run_id, **asdict(test)}, indent=1).encode())
 
 
-def read_stress_test(run: Path, run_id: str) -> StressTest | None:
-    """That of this run, if it has one. Raises OSError, and ValueError if the file is damaged or too new."""
+def read_test(kind: type[T], run: Path, run_id: str) -> T | None:
+    """The run's test of this kind, if it has one. Raises OSError, and ValueError if the file is damaged or too new."""
     try:
-        found = json.loads(read_file(run / STRESS_FILE, LARGEST_BYTES))
+        found = json.loads(read_file(run / kind.file, LARGEST_BYTES))
         check_format(found["format"], FORMAT)
         if found["run_id"] != run_id:
             return None
         players = tuple(map(str, found["players"]))
         conditions = tuple(_condition(one, len(players)) for one in found["conditions"])
         if not conditions[0].returns:
-            raise ValueError("it has no undisturbed returns")
+            raise ValueError("its first row has no returns")
         about = str(found["checkpoints"]), str(found["changes"])
-        return StressTest(players, conditions, bool(found["greedy"]), int(found["episodes"]), *about)
+        return kind(players, conditions, bool(found["greedy"]), int(found["episodes"]), *about)
     except FileNotFoundError:
         return None
     except (LookupError, TypeError, OverflowError, RecursionError) as error:
-        raise ValueError("it is no stress test") from error
+        raise ValueError("it is no table of returns") from error
 
 
 def _condition(given: Any, players: int) -> Row:

@@ -9,17 +9,20 @@ from conftest import either
 from gauges import STEPS, Gauge
 from gauges import __file__ as gauges_file
 from several import train_all
+from toy_plant import task_fixture  # noqa: F401
 
 import gala_mpi
 from gala_mpi.config import EnvironmentConfig, TrainConfig
 from gala_mpi.datasets.origin import Origin
 from gala_mpi.datasets.recording import transcribe
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.policy_view import policy_view
 from gala_mpi.errors import ConfigError
 from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.resume import check_changes
 from gala_mpi.storage.transitions import examine, transition_files
+from gala_mpi.train.settings.checks import read_settings
 
 GAUGE = EnvironmentConfig(env="gauges:Gauge", simulators=2, disturb=True)
 ASKED = np.arange(1.0, STEPS + 1)
@@ -115,6 +118,22 @@ def test_stored_transitions_and_a_resume_tell_disturbed_runs_from_others(tmp_pat
     assert origin == Origin.of(GAUGE)
     assert list(Origin.of(plain.environment).differences(origin)) == ["--disturb is given only there"]
     assert "best checkpoint is chosen anew" in check_changes(plain, disturbed, tmp_path)[-1]
+
+
+def test_a_policy_without_memory_gets_a_history():
+    def history(**given):
+        found = read_settings({"env": "Pendulum-v1", "disturb": True} | given, 1)
+        return found.settings.config.environment.history_lengths
+
+    assert history() == history(algorithm="sac") == (2, 2)
+    assert history(algorithm="model-based") == (2, 8)
+    assert history(history=0) == history(core="gru") == history(disturb=False) == (0, 0)
+
+
+def test_a_reward_formula_does_not_hold_for_disturbed_signals(task):
+    config = EnvironmentConfig(env=str(task().file.path))
+    assert kind_of(config).known_reward().term is not None
+    assert kind_of(replace(config, disturb=True)).known_reward().term is None
 
 
 @pytest.mark.job

@@ -55,7 +55,7 @@ def figures(all_found: Sequence[Findings]) -> dict[str, Figure]:
             made[f"{table}-{name}"] = signal(all_found, table, name, unit_s, time)
     for number, found in enumerate(all_found):
         of_one = of_run(found, unit_s, {**time, "to": found.last_s / unit_s})
-        made[f"stress-{number}"] = stress.figure(found)
+        made |= {f"{test.subject}-{number}": stress.figure(test) for test in stress.current(found)}
         made |= {f"{name}-{number}": figure for name, figure in of_one.items()}
     return {name: figure for name, figure in made.items() if figure is not None}
 

@@ -27,9 +27,10 @@ from gala_mpi.episode_means import WINDOW
 from gala_mpi.files import first_line
 from gala_mpi.storage.comparable import OF_ATARI
 from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, checkpoints_mark, read_comparisons
+from gala_mpi.storage.condition_tests import ConditionTest
 from gala_mpi.storage.growing_file import left_open
 from gala_mpi.storage.reader import RunError, read_file
-from gala_mpi.storage.stress_tests import STRESS_FILE, StressTest, read_stress_test
+from gala_mpi.storage.stress_tests import StressTest, T, read_test
 
 WHEN = ("time_s", "update")
 INTERVALS = 120
@@ -97,6 +98,9 @@ class Findings:
     stress_test: StressTest | None = None
     """As `gala-mpi eval --stress` has stored it."""
     stress_fault: str = ""
+    condition_test: ConditionTest | None = None
+    """As `gala-mpi eval` has stored it, if the run has several operating conditions."""
+    condition_fault: str = ""
     """Why it cannot be read, if so."""
 
     def flaw_of(self, changes: str, checkpoints: str) -> str:
@@ -176,10 +180,8 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         comparisons, fault = read_comparisons(run.folder, run.run_id), ""
     except (OSError, ValueError) as error:
         comparisons, fault = [], f"{COMPARISONS_FILE}: {first_line(error)}."
-    try:
-        stress_test, stress_fault = read_stress_test(run.folder, run.run_id), ""
-    except (OSError, ValueError) as error:
-        stress_test, stress_fault = None, f"{STRESS_FILE}: {first_line(error)}."
+    stress_test, stress_fault = _stored_test(StressTest, run)
+    condition_test, condition_fault = _stored_test(ConditionTest, run)
     return Findings(
         name=name,
         group=group,
@@ -202,10 +204,20 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         metrics=by_metric(learning_curves.metric_curves(run, WINDOW)),
         comparisons=comparisons,
         comparisons_fault=fault,
-        checkpoints=checkpoints_mark(run.folder) if comparisons or stress_test else "",
+        checkpoints=checkpoints_mark(run.folder) if comparisons or stress_test or condition_test else "",
         stress_test=stress_test,
         stress_fault=stress_fault,
+        condition_test=condition_test,
+        condition_fault=condition_fault,
     )
+
+
+def _stored_test(kind: type[T], run: Run) -> tuple[T | None, str]:
+    """The run's test of this kind, or else why its file cannot be read."""
+    try:
+        return read_test(kind, run.folder, run.run_id), ""
+    except (OSError, ValueError) as error:
+        return None, f"{kind.file}: {first_line(error)}."
 
 
 def signals(run: Run) -> dict[str, dict[str, pd.DataFrame]]:

@@ -17,7 +17,7 @@ from gala_analysis.efficiency import frames_per_step
 from gala_analysis.events import RESTART
 from gala_analysis.health import foremost, told
 from gala_analysis.learning_curves import trusted, unseen
-from gala_analysis.report import baselines, learning, model, stress, verdicts
+from gala_analysis.report import baselines, conditions, learning, model, stress, verdicts
 from gala_analysis.report.figures import figures, label, looks, metric_keys
 from gala_analysis.report.findings import INTERVALS, SIGNALS, WINDOW, Findings
 from gala_analysis.report.machines import machines
@@ -57,7 +57,7 @@ def page(all_found: Sequence[Findings]) -> str:
         ],
         facts=[dict(_measures(all_found[0]))[name] for name in ("environment", "ranks", "exchange", "time")],
         baselines=[list(baselines.table(found)) for found in all_found],
-        stress=list(map(stress.table, all_found)),
+        tests=[[(test, stress.table(test)) for test in stress.current(found)] for found in all_found],
         glance=list(glance(all_found)),
         differing=differing(all_found),
         signals=signals(all_found),
@@ -80,7 +80,8 @@ def page(all_found: Sequence[Findings]) -> str:
 def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
     """The summary's questions that apply to these runs, each with its section and the function that answers it."""
     first, *others = verdicts.QUESTIONS
-    return [first, *baselines.questions(all_found), *stress.questions(all_found), *others, *model.questions(all_found)]
+    tested = [*baselines.questions(all_found), *conditions.questions(all_found), *stress.questions(all_found)]
+    return [first, *tested, *others, *model.questions(all_found)]
 
 
 def meaning(all_found: Sequence[Findings], table: str) -> str:

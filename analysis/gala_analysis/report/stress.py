@@ -17,10 +17,10 @@ MARGIN_PIXELS = 62
 COLOURS = 7
 
 
-def current(found: Findings) -> StressTest | None:
-    """The run's stress test, if it describes the run as it is now."""
-    test = found.stress_test
-    return test if test and not found.flaw_of(test.changes, test.checkpoints) else None
+def current(found: Findings) -> list[StressTest]:
+    """The run's tests of conditions and of stress, as far as they describe the run as it is now."""
+    tests = (found.condition_test, found.stress_test)
+    return [test for test in tests if test and not found.flaw_of(test.changes, test.checkpoints)]
 
 
 def withstands(found: Findings) -> Verdict:
@@ -47,20 +47,17 @@ def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[F
     return [("learning", "Does it withstand disturbances?", withstands)] if is_tested else []
 
 
-def table(found: Findings) -> list[list[str]]:
-    """A header, and a row for each condition; empty without a current test."""
-    if (test := current(found)) is None:
-        return []
-    rows = [["disturbance", *test.players, "outcome"]]
+def table(test: StressTest) -> list[list[str]]:
+    """A header, and a row for each condition or disturbance."""
+    rows = [[test.subject, *test.players, "outcome"]]
     for one in test.conditions:
-        rows.append([one.label, *(list(map(rounded, one.returns)) or [""] * len(test.players)), test.verdict(one)])
+        returns = list(map(rounded, one.returns)) or [""] * len(test.players)
+        rows.append([test.title(one), *returns, test.verdict(one)])
     return rows
 
 
-def figure(found: Findings) -> Figure | None:
-    """Each player's mean return as a dot, in a row for each condition that was played."""
-    if (test := current(found)) is None:
-        return None
+def figure(test: StressTest) -> Figure:
+    """Each player's mean return as a dot, in each row that was played."""
     played = [one for one in test.conditions if one.returns]
     by_player = list(zip(*(one.returns for one in played), strict=True))
     series = [
@@ -75,6 +72,6 @@ def figure(found: Findings) -> Figure | None:
         "from": least - margin,
         "to": most + margin,
         "height": MARGIN_PIXELS + ROW_PIXELS * len(played),
-        "labels": [one.label for one in played],
+        "labels": list(map(test.title, played)),
         "series": series,
     }

@@ -112,6 +112,10 @@ def _play(args: list[str], watchdog: Watchdog, clock: Callable[[], float]) -> tu
     from gala_mpi.envs.making import make_simulators, refused
 
     config = _environment(given)
+    kind = kind_of(config)
+    # Only the first is played, but a mistake in another should not wait for the job.
+    for condition in kind.conditions():
+        kind.check_condition(condition)
     timeout_s = config.simulator_timeout_s
     began_s = clock()
     with watchdog.limit(IMPORTS_WITHIN_S + timeout_s, "the simulator has not started (--simulator-timeout-s)"):
@@ -139,7 +143,7 @@ def _play(args: list[str], watchdog: Watchdog, clock: Callable[[], float]) -> tu
     finally:
         with around_call():
             simulators.close()
-    found = findings(trials, kind_of(config).longest_episode())
+    found = findings(trials, kind.longest_episode())
     lines = [f"warning: {text}" for text in simulators.chain.warnings]
     lines += [f"{'warning' if one.is_warning else 'not judged'}: {one.text}" for one in found]
     return [*measurements(trials, start_s)], lines

@@ -4,7 +4,7 @@ options, configuration, parameters    read by rank 0, for all
 video, window                         rank 0: the first episode of the first policy
 episodes                              in rounds, dealt out over the ranks (see `episodes` and `fresh_simulators`)
 estimates, CSV, JSON, plot            rank 0
-stress test                           on all ranks again (see `stress`)
+further conditions, stress test       on all ranks again (see `variants`)
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
     from gala_mpi.commands.eval.rank_evaluation import Played, RankEvaluation
     from gala_mpi.inference.results import Evaluation
+    from gala_mpi.storage.condition_tests import ConditionTest
     from gala_mpi.storage.stress_tests import StressTest
 
 T = TypeVar("T")
@@ -66,10 +67,12 @@ def run(args: list[str], comm: Intracomm) -> int:
         taken_s = time.monotonic() - began_s
         stored = all(comm.allgather(evaluation.all_stored))
         told = replace(job, options=replace(options, max_episode_steps=evaluation.rules.max_steps))
-        # A stress test takes long: what has been measured comes out before it.
+        # The variants take long: what has been measured comes out before them.
         results, written = on_all_ranks(comm, lambda: _report(options, job, told, evaluation, by_rank))
-        if options.stress and (test := _stress(evaluation, job, results, sum(map(bool, by_rank)), taken_s, comm)):
-            output.say(report.as_json(told, results, test) if options.json else report.stress_as_text(test))
+        if evaluation.has_variants:
+            tests = _play_variants(evaluation, job, results, sum(map(bool, by_rank)), taken_s, comm)
+            if results:
+                output.say(report.as_json(told, results, *tests) if options.json else report.tests_as_text(*tests))
     return EXIT_UNWRITTEN if results and not (written and stored) else EXIT_OK
 
 
@@ -89,7 +92,7 @@ def _report(
         log.warning("%s", warning)
     if not options.json:
         output.say(report.as_text(told, results, evaluation.shown, options.video, continuous=evaluation.continuous))
-    elif not options.stress:
+    elif not evaluation.has_variants:
         output.say(report.as_json(told, results))
     store_comparison(job, results[0])
     return results, _write(options, results) and (evaluation.shown is not None or options.video is None)
@@ -108,30 +111,40 @@ def _refuse(error: UsageError) -> NoReturn:
     raise error
 
 
-def _stress(
+def _play_variants(
     evaluation: RankEvaluation,
     job: Job,
     results: Sequence[Evaluation],
     busy_ranks: int,
     taken_s: float,
     comm: Intracomm,
-) -> StressTest | None:
-    """Play the disturbances; rank 0 stores and returns the test. Collective. Only rank 0 knows the `results`."""
-    from gala_mpi.commands.eval import stress
+) -> tuple[ConditionTest | None, StressTest | None]:
+    """Play the further conditions and the disturbances. Collective.
+
+    Only rank 0 knows the plain `results`, and it alone stores and returns the tests.
+    """
+    from gala_mpi.commands.eval import conditions, stress
     from gala_mpi.commands.eval.variants import Crews, forecast, play_share
     from gala_mpi.inference.comparison import store_stress_test
 
     spreads = comm.gather(evaluation.spreads)
-    made = on_all_ranks(comm, lambda: stress.make_plan(evaluation, results, spreads) if spreads else None)
-    plan, crews = comm.bcast((made, Crews(busy_ranks, comm.size // busy_ranks)) if results else None)
+    is_planner = bool(results) and evaluation.is_stressed
+    plan = on_all_ranks(comm, lambda: stress.make_plan(evaluation, results, spreads or []) if is_planner else None)
+    variants = conditions.variants_of(job, evaluation.environment) + list(plan.variants if plan else ())
+    variants, crews = comm.bcast((variants, Crews(busy_ranks, comm.size // busy_ranks)) if results else None)
     if results:
-        output.complain(forecast(plan.variants, crews, results, taken_s))
-    by_rank = comm.gather(_play(lambda: play_share(evaluation, plan.variants, crews, comm.rank), comm))
+        output.complain(forecast(variants, crews, results, taken_s))
+    by_rank = comm.gather(_play(lambda: play_share(evaluation, variants, crews, comm.rank), comm))
     if by_rank is None:
-        return None
-    test = stress.as_test(job, plan, results, by_rank)
-    store_stress_test(job, results[0], test)
-    return test
+        return None, None
+    condition_test = conditions.as_test(job, results, by_rank) if len(job.conditions) > 1 else None
+    stress_test = stress.as_test(job, plan, results, by_rank) if plan else None
+    # A choice of conditions may leave out the worst, so it does not replace the test of all.
+    if condition_test and not job.options.condition:
+        store_stress_test(job, results[0], condition_test)
+    if stress_test:
+        store_stress_test(job, results[0], stress_test)
+    return condition_test, stress_test
 
 
 def _write(options: EvalOptions, results: Sequence[Evaluation]) -> bool:

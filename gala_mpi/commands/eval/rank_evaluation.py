@@ -47,7 +47,7 @@ class RankEvaluation:
         environment = job.config.environment
         self._speaks = rank == 0
         self.progress = Progress(watchdog, environment.simulator_timeout_s, speaks=self._speaks)
-        self._has_variants = options.stress
+        self.has_variants = options.stress or len(job.conditions) > 1
         threads = len(os.sched_getaffinity(0)) if size == 1 else 1
         # Constructors draw what they drew on rank 0 in training, whichever rank plays.
         played, stream = laid_out(environment, options.episodes, options.simulators), (job.config.run.seed, 0)
@@ -55,20 +55,21 @@ class RankEvaluation:
         if shows:
             find_display(needed=options.watch)
         site = site_of(options.run, job.config, options.seed, rank * played.simulators)
-        own_process = needs_own_process(job, is_repeated=self._has_variants)
+        own_process = needs_own_process(job, is_repeated=self.has_variants)
         self.simulators = FreshSimulators(
             played, threads, stream=stream, site=site, rendered=shows, own_process=own_process
         )
         first = self.simulators.current
         each = rounds(options.episodes, played.simulators)
-        knows_instance = first.chain.knows_instance or any(map(has_placeholder, played.env_kwargs))
+        arguments = (*played.env_kwargs, *(text for one in job.conditions for text in one.changes))
+        knows_instance = first.chain.knows_instance or any(map(has_placeholder, arguments))
         self.share_at = partial(share_of, each, len(job.players), same_rank=knows_instance)
         """The series of a rank, given its number and that of all ranks."""
         self._share = self.share_at(rank, size)
         self.environment = played
         self.spreads: dict[int, Spread] = {}
         """Under --stress: those of the first player's episodes on this rank, by their numbers."""
-        self._notes_spread = options.stress
+        self.is_stressed = options.stress
         self._is_closed = False
         longest = options.max_episode_steps or longest_episode(played, first)
         self.rules = Rules(options.seed, options.greedy, longest, records=bool(options.plot or options.trace))
@@ -97,20 +98,20 @@ class RankEvaluation:
             for series in self._share:
                 self._renew()
                 found += self._play_series(series)
-            is_compared = len(self.players) > 1 or self._has_variants
+            is_compared = len(self.players) > 1 or self.has_variants
             if self._speaks and is_compared and self.simulators.can_replay:
                 self._renew()
                 self.simulators.check_replay(self._around_step)
             return found
         finally:
             self._close_file()
-            if not self._has_variants:
+            if not self.has_variants:
                 self.close()
 
     def _play_series(self, series: Series) -> Played:
         found: Played = []
         for block, places in series.rounds:
-            notes_spread = self._notes_spread and series.player == 0
+            notes_spread = self.is_stressed and series.player == 0
             on_step = self._spread_observer(block, places) if notes_spread else None
             episodes = self._round(self.players[series.player], block, places, on_step)
             found += [(series.player, episode) for episode in episodes]

@@ -19,6 +19,7 @@ from gala_mpi.inference.estimates import Estimate
 from gala_mpi.inference.protocol import Job
 from gala_mpi.inference.results import Evaluation
 from gala_mpi.storage.comparisons import UNDECIDED, outcome
+from gala_mpi.storage.condition_tests import ConditionTest
 from gala_mpi.storage.spreadsheets import as_cell
 from gala_mpi.storage.stress_tests import StressTest
 
@@ -41,6 +42,8 @@ def protocol(job: Job) -> dict[str, Any]:
     for name in ("env_kwargs", "wrapper"):
         if given := getattr(environment, name):
             found[name] = list(given)
+    if len(job.conditions) > 1 or environment.condition:
+        found["condition"] = list(job.conditions[0].texts)
     if environment.env_command:
         found["env_command"] = environment.env_command
     if environment.base_controller:
@@ -65,7 +68,12 @@ def as_csv(found: Sequence[Evaluation]) -> str:
     return text.getvalue()
 
 
-def as_json(job: Job, found: Sequence[Evaluation], stress_test: StressTest | None = None) -> str:
+def as_json(
+    job: Job,
+    found: Sequence[Evaluation],
+    condition_test: ConditionTest | None = None,
+    stress_test: StressTest | None = None,
+) -> str:
     """The summary, without the single episodes."""
     players = [
         {
@@ -94,6 +102,12 @@ def as_json(job: Job, found: Sequence[Evaluation], stress_test: StressTest | Non
             }
             for policy, baseline, gain, deterministic in _differences(found)
         ]
+    if condition_test:
+        about["conditions"] = {
+            "players": condition_test.players,
+            "conditions": list(map(asdict, condition_test.conditions)),
+            "worst": condition_test.worst.label,
+        }
     if stress_test:
         about["stress"] = {"players": stress_test.players, "conditions": list(map(asdict, stress_test.conditions))}
     return json.dumps(about, indent=1)
@@ -179,14 +193,28 @@ def as_text(
     return "\n".join(lines)
 
 
-def stress_as_text(test: StressTest) -> str:
-    """The table of mean returns, and where the first player falls behind a baseline."""
-    is_compared = bool(test.conditions[0].outcomes)
-    rows = [["disturbance", *test.players, f"{test.players[0]} is" if is_compared else ""]]
-    for condition in test.conditions:
-        returns = [_number(value) for value in condition.returns] or ["-"] * len(test.players)
-        rows.append([condition.label, *returns, test.verdict(condition)])
-    if not is_compared:
+def tests_as_text(condition_test: ConditionTest | None, stress_test: StressTest | None) -> str:
+    """The tables of mean returns, each with its conclusions."""
+    lines = []
+    if condition_test:
+        lines += ["", "Mean returns in each operating condition:", "", *_returns_table(condition_test)]
+        lines += [*condition_test.failures(), condition_test.worst_line(), *condition_test.first_defeats()]
+    if stress_test:
+        lines += ["", "Mean returns under stress:", "", *_returns_table(stress_test), *_on_stress(stress_test)]
+    return "\n".join(lines)
+
+
+def _returns_table(test: StressTest) -> list[str]:
+    rows = [[test.subject, *test.players, f"{test.players[0]} is" if test.conditions[0].outcomes else ""]]
+    for row in test.conditions:
+        returns = [_number(value) for value in row.returns] or ["-"] * len(test.players)
+        rows.append([test.title(row), *returns, test.verdict(row)])
+    return _table(rows)
+
+
+def _on_stress(test: StressTest) -> list[str]:
+    """Where the first player fails, or falls behind a baseline."""
+    if not test.conditions[0].outcomes:
         ending = ["Add --baseline to see where the policy falls behind your own controller."]
     else:
         ending = test.first_defeats()
@@ -194,7 +222,7 @@ def stress_as_text(test: StressTest) -> str:
             ending.append("Where it is undecided, it may be behind: raise --episodes.")
         if not ending and not test.failures():
             ending = ["Under no disturbance does it fall behind a baseline."]
-    return "\n".join(["", "Mean returns under stress:", "", *_table(rows), *test.failures(), *ending])
+    return [*test.failures(), *ending]
 
 
 def _table(rows: list[list[str]]) -> list[str]:

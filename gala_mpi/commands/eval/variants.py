@@ -46,7 +46,7 @@ class Variant:
     Attributes:
         label: Its name in messages. No two variants have the same.
         environment: The settings of a rank's simulators, which must give the same spaces.
-        max_steps: The steps after which an episode is cut; by default as for the plain episodes.
+        max_steps: The steps after which an episode is cut; by default the simulators' own limit decides.
         disturbance: What comes between the players and the simulators.
         deviations: Those of the sensors, by which a disturbance's noise is scaled.
     """

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.config.conditions import Condition
 from gala_mpi.envs.atari.emulators import make_vector, rom_of, starts_with_fire
 from gala_mpi.envs.atari.ids import current_id
 from gala_mpi.envs.atari.video import coloured_view
@@ -65,6 +66,11 @@ class Atari(Kind):
         for name, remedy in UNAVAILABLE.items():
             if getattr(self.config, name):
                 raise ConfigError.because(name, f"not available for ALE/ ids{remedy}")
+
+    def check_condition(self, condition: Condition) -> None:
+        """The emulators take no arguments."""
+        if condition.changes:
+            raise condition.refusal("not available for ALE/ ids: use the Atari options, such as --sticky-actions")
 
     def check_transitions(self) -> None:
         """Transitions have no form for stacked frames and lost lives."""

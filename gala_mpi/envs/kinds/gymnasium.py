@@ -15,7 +15,7 @@ import gymnasium
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.config.keywords import has_placeholder
 from gala_mpi.envs.atari.ids import current_id, preprocessing_settings
-from gala_mpi.envs.instance import instance_being_made, making
+from gala_mpi.envs.instance import Instance, instance_being_made, making
 from gala_mpi.envs.kinds.kind import Env, Group, Kind, Vector
 from gala_mpi.envs.kinds.python_names import check_name, make_named, reward_threshold, spec_of
 from gala_mpi.envs.kinds.wrapping import wrapped
@@ -81,10 +81,13 @@ class Gymnasium(Kind):
         if not spec.vector_entry_point or str(spec.entry_point).startswith(SAVABLE):
             return None
         one_by_one = [name for name in ("wrapper", "max_env_restarts", "action_masks") if getattr(config, name)]
+        first, *others = self.training_conditions()
+        if others:
+            one_by_one.append("condition")
         if one_by_one and spec.entry_point is None:
             reason = f"{config.env} has only a vector_entry_point; register an entry_point too"
             raise ConfigError.because(one_by_one[0], reason)
-        if one_by_one or (spec.entry_point and any(map(has_placeholder, config.env_kwargs))):
+        if one_by_one or (spec.entry_point and any(map(has_placeholder, (*config.env_kwargs, *first.changes)))):
             return None
         instance = group.site.instance(group.numbers.start)
         options = self.options_of(instance)
@@ -115,7 +118,7 @@ class Gymnasium(Kind):
 
     def rules(self) -> dict[str, Any]:
         """The step limit, wherever it comes from."""
-        limit = self.step_limit or self.config.keywords.get("max_episode_steps")
+        limit = self.step_limit or self.options_of(Instance()).get("max_episode_steps")
         limit = limit or spec_of(self.config.env).max_episode_steps
         return {"truncated_after": limit} if limit else {}
 

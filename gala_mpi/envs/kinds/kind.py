@@ -16,6 +16,7 @@ import gymnasium
 from gymnasium.vector import VectorEnv
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.config.conditions import Condition, combined
 from gala_mpi.config.keywords import keyword
 from gala_mpi.config.limits import SIMULATORS
 from gala_mpi.envs.environments import Simulators
@@ -119,6 +120,35 @@ class Kind:
     def warn_of_settings(self) -> None:
         """Log what may not mean what the user expects. It is called once for each command."""
 
+    # Operating conditions
+
+    knows_spaces: ClassVar[bool] = False
+    """Whether `check_condition` also ensures that a condition has the spaces of the others."""
+
+    def conditions(self) -> list[Condition]:
+        """Those of training, of which there is at least one, and then the unseen ones. Raises ConfigError."""
+        return combined(self.config.condition, self.config.unseen_condition)
+
+    def training_conditions(self) -> list[Condition]:
+        """The first of `conditions`."""
+        return [one for one in self.conditions() if not one.unseen]
+
+    def condition_of(self, instance: Instance) -> Condition:
+        """The condition that a simulator has."""
+        trained = self.training_conditions()
+        return trained[0 if instance.evaluation else instance.index % len(trained)]
+
+    def check_condition(self, condition: Condition) -> None:
+        """Raise ConfigError if the condition's changes cannot apply."""
+        for key in condition.values:
+            if not key.isidentifier():
+                raise condition.refusal(f"{key!r} is no name of an argument; write {condition.name}:key=value")
+
+    def was_trained_in(self, condition: Condition, run: Path, trained: EnvironmentConfig) -> bool:
+        """Whether a run with the `trained` settings had a condition of this name and content."""
+        had = combined(trained.condition, ())
+        return any((one.name, one.values) == (condition.name, condition.values) for one in had)
+
     # Making
 
     def make(self, options: dict[str, Any]) -> Any:
@@ -137,8 +167,9 @@ class Kind:
         return wrapped(env, self.config, limit)
 
     def options_of(self, instance: Instance) -> dict[str, Any]:
-        """The values of --env-kwargs, with the placeholders filled in for this instance."""
-        return dict(keyword(text, instance) for text in self.config.env_kwargs)
+        """The values of --env-kwargs and of the instance's condition, with the placeholders filled in for it."""
+        texts = (*self.config.env_kwargs, *self.condition_of(instance).changes)
+        return dict(keyword(text, instance) for text in texts)
 
     def starting(self, instances: Iterable[Instance]) -> contextlib.AbstractContextManager[None]:
         """A block within which these instances are made in turn. On entry a kind may start them all at once."""

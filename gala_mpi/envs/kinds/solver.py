@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.config.conditions import Condition
 from gala_mpi.envs.instance import FOLDER, Instance, Site
 from gala_mpi.envs.kinds.kind import Env, Kind
 from gala_mpi.envs.kinds.wrapping import closed_on_error, wrapped
@@ -46,7 +47,7 @@ class _LinkedSolver(Kind):
 
     def make_one(self, **given: Any) -> Env:
         """A solver takes no options, and counts its steps itself."""
-        solver = make_solver(self.config)
+        solver = make_solver(self.config, self._arguments)
         if solver.declared.agents == 1:
             return wrapped(solver, self.config, self.step_limit)
         with closed_on_error(solver):
@@ -54,7 +55,11 @@ class _LinkedSolver(Kind):
 
     def starting(self, instances: Iterable[Instance]) -> contextlib.AbstractContextManager[None]:
         """Start all at once: each may take minutes to read its mesh."""
-        return side_by_side(self.config, instances)
+        return side_by_side(self.config, instances, self._arguments)
+
+    def _arguments(self, instance: Instance) -> tuple[str, ...]:
+        """A condition's changes follow the command's own arguments, as key=value."""
+        return self.condition_of(instance).changes
 
     @property
     def computes_elsewhere(self) -> bool:
@@ -131,6 +136,11 @@ class MpiSolver(_LinkedSolver):
             raise ConfigError.because("env", f"the environment is a solver, but none is given; {remedy}")
         if workers := self.config.workers:
             raise ConfigError("workers", workers, "0 with an MPI solver: its instances already run in parallel")
+
+    def check_condition(self, condition: Condition) -> None:
+        """The launcher has given the solver its arguments."""
+        if condition.changes:
+            raise condition.refusal("a solver that is launched beside gala-mpi cannot get arguments; use --env-command")
 
     def after_close(self, clean_up: Callable[[], object]) -> None:
         """The solver's ranks use their folders until the end of the job."""

@@ -5,18 +5,20 @@ from __future__ import annotations
 import contextlib
 import logging
 import shlex
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.config.conditions import Condition, combined
 from gala_mpi.config.keywords import keyword
 from gala_mpi.envs.instance import Instance, current_instance
 from gala_mpi.envs.kinds.kind import Kind
 from gala_mpi.envs.plants.known_reward import KnownReward, known_reward
 from gala_mpi.envs.plants.plant_env import FAILED, PlantEnv
 from gala_mpi.envs.plants.step_trial import coarse_step_warning
-from gala_mpi.envs.plants.stored_task import changed_parts, store_task
+from gala_mpi.envs.plants.stored_task import changed_parts, store_task, stored_conditions
 from gala_mpi.envs.plants.wiring import Task, load_task
 from gala_mpi.errors import ConfigError, at_home
 
@@ -30,6 +32,8 @@ class TaskFileKind(Kind):
 
     starts_anywhere = False
     recording_keywords = (RECORD,)
+    # A condition can change neither `observe` nor [actions].
+    knows_spaces = True
 
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:
@@ -48,7 +52,38 @@ class TaskFileKind(Kind):
 
     @property
     def _task(self) -> Task:
-        return load_task(self._path)
+        """The task in the first condition, which evaluations play."""
+        return self._task_in(self.conditions()[0])
+
+    def _task_in(self, condition: Condition) -> Task:
+        plain = load_task(self._path)
+        is_declared = any(one.name == condition.name for one in plain.file.conditions)
+        return load_task(self._path, condition) if is_declared or condition.changes else plain
+
+    def _tasks_in(self, conditions: Iterable[Condition]) -> dict[str, Task]:
+        return {one.name: self._task_in(one) for one in conditions}
+
+    def _changed_parts(self, run: Path, conditions: Iterable[Condition]) -> str:
+        return changed_parts(run, load_task(self._path), self._tasks_in(conditions))
+
+    def conditions(self) -> list[Condition]:
+        """With those of the file."""
+        return combined(self.config.condition, self.config.unseen_condition, load_task(self._path).file.conditions)
+
+    def check_condition(self, condition: Condition) -> None:
+        """Read the task in it."""
+        try:
+            self._as_played(self._task_in(condition))
+        except ValueError as error:
+            raise ConfigError.because("env_kwargs", f"in the condition {condition.name}, {error}") from error
+
+    def was_trained_in(self, condition: Condition, run: Path, trained: EnvironmentConfig) -> bool:
+        """The file may have been edited since, so the run's digests decide."""
+        return stored_conditions(run).get(condition.name) == self._task_in(condition).digests
+
+    def options_of(self, instance: Instance) -> dict[str, Any]:
+        """A condition changes keys of the file instead."""
+        return dict(keyword(text, instance) for text in self.config.env_kwargs)
 
     def default_settings(self) -> dict[str, Any]:
         """A worker keeps native code out of the rank, which can then learn while the plant computes."""
@@ -94,25 +129,28 @@ class TaskFileKind(Kind):
 
     def warn_of_settings(self) -> None:
         """Name inputs that nothing sets, and units that differ."""
-        for warning in self._task.warnings():
+        tasks = self._tasks_in(self.conditions()).values()
+        for warning in dict.fromkeys(text for task in tasks for text in task.warnings()):
             log.warning("%s: %s", self.config.env, warning)
         folder = _record_folder(self.options_of(Instance()))
         if folder and folder.exists():
             log.warning("--env-kwargs: %s exists, so no episode is recorded; name a new folder", folder)
 
     def make(self, options: dict[str, Any]) -> PlantEnv:
-        """Open the plant. The job's first simulator tries beforehand whether the solver's step is short enough."""
+        """Open the plant. Each condition's first simulator tries whether the solver's step is short enough."""
         if options.get("render_mode"):
             raise ConfigError.because("video", "a task file's plant has no pictures; draw its signals with --plot")
         if not log.hasHandlers():
             # In a worker nothing has set up logging, and a warning would not say that it is one.
             logging.basicConfig(format="%(levelname)s: %(message)s")
-        task = self._task
         instance = current_instance()
+        condition = self.condition_of(instance)
+        task = self._task_in(condition)
         made_later = instance.restarts or instance.evaluation
-        if made_later and (changed := changed_parts(instance.root, task)):
+        if made_later and (changed := self._changed_parts(instance.root, [condition])):
             raise ConfigError.because("env", f"{changed} changed during the run; undo that, and resume it")
-        tries_step = task.file.model.step_may_be_coarse and instance.index == 0 and not made_later
+        is_first = instance.index < len(self.training_conditions())
+        tries_step = task.file.model.step_may_be_coarse and is_first and not made_later
         if tries_step and (warning := coarse_step_warning(task, instance)):
             log.warning("%s", warning)
         return PlantEnv(self._as_played(task), instance, record=_record_folder(options))
@@ -120,7 +158,8 @@ class TaskFileKind(Kind):
     @property
     def most_per_process(self) -> int | None:
         """One, if the plant says so."""
-        return 1 if self._task.file.model.one_per_process else None
+        tasks = self._tasks_in(self.training_conditions()).values()
+        return 1 if any(task.file.model.one_per_process for task in tasks) else None
 
     def rules(self) -> dict[str, Any]:
         """The duration in periods, unless --max-episode-steps is shorter."""
@@ -129,27 +168,37 @@ class TaskFileKind(Kind):
 
     def known_reward(self) -> KnownReward:
         """The summands of `reward` that name only observed signals, actions and constants."""
-        return known_reward(self._task, self.config)
+        tasks = self._tasks_in(self.training_conditions()).values()
+        first, *others = (known_reward(task, self.config) for task in tasks)
+        if self.config.disturb:
+            return replace(first, term=None, obstacle="leave out --disturb, which hides the true signals and actions")
+        if any(other != first for other in others):
+            return replace(first, term=None, obstacle="add the values in which the conditions differ to observe")
+        return first
 
     def store(self, run: Path) -> None:
         """Keep a copy of the task file, and the hashes of the task's parts."""
-        store_task(run, self._task)
+        store_task(run, load_task(self._path), self._tasks_in(self.training_conditions()))
 
     def check_resume(self, run: Path) -> list[str]:
         """Refuse a changed task: its returns and stored transitions would be mixed with the old one's."""
-        if changed := changed_parts(run, self._task):
+        trained = self.training_conditions()
+        changed = self._changed_parts(run, trained)
+        if not changed and (before := stored_conditions(run)) and before.keys() != {one.name for one in trained}:
+            changed = f"the conditions of training ({', '.join(before)})"
+        if changed:
             remedy = f"undo that, or start a new run from its policy with --init-from {shlex.quote(str(run))}"
             raise ConfigError.because("resume", f"{changed} changed since the run began; {remedy}")
         return []
 
     def warn_of_changes(self, run: Path, trained: EnvironmentConfig) -> None:
         """A policy may be tried on another task, but not unawares."""
-        if changed := changed_parts(run, self._task):
+        if changed := self._changed_parts(run, self.conditions()):
             log.warning("--env: this is not the task that the run was trained on: %s changed", changed)
 
     def changed_files(self, run: Path) -> bool:
         """Whether the task file, its plant or its series differ from the run's."""
-        return bool(changed_parts(run, self._task))
+        return bool(self._changed_parts(run, self.conditions()))
 
 
 def _record_folder(options: dict[str, Any]) -> Path | None:

@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from gala_mpi.config.conditions import Condition
 from gala_mpi.config.files import parse_toml
-from gala_mpi.envs.plants import series
+from gala_mpi.envs.plants import series, task_conditions
 from gala_mpi.envs.plants.formula import Formula, parse_formula
 from gala_mpi.envs.plants.plant import PLANTS, PlantModel, Timing, Value, plant_kind
 from gala_mpi.envs.plants.tables import ROUNDING, Table, as_number, as_range, as_seconds, is_whole, wrong
@@ -47,6 +48,7 @@ class TaskFile:
     random: dict[str, Range]
     set_points: dict[str, Range]
     series: series.Series | None
+    conditions: list[Condition]
 
 
 @contextlib.contextmanager
@@ -62,10 +64,13 @@ def about_task(path: Path) -> Iterator[None]:
         raise ConfigError.because("env", f"{path}: {' '.join(printable.split())}") from error
 
 
-def read_task_file(path: Path) -> TaskFile:
-    """Read a task file, and the description of its plant. Raises OSError and ValueError."""
+def read_task_file(path: Path, condition: Condition | None = None) -> TaskFile:
+    """Read a task file, as it is or in a condition, and the description of its plant. Raises OSError and ValueError."""
     text = "".join(f"{line}\n" for line in read_lines(path, LARGEST_BYTES))
     top = _top_table(text, path.absolute().parent)
+    conditions = task_conditions.declared_conditions(top)
+    if condition is not None:
+        top = Table("", task_conditions.changed_values(top, condition), _top_keys(), top.folder)
     timing = _timing(top)
     actions = {name: as_range(f"[actions] {name}", value) for name, value in top.named("actions").items()}
     if not actions:
@@ -85,6 +90,7 @@ def read_task_file(path: Path) -> TaskFile:
         set_points={name: _set_point(name, value) for name, value in top.named("set_points").items()},
         model=_model(top, timing),
         series=series.Series(_section(top, "series", series.KEYS)) if "series" in top else None,
+        conditions=conditions,
     )
 
 
@@ -111,7 +117,11 @@ def _top_table(text: str, folder: Path) -> Table:
             # A plant may have a parameter named period or duration.
             if title not in NAMED_SECTIONS[1:] or (key not in TIMES and key not in tables):
                 raise ValueError(f"{key} stands below [{excerpt(title)}]; move it above the first [section]")
-    return Table("", tables, (*SINGLE_KEYS, *NAMED_SECTIONS, "series", *PLANTS), folder)
+    return Table("", tables, _top_keys(), folder)
+
+
+def _top_keys() -> tuple[str, ...]:
+    return *SINGLE_KEYS, *NAMED_SECTIONS, "series", *PLANTS, *task_conditions.SECTIONS
 
 
 def _section(top: Table, title: str, keys: tuple[str, ...]) -> Table:

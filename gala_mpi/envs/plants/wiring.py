@@ -14,6 +14,7 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
+from gala_mpi.config.conditions import Condition
 from gala_mpi.envs.plants.formula import Formula, Reference
 from gala_mpi.envs.plants.plant import TIME, Value, Variable
 from gala_mpi.envs.plants.tables import as_number, as_seconds, is_whole, nearest, wrong
@@ -24,19 +25,25 @@ from gala_mpi.text_files import excerpt
 MOST_PAST_PERIODS = 10_000
 
 
-_loaded: dict[Path, tuple[object, Task]] = {}
+_loaded: dict[tuple[Path, Condition | None], tuple[object, Task]] = {}
 
 
-def load_task(path: Path) -> Task:
-    """The task in a file, which a process reads again only if it or a file that it names has changed.
+def load_task(path: Path, condition: Condition | None = None) -> Task:
+    """The task in a file, as it is or in a condition. A process reads it again only if one of its files has changed.
 
     Raises ConfigError.
     """
+    key = path.absolute(), condition
     with about_task(path):
-        known, task = _loaded.get(path.absolute(), (None, None))
+        known, task = _loaded.get(key, (None, None))
         if task is None or known != _versions(task.file):
-            task = Task(read_task_file(path))
-            _loaded[path.absolute()] = _versions(task.file), task
+            try:
+                task = Task(read_task_file(path, condition))
+            except ValueError as error:
+                if condition is None:
+                    raise
+                raise ValueError(f"the condition {condition.name}: {error}") from error
+            _loaded[key] = _versions(task.file), task
     return task
 
 

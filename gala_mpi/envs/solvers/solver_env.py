@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import gymnasium
@@ -26,6 +26,9 @@ SEEDS = 2**31
 # Of --simulator-timeout-s: this deadline comes before those of a worker and of the rank, which cannot name the solver.
 SHARE = 0.8
 
+# What follows the command of an instance.
+Arguments = Callable[[Instance], Sequence[str]]
+
 launched: Pool | None = None
 """This rank's share of the solver's ranks, if the job has any."""
 # Within `side_by_side`: those that are starting, until `make_solver` takes them.
@@ -33,7 +36,7 @@ _starting: dict[Instance, Channel] = {}
 
 
 @contextlib.contextmanager
-def side_by_side(config: EnvironmentConfig, instances: Iterable[Instance]) -> Iterator[None]:
+def side_by_side(config: EnvironmentConfig, instances: Iterable[Instance], arguments: Arguments) -> Iterator[None]:
     """Start these instances at once, for `make_solver` within the block.
 
     Wrappers cannot tell: each is made only after its solver has declared its spaces. Those not taken are closed.
@@ -44,7 +47,7 @@ def side_by_side(config: EnvironmentConfig, instances: Iterable[Instance]) -> It
         with contextlib.suppress(Exception):
             for instance in instances:
                 note_progress()
-                _starting[instance] = _start(config, instance)
+                _starting[instance] = _start(config, instance, arguments(instance))
                 own.append(instance)
         yield
     finally:
@@ -53,18 +56,19 @@ def side_by_side(config: EnvironmentConfig, instances: Iterable[Instance]) -> It
                 channel.close()
 
 
-def make_solver(config: EnvironmentConfig) -> SolverEnv:
+def make_solver(config: EnvironmentConfig, arguments: Arguments = lambda instance: ()) -> SolverEnv:
     """The instance that is being constructed. Raises SimulatorError."""
     instance = current_instance()
-    channel = _starting.pop(instance, None) or _start(config, instance)
+    channel = _starting.pop(instance, None) or _start(config, instance, arguments(instance))
     return SolverEnv(channel, instance.index, instance.seed, os.fsencode(instance.folder), config.max_episode_steps)
 
 
-def _start(config: EnvironmentConfig, instance: Instance) -> Channel:
+def _start(config: EnvironmentConfig, instance: Instance, arguments: Sequence[str]) -> Channel:
     timeout_s, folder = SHARE * config.simulator_timeout_s, instance.folder
     channel: Channel
     if config.env_command is not None:
-        channel = SolverProcess([instance.fill(word) for word in words_of(config.env_command)], timeout_s, folder)
+        words = [*words_of(config.env_command), *arguments]
+        channel = SolverProcess([instance.fill(word) for word in words], timeout_s, folder)
     else:
         assert launched is not None
         number = instance.index % config.simulators

@@ -14,6 +14,7 @@ from gala_mpi.config.algorithms import spec_for
 from gala_mpi.datasets.recording import record, transcribe
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.checks.scales import action_warnings, scale_warnings, watch_signals
+from gala_mpi.envs.conditions import compare_spaces, condition_lines
 from gala_mpi.envs.disturbed import disturbance_lines
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
@@ -88,6 +89,7 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
     if config.run.device == "cuda":
         # Before the simulators, which may take minutes to start.
         on_all_ranks(comm, lambda: choose_device(comm, "cuda"))
+    on_all_ranks(comm, lambda: compare_spaces(config, setup.make) if comm.rank == 0 else None)
     with ExitStack() as undo:
         simulators = on_all_ranks(comm, lambda: _simulators(config, setup, threads, undo))
         adopt_layout(config, setup, simulators)
@@ -235,6 +237,7 @@ def _around(
     chosen = [
         device_line(comm, device),
         *kind_of(config.environment).first_lines(info.folder, comm.size, evaluating_ranks(config, comm.size)),
+        *condition_lines(config.environment, comm.size),
         *disturbance_lines(config.environment, simulators),
         *describe(config, comm.size, counted, simulators.agents, group_size),
         *precision,

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.envs.conditions import in_condition
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import Layout, adopt
@@ -25,7 +26,8 @@ from gala_mpi.user_code import PROGRESS, SimulatorError
 class Arena:
     """Plays the episodes of `gala-mpi eval --seed SEED --episodes N`. Raises ConfigError if it cannot be made.
 
-    Evaluations are compared with each other for the best checkpoint, so each gets new simulators.
+    Evaluations are compared with each other for the best checkpoint, so each gets new simulators. They play the
+    episodes in each condition of training.
     """
 
     def __init__(self, config: TrainConfig, site: Site, layout: Layout, make: MakeEnv = make_one) -> None:
@@ -34,6 +36,10 @@ class Arena:
         environment = config.environment
         kind = kind_of(environment)
         played = laid_out(environment, config.run.eval_episodes, kind.evaluation_simulators)
+        trained = kind.training_conditions()
+        # Simulators on several ranks are made only at the start, so they stay in the first condition.
+        others = [] if kind.calls_mpi else trained[1:]
+        self._settings = [played, *(in_condition(played, one) for one in others)]
         self._rounds = rounds(config.run.eval_episodes, played.simulators)
         try:
             self.simulators = FreshSimulators(
@@ -73,13 +79,16 @@ class Arena:
         policy = make_again(self._config, current.observations, current.actions, learned)
         player = deployed(self._config.environment, policy, current, greedy=self._rules.greedy)
         episodes = []
-        for block, places in self._rounds:
-            episodes += self.simulators.play(player, self._rules, block, places, around_step)
+        for number in range(len(self._settings)):
+            if number:
+                self._renew(number)
+            for block, places in self._rounds:
+                episodes += self.simulators.play(player, self._rules, block, places, around_step)
         return episodes
 
-    def _renew(self) -> None:
+    def _renew(self, condition: int = 0) -> None:
         try:
-            self.simulators.renew()
+            self.simulators.renew(self._settings[condition])
         except UsageError as error:
             raise SimulatorError(f"--eval-every: its simulators cannot be made again ({error})") from error
 

@@ -13,7 +13,9 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
+from gala_mpi.config import TrainConfig
 from gala_mpi.config.files import CONFIG_BYTES, read_config
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line, read_file
 from gala_mpi.inference.estimates import student_quantile
@@ -133,9 +135,17 @@ def _keep(rank: Rank, result: TrainResult, stages: Stages, best: Sample) -> str:
     return f"after {count_of(snapshot.facts.total_steps, 'step')}"
 
 
+def is_like_eval(config: TrainConfig) -> bool:
+    """Whether the run's own episodes compare with those of `eval`, which are undisturbed and in one condition."""
+    is_disturbed = config.environment.disturb and config.run.eval_every is None
+    return not is_disturbed and len(kind_of(config.environment).training_conditions()) == 1
+
+
 def _known_baselines(rank: Rank) -> list[Comparison]:
     """Those that were played in this environment. There are none if a resume has changed it."""
     info = rank.setup.info
+    if not is_like_eval(rank.config):
+        return []
     try:
         found = [one for one in read_comparisons(info.folder, info.run_id) if not one.changes]
         for segment in range(info.segment) if found else ():

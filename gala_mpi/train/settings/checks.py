@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 from collections.abc import Mapping
 from dataclasses import replace
@@ -14,6 +15,7 @@ from gala_mpi.config import TrainConfig, settings
 from gala_mpi.config.files import CONFIG_BYTES
 from gala_mpi.config.limits import check_limits
 from gala_mpi.config.sections import DERIVED_FROM
+from gala_mpi.config.sourced import Sourced
 from gala_mpi.envs.controllers import find_controller
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import check_environment
@@ -28,6 +30,7 @@ from gala_mpi.train.settings.surprises import dropped_arguments, unused
 
 # Of the 4,096 that a path may have; the rest is for the files of a run.
 LONGEST_FOLDER = 3900
+HISTORY_UNDER_DISTURBANCES = 2
 LOSES_STATISTICS = {
     "NormalizeObservation": "--normalise-observations",
     "NormalizeReward": "--normalise-rewards",
@@ -50,6 +53,8 @@ def read_settings(
         found = resolve({**given, **more}, base)
         found.settings.take(more, f"derived from {config.environment.env}")
     now, folder, ranks = found.settings, config.run.resume, max(size // config.environment.ranks_per_simulator, 1)
+    _remember_under_disturbances(found)
+    _cover_conditions(now, given, ranks)
     config = for_ranks(now.config, ranks)
     for warning in overridden(now.config, config) if folder is None else ():
         log.warning("%s", warning)
@@ -67,6 +72,35 @@ def read_settings(
     for warning in unused(given, config, ranks):
         log.warning("%s", warning)
     return found
+
+
+def _remember_under_disturbances(found: Resolution) -> None:
+    """Give a policy without memory a history, from which it can tell an episode's delay and gain."""
+    now = found.settings
+    config = now.config
+    is_default = found.preset and found.preset.built_in and not now.chosen & {"history", "action_history"}
+    has_memory = any(config.environment.history_lengths) or config.policy.core != "none"
+    if is_default and config.environment.disturb and not has_memory:
+        # A requeued job repeats its flags, and a resume may add this one.
+        history = found.saved.environment.history if found.saved else HISTORY_UNDER_DISTURBANCES
+        now.take({"history": history}, "default under disturb")
+
+
+def _cover_conditions(now: Sourced, given: Mapping[str, Any], ranks: int) -> None:
+    """Give each condition of training a simulator. Raises ConfigError if the user has asked for fewer."""
+    config = for_ranks(now.config, ranks)
+    needed = len(kind_of(config.environment).training_conditions())
+    # Ranks that share nothing each need all conditions.
+    sharing = config.sharing(ranks)
+    if (present := sharing * config.environment.simulators) >= needed:
+        return
+    if config.environment.total_simulators is not None and "total_simulators" not in given:
+        now.take({"total_simulators": needed}, "one for each condition")
+        return
+    setting = "simulators" if config.environment.total_simulators is None else "total_simulators"
+    least = math.ceil(needed / sharing) if setting == "simulators" else needed
+    fault = f"each of the {needed} conditions of training needs a simulator, but a policy has only {present}"
+    raise ConfigError.because(setting, f"{fault}; give at least {least}")
 
 
 def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
@@ -93,6 +127,8 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
     _check_kept(config)
     _refuse_lost_statistics(config)
     check_environment(config.environment, dry=dry)
+    for condition in kind.conditions():
+        kind.check_condition(condition)
     kind.warn_of_settings()
     if config.environment.base_controller:
         find_controller("base_controller", config.environment.base_controller)

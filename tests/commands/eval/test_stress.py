@@ -25,15 +25,15 @@ from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import Baseline
 from gala_mpi.inference.disturbances import Disturbed
-from gala_mpi.storage.stress_tests import read_stress_test, write_stress_test
+from gala_mpi.storage.stress_tests import StressTest, read_test, write_stress_test
 
 RAMP = ["--env", "Ramp-v0", "--import", "ramps", "--episodes", "3", "--stress"]
 # Several simulators need no worker, which takes a second to start.
 QUICK = ["--env", "Ramp-v0", "--import", "ramps", "--episodes", "2", "--baseline", "4"]
 
 
-@pytest.fixture
-def evaluate(tmp_path, capsys, monkeypatch):
+@pytest.fixture(name="evaluate")
+def evaluate_fixture(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(command, "Watchdog", lambda name: Patient())
     monkeypatch.syspath_prepend(Path(__file__).parent)
     monkeypatch.chdir(tmp_path)
@@ -139,7 +139,7 @@ def test_the_report_shows_a_runs_test_until_it_is_outdated_or_damaged(evaluate, 
     found = conditions(evaluate(*options).out)
     assert found["actuators at 80 %"] == "the actions are discrete"
     findings = find(read_run(run), "run")
-    assert stress.figure(findings)["series"][0]["x"][0] == pytest.approx(found["none"][0], rel=1e-3)
+    assert stress.figure(*stress.current(findings))["series"][0]["x"][0] == pytest.approx(found["none"][0], rel=1e-3)
     assert "actions 2 periods late" in page([findings])
 
     path = run / "stress.json"
@@ -156,7 +156,7 @@ def test_the_report_shows_a_runs_test_until_it_is_outdated_or_damaged(evaluate, 
         path.write_text(json.dumps(stored | change))
         findings = find(read_run(run), "run")
         assert words in stress.withstands(findings).more
-        assert stress.figure(findings) is None
+        assert not stress.current(findings)
 
 
 def test_a_rank_frees_its_simulators_before_it_waits_for_the_others(evaluate):
@@ -229,7 +229,7 @@ def test_a_restart_does_not_hide_a_failure(evaluate, monkeypatch, tmp_path):
     monkeypatch.setattr("gala_mpi.inference.comparison.store_stress_test", lambda job, found, test: tests.append(test))
     assert "With actuators at 150 %, an episode failed" in evaluate(*QUICK, "--stress").out
     write_stress_test(tmp_path, "id", *tests)
-    (failed,) = (one for one in read_stress_test(tmp_path, "id").conditions if one.failure)
+    (failed,) = (one for one in read_test(StressTest, tmp_path, "id").conditions if one.failure)
     assert failed.returns == (30,)
 
 

@@ -1,0 +1,35 @@
+"""gala-mpi eval: all players once more in each operating condition but the first. Local."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from gala_mpi.commands.eval.variants import Share, Variant, as_row, gathered
+from gala_mpi.config import EnvironmentConfig
+from gala_mpi.config.conditions import Condition
+from gala_mpi.envs.conditions import in_condition
+from gala_mpi.inference.protocol import Job
+from gala_mpi.inference.results import Evaluation
+from gala_mpi.storage.condition_tests import TRAINED, UNSEEN, ConditionTest
+
+
+def variants_of(job: Job, environment: EnvironmentConfig) -> list[Variant]:
+    """One for each condition but the first. `environment` has the layout of a rank's simulators."""
+    max_steps = job.options.max_episode_steps
+    return [Variant(_label(one), in_condition(environment, one), max_steps) for one in job.conditions[1:]]
+
+
+def as_test(job: Job, plain: Sequence[Evaluation], shares: Sequence[Share]) -> ConditionTest:
+    """The results of all ranks together."""
+    first, *others = job.conditions
+    rows = [as_row(_family(first), first.name, plain)]
+    rows += [as_row(_family(one), one.name, *gathered(job, _label(one), shares)) for one in others]
+    return ConditionTest(tuple(job.players), tuple(rows), job.options.greedy, job.options.episodes)
+
+
+def _label(condition: Condition) -> str:
+    return f"condition {condition.name}"
+
+
+def _family(condition: Condition) -> str:
+    return UNSEEN if condition.unseen else TRAINED

@@ -1,0 +1,64 @@
+"""Operating conditions in training: which simulator has which, and that all fit one policy. Local.
+
+A simulator keeps its condition for the whole job, since another mesh or model is costly to load. The job's simulators
+take the conditions of training in turn, by their indices. Those of an evaluation all have the first one, so an
+evaluation goes through the conditions by changing its settings.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+
+from gala_mpi.config import EnvironmentConfig, TrainConfig
+from gala_mpi.config.conditions import Condition
+from gala_mpi.envs.instance import Site
+from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.layout import check_same_spaces, spaces_of
+from gala_mpi.envs.making import MakeEnv, make_simulators
+from gala_mpi.errors import ConfigError
+from gala_mpi.units import count_of
+
+
+def in_condition(config: EnvironmentConfig, condition: Condition) -> EnvironmentConfig:
+    """The settings under which all simulators have this condition."""
+    return replace(config, condition=condition.texts, unseen_condition=())
+
+
+def compare_spaces(run: TrainConfig, make: MakeEnv) -> None:
+    """Make a simulator of each condition in turn. Raises ConfigError if one cannot be made, or has other spaces.
+
+    An unseen condition would otherwise fail only after training.
+    """
+    config = run.environment
+    stream = run.run.seed, 0
+    kind = kind_of(config)
+    conditions = kind.conditions()
+    if len(conditions) == 1 or kind.knows_spaces:
+        return
+    single = replace(config, simulators=1, simulator_groups=1, workers=min(config.workers, 1))
+    expected = None
+    for condition in conditions:
+        try:
+            made = make_simulators(in_condition(single, condition), 1, make, stream=stream, site=Site(evaluation=True))
+            with contextlib.closing(made):
+                expected = expected or spaces_of(made)
+                check_same_spaces(made, expected, conditions[0].name)
+        except ConfigError as error:
+            raise condition.refusal(str(error).removeprefix("--env: ")) from error
+
+
+def condition_lines(config: EnvironmentConfig, ranks: int) -> list[str]:
+    """What the start of a run on so many learning ranks says of its conditions."""
+    kind = kind_of(config)
+    unseen = [one.name for one in kind.conditions() if one.unseen]
+    trained = kind.training_conditions()
+    if len(trained) == 1 and not unseen and not config.condition:
+        return []
+    indices = range(ranks * config.simulators)
+    shares = [
+        f"{one.name} ({count_of(len(indices[number :: len(trained)]), 'simulator')})"
+        for number, one in enumerate(trained)
+    ]
+    rest = f"; only for eval: {', '.join(unseen)}" if unseen else ""
+    return [f"conditions: {', '.join(shares)}{rest}"]

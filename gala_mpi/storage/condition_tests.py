@@ -1,0 +1,54 @@
+"""The file conditions.json of a run: its latest evaluation in all operating conditions. Local.
+
+It has the form of stress.json, and the same functions read and write it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from gala_mpi.storage.comparisons import WORSE
+from gala_mpi.storage.stress_tests import Row, StressTest
+from gala_mpi.units import rounded
+
+TRAINED = "trained"
+UNSEEN = "unseen"
+
+
+@dataclass(frozen=True)
+class ConditionTest(StressTest):
+    """A row for each condition, whose `family` is TRAINED or UNSEEN."""
+
+    file: ClassVar[str] = "conditions.json"
+    heading: ClassVar[str] = "Operating conditions"
+    subject: ClassVar[str] = "condition"
+
+    def title(self, row: Row) -> str:
+        """The condition's name, and whether it is unseen."""
+        return f"{row.label} ({UNSEEN})" if row.family == UNSEEN else row.label
+
+    @property
+    def worst(self) -> Row:
+        """The first condition in which an episode failed, or else that of the first player's lowest mean return."""
+        failed = [one for one in self.conditions if one.failure or not one.returns]
+        return failed[0] if failed else min(self.conditions, key=lambda one: one.returns[0])
+
+    def worst_line(self) -> str:
+        """A sentence that names it."""
+        worst = self.worst
+        if worst.failure or not worst.returns:
+            return f"The worst condition is {self.title(worst)}, where an episode failed."
+        return f"The worst condition is {self.title(worst)}, with a mean return of {rounded(worst.returns[0])}."
+
+    def failures(self) -> list[str]:
+        """A line for each condition in which an episode failed."""
+        return [f"In {one.label}, an episode failed for {one.failure}" for one in self.conditions if one.failure]
+
+    def first_defeats(self) -> list[str]:
+        """For each baseline that the first player falls behind: the conditions in which it does."""
+        defeats: dict[str, list[str]] = {}
+        for row in self.conditions:
+            for name in self.baselines_with(row, WORSE):
+                defeats.setdefault(name, []).append(self.title(row))
+        return [f"It is behind {name} in {' and '.join(titles)}." for name, titles in defeats.items()]
