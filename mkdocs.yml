@@ -44,6 +44,7 @@ nav:
   - Judge and deploy:
       - Monitoring and analysis: analysis.md
       - Evaluation and export: using-a-policy.md
+      - Trusting a controller: trust.md
   - Run on a cluster:
       - Clusters: clusters.md
       - Fault tolerance: fault-tolerance.md

@@ -313,6 +313,7 @@ DESCRIBES = {
     "simulators.md": ("gala_mpi/envs/*.py", "gala_mpi/envs/plants/task_file.py", "gala_mpi/storage/schema.py"),
     "solvers.md": ("gala_mpi/solver/*.h",),
     "task-files.md": ("gala_mpi/envs/plants/**/*.py",),
+    "trust.md": ("gala_mpi/envs/plants/task_file.py", "gala_mpi/envs/plants/task_conditions.py"),
     "water-heater.md": ("gala_mpi/envs/plants/task_file.py",),
     "troubleshooting.md": ("jobs/*.sh", "gala_mpi/solver/*.h"),
     "using-a-policy.md": (
