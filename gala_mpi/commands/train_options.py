@@ -11,6 +11,7 @@ from gala_mpi.config.algorithms import ALGORITHMS, AUTO, spec_for
 from gala_mpi.config.files import load_preset
 from gala_mpi.config.ranges import at_least
 from gala_mpi.config.sections import DERIVED_FROM
+from gala_mpi.envs.kinds.registry import kind_named_by
 from gala_mpi.train.settings.defaults import default_preset
 
 EXAMPLES = """Train a policy, on one process or on all ranks of mpirun.
@@ -47,7 +48,7 @@ COMMON = {
     },
     "learning": {
         "--preset": 'A built-in preset, or your own TOML file, which may begin with extends = "ppo".',
-        "--algorithm": "sac and model-based suit small budgets; auto chooses.",
+        "--algorithm": "sac and model-based suit small budgets; auto chooses, and is the default for task files.",
         "--learning-rate": "Base learning rate.",
         "--gamma": "Discount factor.",
         "--hidden": "Widths of the hidden layers.",
@@ -97,7 +98,7 @@ def help_text(args: list[str]) -> str:
 def defaults(given: Mapping[str, Any]) -> tuple[str, dict[str, str]]:
     """Whose defaults apply beside the `given` settings, and each of them as text."""
     algorithm = given.get("algorithm")
-    if algorithm == AUTO:
+    if algorithm == AUTO or (algorithm is None and "preset" not in given and kind_named_by(given).chooses_algorithm):
         about, shown = defaults({**given, "algorithm": "ppo"})
         about += "\nIf auto chooses another algorithm, its preset applies; --dry-run shows that."
         return about, shown | {"algorithm": AUTO, "total_steps": "from the time of a step"}

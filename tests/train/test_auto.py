@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from tank_fmu import write_fmu, write_task
 
-from gala_mpi.commands.train_options import help_text
+from gala_mpi.commands.train_options import defaults
 from gala_mpi.config.files import load_preset
 from gala_mpi.errors import ConfigError
 from gala_mpi.storage.run_folder import saved_config
@@ -19,7 +19,7 @@ PROGRAM = """
 import gala_mpi
 from gala_mpi.train.auto import rule
 
-small = {"algorithm": "auto", "hidden": (8,), "budget": "per-rank"}
+small = {"hidden": (8,), "budget": "per-rank"}
 first = gala_mpi.train("task.toml", total_steps=16, out="first", **small)
 assert first.config.learner.algorithm == "model-based"
 
@@ -142,14 +142,14 @@ def task(tmp_path, monkeypatch):
     write_task(Path(), solver_step="0.01", actions="{ inflow = [1, 5] }")
 
 
-def test_released_commands_keep_their_algorithm_and_a_dry_run_starts_no_plant(task):
+def test_only_task_files_choose_unasked_and_a_dry_run_starts_no_plant(task):
     released = read(env="test_auto:Plant", total_steps=500)
     assert released.settings.config.learner.algorithm == "ppo" and not released.notes
-    found = read(env="task.toml", algorithm="auto", dry=True)
+    found = read(env="task.toml", dry=True)
     assert "not tried" in found.notes[-1]
     assert {found.settings.sources[name] for name in ("algorithm", "total_steps")} == {"chosen by --algorithm auto"}
     assert read(env="task.toml", algorithm="a2c").settings.config.learner.algorithm == "a2c"
-    assert "(default: auto)" in help_text(["--help", "--algorithm", "auto"])
+    assert defaults({"env": "task.toml"})[1]["algorithm"] == defaults({"algorithm": "auto"})[1]["algorithm"] == "auto"
 
 
 @pytest.mark.extended

@@ -74,6 +74,8 @@ class Kind:
     """The keys of --env-kwargs that only keep episodes, and change none."""
     most_simulators: ClassVar[int] = SIMULATORS
     """The limit on --simulators."""
+    chooses_algorithm: ClassVar[bool] = False
+    """Whether --algorithm is auto by default. Kinds that were released without it keep their preset's."""
 
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:

@@ -31,6 +31,7 @@ class TaskFileKind(Kind):
     """The environment is the path of a task file."""
 
     starts_anywhere = False
+    chooses_algorithm = True
     recording_keywords = (RECORD,)
     # A condition can change neither `observe` nor [actions].
     knows_spaces = True

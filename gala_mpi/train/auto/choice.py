@@ -29,7 +29,7 @@ def read_or_open(
 ) -> Resolution | OpenChoice:
     """As `read_settings`, unless the algorithm is still to be chosen. No simulator is made. Raises ConfigError."""
     algorithm = given.get("algorithm")
-    if algorithm != AUTO:
+    if algorithm != AUTO and (algorithm is not None or not kind_named_by(given).chooses_algorithm):
         return read_settings(given, size, base, dry=dry)
     given = {name: value for name, value in given.items() if name != "algorithm"}
     if not (owner := _owner(given, base)):
