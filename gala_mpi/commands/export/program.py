@@ -25,12 +25,15 @@ from gala_mpi.commands.export.windows import Windows
 from gala_mpi.envs.history import History
 from gala_mpi.envs.random_env import likely
 from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.learning.policies.networks import Policy, forbid
 
 OBSERVATIONS, STATE, MASKS = "observations", "state", "action_masks"
 ACTIONS, OUTPUTS, VALUES, NEW_STATE = "actions", "outputs", "values", "new_state"
 # Of an observation without bounds, so many are looked at.
 EXAMPLES = 16
+# Each runtime approximates the tanh of float32 in its own way.
+TANH_ERROR = 2e-6
 
 Arrays = Mapping[str, npt.NDArray[Any]]
 
@@ -129,15 +132,15 @@ def example_masks(choices: tuple[int, ...]) -> npt.NDArray[np.bool_]:
     return np.concatenate([part >= np.median(part, 1, keepdims=True) for part in drawn], 1)
 
 
-def _same_actions(actions: Actions, found: npt.NDArray[Any], taken: npt.NDArray[Any]) -> bool:
-    """Whether they are equal, but for the rounding of their scaling."""
+def _same_actions(actions: Actions, found: npt.NDArray[Any], taken: npt.NDArray[Any], slack: float) -> bool:
+    """Whether they are equal, but for the rounding of their scaling, and for a `slack` before it."""
     if found.dtype != taken.dtype or found.shape != taken.shape:
         return False
     if actions.scaling is None:
-        return np.array_equal(found, taken)
+        return np.allclose(found, taken, 0, slack) if slack else np.array_equal(found, taken)
     centre, half_range = actions.scaling
     rounding = 4 * np.finfo(taken.dtype).eps * (np.abs(centre) + half_range + np.abs(taken))
-    return bool((np.abs(found - taken) <= rounding).all())
+    return bool((np.abs(found - taken) <= rounding + slack * half_range).all())
 
 
 def differences(
@@ -161,5 +164,6 @@ def differences(
     for name, tensor in expected.items():
         if name in found and not np.allclose(found[name], tensor.numpy(), rtol=1e-3, atol=1e-4):
             yield f"{name} by up to {np.abs(found[name] - tensor.numpy()).max():.2g}"
-    if not _same_actions(actions, found[ACTIONS], taken):
+    slack = TANH_ERROR if isinstance(policy.distribution, SquashedGaussian) else 0.0
+    if not _same_actions(actions, found[ACTIONS], taken, slack):
         yield f"{ACTIONS} ({found[ACTIONS].dtype} {found[ACTIONS].shape}, not {taken.dtype} {taken.shape})"

@@ -16,6 +16,8 @@ from gala_mpi.commands.export.program import MASKS, Program, differences, exampl
 
 HISTORIES = {name: CASES[name] for name in ("history", "model-based", "changes", "actions", "choices")} | {
     "discrete": (Box(0, 9, (2,), np.int64), Discrete(3, start=2), {"history": 1}),
+    "squashed to float64": (VECTOR, Box(0, 30, (2,), float), {"algorithm": "model-based", "history": 1}),
+    "squashed, not scaled": (VECTOR, Box(-1, 1, (2,)), {"algorithm": "sac", "history": 1}),
     "switches": (VECTOR, MultiBinary((2, 2)), {"history": 2}),
 }
 FORTRAN = """
