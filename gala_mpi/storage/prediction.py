@@ -22,12 +22,13 @@ LONGEST_TEXT = 200
 
 @dataclass(frozen=True)
 class Course:
-    """A signal after each of some consecutive steps, in its own unit."""
+    """A signal after each of some consecutive steps, in its own unit. The `deviation` is that of the fitted steps."""
 
     name: str
     unit: str
     real: tuple[float, ...]
     predicted: tuple[float, ...]
+    deviation: float
 
 
 @dataclass(frozen=True)
@@ -67,6 +68,7 @@ def read_prediction(run: Path, run_id: str) -> StoredPrediction | None:
 def _course(given: Any) -> Course:
     real = tuple(map(float, given["real"]))
     predicted = tuple(map(float, given["predicted"]))
-    if not real or len(real) != len(predicted) or not all(map(math.isfinite, real + predicted)):
+    deviation = float(given["deviation"])
+    if not real or len(real) != len(predicted) or not all(map(math.isfinite, (*real, *predicted, deviation))):
         raise ValueError("a signal lacks numbers")
-    return Course(str(given["name"]), str(given["unit"]), real, predicted)
+    return Course(str(given["name"]), str(given["unit"]), real, predicted, deviation)

@@ -65,7 +65,7 @@
         const dots = visible
           .filter((one) => !spec.stacked && one.x.length === 1)
           .map((one) => Plot.dot(one.x, { x: one.x, y: one.y, fill: colour(one.colour) }));
-        const scale = spec.log ? { type: "log", nice: true, ticks: 3, tickFormat: "~g" } : { zero: spec.zero };
+        const scale = spec.log ? { type: "log", nice: true, ticks: 3, tickFormat: "~g" } : { zero: spec.zero, domain: spec.domain };
         // Plot would label a constant with six decimals.
         if (new Set(visible.flatMap((one) => one.y)).size === 1) scale.tickFormat = text;
         return { y: { label: spec.y, grid: true, ...scale }, marks: [bands, seams, lines, dots].flat() };

@@ -126,12 +126,14 @@ class Earlier(NamedTuple):
 class Prediction(NamedTuple):
     """The values (T, K) of K `signals` after consecutive steps: the `real` ones, and those that a model `predicted`.
 
-    It had been fitted to `fitted_steps` other steps, and its rollouts had `horizon` steps.
+    It had been fitted to `fitted_steps` other steps, and its rollouts had `horizon` steps. In those steps the signals
+    had standard `deviations` (K,).
     """
 
     signals: tuple[Signal, ...]
     real: Array
     predicted: Array
+    deviations: Array
     fitted_steps: int
     horizon: int
 

@@ -14,8 +14,11 @@ log = logging.getLogger(__name__)
 
 def keep_prediction(info: RunInfo, prediction: Prediction) -> None:
     """Write it in place of the last one. A failure is a warning."""
-    columns = zip(prediction.signals, prediction.real.T.tolist(), prediction.predicted.T.tolist(), strict=True)
-    courses = tuple(Course(one.name, one.unit, tuple(real), tuple(predicted)) for one, real, predicted in columns)
+    values = prediction.real.T.tolist(), prediction.predicted.T.tolist(), prediction.deviations.tolist()
+    courses = tuple(
+        Course(signal.name, signal.unit, tuple(real), tuple(predicted), deviation)
+        for signal, real, predicted, deviation in zip(prediction.signals, *values, strict=True)
+    )
     try:
         write_prediction(
             info.folder, info.run_id, StoredPrediction(courses, prediction.fitted_steps, prediction.horizon)

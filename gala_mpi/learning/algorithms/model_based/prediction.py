@@ -41,6 +41,7 @@ def predict(
         signals=(*map(observations.signal, shown.tolist()), Signal("reward")),
         real=np.column_stack([steps["next_observation"][:, shown], steps["reward"]]),
         predicted=np.column_stack([predicted[:, shown], rewards * unseen.units.reward]),
+        deviations=np.append(unseen.units.scales[shown], unseen.units.reward),
         fitted_steps=len(fit.experience),
         horizon=evidence.horizon,
     )
