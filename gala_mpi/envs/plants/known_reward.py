@@ -62,8 +62,6 @@ class KnownReward:
 
 def known_reward(task: Task, config: EnvironmentConfig) -> KnownReward:
     """Return the summands of the task's reward that a window of `config`'s history and an action determine."""
-    if config.disturb:
-        return KnownReward(None, "leave out --disturb, which hides the true signals", task.file.failure_reward)
     translation = _Translation(task, config)
     term, is_whole = translation.of(task.file.reward.tree)
     obstacle = "" if is_whole else translation.obstacle()
@@ -121,7 +119,8 @@ class _Translation:
         return Applied(node.name, arguments) if is_known and has_any else None, is_whole
 
     def _signal(self, reference: Reference) -> Term | None:
-        for source in (self._constant, self._action, self._sensor):
+        # A constant comes last, since it may differ between operating conditions.
+        for source in (self._action, self._sensor, self._constant):
             if (term := source(reference)) is not None:
                 return term
         return None

@@ -123,6 +123,12 @@ def test_one_transition_of_another_task_is_enough_against_it(task, caplog):
         ("3 - time * level", {}, {}, "reward: learned; .* add time to observe"),
         ("level / (level + time)", {}, {}, "reward: learned"),
         ("level + time", {}, {"wrapper": ["test_model_based_formula:doubled_rewards"]}, "reward: learned"),
+        (
+            "level - floor",
+            {"observe": '["level", "floor", "price"]'},
+            {"condition": ["nominal", "high:set_points.floor=5"]},
+            "reward: by the task's formula",
+        ),
         ("level > 3", {}, {}, "reward: learned; .* comparison"),
         ("inflow(-1)", {}, {"action_history": 1}, r"add inflow\(-1\) to observe"),
         ("level(-2)", {}, {}, r"add level\(-2\) to observe"),

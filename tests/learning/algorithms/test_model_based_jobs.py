@@ -24,7 +24,7 @@ gala_mpi.train(Tank, total_steps=400, resume="first")
 gala_mpi.train(Tank, total_steps=20, replay_from="first", out="replayed", **usual)
 gala_mpi.train(Tank, total_steps=400, base_controller=half_open, out="corrected", **usual)
 gala_mpi.train(Tank, total_steps=20, init_from="first", out="heir", **usual)
-gala_mpi.train(Tank, total_steps=80, resume="heir")
+gala_mpi.train(Tank, total_steps=160, resume="heir")
 short = {"total_steps": 120, "simulators": 2, "replay_ratio": 0.25, **usual}
 gala_mpi.train("valves:Crew", exchange="allreduce", out="crew", **short)
 """
