@@ -1,5 +1,7 @@
 """The report says whether a learner's model can be trusted, by its latest tests."""
 
+import json
+import shutil
 from dataclasses import replace
 
 import numpy as np
@@ -7,10 +9,14 @@ import pandas as pd
 import pytest
 from harness.stories import Story, make
 
+from gala_analysis.report.figures import figures
 from gala_analysis.report.findings import find
 from gala_analysis.report.model import ERRORS, questions, trusts
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
+from gala_mpi.storage.prediction import PREDICTION_FILE, Course, StoredPrediction, write_prediction
+
+PREDICTION = StoredPrediction((Course("<T>", "K", (300.01, 300.02, 300.04), (300.01, 300.03, 300.05), 2.0),), 1500, 2)
 
 
 @pytest.fixture(scope="module")
@@ -33,3 +39,35 @@ def test_the_last_errors_give_the_verdict(plain, errors, tone):
 def test_a_run_without_a_model_is_not_asked(plain):
     assert not questions([plain])
     assert trusts(plain).tone == "unknown"
+
+
+def with_prediction(plain, tmp_path, **changes):
+    run = shutil.copytree(plain.run.folder, tmp_path / "run")
+    write_prediction(run, plain.run.run_id, PREDICTION)
+    path = run / PREDICTION_FILE
+    path.write_text(json.dumps(json.loads(path.read_text()) | changes))
+    return find(read_run(run), "run")
+
+
+def test_the_stored_prediction_is_drawn_with_its_name_and_unit(plain, tmp_path):
+    found = with_prediction(plain, tmp_path)
+    figure = figures([plain, found])["prediction-1-0"]
+    real, predicted = figure["series"]
+    assert (figure["y"], real["y"], predicted["y"][2]) == ("<T> (K)", [300.01, 300.02, 300.04], 300.05)
+    assert predicted["seams"] == [2] and figure["domain"] == [298.93, 301.13]
+    text = page([plain, found])
+    assert 'data-spec="prediction-1-0"' in text and "1,500 earlier steps" in text and "<T>" not in text
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"format": 2}, "newer gala-mpi"),
+        ({"horizon": None}, "no prediction"),
+        ({"courses": [{"name": "a", "unit": "", "real": [1], "predicted": [np.nan], "deviation": 1}]}, "lacks numbers"),
+        ({"run_id": "another"}, ""),
+    ],
+)
+def test_a_damaged_or_foreign_prediction_is_not_drawn(plain, tmp_path, changes, words):
+    found = with_prediction(plain, tmp_path, **changes)
+    assert found.prediction is None and words in found.prediction_fault

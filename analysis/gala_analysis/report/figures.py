@@ -14,7 +14,7 @@ import pandas as pd
 
 from gala_analysis.gradients import smooth
 from gala_analysis.learning_curves import band, unbiased
-from gala_analysis.report import stress
+from gala_analysis.report import model, stress
 from gala_analysis.report.baselines import levels
 from gala_analysis.report.findings import SIGNALS, Findings
 from gala_analysis.report.series import Figure, lines, numbers, places, thinned
@@ -56,6 +56,7 @@ def figures(all_found: Sequence[Findings]) -> dict[str, Figure]:
     for number, found in enumerate(all_found):
         of_one = of_run(found, unit_s, {**time, "to": found.last_s / unit_s})
         made |= {f"{test.subject}-{number}": stress.figure(test) for test in stress.current(found)}
+        made |= {f"prediction-{number}-{index}": panel for index, panel in enumerate(model.panels(found))}
         made |= {f"{name}-{number}": figure for name, figure in of_one.items()}
     return {name: figure for name, figure in made.items() if figure is not None}
 

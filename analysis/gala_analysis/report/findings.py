@@ -29,6 +29,7 @@ from gala_mpi.storage.comparable import OF_ATARI
 from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, checkpoints_mark, read_comparisons
 from gala_mpi.storage.condition_tests import ConditionTest
 from gala_mpi.storage.growing_file import left_open
+from gala_mpi.storage.prediction import PREDICTION_FILE, StoredPrediction, read_prediction
 from gala_mpi.storage.reader import RunError, read_file
 from gala_mpi.storage.stress_tests import StressTest, T, read_test
 
@@ -102,6 +103,10 @@ class Findings:
     """As `gala-mpi eval` has stored it, if the run has several operating conditions."""
     condition_fault: str = ""
     """Why it cannot be read, if so."""
+    prediction: StoredPrediction | None = None
+    """The last that a learner's model has made of unseen steps."""
+    prediction_fault: str = ""
+    """Why that cannot be read, if so."""
 
     def flaw_of(self, changes: str, checkpoints: str) -> str:
         """Why an evaluation that stored these does not describe the run as it is now; empty if it does."""
@@ -182,6 +187,7 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         comparisons, fault = [], f"{COMPARISONS_FILE}: {first_line(error)}."
     stress_test, stress_fault = _stored_test(StressTest, run)
     condition_test, condition_fault = _stored_test(ConditionTest, run)
+    prediction, prediction_fault = _prediction(run)
     return Findings(
         name=name,
         group=group,
@@ -209,6 +215,8 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         stress_fault=stress_fault,
         condition_test=condition_test,
         condition_fault=condition_fault,
+        prediction=prediction,
+        prediction_fault=prediction_fault,
     )
 
 
@@ -218,6 +226,13 @@ def _stored_test(kind: type[T], run: Run) -> tuple[T | None, str]:
         return read_test(kind, run.folder, run.run_id), ""
     except (OSError, ValueError) as error:
         return None, f"{kind.file}: {first_line(error)}."
+
+
+def _prediction(run: Run) -> tuple[StoredPrediction | None, str]:
+    try:
+        return read_prediction(run.folder, run.run_id), ""
+    except (OSError, ValueError) as error:
+        return None, f"{PREDICTION_FILE}: {first_line(error)}."
 
 
 def signals(run: Run) -> dict[str, dict[str, pd.DataFrame]]:

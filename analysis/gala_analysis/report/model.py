@@ -1,16 +1,23 @@
-"""What the report says of a learner's model of the plant, from its predictions of steps that it had not seen."""
+"""What the report says and draws of a learner's model of the plant, from its predictions of unseen steps."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+import numpy as np
+
 from gala_analysis.report.findings import Findings
+from gala_analysis.report.series import Figure, lines, places
 from gala_analysis.report.wording import TOO_EARLY, Verdict
+from gala_mpi.signals import printable
+from gala_mpi.storage.prediction import Course
 
 # The limits of the errors, where 1 is as bad as a guess without a model.
 TRUSTED_ERROR = 0.3
 USELESS_ERROR = 0.8
 ERRORS = ("sensor_error", "reward_error")
+PANEL_PIXELS = 180
+AXIS_ROOM = 1.1
 
 
 def trusts(found: Findings) -> Verdict:
@@ -34,5 +41,29 @@ def trusts(found: Findings) -> Verdict:
 
 def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
     """The question on the model, if some run has tested one."""
-    is_tested = any(("scalars", ERRORS[0]) in found.metrics for found in all_found)
-    return [("metrics", "Can the model be trusted?", trusts)] if is_tested else []
+    is_tested = any(("scalars", ERRORS[0]) in found.metrics or found.prediction for found in all_found)
+    return [("model", "Can the model be trusted?", trusts)] if is_tested else []
+
+
+def panels(found: Findings) -> list[Figure | None]:
+    """A figure for each signal of the stored prediction, with a seam where the policy's rollouts end."""
+    if found.prediction is None:
+        return []
+    steps = list(range(1, len(found.prediction.courses[0].real) + 1))
+    axis = {"x": "steps ahead", "from": 0}
+    seams = [found.prediction.horizon] if found.prediction.horizon < len(steps) else []
+    made = []
+    for course in found.prediction.courses:
+        real = {"name": "real", "colour": "c0", "x": steps, "y": places(np.array(course.real))}
+        predicted = {"name": "predicted", "colour": "c1", "x": steps, "y": places(np.array(course.predicted))}
+        label = printable(f"{course.name} ({course.unit})" if course.unit else course.name)
+        series = [real, {**predicted, "dash": "7 3", "seams": seams}]
+        made.append(lines(series, axis, label, height=PANEL_PIXELS, domain=_domain(course)))
+    return made
+
+
+def _domain(course: Course) -> list[float]:
+    """An axis spans at least the signal's deviation, so that a tiny error of a calm signal does not fill it."""
+    values = np.array([*course.real, *course.predicted])
+    reach = AXIS_ROOM * max(float(np.ptp(values)), course.deviation) / 2
+    return places((values.min() + values.max()) / 2 + np.array([-reach, reach]))

@@ -58,6 +58,7 @@ def page(all_found: Sequence[Findings]) -> str:
         facts=[dict(_measures(all_found[0]))[name] for name in ("environment", "ranks", "exchange", "time")],
         baselines=[list(baselines.table(found)) for found in all_found],
         tests=[[(test, stress.table(test)) for test in stress.current(found)] for found in all_found],
+        trust=list(map(model.trusts, all_found)) if model.questions(all_found) else [],
         glance=list(glance(all_found)),
         differing=differing(all_found),
         signals=signals(all_found),
