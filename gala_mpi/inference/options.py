@@ -89,7 +89,17 @@ def configuration(
     config.environment.require_wrappers(_renamed(trained.wrapper, config.environment.wrapper))
     if environment:
         _kind_of(config.environment).warn_of_changes(options.run, trained)
+        config = replace(config, environment=_with_own_limit(config.environment))
     return config
+
+
+def _with_own_limit(played: EnvironmentConfig) -> EnvironmentConfig:
+    """With the initial action that the environment declares. Raises ConfigError if it has another rate limit."""
+    own = _kind_of(played).limit_settings()
+    if own and not played.max_action_change:
+        remedy = "leave it out there, or train a policy under it"
+        raise ConfigError.because("env", f"{played.env} has a rate limit, but the run was trained without; {remedy}")
+    return replace(played, **own)
 
 
 def _kind_of(environment: EnvironmentConfig) -> Kind:

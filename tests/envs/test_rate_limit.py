@@ -129,6 +129,17 @@ def test_transitions_have_the_move_and_show_what_the_simulator_got(settings):
     assert np.abs(rows["action"]).max() == (10 if corrects else 3)
 
 
+def test_an_agent_that_joins_an_episode_starts_from_the_initial_action():
+    config = replace(CART, env="valves:Crew", max_action_change=(0.125,), initial_action=(-1,))
+    with transcribed(config) as simulators:
+        rows = np.concatenate([simulators.step(np.ones((simulators.count, 1))).transitions for _ in range(12)])
+    rows = rows[np.lexsort((rows["step"], rows["trajectory"]))]
+    begins = np.append(True, (rows["terminated"] | rows["truncated"])[:-1] | (np.diff(rows["trajectory"]) != 0))
+    last = rows["observation"][:, -1]
+    assert begins.sum() > simulators.count and (last[begins] == -1).all()
+    np.testing.assert_allclose(np.diff(last)[~begins[1:]], 0.125, atol=1e-6)
+
+
 def test_restored_simulators_go_on_from_their_last_actions():
     config = replace(CART, env="Pendulum-v1", max_action_change=(0.3,), initial_action=(), history=1)
     with transcribed(config) as first, transcribed(config) as second:

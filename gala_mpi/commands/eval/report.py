@@ -10,6 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from gala_mpi.config.action_changes import changes_in_words
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.episode_means import coverage
 from gala_mpi.inference.actuation import NEAR_BOUND
@@ -48,6 +49,8 @@ def protocol(job: Job) -> dict[str, Any]:
         found["env_command"] = environment.env_command
     if environment.base_controller:
         found["base_controller"] = environment.base_controller
+    if environment.max_action_change:
+        found["max_action_change"] = changes_in_words(environment.max_action_change)
     if environment.action_masks:
         found["action_masks"] = True
     return found | kind_of(environment).rules()

@@ -96,6 +96,13 @@ class Kind:
         """
         return {}
 
+    def limit_settings(self) -> dict[str, Any]:
+        """`max_action_change` and `initial_action`, if the environment declares them. Raises ConfigError.
+
+        A kind that has any gives them among its `canonical_settings` too.
+        """
+        return {}
+
     def canonical_name(self, env: str) -> str:
         """How a run of this kind would have stored the `env` that is given for its evaluation."""
         return env

@@ -17,6 +17,7 @@ from gala_mpi.envs.instance import Instance, current_instance
 from gala_mpi.envs.kinds.kind import Kind
 from gala_mpi.envs.plants.known_reward import KnownReward, known_reward
 from gala_mpi.envs.plants.plant_env import FAILED, PlantEnv
+from gala_mpi.envs.plants.rates import check_limited, limit_settings
 from gala_mpi.envs.plants.step_trial import coarse_step_warning
 from gala_mpi.envs.plants.stored_task import changed_parts, store_task, stored_conditions
 from gala_mpi.envs.plants.wiring import Task, load_task
@@ -74,7 +75,8 @@ class TaskFileKind(Kind):
     def check_condition(self, condition: Condition) -> None:
         """Read the task in it."""
         try:
-            self._as_played(self._task_in(condition))
+            task = self._as_played(self._task_in(condition))
+            check_limited(task, self.config.max_action_change, self.config.initial_action)
         except ValueError as error:
             raise ConfigError.because("env_kwargs", f"in the condition {condition.name}, {error}") from error
 
@@ -97,10 +99,15 @@ class TaskFileKind(Kind):
 
     def canonical_settings(self, resumed_env: str | None) -> dict[str, Any]:
         """A resume may spell the file's path in another way."""
+        limit = self.limit_settings()
         with contextlib.suppress(OSError):
             if resumed_env not in (None, self.config.env) and self._path.samefile(str(resumed_env)):
-                return {"env": resumed_env}
-        return {}
+                return {"env": resumed_env, **limit}
+        return limit
+
+    def limit_settings(self) -> dict[str, Any]:
+        """Those of [max_rates], from the values that the actions have during the warm-up."""
+        return limit_settings(self._task, self.config)
 
     def check(self, *, dry: bool = False) -> None:
         """Read the task and the plant's description. None of the plant's code runs."""

@@ -15,7 +15,7 @@ from gala_mpi.config.files import parse_toml
 from gala_mpi.envs.plants import series, task_conditions
 from gala_mpi.envs.plants.formula import Formula, parse_formula
 from gala_mpi.envs.plants.plant import PLANTS, PlantModel, Timing, Value, plant_kind
-from gala_mpi.envs.plants.tables import ROUNDING, Table, as_number, as_range, as_seconds, is_whole, wrong
+from gala_mpi.envs.plants.tables import ROUNDING, Table, as_number, as_range, as_seconds, is_whole, nearest, wrong
 from gala_mpi.errors import ConfigError
 from gala_mpi.formats import check_format
 from gala_mpi.text_files import excerpt, read_lines
@@ -25,7 +25,7 @@ LARGEST_BYTES = 2**20
 MOST_STEPS = {"duration": 10**9, "warm_up": 10**9, "solver_step": 10**6}
 TIMES = ("period", "duration", "warm_up", "solver_step")
 SINGLE_KEYS = ("format", *TIMES, "observe", "reward", "failure_reward", "fail_when", "end_when")
-NAMED_SECTIONS = ("actions", "parameters", "random", "set_points")
+NAMED_SECTIONS = ("actions", "parameters", "random", "set_points", "max_rates")
 
 Range = tuple[float, float]
 
@@ -49,6 +49,7 @@ class TaskFile:
     set_points: dict[str, Range]
     series: series.Series | None
     conditions: list[Condition]
+    max_rates: dict[str, float]
 
 
 @contextlib.contextmanager
@@ -91,6 +92,7 @@ def read_task_file(path: Path, condition: Condition | None = None) -> TaskFile:
         model=_model(top, timing),
         series=series.Series(_section(top, "series", series.KEYS)) if "series" in top else None,
         conditions=conditions,
+        max_rates={name: _max_rate(name, value, actions) for name, value in top.named("max_rates").items()},
     )
 
 
@@ -193,6 +195,15 @@ def _parameter(name: str, value: Any) -> Value:
     if isinstance(value, str):
         return value
     return float(value) if isinstance(value, bool) else as_number(f"[parameters] {name}", value)
+
+
+def _max_rate(name: str, value: Any, actions: dict[str, Range]) -> float:
+    label = f"[max_rates] {excerpt(name)}"
+    if name not in actions:
+        raise ValueError(f"{label} is not in [actions]; {nearest(name, actions)}")
+    if (rate := as_number(label, value)) <= 0:
+        raise wrong(label, value, "a change per second above 0")
+    return rate
 
 
 def _set_point(name: str, value: Any) -> Range:

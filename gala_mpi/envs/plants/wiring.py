@@ -153,6 +153,7 @@ class Task:
             sorted(file.random.items()),
             sorted(file.set_points.items()),
             self.series_starts(evaluation=False),
+            *sorted(file.max_rates.items()),
         ]
         digests = {"task": hashlib.sha256(json.dumps(content).encode()).hexdigest(), "plant": file.model.digest()}
         if file.series:
