@@ -1,4 +1,4 @@
-"""Write the results of the suite and of time_to_policy.py from their raw files into the README and docs/results.
+"""Write the results of learning from their raw files into the README and docs/results, and draw the plants' curves.
 
     python benchmarks/learning/publish.py
 
@@ -13,13 +13,16 @@ import argparse
 import functools
 import json
 import re
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from suite.peers import DROQ
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from real_plants import curves, records
+from suite.peers import DROQ, SMALL_DROQ
 from suite.results import PEER, aggregate, read, tables
 from suite.tasks import DISCRETE, TASKS
 
@@ -82,6 +85,14 @@ PEERS = {
     "SBX's SAC": ("sbx-sac", 1),
     "stable-baselines3's SAC": ("sb3-sac", 1),
 }
+# The same for the runs with 8 simulators, and the titles of their tasks.
+WITH_8 = {
+    "gala-mpi's model-based": ("model-based", 8),
+    "gala-mpi's SAC": ("sac", 8),
+    "SBX's DroQ": (DROQ, 1),
+    "SBX's DroQ, small": (SMALL_DROQ, 1),
+}
+TASKS_WITH_8 = {"pendulum": "Pendulum", "heater": "Heater", "cstr": "Cstr"}
 
 
 def markdown(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -173,6 +184,29 @@ def time_table(task: str) -> str:
     return markdown(["Program", "Seconds at 1 s a step", "Seconds at 100 ms a step", "Median steps, at 1 s"], rows)
 
 
+def time_with_8_table() -> str:
+    """The times of all seeds that have been run with 8 simulators."""
+    runs = [json.loads(line) for line in (RESULTS / "time-to-policy-8.jsonl").read_text("utf-8").splitlines()]
+    runs.sort(key=lambda row: row["run"]["seed"])
+    rows = []
+    for title, program in WITH_8.items():
+        if own := [row for row in runs if (row["run"]["program"], row["run"]["ranks"]) == program]:
+            rows.append([title, *(_listed([row for row in own if row["run"]["task"] == one]) for one in TASKS_WITH_8)])
+    return markdown(["Seconds at 1 s a step", *TASKS_WITH_8.values()], rows)
+
+
+def plants_table() -> str:
+    """Every player's last returns on the real plants."""
+    header, *rows = curves.table(records.read(RESULTS / "plants.jsonl"))
+    return markdown(header, rows)
+
+
+def imagination_lead() -> str:
+    """The range over the sizes of the kernel's lead over JAX."""
+    ratios = [size["ratio"] for size in json.loads((RESULTS / "imagined-steps.json").read_text("utf-8"))["sizes"]]
+    return f"{min(ratios):.1f} to {max(ratios):.1f}"
+
+
 def straggler_table() -> str:
     """PPO's times on Pendulum if one rank is half as fast as the others."""
     rows = []
@@ -244,6 +278,9 @@ GENERATED: dict[str, Callable[[], str]] = {
     "time, pendulum": partial(time_table, "pendulum"),
     "time, double pendulum": partial(time_table, "doublependulum"),
     "time, straggler": straggler_table,
+    "time, 8 simulators": time_with_8_table,
+    "plants": plants_table,
+    "imagined steps": imagination_lead,
 }
 
 
@@ -262,6 +299,7 @@ def main() -> None:
     """The command line. The exit code is 2 if a page asks for something unknown."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.parse_args()
+    curves.draw(records.read(RESULTS / "plants.jsonl"), ROOT / "docs" / "figures" / "plants.svg")
     for page in PAGES:
         before = page.read_text("utf-8")
         try:

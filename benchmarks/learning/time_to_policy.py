@@ -3,18 +3,19 @@
     mpirun -n 32 python benchmarks/learning/time_to_policy.py sac ppo --tasks pendulum --step-s 1 0.1
     mpirun -n 32 python benchmarks/learning/time_to_policy.py ppo --step-s 0.1 --settings '{"straggler": 2}'
     python benchmarks/learning/time_to_policy.py sb3-sac sbx-sac sbx-tqc sbx-droq sbx-crossq --step-s 1 0.1
+    mpirun -n 8 python benchmarks/learning/time_to_policy.py model-based --tasks heater cstr --first-evaluation 100
+    python benchmarks/learning/time_to_policy.py sbx-droq --tasks heater cstr --first-evaluation 100 --simulators 8
 
 Each rank has one simulator. The policy of rank 0 plays the suite's episodes, each time the steps have grown by a tenth.
-A peer has 32 simulators, and does not sleep: its time is its processor time without evaluations, plus the longest of 32
-drawn durations for each step. `waiting_s` is that second part, which no faster processor would shorten.
+A peer has --simulators, and does not sleep: its time is its processor time without evaluations, plus the longest of so
+many drawn durations for each step. `waiting_s` is that second part, which no faster processor would shorten.
 
-Each run adds a line of JSON to --out, and is skipped if it has one. SBX needs benchmarks/speed/peers/setup.sh.
+Each run adds a line of JSON to --out, and is skipped if it has one. SBX and cstr need benchmarks/speed/peers/setup.sh.
 """
 
 from __future__ import annotations
 
 import argparse
-import copy
 import json
 import sys
 import tempfile
@@ -30,71 +31,85 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.host import machine
+from real_plants.catalogue import PLANTS
+from real_plants.players import greedy, snapshot
 from slow_pendulum import MEAN_S, SIGMA, Slow
 from suite.peers import PEERS, make_peer
 from suite.plants import Array
-from suite.tasks import TASKS, evaluate
+from suite.tasks import TASKS, Task, evaluate
 from suite.trainers import meet
 
 import gala_mpi
-from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
 
 SIMULATORS, FIRST_EVALUATION, GROWTH = 32, 400, 1.1
 
 
+@dataclass(frozen=True)
+class Goal:
+    """The `score` to reach on a task. Unless that `is_scaled`, a peer plays it behind `VecNormalize`."""
+
+    task: Task
+    score: float
+    is_scaled: bool
+
+
+# No learner reaches the controllers of the two plants soon, so these ask for nine tenths of their gain.
+GOALS = {
+    "pendulum": Goal(TASKS["pendulum"], 1.0, is_scaled=True),
+    "doublependulum": Goal(TASKS["doublependulum"], 1.0, is_scaled=True),
+    "heater": Goal(TASKS["heater"], 0.9, is_scaled=False),
+    "cstr": Goal(PLANTS["cstr"].task, 0.9, is_scaled=False),
+}
+
+
 @dataclass
 class Judge:
-    """Evaluates when that is due. The threshold is the task's reference."""
+    """Evaluates when that is due."""
 
-    task: str
-    next_steps: float = FIRST_EVALUATION
+    goal: Goal
+    next_steps: float
     steps: int = 0
     mean_return: float = -np.inf
 
     def look(self, steps: int, act: Callable[[Array], Any]) -> None:
         self.steps, self.next_steps = steps, GROWTH * steps
-        self.mean_return = evaluate(TASKS[self.task], Path(), act)
+        self.mean_return = evaluate(self.goal.task, Path(), act)
 
     @property
     def reached(self) -> bool:
-        return self.mean_return >= TASKS[self.task].reference
+        return self.goal.task.score(self.mean_return) >= self.goal.score
 
     @property
     def result(self) -> dict[str, Any]:
-        return {"reached": self.reached, "steps": self.steps, "mean_return": round(self.mean_return, 1)}
+        return {"reached": self.reached, "steps": self.steps, "mean_return": round(self.mean_return, 3)}
 
 
 class Watch(gala_mpi.Callback):
     """Rank 0 evaluates, while the clock and the other ranks go on."""
 
-    def __init__(self, judge: Judge) -> None:
+    def __init__(self, judge: Judge, most_s: float) -> None:
         self.judge, self.seconds, self.ratio = judge, 0.0, 0.0
+        self.most_s = most_s
 
     def on_update(self, state: gala_mpi.TrainingState) -> None:
         if state.rank or self.judge.reached or state.total_steps < self.judge.next_steps:
             return
-        rank, policy = state._rank, copy.copy(state._rank.policy)
-        policy.inputs = NormalisedInputs(rank.simulators.observations, rank.parts.moments, "relative")
         self.seconds, self.ratio = state.time_s, state.losses.get("replay_ratio", 0.0)
-        with torch.no_grad():
-            decode = rank.simulators.actions.decode
-            self.judge.look(
-                state.total_steps,
-                lambda seen: decode(policy.distribution.mode(policy(torch.from_numpy(seen))[0]).numpy()),
-            )
-        if self.judge.reached:
+        self.judge.look(state.total_steps, greedy(snapshot(state)))
+        if self.judge.reached or self.seconds >= self.most_s:
             state.stop()
 
 
-def ours(program: str, task: str, seed: int, step_s: float, settings: dict[str, Any]) -> dict[str, Any]:
-    """With the task's budget in the suite, or SAC's default. Collective."""
+def ours(program: str, watch: Watch, seed: int, step_s: float, settings: dict[str, Any]) -> dict[str, Any]:
+    """PPO has the task's budget in the suite, and the others their defaults. Collective."""
     from mpi4py.MPI import COMM_WORLD
 
     meet()
     settings = dict(settings)
     straggler = settings.pop("straggler", 1)
     step_s *= straggler if COMM_WORLD.rank == COMM_WORLD.size - 1 else 1
-    watch, budget = Watch(Judge(task)), {"total_steps": TASKS[task].steps} if program == "ppo" else {}
+    task = watch.judge.goal.task
+    budget = {"total_steps": task.steps} if program == "ppo" else {}
     with tempfile.TemporaryDirectory() as scratch:
         given = {
             "algorithm": program,
@@ -104,36 +119,38 @@ def ours(program: str, task: str, seed: int, step_s: float, settings: dict[str, 
             **budget,
             **settings,
         }
-        gala_mpi.train(
-            lambda: Slow(TASKS[task].make(Path()), step_s / MEAN_S), callbacks=[watch], verbose=False, **given
-        )
+        gala_mpi.train(lambda: Slow(task.make(Path()), step_s / MEAN_S), callbacks=[watch], verbose=False, **given)
     return watch.judge.result | {"seconds": round(watch.seconds, 1), "replay_ratio": round(watch.ratio, 1)}
 
 
-def peer(program: str, task: str, seed: int, most_s: float) -> tuple[dict[str, Any], float, float]:
+def peer(program: str, judge: Judge, seed: int, simulators: int, most_s: float) -> tuple[dict[str, Any], float, float]:
     """The result, its processor seconds, and its wait for simulators with a mean step of 1 s. Local."""
-    from stable_baselines3.common.vec_env import DummyVecEnv
+    from stable_baselines3.common.vec_env import DummyVecEnv, VecNormalize
 
-    judge, spent_s = Judge(task), 0.0
-    model = make_peer(program, DummyVecEnv([lambda: TASKS[task].make(Path())] * SIMULATORS), seed)
+    spent_s = 0.0
+    plain = DummyVecEnv([lambda: judge.goal.task.make(Path())] * simulators)
+    normalised = VecNormalize(plain)
+    model = make_peer(program, plain if judge.goal.is_scaled else normalised, seed)
+
+    def act(seen: Array) -> Any:
+        return model.predict(seen if judge.goal.is_scaled else normalised.normalize_obs(seen), deterministic=True)[0]
+
     durations, waits = np.random.default_rng(seed), list[float]()
     while not judge.reached and spent_s + sum(waits) < most_s:
         began_s = time.process_time()
         model.learn(int(judge.next_steps) - judge.steps, reset_num_timesteps=False)
         spent_s += time.process_time() - began_s
-        judge.look(model.num_timesteps, lambda seen: model.predict(seen, deterministic=True)[0])
-        rounds = judge.steps // SIMULATORS - len(waits)
-        waits += durations.lognormal(-(SIGMA**2) / 2, SIGMA, (rounds, SIMULATORS)).max(1).tolist()
+        judge.look(model.num_timesteps, act)
+        rounds = judge.steps // simulators - len(waits)
+        waits += durations.lognormal(-(SIGMA**2) / 2, SIGMA, (rounds, simulators)).max(1).tolist()
     return judge.result, spent_s, sum(waits)
 
 
-def main() -> None:
-    """Make the runs that are missing."""
-    from mpi4py.MPI import COMM_WORLD
-
+def options() -> argparse.ArgumentParser:
+    """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("programs", nargs="+", choices=["sac", "ppo", *PEERS])
-    parser.add_argument("--tasks", nargs="+", choices=["pendulum", "doublependulum"], default=["pendulum"])
+    parser.add_argument("programs", nargs="+", choices=["sac", "ppo", "model-based", *PEERS])
+    parser.add_argument("--tasks", nargs="+", choices=GOALS, default=["pendulum"])
     parser.add_argument("--step-s", nargs="+", type=float, default=[1.0])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument(
@@ -142,11 +159,20 @@ def main() -> None:
         default={},
         help="JSON: keywords of gala_mpi.train, and straggler, a factor on the last rank's step time",
     )
+    parser.add_argument("--simulators", type=int, default=SIMULATORS, help="of a peer")
+    parser.add_argument("--first-evaluation", type=int, default=FIRST_EVALUATION, help="after so many steps")
     parser.add_argument(
-        "--most-s", type=float, default=3600, help="seconds at 1 s a step after which a peer is given up"
+        "--most-s", type=float, default=3600, help="seconds after which a run is given up; a peer's at 1 s a step"
     )
     parser.add_argument("--out", type=Path, default=Path("time-to-policy.jsonl"))
-    args, trained = parser.parse_args(), {}
+    return parser
+
+
+def main() -> None:
+    """Make the runs that are missing."""
+    from mpi4py.MPI import COMM_WORLD
+
+    args, trained = options().parse_args(), {}
     torch.set_num_threads(1)
     done = COMM_WORLD.bcast(
         [json.loads(line)["run"] for line in args.out.read_text().splitlines()] if args.out.exists() else []
@@ -160,17 +186,22 @@ def main() -> None:
             "step_s": step_s,
             **args.settings,
         }
+        if args.first_evaluation != FIRST_EVALUATION:
+            run["first_evaluation"] = args.first_evaluation
+        if program in PEERS and args.simulators != SIMULATORS:
+            run["simulators"] = args.simulators
         if run in done:
             if COMM_WORLD.rank == 0:
                 print(*run.values(), f"is already in {args.out}; to repeat it, give another --out", flush=True)
             continue
+        judge = Judge(GOALS[task], args.first_evaluation)
         if program in PEERS:
             if (key := (program, task, seed)) not in trained:
-                trained[key] = peer(*key, args.most_s)
+                trained[key] = peer(program, judge, seed, args.simulators, args.most_s)
             result, spent_s, waits = trained[key]
             result = result | {"seconds": round(spent_s + step_s * waits, 1), "waiting_s": round(step_s * waits, 1)}
         else:
-            result = ours(program, task, seed, step_s, args.settings)
+            result = ours(program, Watch(judge, args.most_s), seed, step_s, args.settings)
         if COMM_WORLD.rank == 0:
             print(*run.values(), result, flush=True)
             with args.out.open("a") as file:

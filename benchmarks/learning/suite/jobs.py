@@ -42,21 +42,26 @@ def build(name: str, folder: Path) -> None:
         raise ValueError(f"cannot build {name}; install CMake and gfortran, or leave it out of --tasks") from None
 
 
+def run_module(words: list[str], ranks: int, timeout_s: float) -> int:
+    """Run a module of benchmarks/learning with its arguments on so many ranks; returns the exit code."""
+    command = [sys.executable, "-m", *words]
+    if ranks > 1:
+        command[:1] = launcher(), "-n", str(ranks), sys.executable, "-m", "mpi4py"
+    variables = for_any_launcher()
+    paths = [str(ROOT / "benchmarks" / "learning"), str(ROOT / "benchmarks"), os.environ.get("PYTHONPATH")]
+    variables |= {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "OMP_NUM_THREADS": "1"}
+    # -P: a checkout in the working directory must not hide the installed package.
+    command.insert(command.index(sys.executable) + 1, "-P")
+    return subprocess.run(command, env=variables, stdin=subprocess.DEVNULL, timeout=timeout_s, check=False).returncode
+
+
 def launch(runs: list[Run], folder: Path, out: Path) -> int:
     """Make runs of the same size in one job; returns its exit code."""
     (folder / "plan.jsonl").write_text("")
     for run in runs:
         append(folder / "plan.jsonl", run)
-    command = [sys.executable, "-m", "suite.trainers", str(folder), str(out.resolve())]
-    if runs[0].ranks > 1:
-        command[:1] = launcher(), "-n", str(runs[0].ranks), sys.executable, "-m", "mpi4py"
-    variables = for_any_launcher()
-    paths = [str(ROOT / "benchmarks" / "learning"), str(ROOT / "benchmarks"), os.environ.get("PYTHONPATH")]
-    variables |= {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "OMP_NUM_THREADS": "1"}
     timeout_s = RUN_WITHIN_S * len(runs) * max(runs[0].budget_factor, 1)
-    # -P: a checkout in the working directory must not hide the installed package.
-    command.insert(command.index(sys.executable) + 1, "-P")
-    return subprocess.run(command, env=variables, stdin=subprocess.DEVNULL, timeout=timeout_s, check=False).returncode
+    return run_module(["suite.trainers", str(folder), str(out.resolve())], runs[0].ranks, timeout_s)
 
 
 def make_runs(runs: list[Run], out: Path) -> int:

@@ -42,6 +42,8 @@ class Task:
     """So many steps of an untrained policy are given to --replay-from."""
     mix_delay_s: float = 0.0
     """Each mix takes so much more processor time, as on a slow link."""
+    first_seed: int = FIRST_SEED
+    """That of the first evaluation episode."""
 
     def score(self, mean_return: float) -> float:
         """Not clipped: below 0 is worse than the baseline."""
@@ -114,7 +116,7 @@ def evaluate(task: Task, built: Path, act: Callable[[Array], Any]) -> float:
     """
     with ExitStack() as stack:
         envs = [stack.enter_context(task.make(built)) for _ in range(task.episodes)]
-        seen = [env.reset(seed=seed)[0] for seed, env in enumerate(envs, FIRST_SEED)]
+        seen = [env.reset(seed=seed)[0] for seed, env in enumerate(envs, task.first_seed)]
         running = list(range(task.episodes))
         total = 0.0
         while running:
