@@ -51,6 +51,7 @@ nav:
   - Troubleshooting: troubleshooting.md
   - Results:
       - Summary: results/index.md
+      - Real plants: results/plants.md
       - Task suite: results/suite.md
       - Heuristics: results/heuristics.md
       - Time to a policy: results/time-to-policy.md
