@@ -18,6 +18,7 @@ from suite.results import Run
 # Among a run's settings, this key holds the constants that it overrides.
 CONSTANTS = "constants"
 HEADER = "| Heuristic | Reason | Mean score with it and without | Gain (95 % interval) |\n| --- | --- | --- | --- |"
+TITLES = {"ppo": "PPO", "sac": "SAC", "model-based": "Model-based"}
 # The scores of each task's seeds, with a heuristic and without it.
 Scores = dict[str, tuple[list[float], list[float]]]
 
@@ -56,12 +57,12 @@ class Ablation:
 
 def algorithms() -> list[str]:
     """Return the names of the algorithms that have ablations."""
-    return sorted(module.name for module in pkgutil.iter_modules(ablations.__path__))
+    return sorted(module.name.replace("_", "-") for module in pkgutil.iter_modules(ablations.__path__))
 
 
 def ablations_of(algorithm: str) -> list[Ablation]:
     """Return an algorithm's ablations, in the order of the table."""
-    return list(import_module(f"{ablations.__name__}.{algorithm}").ABLATIONS)
+    return list(import_module(f"{ablations.__name__}.{algorithm.replace('-', '_')}").ABLATIONS)
 
 
 @contextmanager
@@ -131,7 +132,7 @@ def time_share(seconds: Scores) -> float:
 
 def row(ablation: Ablation, algorithm: str, results: Sequence[Run]) -> str:
     """Return an ablation's row of the table. A gain is bold if its interval leaves out 0."""
-    start = f"| {algorithm.upper()}: {ablation.name} | {ablation.reason} |"
+    start = f"| {TITLES[algorithm]}: {ablation.name} | {ablation.reason} |"
     scores = measured(ablation, algorithm, results)
     if not scores:
         return f"{start} | not measured |"

@@ -41,6 +41,17 @@ class TimedHeater(Heater):
         return observation, reward + 100, truncated, False, info
 
 
+class NoisyHeater(Heater):
+    """Its thermometer errs by 2 K, and its set point jumps at every 40th step."""
+
+    def step(self, action: Array) -> tuple[Array, float, bool, bool, dict[str, Any]]:
+        if self.steps % 40 == 39:
+            self.state[1] = self.np_random.uniform(310, 350)
+        observation, *rest = super().step(action)
+        observation[0] += self.np_random.normal(0, 2)
+        return observation, *rest
+
+
 class Redesign(Design):
     """The design problem with its optimum on the opposite side."""
 

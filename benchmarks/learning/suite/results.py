@@ -12,7 +12,7 @@ import numpy as np
 
 from gala_mpi.inference.estimates import PERCENTILES, RESAMPLES, interquartile_mean
 from suite.peers import DROQ
-from suite.tasks import TASKS, TASKS_AND_PROBES
+from suite.tasks import TASKS_AND_PROBES
 
 PEER = "stable-baselines3"
 # A run is a peer's if its label starts with one of these.
@@ -93,8 +93,8 @@ def _column(runs: list[Run], tasks: list[str]) -> list[str]:
 def tables(runs: Sequence[Run]) -> Iterator[str]:
     """Markdown with every seed's score: one table of the tuning tasks, and one of those held out."""
     for held_out, title in ((False, "tuning task"), (True, "held-out task")):
-        if chosen := [run for run in runs if TASKS[run.task].held_out == held_out]:
-            tasks = [task for task in TASKS if any(run.task == task for run in chosen)]
+        if chosen := [run for run in runs if TASKS_AND_PROBES[run.task].held_out == held_out]:
+            tasks = [task for task in TASKS_AND_PROBES if any(run.task == task for run in chosen)]
             columns = [[title, "---", *tasks, "**IQM**", "runs below 0", "processor seconds per seed"]]
             for name in dict.fromkeys(run.column for run in chosen):
                 columns.append([name, "---", *_column([run for run in chosen if run.column == name], tasks)])

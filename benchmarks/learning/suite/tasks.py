@@ -85,9 +85,15 @@ TASKS = {
     "halfcheetah": Task("HalfCheetah-v5", 60_000, 4, -0.11972, 1500),
     "hopper": Task("Hopper-v5", 60_000, 10, 149.2, 1000, held_out=True),
 }
+# Set aside until the model-based learner's defaults were final. They count towards no score of the suite.
+FURTHER_TASKS = {
+    "lander": Task("LunarLanderContinuous-v3", 60_000, 10, -118.16, 200, held_out=True),
+    "swimmer": Task("Swimmer-v5", 60_000, 4, 2.921, 50, held_out=True),
+}
 # For ablations only.
 PROBES = {
     "timedheater": replace(TASKS["heater"], env="suite.probes:TimedHeater", baseline=10_999.4, reference=11_891.24),
+    "noisyheater": Task("suite.probes:NoisyHeater", 15_000, 20, -1166.9, -478.22),
     "redesign": replace(TASKS["design"], env="suite.probes:Redesign", init_from="design"),
     "continuedpendulum": replace(TASKS["invertedpendulum"], init_from="invertedpendulum"),
     "cartpole": Task("CartPole-v1", 30_000, 10, 22, 475),
@@ -101,7 +107,7 @@ PROBES = {
     "corridor": Task("suite.probes:Corridor", 20_000, 1, 0, 1),
     "recall": Task("suite.probes:Recall", 2000, 20, -8, 0),
 }
-TASKS_AND_PROBES = TASKS | PROBES
+TASKS_AND_PROBES = TASKS | FURTHER_TASKS | PROBES
 
 
 def solver(words: list[str]) -> gymnasium.Env[Any, Any]:
