@@ -27,7 +27,7 @@ from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import ConfigError
 
 if TYPE_CHECKING:
-    from gala_mpi.envs.plants.known_reward import KnownReward
+    from gala_mpi.envs.reward_terms import KnownReward
 
 Env = gymnasium.Env[Any, Any]
 Vector = VectorEnv[Any, Any, Any]

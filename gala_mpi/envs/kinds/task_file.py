@@ -15,12 +15,13 @@ from gala_mpi.config.conditions import Condition, combined
 from gala_mpi.config.keywords import keyword
 from gala_mpi.envs.instance import Instance, current_instance
 from gala_mpi.envs.kinds.kind import Kind
-from gala_mpi.envs.plants.known_reward import KnownReward, known_reward
+from gala_mpi.envs.plants.known_reward import known_reward
 from gala_mpi.envs.plants.plant_env import FAILED, PlantEnv
 from gala_mpi.envs.plants.rates import check_limited, limit_settings
 from gala_mpi.envs.plants.step_trial import coarse_step_warning
 from gala_mpi.envs.plants.stored_task import changed_parts, store_task, stored_conditions
 from gala_mpi.envs.plants.wiring import Task, load_task
+from gala_mpi.envs.reward_terms import KnownReward
 from gala_mpi.errors import ConfigError, at_home
 
 DURATION = "duration"

@@ -7,57 +7,15 @@ next observation's, however the plant has averaged it.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.plants.formula import COMPARISONS, Node, Operation, Reference
 from gala_mpi.envs.plants.wiring import Task
+from gala_mpi.envs.reward_terms import Action, Applied, KnownReward, Sensor, Term, leaves
 from gala_mpi.text_files import excerpt
 
 # Their values jump, so that a learned reward guides a policy better than their gradient of 0.
 JUMPING = (*COMPARISONS, "and", "or", "not")
-
-
-@dataclass(frozen=True)
-class Sensor:
-    """A number of the observation: after the step at `age` 0, before it at 1. A negative index counts from the end."""
-
-    index: int
-    age: int
-
-
-@dataclass(frozen=True)
-class Action:
-    """A number of the policy's action in the environment's units: of this step at `age` 0, of the one before at 1."""
-
-    index: int
-    age: int
-
-
-@dataclass(frozen=True)
-class Applied:
-    """An operator or a function of `formula`, other than those that jump."""
-
-    name: str
-    arguments: tuple[Term, ...]
-
-
-Term = float | Sensor | Action | Applied
-
-
-@dataclass(frozen=True)
-class KnownReward:
-    """The reward is `term` plus a rest, unless the plant fails. A wrapper may have made this untrue.
-
-    Attributes:
-        term: None if nothing of use is known.
-        obstacle: Why there is a rest, with the remedy. It is empty if there is none.
-        failure_reward: What a step earns instead if the plant fails in it.
-    """
-
-    term: Term | None
-    obstacle: str
-    failure_reward: float
 
 
 def known_reward(task: Task, config: EnvironmentConfig) -> KnownReward:
@@ -69,16 +27,6 @@ def known_reward(task: Task, config: EnvironmentConfig) -> KnownReward:
     if not is_whole and (config.wrapper or term is None or not leaves(term)):
         term = None
     return KnownReward(term, obstacle, task.file.failure_reward)
-
-
-def leaves(term: Term) -> list[Sensor | Action]:
-    """Return the sensors and actions that a term reads."""
-    if not isinstance(term, Applied):
-        return [term] if isinstance(term, Sensor | Action) else []
-    found = []
-    for argument in term.arguments:
-        found += leaves(argument)
-    return found
 
 
 class _Translation:

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from gala_mpi.envs.history import HistoryLayout
-from gala_mpi.envs.plants.known_reward import KnownReward, Sensor, Term, leaves
+from gala_mpi.envs.reward_terms import KnownReward, Sensor, Term, leaves
 from gala_mpi.envs.spaces import Actions, Array
 from gala_mpi.learning.algorithms.model_based.experience import Experience, Units
 from gala_mpi.learning.algorithms.model_based.program import Program, compile_term

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from gala_mpi.envs.history import HistoryLayout
-from gala_mpi.envs.plants.known_reward import Action, Applied, Sensor, Term
+from gala_mpi.envs.reward_terms import Action, Applied, Sensor, Term
 from gala_mpi.envs.spaces import Actions
 from gala_mpi.learning.algorithms.model_based.experience import Units
 
