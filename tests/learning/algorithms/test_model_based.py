@@ -142,16 +142,14 @@ def test_unusual_states_cost_only_if_they_end_episodes_that_pay(reward, ends_at_
     assert (Imagination(fitted(rows), Evidence(), 0.99)._objective.peril > 0) == is_perilous
 
 
-def test_imagined_errors_are_as_large_as_those_on_unseen_steps():
-    def noisy(states, actions, generator):
-        return 0.1 * generator.standard_normal(states.shape)
+def test_rollouts_have_the_noise_of_a_sensor_but_not_the_jumps_of_a_set_point():
+    def noise_and_jumps(states, actions, generator):
+        return np.column_stack([0.1 * generator.standard_normal(len(states)), np.arange(len(states)) % 40 == 0])
 
-    fit = fitted(single_steps(8, noisy, tracking))
-    evidence = Evidence()
-    own_errors = Imagination(fit, evidence, 0.99)._errors.abs().mean()
-    evidence.test(fit.plant, fit.reward, experience_of(single_steps(99, noisy, tracking, 1), fit.experience.units))
-    assert evidence.step_error > own_errors
-    assert Imagination(fit, evidence, 0.99)._errors.abs().mean() == pytest.approx(evidence.step_error, rel=0.1)
+    fit = fitted(single_steps(400, noise_and_jumps, tracking))
+    errors = Imagination(fit, Evidence(), 0.99)._errors.numpy() * fit.experience.units.change
+    assert errors[:, 0].std() == pytest.approx(0.085, abs=0.015)
+    assert np.abs(errors[:, 1]).max() < 0.01
 
 
 def test_exploration_falls_only_while_the_model_predicts_well():

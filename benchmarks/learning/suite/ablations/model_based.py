@@ -7,14 +7,14 @@ from suite.ablation import Ablation
 HEURISTICS = "gala_mpi.learning.algorithms.model_based.heuristics:HEURISTICS"
 # So the clock plays no part.
 FIXED_RATIO = {"replay_ratio": 1}
-# With the usual share of PPO's budget, these are solved without most heuristics.
-EASY_TASKS = {"gantry", "pendulum"}
+# Of PPO's budget. With 0.04, the gantry and the pendulum are solved without most heuristics.
+SHARES = {"gantry": 0.005, "pendulum": 0.015}
 
 
 def experiment(name: str, reason: str, task: str, **switched_off: Any) -> Ablation:
     """Return the ablation that gives these fields of `Heuristics` other values."""
     constants = {f"{HEURISTICS}.{field}": value for field, value in switched_off.items()}
-    share = 0.015 if task in EASY_TASKS else 0.04
+    share = SHARES.get(task, 0.04)
     return Ablation(name, reason, task, constants=constants, given=FIXED_RATIO, budget_factor=share)
 
 
@@ -28,8 +28,13 @@ ABLATIONS = [
     experiment("4 fits for a policy step", "They are cheaper.", "pendulum", fits_per_step=1),
     experiment("rollouts beyond real episodes", "The next fall is in sight.", "invertedpendulum", extrapolation=1),
     experiment("shrinking horizon", "Long rollouts of a poor model mislead.", "ks", horizon_shrinkage=0.0),
-    experiment("replayed errors", "Rollouts have the plant's noise.", "noisyheater ks", disturbance=0.0),
-    experiment("enlarged errors", "A fit hides its own.", "ks", most_enlargement=1.0),
+    experiment(
+        "replayed errors",
+        "A policy must not amplify noise. Without them Cdr's cost was 1.4 to 3.2 times as high.",
+        "noisyheater",
+        disturbance=0.0,
+    ),
+    experiment("clipped errors", "No policy can foresee a jump.", "noisyheater", error_limit=1e9),
     experiment("even weights of starts", "Bad starts drown fine control.", "gantry", evenness=0.0),
     experiment("limit on gradients", "Some rollouts' explode.", "pendulum", gradient_limit=1e9),
     experiment("cost of doubt", "Large and abrupt actions exploit errors.", "ks", effort=0.0, roughness=0.0),

@@ -14,7 +14,7 @@ import torch
 
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.model_based.experience import Experience
-from gala_mpi.learning.algorithms.model_based.fitting import errors_of, known_changes
+from gala_mpi.learning.algorithms.model_based.fitting import known_changes
 from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.model_based.world import Plant, Reward, features_of
 
@@ -26,7 +26,7 @@ LARGEST_ERROR = 3.0
 # Sensors that stand still count as moving by this, in units of their usual change.
 LEAST_MOVEMENT = 0.01
 # The columns of `Evidence.sums`: the weight of all tests so far, and what is summed with it.
-WEIGHT, SENSOR_ERROR, REWARD_ERROR, PREDICTED_REWARD, UNSEEN_REWARD, STEP_ERROR = range(6)
+WEIGHT, SENSOR_ERROR, REWARD_ERROR, PREDICTED_REWARD, UNSEEN_REWARD = range(5)
 
 
 class Evidence:
@@ -35,7 +35,7 @@ class Evidence:
     def __init__(self) -> None:
         self.plant_errors = np.zeros(len(HEURISTICS.flexibilities))
         self.reward_errors = np.zeros(len(HEURISTICS.flexibilities))
-        self.sums = np.zeros(6)
+        self.sums = np.zeros(5)
 
     @property
     def plant_flexibility(self) -> float:
@@ -57,11 +57,6 @@ class Evidence:
         """The steps of a rollout. Before the first test the sensors' error counts as 1."""
         error = self._mean(SENSOR_ERROR, untested=1.0)
         return math.ceil(HEURISTICS.longest_horizon / (1 + HEURISTICS.horizon_shrinkage * error))
-
-    @property
-    def step_error(self) -> float:
-        """The mean absolute error of the sensors' change in one step. It is 0 before the first test."""
-        return self._mean(STEP_ERROR, untested=0.0)
 
     @property
     def ignorance(self) -> float:
@@ -106,9 +101,8 @@ class Evidence:
         predicted = reward.with_flexibility(self.reward_flexibility).of(imagined)[0][is_real]
         real = rewards[paths][is_real]
         reward_error = (predicted - real).abs().mean().clamp(max=LARGEST_ERROR)
-        mean_rewards = unseen.units.reward * predicted.mean(), unseen.units.reward * real.mean()
-        step_error = errors_of(plant.with_flexibility(self.plant_flexibility), unseen).abs().mean()
-        _fade(self.sums, [1, plant_errors[chosen], reward_error, *mean_rewards, step_error.clamp(max=LARGEST_ERROR)])
+        unit = unseen.units.reward
+        _fade(self.sums, [1, plant_errors[chosen], reward_error, unit * predicted.mean(), unit * real.mean()])
         _fade(self.plant_errors, plant_errors.tolist())
         _fade(self.reward_errors, reward_errors.tolist())
 

@@ -93,13 +93,6 @@ def known_changes(experience: Experience, plant: Plant) -> torch.Tensor:
     return changes
 
 
-@torch.no_grad()
-def errors_of(plant: Plant, experience: Experience) -> torch.Tensor:
-    """Return what the real changes (n, D) add to the predicted ones; 0 at a termination."""
-    errors = experience.changes - plant.change(experience.windows, experience.actions)
-    return errors * ~experience.terminated[:, None]
-
-
 def _fit_plant(experience: Experience, networks: Networks) -> Plant:
     ordinary = ~experience.terminated
     inputs = torch.cat([experience.windows, experience.actions], 1)[ordinary]

@@ -1,6 +1,6 @@
 """The model-based learner's heuristics, each with its reason and the value that switches it off. Local.
 
-None has an ablation yet. Costs are in deviations of the rewards.
+docs/results/heuristics.md has their effects. Costs are in deviations of the rewards.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ class Heuristics:
     horizon_shrinkage: float = 5.0
     """The horizon is divided by 1 plus so many times the error of the sensors on unseen steps. Off: 0."""
     disturbance: float = 1.0
-    """Rollouts get this share of the errors that the model made after their real start. So they have the plant's noise
-    and the jumps of its set points. Off: 0."""
-    most_enlargement: float = 4.0
-    """Those errors are enlarged up to so many times, to their size on unseen steps: a fit hides its own. Off: 1."""
+    """Rollouts get this share of the errors that the model made after their real start. So a policy learns not to
+    amplify the sensors' noise. Off: 0."""
+    error_limit: float = 2.0
+    """Those errors are clipped at so many times their median, since no policy can foresee a jump. Off: infinite."""
     evenness: float = 1.0
     """A rollout's weight falls with this power of its cost, so that bad starts do not drown fine control. Off: 0."""
     gradient_limit: float = 3.0

@@ -7,7 +7,7 @@ import torch
 
 from gala_mpi.learning.algorithms.model_based.evidence import Evidence
 from gala_mpi.learning.algorithms.model_based.experience import Experience
-from gala_mpi.learning.algorithms.model_based.fitting import Fit, errors_of
+from gala_mpi.learning.algorithms.model_based.fitting import Fit, known_changes
 from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Autograd
 from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.model_based.losses import Objective, Starts
@@ -35,9 +35,8 @@ class Imagination:
         self._steps = min(evidence.horizon, HEURISTICS.extrapolation * len(self._paths))
         self._plant = fit.plant.with_flexibility(evidence.plant_flexibility)
         self._reward = fit.reward.with_flexibility(evidence.reward_flexibility)
-        errors = errors_of(self._plant, experience)
-        optimism = evidence.step_error / (float(errors.abs().mean()) + TINY)
-        self._errors = HEURISTICS.disturbance * min(max(optimism, 1), HEURISTICS.most_enlargement) * errors
+        predicted = self._plant.change(experience.windows, experience.actions)
+        self._errors = HEURISTICS.disturbance * _noise_in(known_changes(experience, self._plant) - predicted)
 
         sensors = self._plant.layout.observation_columns
         lowest, highest = _safe_range(experience, sensors)
@@ -64,6 +63,13 @@ class Imagination:
         within_paths[:] = torch.where(self._on_path[:, starts], self._paths[:, starts], within_paths)
         batch = Starts(experience.windows[starts], self._errors[sources])
         return gradients.of_policy(self._plant, self._reward, actor, self._objective, batch)
+
+
+def _noise_in(errors: torch.Tensor) -> torch.Tensor:
+    """Return the errors (n, D) without their outliers and their mean."""
+    limits = HEURISTICS.error_limit * errors.abs().median(0).values
+    clipped = errors.clamp(-limits, limits)
+    return clipped - clipped.mean(0)
 
 
 def _safe_range(experience: Experience, sensors: slice) -> tuple[torch.Tensor, torch.Tensor]:
