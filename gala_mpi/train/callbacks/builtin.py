@@ -109,7 +109,7 @@ class ProgressDisplay(_Display):
 
     def on_update(self, state: TrainingState) -> None:
         """Keep the reward of the policy before it has learned."""
-        if "entropy" not in self._rank.position.metrics or math.isnan(self._first):
+        if "policy_loss" not in self._rank.position.metrics or math.isnan(self._first):
             self._first = self._reward()
 
     def _reward(self) -> float:

@@ -1,5 +1,7 @@
 """The model-based learner: its fits, its evidence, and whole runs on one rank."""
 
+from types import SimpleNamespace
+
 import gymnasium
 import numpy as np
 import pytest
@@ -22,6 +24,7 @@ from gala_mpi.learning.algorithms.model_based.imagination import Imagination
 from gala_mpi.learning.algorithms.model_based.regression import ridge
 from gala_mpi.learning.algorithms.model_based.world import features_of
 from gala_mpi.learning.algorithms.off_policy.replay import Replay
+from gala_mpi.train.callbacks.builtin import ProgressDisplay
 from gala_mpi.train.settings.resolve import resolve
 
 LAYOUT = HistoryLayout(2, 1, 0, 0)
@@ -319,3 +322,15 @@ class Wide(Tank):
 def test_a_refusal_names_the_algorithm_to_use(given, words):
     with pytest.raises(ConfigError, match=f"model-based learner .*{words}.*--algorithm ppo"):
         started(**given)
+
+
+def test_the_progress_line_keeps_the_reward_from_before_the_first_gradient_step():
+    algorithm, _ = started(learning_starts=8)
+    position = SimpleNamespace()
+    progress = ProgressDisplay(SimpleNamespace(position=position, parts=SimpleNamespace(run_table=None)))
+    rewards = []
+    for update in train(algorithm, 12):
+        position.metrics = update.metrics
+        rewards.append(update.metrics["reward_per_step"])
+        progress.on_update(None)
+    assert progress._rewards() == f"reward per step {rewards[-1]:.4g} (at first {rewards[6]:.4g})"
