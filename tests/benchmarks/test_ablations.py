@@ -59,7 +59,10 @@ def test_the_interval_is_welchs():
 def test_a_row_claims_no_more_than_was_measured():
     clear = results_of(ONE, [1.0, 1.01], [0.0, 0.01])
     assert "**+1.00**" in row(ONE, "ppo", clear)
-    assert "**" not in row(ONE, "ppo", results_of(ONE, [1.0, 0.2], [0.0, 0.8]))
+    unclear = results_of(ONE, [1.0, 0.2], [0.0, 0.8])
+    assert "**" not in row(ONE, "ppo", unclear)
+    assert "unproven" in row(ONE, "ppo", unclear) and "unproven" not in row(ONE, "ppo", clear)
+    assert "a guard" in row(replace(ONE, guard=True), "ppo", unclear)
     assert "not measured" in row(ONE, "ppo", clear[:-1])
     assert "never triggered" in row(ONE, "ppo", results_of(ONE, [1.0, 0.5], [1.0, 0.5]))
     assert "not measured" in row(ONE, "ppo", [*clear[:-1], replace(clear[-1], version="later")])

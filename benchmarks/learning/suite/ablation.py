@@ -42,6 +42,8 @@ class Ablation:
     seeds: int = 3
     timed: bool = False
     """Whether the heuristic is to save time, so that its row compares that too."""
+    guard: bool = False
+    """Whether its reason is a case that must not go wrong, so that it stays without a clear gain."""
 
     def pairs(self, algorithm: str, version: str) -> Iterator[tuple[Run, Run]]:
         """Yield the runs with the heuristic and without it, for each seed and task."""
@@ -135,7 +137,7 @@ def row(ablation: Ablation, algorithm: str, results: Sequence[Run]) -> str:
     start = f"| {TITLES[algorithm]}: {ablation.name} | {ablation.reason} |"
     scores = measured(ablation, algorithm, results)
     if not scores:
-        return f"{start} | not measured |"
+        return f"{start} | {'a guard' if ablation.guard else 'not measured'} |"
     if all(with_it == without for with_it, without in scores.values()):
         return f"{start} never triggered on {', '.join(scores)} | not measured |"
     parts = [f"{task} {mean(with_it):z.2f}, {mean(without):z.2f}" for task, (with_it, without) in scores.items()]
@@ -149,4 +151,6 @@ def row(ablation: Ablation, algorithm: str, results: Sequence[Run]) -> str:
     effect += f" ± {margin:.2f}"
     if ablation.timed:
         effect += f", in {time_share(measured(ablation, algorithm, results, 'processor_s')):.2f} of the time"
+    elif gain <= margin:
+        effect += ", a guard" if ablation.guard else ", unproven"
     return f"{start} {'; '.join(parts)} ({', '.join(conditions)}) | {effect} |"

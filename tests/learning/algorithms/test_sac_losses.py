@@ -11,9 +11,7 @@ from gala_mpi.learning.algorithms.off_policy.replay import Batch
 from gala_mpi.learning.algorithms.sac import losses
 from gala_mpi.learning.algorithms.sac.gradients import Autograd, Fused
 
-WEIGHTS = losses.Weights(
-    temperature=0.2, entropy_baseline=-1, target_pessimism=0.3, actor_pessimism=0.6, action_penalty=4
-)
+WEIGHTS = losses.Weights(temperature=0.2, entropy_baseline=-1, target_pessimism=0.3, actor_pessimism=0.6)
 # Each edit changes one term of one function a little.
 EDITS = [
     ("pessimistic_value", "(first +", "(1.01 * first +"),
@@ -25,8 +23,7 @@ EDITS = [
     ("bellman_target", "return rewards", "return 1.01 * rewards"),
     ("bellman_target", "+ discounts", "+ 1.01 * discounts"),
     ("critic_loss", ".square()", ".abs().pow(2.01)"),
-    ("action_penalty", "/ 2", "/ 2.02"),
-    ("actor_loss", "= log_probs", "= 1.01 * log_probs"),
+    ("actor_loss", "* log_probs", "* 1.01 * log_probs"),
     ("actor_loss", "weights.actor_pessimism", "1.01 * weights.actor_pessimism"),
     ("actor_loss", "- pessimistic_value", "- 1.01 * pessimistic_value"),
 ]

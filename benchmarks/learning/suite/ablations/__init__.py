@@ -1,1 +1,1 @@
-"""A module for each algorithm, named after it, whose ABLATIONS switch its heuristics off one at a time."""
+"""A module for each algorithm, named after it, whose ABLATIONS switch its heuristics off singly or in groups."""

@@ -30,28 +30,23 @@ ABLATIONS = [
         budget_factor=0.4,
     ),
     Ablation(
-        "KL penalty",
-        "A penalty of 1 pulls a policy back, which the clip does not. It allows a clip range of 0.6 in place of 0.2.",
-        "gantry design ks pendulum",
-        settings={"kl_penalty": 0.0, "clip_range": 0.2},
-    ),
-    Ablation(
-        "KL penalty, at five times the rate",
-        "Large steps need the pull most.",
-        "ks invertedpendulum",
-        settings={"kl_penalty": 0.0, "clip_range": 0.2},
-        given={"learning_rate": 0.005},
+        "tuned settings",
+        "A KL penalty of 1 with a clip range of 0.6, 12 epochs of 8 minibatches, and a critic with random biases and "
+        "four times the rate. Against them stand a clip range of 0.2, 8 epochs of 4, and a plain critic.",
+        "gantry heater ks pendulum",
+        settings={
+            "epochs": 8,
+            "minibatches": 4,
+            "critic_rate_factor": 1.0,
+            "initial_value_bias": 0.0,
+            "kl_penalty": 0.0,
+            "clip_range": 0.2,
+        },
     ),
     Ablation(
         "action penalty",
         "A critic that sees part of the state can steer the mean action wrong. A pull towards 0 counters that.",
-        "gantry heater ks",
-        settings={"action_penalty": 0.0},
-    ),
-    Ablation(
-        "action penalty, on the film",
-        "Its sensors see only a part of the flow.",
-        "film",
+        "gantry heater ks film",
         settings={"action_penalty": 0.0},
     ),
     Ablation(
@@ -59,28 +54,6 @@ ABLATIONS = [
         "Quick effects are learned first: gamma rises from 0.9 over 20 updates.",
         "gantry heater ks pendulum",
         settings={"gamma_warmup": 0},
-    ),
-    Ablation(
-        "faster critic",
-        "The critic must keep up with the policy, so it has four times the learning rate.",
-        "gantry heater ks",
-        settings={"critic_rate_factor": 1.0},
-    ),
-    Ablation(
-        "cap on the critic's rate",
-        "Scaling by ranks at most doubles the rate of a critic, which sees only its own rank's trajectories.",
-        "gantry",
-        constants={"gala_mpi.learning.algorithms.schedule:MOST_CRITIC_SCALING": 1e9},
-        given=NO_RELAY,
-        ranks=8,
-        budget_factor=0.4,
-    ),
-    Ablation(
-        "random biases of the critic",
-        "With biases of 0, a tanh network is slow to learn a cost that grows on both sides of a set point. "
-        "The held-out springs fell from 0.90 to 0.80.",
-        "gantry heater ks pendulum",
-        settings={"initial_value_bias": 0.0},
     ),
     Ablation(
         "more noise after `--init-from`",
@@ -111,13 +84,15 @@ ABLATIONS = [
         "The same for observations that are not normalised: states look worse once they have been seen.",
         "corridor",
         constants={f"{CENTRING}.optimism": 0.0},
-        seeds=5,
+        seeds=12,
     ),
     Ablation(
         "inherited reward statistics",
-        "After `--init-from`, a policy that never fails would else have only noise to learn from.",
-        "continuedpendulum continuedcartpole",
+        "After `--init-from`, a policy that never fails would else have only noise to learn from, and may collapse.",
+        "continuedcartpole",
         constants={f"{CENTRING}.inherits_statistics": False},
+        seeds=12,
+        guard=True,
     ),
     Ablation(
         "lower rate for wide networks",
@@ -134,16 +109,11 @@ ABLATIONS = [
         budget_factor=0.3,
     ),
     Ablation(
-        "more optimiser steps",
-        "Small dense networks can afford 12 epochs of 8 minibatches, in place of 8 of 4.",
-        "gantry ks",
-        settings={"epochs": 8, "minibatches": 4},
-    ),
-    Ablation(
         "normalised observations",
         "Sensors come in any unit.",
         "heater gantry",
         settings={"normalise_observations": False},
+        seeds=5,
     ),
     Ablation(
         "smaller batches for small budgets",
@@ -153,7 +123,8 @@ ABLATIONS = [
     ),
     Ablation(
         "rate scaled by ranks",
-        "Without a relay, Adam divides a rank's gradient by its own noise, which grows with the root of the ranks.",
+        "Without a relay, Adam divides a rank's gradient by its own noise, which grows with the root of the ranks. "
+        "The critic's rate at most doubles.",
         "gantry",
         settings={"learning_rate_scaling": "none"},
         given=NO_RELAY,

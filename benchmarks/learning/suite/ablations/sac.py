@@ -6,7 +6,7 @@ from suite.ablation import Ablation
 
 SAC = "gala_mpi.learning.algorithms.sac.heuristics:HEURISTICS"
 REPLAY = "gala_mpi.learning.algorithms.off_policy.heuristics:HEURISTICS"
-GAUSSIAN = "gala_mpi.learning.policies.distributions:SquashedGaussian"
+CENTRING = "gala_mpi.learning.policies.reward_centring:HEURISTICS"
 # So the clock plays no part.
 FIXED_RATIO = {"replay_ratio": 2}
 
@@ -25,12 +25,6 @@ ABLATIONS = [
         "Without them a layer norm hides the size of the inputs. The held-out springs fell from 0.88 to 0.81.",
         "heater design",
         constants={f"{SAC}.first_bias_deviation": 0.0},
-    ),
-    experiment(
-        "small last layers",
-        "The first actions are centred, and the first values equal.",
-        "ks",
-        constants={f"{SAC}.output_gain": 1.0},
     ),
     experiment(
         "low first temperature",
@@ -66,39 +60,18 @@ ABLATIONS = [
     ),
     experiment(
         "centred values",
-        "An offset of the rewards costs no time.",
-        "heater design",
+        "An offset of the rewards must not change what is learned. It still does on this probe, whose episodes "
+        "terminate.",
+        "timedheater",
         constants={f"{REPLAY}.centres_values": False},
+        guard=True,
     ),
     experiment(
-        "small rewards",
-        "At a deviation of 0.2, their sums stay near a new network's outputs.",
-        "ks",
-        constants={f"{REPLAY}.reward_deviation": 1.0},
-    ),
-    experiment(
-        "discount warm-up",
-        "A critic with few transitions supports only a short horizon.",
-        "ks",
-        constants={f"{SAC}.first_horizon": None},
-    ),
-    experiment(
-        "falling target entropy",
-        "The first data is varied.",
-        "ks",
-        constants={f"{SAC}.first_target_entropy": None},
-    ),
-    experiment(
-        "fading action penalty",
-        "It keeps the actor from exploiting the errors of a young critic.",
+        "cautious start",
+        "A critic with few transitions supports only a short horizon, and needs varied data. So the discount rises "
+        "and the target entropy falls.",
         "gantry ks",
-        constants={f"{SAC}.first_action_penalty": 0.0},
-    ),
-    experiment(
-        "shorter caution for few actuators",
-        "The effect of an action then shows in fewer transitions.",
-        "heater",
-        constants={f"{SAC}.cautious_action_dimensions": 1},
+        settings={"cautious_steps": 0},
     ),
     experiment(
         "one-step targets",
@@ -113,62 +86,42 @@ ABLATIONS = [
         constants={f"{SAC}.terminations_lengthen_returns": False},
     ),
     experiment(
-        "faster critics",
-        "They have twice the actor's learning rate.",
-        "ks",
-        settings={"critic_rate_factor": 1.0},
-    ),
-    experiment(
-        "faster targets",
-        "A short run needs a tau of 0.03 in place of 0.005.",
-        "ks",
-        settings={"tau": 0.005},
-    ),
-    experiment(
-        "higher target entropy",
-        "It is -0.5 for each actuator in place of -1.",
-        "ks",
-        settings={"target_entropy": -1.0},
-    ),
-    experiment(
-        "cooldown",
-        "The learning rate falls in the last fifth, which steadies the final policy.",
-        "ks",
-        settings={"learning_rate_decay": "none"},
+        "tuned settings",
+        "A tau of 0.03, an entropy of -0.5, rewards with a deviation of 0.2, critics with twice the rate, and a "
+        "cooldown. Against them stand 0.005, -1, 1, and one constant rate.",
+        "gantry heater ks",
+        settings={"tau": 0.005, "target_entropy": -1.0, "critic_rate_factor": 1.0, "learning_rate_decay": "none"},
+        constants={f"{REPLAY}.reward_deviation": 1.0},
     ),
     experiment(
         "learning in spare time",
-        "A rank that waits for its simulators takes up to 4 gradient steps for each transition, in place of 2.",
+        "A rank that waits for its simulators takes up to 4 gradient steps for each transition, in place of 2. If it "
+        "steps them itself, that adds at most a quarter to their time.",
         "ks",
         settings=FIXED_RATIO,
         given={"replay_ratio": 4},
         budget_factor=0.05,
     ),
     experiment(
-        "limit on earlier data",
-        "It fills at most half of a batch, so that it cannot drown the run's own.",
+        "use of earlier data",
+        "Up to 10,000 stored transitions are learned from before the first new one, and later fill at most half of a "
+        "batch.",
         "replayedks",
-        constants={f"{REPLAY}.limits_prior_data": False},
-    ),
-    experiment(
-        "catching up",
-        "Up to 10,000 stored transitions earn gradient steps before the first new one.",
-        "replayedks",
-        constants={f"{REPLAY}.most_credited_steps": 0},
+        constants={f"{REPLAY}.limits_prior_data": False, f"{REPLAY}.most_credited_steps": 0},
+        seeds=5,
     ),
     experiment(
         "inherited reward statistics",
-        "After `--init-from` they stay if 64 rewards fit them. One alone often misleads.",
+        "After `--init-from` they stay if 64 rewards fit them, so that a trained critic keeps its unit.",
         "continuedks continuedpendulum",
-        constants={f"{REPLAY}.rewards_to_judge_statistics": 1},
+        constants={f"{CENTRING}.inherits_statistics": False},
+        guard=True,
     ),
-    experiment(
-        "narrow range of the noise",
-        "Its logarithm stays between -5 and 1, in place of -20 and 2. Measured with tanh units.",
-        "design",
-        constants={f"{GAUSSIAN}.CENTRE": -9.0, f"{GAUSSIAN}.REACH": 11.0},
-        given=FIXED_RATIO | {"activation": "tanh"},
-        budget_factor=0.05,
+    Ablation(
+        "bounds",
+        "A bounded temperature can come back after its target was out of reach. The bounds of the noise, -5 and 1 "
+        "for its logarithm, are part of every stored policy.",
+        guard=True,
     ),
     experiment(
         "divided batch, rarer exchanges",
