@@ -110,7 +110,7 @@ def sac_gradient(
     of_actor: bool,
     batch: tuple[npt.NDArray[Any], ...],
     noise: npt.NDArray[Any],
-    weights: tuple[float, float, float, float],
+    weights: tuple[float, float, float, float, float],
     /,
 ) -> tuple[float, float]: ...
 def plant_gradient(

@@ -8,7 +8,7 @@ PyDoc_STRVAR(sac_doc,
 "Write the gradient of SAC's actor, or of its critics. Returns the loss, and the entropy or the mean value.\n\n"
 "networks: the widths of the actor and of a critic, int64, inputs first; then parameters, targets and gradient.\n"
 "batch: observations, actions, rewards, discounts and next observations. noise: as large as the actions.\n"
-"All of these are float32. weights: the four numbers of `losses.Weights`. Releases the GIL.\n"
+"All of these are float32. weights: the five numbers of `losses.Weights`. Releases the GIL.\n"
 "Raises TypeError for a wrong type, ValueError for a wrong size, layout or overlap. Local.");
 
 static int take_batch(struct held *held, PyObject **given, size_t features, size_t components, struct replayed *batch)
@@ -43,9 +43,9 @@ static PyObject *py_sac_gradient(PyObject *Py_UNUSED(module), PyObject *args)
     int of_actor;
 
     begin(&held);
-    if (!PyArg_ParseTuple(args, "(OOOOO)p(OOOOO)O(ffff)", nets, nets + 1, nets + 2, nets + 3, nets + 4, &of_actor, rows,
+    if (!PyArg_ParseTuple(args, "(OOOOO)p(OOOOO)O(fffff)", nets, nets + 1, nets + 2, nets + 3, nets + 4, &of_actor, rows,
                           rows + 1, rows + 2, rows + 3, rows + 4, rows + 5, &sac.temperature, &sac.entropy_baseline,
-                          &sac.target_pessimism, &sac.actor_pessimism) ||
+                          &sac.target_pessimism, &sac.actor_pessimism, &sac.action_penalty) ||
         take_widths(&held, nets[0], &sac.actor) < 0 || take_widths(&held, nets[1], &sac.critic) < 0)
         return finish(&held, NULL);
     int64_t components = sac.critic.widths[0] - sac.actor.widths[0];

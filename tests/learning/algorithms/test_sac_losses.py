@@ -11,7 +11,9 @@ from gala_mpi.learning.algorithms.off_policy.replay import Batch
 from gala_mpi.learning.algorithms.sac import losses
 from gala_mpi.learning.algorithms.sac.gradients import Autograd, Fused
 
-WEIGHTS = losses.Weights(temperature=0.2, entropy_baseline=-1, target_pessimism=0.3, actor_pessimism=0.6)
+WEIGHTS = losses.Weights(
+    temperature=0.2, entropy_baseline=-1, target_pessimism=0.3, actor_pessimism=0.6, action_penalty=4
+)
 # Each edit changes one term of one function a little.
 EDITS = [
     ("pessimistic_value", "(first +", "(1.01 * first +"),
@@ -23,7 +25,8 @@ EDITS = [
     ("bellman_target", "return rewards", "return 1.01 * rewards"),
     ("bellman_target", "+ discounts", "+ 1.01 * discounts"),
     ("critic_loss", ".square()", ".abs().pow(2.01)"),
-    ("actor_loss", "* log_probs", "* 1.01 * log_probs"),
+    ("action_penalty", "/ 2", "/ 2.02"),
+    ("actor_loss", "= log_probs", "= 1.01 * log_probs"),
     ("actor_loss", "weights.actor_pessimism", "1.01 * weights.actor_pessimism"),
     ("actor_loss", "- pessimistic_value", "- 1.01 * pessimistic_value"),
 ]

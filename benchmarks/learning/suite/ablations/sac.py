@@ -74,6 +74,17 @@ ABLATIONS = [
         settings={"cautious_steps": 0},
     ),
     experiment(
+        "fading action penalty, shorter caution for few actuators, small last layers",
+        "They keep the first actions near the middle while the critic is young. The held-out reacher fell from 0.77 "
+        "to 0.72, and hopper from 0.31 to 0.22.",
+        "gantry heater ks walker",
+        constants={
+            f"{SAC}.first_action_penalty": 0.0,
+            f"{SAC}.output_gain": 1.0,
+            f"{SAC}.cautious_action_dimensions": 1,
+        },
+    ),
+    experiment(
         "one-step targets",
         "A longer return holds the noise of later actions, so 60 % of the targets sum one reward.",
         "ks",

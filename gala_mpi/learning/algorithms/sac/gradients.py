@@ -20,9 +20,10 @@ from gala_mpi.learning.rollout.engine import autograd_requested
 
 
 class _Sample(NamedTuple):
-    """Actions (N, k) that the actor has drawn, with its encoded `inputs`."""
+    """Actions (N, k) that the actor has drawn, with its encoded `inputs` and the `means` of its Gaussians."""
 
     inputs: torch.Tensor
+    means: torch.Tensor
     actions: torch.Tensor
     log_probs: torch.Tensor
 
@@ -61,7 +62,7 @@ class Autograd:
         """Return the actor's loss and its entropy. `noise` (N, k) is standard normal."""
         sample = self._sample(batch.observations, noise)
         values = self._values(sample.inputs, sample.actions)
-        loss = losses.actor_loss(values, sample.log_probs, weights)
+        loss = losses.actor_loss(values, sample.log_probs, sample.means, weights)
         self._differentiate(loss, self._model.actor)
         return loss.item(), -sample.log_probs.mean().item()
 
@@ -70,7 +71,7 @@ class Autograd:
         inputs = actor.inputs.of(torch.from_numpy(observations))
         outputs = actor.heads[0](actor.body(inputs))
         actions, log_probs = cast(SquashedGaussian, actor.distribution).sample(outputs, torch.from_numpy(noise))
-        return _Sample(inputs, actions, log_probs)
+        return _Sample(inputs, outputs.chunk(2, 1)[0], actions, log_probs)
 
     def _values(self, inputs: torch.Tensor, actions: torch.Tensor) -> torch.Tensor:
         return torch.stack([critic(inputs, actions) for critic in self._critics])

@@ -24,6 +24,8 @@ class Heuristics:
     Off: False, which the kernel does not serve."""
     first_bias_deviation: float = 1.5
     """The first layer's biases are random. Without them its layer norm would hide the size of the inputs. Off: 0."""
+    output_gain: float = 0.01
+    """The last layer's weights start small, so the first actions are centred and the first values equal. Off: 1."""
 
     initial_temperature: float = 0.05
     """The entropy bonus starts below the scaled rewards, since a short run cannot wait for it to fall. Off: 1."""
@@ -46,18 +48,26 @@ class Heuristics:
     """The targets' entropy bonus is zero at the target entropy, so it pays neither to end an episode nor to drag it
     out. Off: False."""
 
-    first_horizon: float = 20
+    first_horizon: float | None = 20
     """Over --cautious-steps the horizon, 1 / (1 - discount), grows from so many steps. A critic with few transitions
-    supports only a short one. Off: --cautious-steps 0."""
-    first_target_entropy: float = 0.0
-    """Over --cautious-steps the target entropy falls from this value, so the first data is varied. Off: the same."""
+    supports only a short one. Off: None."""
+    first_target_entropy: float | None = 0.0
+    """Over --cautious-steps the target entropy falls from this value, so the first data is varied. Off: None."""
+    first_action_penalty: float = 10.0
+    """Over --cautious-steps a pull of the mean action to the middle of its range fades from this weight, in units of
+    the temperature. It keeps the actor from exploiting the errors of a young critic. Off: 0."""
+    penalised_budget_share: float = 0.8
+    """That pull biases the policy, so it is gone after this share of even a small budget. Off: infinite."""
+    cautious_action_dimensions: int = 6
+    """With fewer action dimensions than these, the effect of an action shows in proportionally fewer transitions, and
+    the three schedules above end that much sooner. Off: 1."""
 
     one_step_share: float = 0.6
     """This share of the targets sums one reward, and the others --return-steps. A longer return holds the noise of
     later actions, which a critic learns by heart. Off: 0."""
     terminations_lengthen_returns: bool = True
-    """A longer return tells of a termination sooner, so once an episode has terminated all targets sum --return-steps.
-    Off: False."""
+    """A longer return tells of a termination sooner. So where episodes terminate, the share of one-step targets fades
+    over --cautious-steps, and is zero from the start with `cautious_action_dimensions` or more. Off: False."""
 
 
 HEURISTICS = Heuristics()
@@ -68,28 +78,53 @@ class Caution(NamedTuple):
 
     gamma: float
     target_entropy: float
+    action_penalty: float
 
 
-def caution(config: TrainConfig, transitions: float) -> Caution:
-    """Return the schedules' values when the job has so many `transitions`. A trained critic needs no caution."""
+def caution(config: TrainConfig, progress: float, transitions: float, action_dimensions: int) -> Caution:
+    """Return the schedules' values at this share of the budget, when the job has so many `transitions`."""
     learner = config.learner
-    if transitions >= learner.cautious_steps or config.run.init_from:
-        return Caution(learner.gamma, learner.target_entropy)
-    elapsed = transitions / learner.cautious_steps
-    return Caution(_discount(learner.gamma, elapsed), _target_entropy(learner.target_entropy, elapsed))
+    speed = max(HEURISTICS.cautious_action_dimensions / action_dimensions, 1)
+    elapsed = _elapsed_caution(config, transitions * speed)
+    if elapsed == 1:
+        return Caution(learner.gamma, learner.target_entropy, 0.0)
+    return Caution(
+        gamma=_discount(learner.gamma, elapsed),
+        target_entropy=_target_entropy(learner.target_entropy, elapsed),
+        action_penalty=_action_penalty(progress, elapsed),
+    )
 
 
-def one_step_share(terminates: bool) -> float:
+def one_step_share(config: TrainConfig, transitions: float, action_dimensions: int, terminates: bool) -> float:
     """Return the share of the targets that sum a single reward. `terminates` says whether any episode has."""
-    if terminates and HEURISTICS.terminations_lengthen_returns:
+    if not terminates or not HEURISTICS.terminations_lengthen_returns:
+        return HEURISTICS.one_step_share
+    if action_dimensions >= HEURISTICS.cautious_action_dimensions:
         return 0.0
-    return HEURISTICS.one_step_share
+    return HEURISTICS.one_step_share * (1 - _elapsed_caution(config, transitions))
+
+
+def _elapsed_caution(config: TrainConfig, transitions: float) -> float:
+    """Return the share of --cautious-steps that is over. A trained critic needs none of them."""
+    steps = config.learner.cautious_steps
+    if transitions >= steps or config.run.init_from:
+        return 1.0
+    return transitions / steps
 
 
 def _discount(final: float, elapsed: float) -> float:
+    if HEURISTICS.first_horizon is None:
+        return final
     horizon: float = HEURISTICS.first_horizon ** (1 - elapsed) / max(1 - final, 1 / LONGEST_HORIZON) ** elapsed
     return min(final, 1 - 1 / horizon)
 
 
 def _target_entropy(final: float, elapsed: float) -> float:
+    if HEURISTICS.first_target_entropy is None:
+        return final
     return max(HEURISTICS.first_target_entropy * (1 - elapsed) + final * elapsed, final)
+
+
+def _action_penalty(progress: float, elapsed: float) -> float:
+    faded = max(elapsed, progress / HEURISTICS.penalised_budget_share)
+    return HEURISTICS.first_action_penalty * max(1 - faded, 0)

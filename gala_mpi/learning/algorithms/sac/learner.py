@@ -65,8 +65,9 @@ class SACLearner(OffPolicyLearner):
         rate = self.context.rate()
         self._actor_rate = decayed(rate, self._config.learning_rate_decay, progress)
         self._critic_rate = self._actor_rate * critic_factor(config, rate)
-        self._caution = caution(config, transitions)
-        self._one_step_share = one_step_share(self.scales.terminates)
+        self._caution = caution(config, progress, transitions, self._action_dimensions)
+        terminates = self.scales.terminates
+        self._one_step_share = one_step_share(config, transitions, self._action_dimensions, terminates)
 
     @property
     def _trains_actor(self) -> bool:
@@ -80,6 +81,7 @@ class SACLearner(OffPolicyLearner):
             entropy_baseline=target_entropy if HEURISTICS.centres_entropy_bonus else 0.0,
             target_pessimism=HEURISTICS.target_pessimism,
             actor_pessimism=HEURISTICS.actor_pessimism,
+            action_penalty=self._caution.action_penalty,
         )
         self.metrics["temperature"] = weights.temperature
         self.metrics["value_loss"], _ = self._gradients.of_critics(batch, critic_noise, weights)

@@ -3,7 +3,7 @@
 These functions define the algorithm. For the built-in networks `src/sac.c` computes the same gradients faster, so an
 edit here changes training only under GALA_MPI_AUTOGRAD=1, and fails `test_sac_losses.py` until the kernel follows it.
 
-A batch has N transitions. `values` (2, N) are those of both critics.
+A batch has N transitions, and an action k dimensions. `values` (2, N) are those of both critics.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ class Weights(NamedTuple):
     """The entropy of a whole action that earns no bonus in the targets."""
     target_pessimism: float
     actor_pessimism: float
+    action_penalty: float
+    """In units of the temperature."""
 
 
 def pessimistic_value(values: torch.Tensor, pessimism: float) -> torch.Tensor:
@@ -45,9 +47,15 @@ def critic_loss(values: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     return (values - targets).square().mean()
 
 
-def actor_loss(values: torch.Tensor, log_probs: torch.Tensor, weights: Weights) -> torch.Tensor:
-    """Trade the value of the actor's sampled actions against their entropy (equation 9)."""
-    return weights.temperature * log_probs.mean() - pessimistic_value(values, weights.actor_pessimism).mean()
+def action_penalty(means: torch.Tensor, weights: Weights) -> torch.Tensor:
+    """Return the cost (N,) of the Gaussians' `means` (N, k) for leaving the middle of the actions' range."""
+    return weights.action_penalty * means.square().sum(1) / 2
+
+
+def actor_loss(values: torch.Tensor, log_probs: torch.Tensor, means: torch.Tensor, weights: Weights) -> torch.Tensor:
+    """Trade the value of the actor's sampled actions against their entropy (equation 9) and the action penalty."""
+    costs = log_probs + action_penalty(means, weights)
+    return weights.temperature * costs.mean() - pessimistic_value(values, weights.actor_pessimism).mean()
 
 
 def temperature_gradient(entropy: float, target_entropy: float) -> float:

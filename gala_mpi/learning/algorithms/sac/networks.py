@@ -26,8 +26,9 @@ def perceptron(widths: Sequence[int], activation: str, generator: torch.Generato
     layers: list[nn.Module] = []
     for depth, (inputs, outputs) in enumerate(pairwise(widths)):
         is_last = depth == len(widths) - 2
+        gain = HEURISTICS.output_gain if is_last else 1.0
         linear = nn.Linear(inputs, outputs)
-        nn.init.normal_(linear.weight, 0, 1 / math.sqrt(inputs), generator)
+        nn.init.normal_(linear.weight, 0, gain / math.sqrt(inputs), generator)
         nn.init.normal_(linear.bias, 0, HEURISTICS.first_bias_deviation if depth == 0 else 0, generator)
         layers.append(linear)
         if not is_last:
