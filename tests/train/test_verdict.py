@@ -2,12 +2,16 @@
 
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import gymnasium
 import numpy as np
 import pytest
 
+from gala_mpi.config import EnvironmentConfig, TrainConfig
+from gala_mpi.envs.environments import Episode
 from gala_mpi.storage.checkpoint import BEST, read_facts
+from gala_mpi.train.evaluation.stages import Stages
 from gala_mpi.train.evaluation.verdict import better_than_last, merged_stages
 
 PROGRAM = """
@@ -65,13 +69,36 @@ class Hill(gymnasium.Env):
 
 
 def sums_of(stages):
-    return np.array([[len(returns), sum(returns), sum(np.square(returns))] for returns in stages], float)
+    return np.array([[[len(returns), sum(returns), sum(np.square(returns))]] for returns in stages], float)
 
 
 def test_stages_are_merged_from_the_end_until_they_have_enough_episodes():
     samples = merged_stages(sums_of([[9], [1, 2], [], [3], [4], [5, 6], []]), 3)
     assert [(one.episodes, one.mean, one.index) for one in samples] == [(3, 2, 2), (3, 5, 4)]
     assert [one.variance for one in samples] == pytest.approx([1, 1])
+
+
+def test_conditions_count_alike_so_their_mix_neither_makes_nor_hides_a_fall():
+    def fall(easy, hard):
+        return better_than_last(merged_stages(np.concatenate([sums_of(easy), sums_of(hard)], 1), 5))
+
+    assert fall([[-1] * 9, [-1] * 30, [-1] * 2], [[], [-9] * 2, [-9] * 30]) is None
+    assert fall([[-1] * 5, [-2] * 5], [[-90] * 5, [-91] * 5]).mean == -45.5
+
+
+@pytest.mark.parametrize(("short_return", "kept"), [(1, [0, 1, 1]), (-2, [1, 1, 1])])
+def test_stages_in_which_only_short_episodes_could_end_do_not_flatter(short_return, kept):
+    config = TrainConfig(environment=EnvironmentConfig(env="Pendulum-v1"))
+    rank = Mock(config=config, **{"setup.comm.rank": 1, "position.agent_steps": 0, "origin.time_s": 0})
+    rank.simulators.count = 2
+    stopping = Mock(**{"progress.return_value": 0})
+    stages = Stages(rank, stopping)
+    for stage, (episode_return, length) in enumerate([(short_return, 2), (-1, 100), (short_return, 2)]):
+        stopping.progress.return_value = stage / 10 + 0.01
+        state = Mock(config=config, time_s=0, agent_steps=200 * stage)
+        stages.on_update(state)
+        stages.on_episode(state, Episode(0, episode_return, length))
+    assert stages.sums[:3, 0, 0].tolist() == kept
 
 
 @pytest.mark.parametrize("episodes", [5, 50])

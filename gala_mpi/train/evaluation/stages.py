@@ -9,8 +9,10 @@ from __future__ import annotations
 import math
 
 import numpy as np
+import numpy.typing as npt
 
 from gala_mpi.envs.environments import Episode
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.storage.checkpoint import Checkpoint
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
@@ -26,7 +28,6 @@ class Stages(Callback):
     """Divides the rest of the budget, or the time limit if that ends sooner, into STAGES equal parts.
 
     Attributes:
-        sums: Of each stage (STAGES, 3): this rank's episodes, the sum of their returns, and that of their squares.
         snapshots: On rank 0, by the stage at whose start they were taken.
         earlier_best: The return of the best checkpoint from before a resume, or minus infinity.
     """
@@ -36,9 +37,29 @@ class Stages(Callback):
         self._stopping = stopping
         self._first_progress = stopping.progress()
         self._stage = 0
-        self.sums = np.zeros((STAGES, 3))
+        environment = rank.config.environment
+        self._first_simulator = rank.setup.comm.rank * environment.simulators
+        self._sums = np.zeros((STAGES, len(kind_of(environment).training_conditions()), 3))
+        self._first_steps = rank.position.agent_steps
+        # The steps of each simulator before each stage.
+        self._starts = np.zeros(STAGES)
+        self._shortest: Episode | None = None
+        self._longest: Episode | None = None
         self.snapshots: dict[int, Checkpoint] = {}
         self.earlier_best = rank.checkpointer.best_return
+
+    @property
+    def sums(self) -> npt.NDArray[np.float64]:
+        """Of each stage and condition (STAGES, C, 3): this rank's episodes, and the sums of returns and of squares.
+
+        Short episodes end first. If they earn more, the stages before a long one could end flatter, and are 0.
+        """
+        shortest = self._shortest
+        longest = self._longest
+        if shortest is None or longest is None or shortest.episode_return <= longest.episode_return:
+            return self._sums
+        is_fair = self._starts >= longest.length - shortest.length
+        return self._sums * is_fair[:, None, None]
 
     def on_start(self, state: TrainingState) -> None:
         """Begin the first stage."""
@@ -46,8 +67,14 @@ class Stages(Callback):
 
     def on_episode(self, state: TrainingState, episode: Episode) -> None:
         """Count a whole episode."""
-        if not episode.broken:
-            self.sums[self._stage] += 1, episode.episode_return, episode.episode_return**2
+        if episode.broken:
+            return
+        condition = (self._first_simulator + episode.env_index) % self._sums.shape[1]
+        self._sums[self._stage, condition] += 1, episode.episode_return, episode.episode_return**2
+        if self._shortest is None or episode.length < self._shortest.length:
+            self._shortest = episode
+        if self._longest is None or episode.length > self._longest.length:
+            self._longest = episode
 
     def on_update(self, state: TrainingState) -> None:
         """Begin another stage, if one is due."""
@@ -56,6 +83,7 @@ class Stages(Callback):
         stage = int(STAGES * max(of_steps, of_time))
         if self._stage < stage < STAGES:
             self._stage = stage
+            self._starts[stage] = (state.agent_steps - self._first_steps) / self._rank.simulators.count
             self._remember_policy(state)
 
     def _remember_policy(self, state: TrainingState) -> None:

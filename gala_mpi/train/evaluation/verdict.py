@@ -49,16 +49,21 @@ class Sample:
 
 
 def merged_stages(sums: npt.NDArray[np.float64], least: int) -> list[Sample]:
-    """Merge the stages of `sums` (stages, 3), from the last one back, until each has the `least` episodes."""
+    """Merge the stages of `sums` (stages, C, 3), from the last one back, until each has the `least` episodes.
+
+    The C conditions count alike, however many of their episodes have ended. Each needs two.
+    """
     samples: list[Sample] = []
-    filled = np.flatnonzero(sums[:, 0]).tolist()
+    filled = np.flatnonzero(sums[..., 0].sum(1)).tolist()
     merged: list[int] = []
     for stage in reversed(filled):
         merged.append(stage)
-        episodes, total, squares = sums[merged].sum(0).tolist()
-        if episodes >= least:
-            variance = max(squares - total**2 / episodes, 0) / (episodes - 1)
-            samples.insert(0, Sample(round(episodes), total / episodes, variance, (stage + merged[0]) // 2))
+        counts, totals, squares = sums[merged].sum(0).T
+        episodes = round(counts.sum())
+        if episodes >= least and counts.min() >= 2:
+            variances = np.maximum(squares - totals**2 / counts, 0) / (counts - 1)
+            variance = float(episodes * np.mean(variances / counts) / len(counts))
+            samples.insert(0, Sample(episodes, float(np.mean(totals / counts)), variance, (stage + merged[0]) // 2))
             merged = []
     return samples
 
@@ -100,7 +105,8 @@ def conclude(rank: Rank, result: TrainResult, stages: Stages, sums: npt.NDArray[
     last = samples[-1]
     ending = f"mean return {last.mean:.4g} over the last {count_of(last.episodes, kind)}"
     lines = []
-    if stages.earlier_best > -math.inf:
+    # Without evaluations, an earlier best may be of the conditions that rank 0 has.
+    if stages.earlier_best > -math.inf and (config.run.eval_every is not None or sums.shape[1] == 1):
         samples.insert(0, replace(last, mean=stages.earlier_best, index=-1))
     if best := better_than_last(samples):
         with rank.limit(STUCK_FILES):
