@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import numpy as np
 
@@ -58,6 +59,19 @@ def save_globals() -> Callable[[], None]:
             torch.set_rng_state(of_torch)
 
     return restore
+
+
+@contextmanager
+def keeping_globals() -> Iterator[None]:
+    """After the block, the generators and `seed_at_start` go on as if nothing had drawn or seeded in it."""
+    restore = save_globals()
+    started = dict(_started)
+    try:
+        yield
+    finally:
+        restore()
+        _started.clear()
+        _started.update(started)
 
 
 def seeds_of(stream: list[int]) -> tuple[int, int]:

@@ -1,5 +1,7 @@
 """--algorithm auto: its rule, its trial of a simulator, and what a run keeps of its choice."""
 
+import random
+import sys
 from pathlib import Path
 
 import gymnasium
@@ -9,6 +11,8 @@ from tank_fmu import write_fmu, write_task
 
 from gala_mpi.commands.train_options import defaults
 from gala_mpi.config.files import load_preset
+from gala_mpi.envs import seeding
+from gala_mpi.envs.plants.plant_env import PlantEnv
 from gala_mpi.errors import ConfigError
 from gala_mpi.storage.run_folder import saved_config
 from gala_mpi.train.auto import probe, rule
@@ -150,6 +154,30 @@ def test_only_task_files_choose_unasked_and_a_dry_run_starts_no_plant(task):
     assert {found.settings.sources[name] for name in ("algorithm", "total_steps")} == {"chosen by --algorithm auto"}
     assert read(env="task.toml", algorithm="a2c").settings.config.learner.algorithm == "a2c"
     assert defaults({"env": "task.toml"})[1]["algorithm"] == defaults({"algorithm": "auto"})[1]["algorithm"] == "auto"
+
+
+def test_the_trial_keeps_the_rate_limit_of_a_task_file(task, monkeypatch):
+    def step(self, action):
+        taken.append(float(action[0]))
+        return plain_step(self, action)
+
+    taken = [1.0]
+    plain_step = PlantEnv.step
+    monkeypatch.setattr(PlantEnv, "step", step)
+    write_task(Path(), duration="50", actions="{ inflow = [1, 5] }", max_rates="{ inflow = 0.1 }")
+    read(env="task.toml", total_steps=500, workers=0)
+    assert len(taken) == 13 and 0 < np.abs(np.diff(taken)).max() <= 0.05
+
+
+def test_the_trial_changes_no_draw_of_a_module_or_a_constructor(tmp_path, monkeypatch):
+    (tmp_path / "drawing.py").write_text("import random\nDRAWN = random.random()\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    drawn = set()
+    for algorithm in ("ppo", "auto"):
+        monkeypatch.setattr(seeding, "_started", {})
+        read(env="test_auto:Plant", algorithm=algorithm, total_steps=500, **{"import": ("drawing",)})
+        drawn.add((sys.modules.pop("drawing").DRAWN, random.random()))
+    assert len(drawn) == 1
 
 
 @pytest.mark.extended

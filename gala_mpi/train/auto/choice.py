@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import closing
+from dataclasses import replace
 from typing import Any
 
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import AUTO, spec_for
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.kinds.registry import kind_named_by, kind_of
+from gala_mpi.envs.making import check_environment
 from gala_mpi.envs.policy_view import policy_spaces
+from gala_mpi.envs.seeding import keeping_globals, seed_at_start
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.train.auto import rule
@@ -126,7 +129,11 @@ class OpenChoice:
         # Other ranks would have to take part in such a simulator.
         if kind.calls_mpi or environment.ranks_per_simulator > 1 or (self._dry and not kind.starts_anywhere):
             return None
-        with closing(make_probe(environment)) as simulators:
+        # The user's modules and constructors must draw what they draw without a trial, and in an evaluation.
+        seed_at_start(self._first.run.seed, 0)
+        check_environment(environment)
+        environment = replace(environment, **kind.limit_settings())
+        with keeping_globals(), closing(make_probe(environment)) as simulators:
             self._drop_unfit(simulators)
             return play(environment, simulators) if len(self._configs) > 1 else None
 
