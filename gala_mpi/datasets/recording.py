@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 from gala_mpi.config import TrainConfig
@@ -53,6 +54,7 @@ def check_unused(folder: Path | None) -> None:
 
 def record_evaluation(config: TrainConfig, simulators: Simulators, folder: Path, rank: int) -> TransitionFile:
     """As `record`, from the next reset on, into a file that flushes itself. Raises UsageError."""
+    config = replace(config, environment=replace(config.environment, disturb=False))
     transcriber = transcribe(config, simulators, 0, rank)
     file = record(config, simulators, folder, 0, rank)
 

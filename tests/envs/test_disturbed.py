@@ -14,7 +14,7 @@ from toy_plant import task_fixture  # noqa: F401
 import gala_mpi
 from gala_mpi.config import EnvironmentConfig, TrainConfig
 from gala_mpi.datasets.origin import Origin
-from gala_mpi.datasets.recording import transcribe
+from gala_mpi.datasets.recording import record_evaluation, transcribe
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.policy_view import policy_view
@@ -118,6 +118,13 @@ def test_stored_transitions_and_a_resume_tell_disturbed_runs_from_others(tmp_pat
     assert origin == Origin.of(GAUGE)
     assert list(Origin.of(plain.environment).differences(origin)) == ["--disturb is given only there"]
     assert "best checkpoint is chosen anew" in check_changes(plain, disturbed, tmp_path)[-1]
+
+
+def test_the_transitions_of_an_evaluation_count_as_undisturbed(tmp_path):
+    with closing(make_simulators(GAUGE, 1)) as simulators:
+        record_evaluation(TrainConfig(environment=GAUGE), simulators, tmp_path, 0).close()
+    (path,) = transition_files(tmp_path).values()
+    assert Origin.read(examine(path).about["environment"]) == Origin.of(replace(GAUGE, disturb=False))
 
 
 def test_a_policy_without_memory_gets_a_history():
