@@ -12,10 +12,10 @@ from dataclasses import replace
 
 from gala_mpi.config import EnvironmentConfig, TrainConfig
 from gala_mpi.config.conditions import Condition
-from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import check_same_spaces, spaces_of
 from gala_mpi.envs.making import MakeEnv, make_simulators
+from gala_mpi.envs.seeding import keeping_globals
 from gala_mpi.errors import ConfigError
 from gala_mpi.units import count_of
 
@@ -28,7 +28,8 @@ def in_condition(config: EnvironmentConfig, condition: Condition) -> Environment
 def compare_spaces(run: TrainConfig, make: MakeEnv) -> None:
     """Make a simulator of each condition in turn. Raises ConfigError if one cannot be made, or has other spaces.
 
-    An unseen condition would otherwise fail only after training.
+    An unseen condition would otherwise fail only after training. Each stands in the place of the first simulator of
+    training, since ranks that share simulators seed their generators only at the resets of the first that they make.
     """
     config = run.environment
     stream = run.run.seed, 0
@@ -40,8 +41,8 @@ def compare_spaces(run: TrainConfig, make: MakeEnv) -> None:
     expected = None
     for condition in conditions:
         try:
-            made = make_simulators(in_condition(single, condition), 1, make, stream=stream, site=Site(evaluation=True))
-            with contextlib.closing(made):
+            own = in_condition(single, condition)
+            with keeping_globals(), contextlib.closing(make_simulators(own, 1, make, stream=stream)) as made:
                 expected = expected or spaces_of(made)
                 check_same_spaces(made, expected, conditions[0].name)
         except ConfigError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +12,8 @@ from gala_mpi.config.conditions import Condition, combined, parse_conditions
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.inference.options import RUN
 from gala_mpi.storage.run_folder import trained_config
+
+log = logging.getLogger(__name__)
 
 
 def chosen_conditions(
@@ -35,3 +38,13 @@ def chosen_conditions(
         return found
     trained = trained_config(run, RUN).environment
     return [replace(one, unseen=not kind.was_trained_in(one, run, trained)) for one in found]
+
+
+def warn_of_overridden(given: Sequence[str], conditions: Sequence[Condition], environment: EnvironmentConfig) -> None:
+    """Name each of the `given` --env-kwargs that has no effect in some of the `conditions`."""
+    # A task file's conditions change its keys, and not the arguments.
+    for text in () if environment.is_task_file else given:
+        key = text.partition("=")[0]
+        if names := [one.name for one in conditions if key in one.values]:
+            remedy = f"to play that value, give --condition other:{text}"
+            log.warning("--env-kwargs: %s is set by the condition %s; %s", key, " and ".join(names), remedy)

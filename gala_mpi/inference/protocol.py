@@ -134,11 +134,12 @@ def prepare(
 def _with_conditions(job: Job) -> Job:
     # They import Gymnasium, which takes a while.
     from gala_mpi.envs.conditions import in_condition
-    from gala_mpi.inference.conditions import chosen_conditions
+    from gala_mpi.inference.conditions import chosen_conditions, warn_of_overridden
 
     options = job.options
     environment = job.config.environment
     conditions = chosen_conditions(environment, options.run, options.condition, options.unseen_condition)
+    warn_of_overridden(options.env_kwargs, conditions, environment)
     if options.condition or environment.condition:
         # Transitions that are recorded then name just that one.
         environment = in_condition(environment, conditions[0])

@@ -1,11 +1,13 @@
 """Operating conditions: simulators take those of training in turn, and what does not fit is refused beforehand."""
 
+import random
 import shlex
 from contextlib import closing
 from dataclasses import replace
 
 import numpy as np
 import pytest
+from gauges import Gauge
 from solver_programs import built_probe
 from toy_plant import task_fixture  # noqa: F401
 
@@ -13,11 +15,13 @@ from gala_mpi.config import EnvironmentConfig, TrainConfig
 from gala_mpi.config.conditions import Condition
 from gala_mpi.datasets.origin import Origin
 from gala_mpi.envs.conditions import compare_spaces, condition_lines
-from gala_mpi.envs.instance import Site
+from gala_mpi.envs.instance import Site, current_instance
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_one, make_simulators
 from gala_mpi.envs.plants.wiring import load_task
+from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.errors import ConfigError
+from gala_mpi.inference.protocol import PlayOptions, prepare
 from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.resume import check_changes
 from gala_mpi.train.evaluation.verdict import is_like_eval
@@ -100,6 +104,24 @@ def test_an_unseen_condition_that_cannot_be_played_is_refused_before_training(ch
     compare_spaces(TrainConfig(environment=GAUGE), make_one)
     with pytest.raises(ConfigError, match=f"^--unseen-condition: {words}"):
         compare_spaces(TrainConfig(environment=replace(GAUGE, unseen_condition=(f"odd:{change}",))), make_one)
+
+
+def test_spaces_are_compared_in_the_place_and_with_the_draws_of_the_first_simulator():
+    def make(config):
+        made.append((current_instance().evaluation, current_instance().index, random.random()))
+        return Gauge()
+
+    made = []
+    config = TrainConfig(environment=replace(GAUGE, ranks_per_simulator=2))
+    seed_at_start(config.run.seed, 0)
+    compare_spaces(config, make)
+    assert made == [(False, 0, random.random())] * 4
+
+
+def test_eval_warns_of_an_argument_that_a_condition_replaces(caplog):
+    prepare(PlayOptions(env="gauges:Gauge", baseline=("zero",), env_kwargs=("bonus=1", "limit=9"), condition=THREE))
+    (message,) = caplog.messages
+    assert "bonus is set by the condition rich and poor" in message
 
 
 def test_a_resume_and_stored_transitions_notice_other_conditions_of_training(tmp_path):
