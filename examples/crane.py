@@ -61,4 +61,5 @@ class Crane(gymnasium.Env[Array, Array]):
 def anti_sway(observation: Array) -> Array:
     """A PD controller of the offset, with feedback of the swing. Its gains were tuned on this task."""
     gains = np.array([-5.8, -6.4, 24.0, -4.1])
-    return np.clip([gains @ observation], -2, 2)
+    action: Array = np.clip([gains @ observation], -2, 2)
+    return action

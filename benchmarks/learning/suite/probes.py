@@ -47,9 +47,9 @@ class NoisyHeater(Heater):
     def step(self, action: Array) -> tuple[Array, float, bool, bool, dict[str, Any]]:
         if self.steps % 40 == 39:
             self.state[1] = self.np_random.uniform(310, 350)
-        observation, *rest = super().step(action)
+        observation, reward, terminated, truncated, info = super().step(action)
         observation[0] += self.np_random.normal(0, 2)
-        return observation, *rest
+        return observation, reward, terminated, truncated, info
 
 
 class Redesign(Design):
