@@ -169,6 +169,7 @@ def test_a_reward_formula_is_known_only_if_its_constants_are_the_same_in_all_con
         ("[unseen_conditions.a]\nobserve = ['gear']", {}, "condition a: a condition cannot change observe"),
         ("[conditions.a]\nactions.inflow = [0, 1]", {}, "cannot change actions"),
         ("[conditions.a]\nparameters.geer = 2", {}, "condition a: .* did you mean gear"),
+        ("[conditions.a]\ngear = 2", {}, "write parameters.NAME"),
         ("[conditions.a]\nparameters = 2", {}, "needs a name"),
         ("[conditions.a]\nduration.long = 2", {}, "no section"),
         ("[conditions.a]\ntoy = 'absent'", {}, "condition a: .*absent does not exist"),

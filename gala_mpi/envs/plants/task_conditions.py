@@ -70,7 +70,8 @@ def _change(values: dict[str, Any], path: list[str], value: Any) -> None:
     title = spellings.choice(path[0], allowed)
     rest = path[1:]
     if title not in allowed:
-        raise ValueError(f"a condition cannot change {excerpt(title)}, only {', '.join(allowed)}")
+        refusal = f"a condition cannot change {excerpt(title)}, only {', '.join(allowed)}"
+        raise ValueError(f"{refusal}; for a parameter, write parameters.NAME or random.NAME")
     if title in NAMED:
         if not rest:
             raise ValueError(f"{title} needs a name, as in {title}.mass")
