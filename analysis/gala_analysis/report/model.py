@@ -28,7 +28,7 @@ def trusts(found: Findings) -> Verdict:
         return Verdict("unknown", TOO_EARLY, "No test of a model is recorded.")
     sensors, rewards = late
     more = (
-        f"On steps that it had not seen, it missed the sensors by {sensors:.0%} of their movement, "
+        f"Over up to 12 steps that it had not seen, it missed the sensors by {sensors:.0%} of their movement, "
         f"and the rewards by {rewards:.0%} of their deviation."
     )
     if max(late) < TRUSTED_ERROR:

@@ -35,7 +35,7 @@ def withstands(found: Findings) -> Verdict:
     if not test.conditions[0].outcomes:
         return Verdict("unknown", "The stress test has no baseline", AGAIN)
     if defeats := test.first_defeats():
-        return Verdict("bad", "It falls behind a baseline", " ".join(defeats))
+        return Verdict("bad", "Under stress it loses to a baseline", " ".join(defeats))
     if unclear := [one.label for one in test.conditions if set(one.outcomes) - {BETTER}]:
         return Verdict("look", "It is not always clearly ahead", f"See these disturbances: {', '.join(unclear)}.")
     return Verdict("good", "It stays ahead of the baselines", "That holds under every disturbance that was played.")
