@@ -42,6 +42,8 @@ def with_another(section: Section, name: str) -> Any:
         other = 2 * value or 1
     elif isinstance(value, float):
         other = value / 2 or 0.5
+    elif kind == tuple[float, ...]:
+        other = (*value, 0.5)
     elif isinstance(value, tuple):
         other = value[:1]
     elif value is None and name not in NAMES:
