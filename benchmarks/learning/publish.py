@@ -1,4 +1,4 @@
-"""Write the results of learning from their raw files into the README and docs/results, and draw the plants' curves.
+"""Write the results of learning from their raw files into the README and the manual, and draw the plants' curves.
 
     python benchmarks/learning/publish.py
 
@@ -16,6 +16,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
@@ -24,11 +25,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from real_plants import curves, records
 from suite.peers import DROQ, SMALL_DROQ
 from suite.results import PEER, aggregate, read, tables
-from suite.tasks import DISCRETE, TASKS
+from suite.tasks import DISCRETE, FURTHER_TASKS, TASKS
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "results").glob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "docs" / "model-based.md", *sorted((ROOT / "docs" / "results").glob("*.md"))]
 MARKED = re.compile(
     r"(?P<comment><!-- generated: (?P<name>[^>]+?) -->(?:\n\n)?)"
     r"(?:\|.*(?:\n\|.*)*|-?\d+\.\d+(?: to -?\d+\.\d+)?)?"
@@ -61,17 +62,12 @@ class Side(NamedTuple):
         (scores,) = self.scores([task])
         return f"{min(scores):z.2f} to {max(scores):z.2f}"
 
-    def film_cost(self) -> str:
-        """The range over the seeds of the film's cost, in per cent of the uncontrolled cost."""
-        film = TASKS["film"]
-        (scores,) = self.scores(["film"])
-        shares = [1 + score * (film.reference / film.baseline - 1) for score in scores]
-        return f"{100 * min(shares):.0f} to {max(shares):.0%}"
-
 
 PPO = Side("suite", "default")
 PPO_ON_8 = Side("suite", "default", 8)
 SAC_ON_8 = Side("suite-sac", "default SAC", 8)
+MODEL_BASED = Side("suite-model-based", "default model-based")
+FURTHER_PPO = Side("suite-model-based", "default")
 PEER_PPO = Side("suite", PEER)
 PEER_SAC = Side("suite-sac-long", f"{PEER} SAC")
 PEER_SHORT_SAC = Side("suite-sac", f"{PEER} SAC")
@@ -127,6 +123,31 @@ def sac_table() -> str:
         "PPO on 8 ranks with ten times the steps, median",
     ]
     return markdown(header, [*rows, ["**IQM**, tuning; *held-out*", *means]])
+
+
+def model_based_table() -> str:
+    """The model-based learner with a twenty-fifth of the steps, beside PPO with all."""
+    tasks = {name: task for name, task in (TASKS | FURTHER_TASKS).items() if name not in DISCRETE}
+    rows = []
+    for name, task in sorted(tasks.items(), key=lambda item: item[1].held_out):
+        (ours,) = MODEL_BASED.scores([name])
+        seeds = ", ".join(f"{score:z.2f}" for score in ours)
+        ppo = median(_ppo_scores(name))
+        rows.append([f"*{name}*" if task.held_out else name, f"{task.steps // 25:,}", seeds, f"{ppo:z.2f}"])
+    header = ["Task", "Steps", "Seeds 1 to 3", "PPO's median, from 25 times the steps"]
+    return markdown(header, [*rows, ["median of all runs", "", *_medians_of_all_runs()]])
+
+
+def _ppo_scores(task: str) -> list[float]:
+    (scores,) = (FURTHER_PPO if task in FURTHER_TASKS else PPO).scores([task])
+    return scores
+
+
+def _medians_of_all_runs() -> list[str]:
+    """Those of the model-based learner and of PPO, over all continuous tasks."""
+    tasks = [name for name in TASKS | FURTHER_TASKS if name not in DISCRETE]
+    sides = MODEL_BASED.scores(tasks), map(_ppo_scores, tasks)
+    return [f"{median(chain.from_iterable(side)):.2f}" for side in sides]
 
 
 def peers_table() -> str:
@@ -224,40 +245,30 @@ def race(task: str, step_s: float) -> list[str]:
     return [f"SAC: {seconds(ours)} s", f"{fastest}: {seconds(peers[fastest])} s"]
 
 
+def _on_plant(plant: str) -> list[str]:
+    """The model-based learner's returns, and the simple controller's."""
+    rows = curves.by_title(records.read(RESULTS / "plants.jsonl"))
+    ours, controller = (rows[records.TITLES[player]] for player in ("model-based", records.CONTROLLER))
+    return [f"model-based: {curves.cell(plant, ours)}", curves.cell(plant, controller)]
+
+
 def headline() -> str:
     """The README's table."""
     rows = [
+        ["[OpenFOAM's cylinder](docs/results/plants.md): return after 500 actions", *_on_plant("cylinder")],
+        ["A Modelica water heater: return after 2,000 steps", *_on_plant("waterheater")],
+        ["An electric motor: return after 10,000 steps", *_on_plant("motor")],
         [
             "[Score on five held-out tasks](docs/results/suite.md); 0 is no control, 1 a reference",
             f"PPO: {PPO.iqm(HELD_OUT)} on one rank, {PPO_ON_8.iqm(HELD_OUT)} on eight",
             f"stable-baselines3's PPO: {PEER_PPO.iqm(HELD_OUT)}",
         ],
         [
-            "[The four continuous ones](docs/results/sac.md#the-peers-sac-with-the-whole-budget)",
-            f"PPO: {PPO.iqm(CONTINUOUS)} on one rank, {PPO_ON_8.iqm(CONTINUOUS)} on eight",
-            f"SBX's DroQ: {PEER_DROQ.iqm(CONTINUOUS)}, with a tenth of the steps; "
-            f"stable-baselines3's SAC: {PEER_SAC.iqm(CONTINUOUS)}, with all 60,000",
-        ],
-        [
-            "[The same four, with a tenth of the steps](docs/results/sac.md#sbxs-droq)",
-            f"SAC: {SAC_ON_8.iqm(CONTINUOUS)} on eight ranks",
-            f"SBX's DroQ: {PEER_DROQ.iqm(CONTINUOUS)}, a tie",
-        ],
-        [
             "[Time to solve Pendulum](docs/results/time-to-policy.md) with 32 simulators, at 1 s a step",
             *race("pendulum", 1.0),
         ],
-        ["The same at 100 ms a step, where two cores bound our 32 ranks", *race("pendulum", 0.1)],
-        ["Time to balance a double pendulum, at 1 s a step", *race("doublependulum", 1.0)],
-        ["The same at 100 ms a step", *race("doublependulum", 0.1)],
-        [
-            "[Cost of the waves on a falling film](docs/results/suite.md#the-falling-film), a Fortran solver, "
-            "after 50,000 steps",
-            f"PPO on one rank: {PPO.film_cost()} of the uncontrolled cost",
-            f"stable-baselines3's PPO: {PEER_PPO.film_cost()}",
-        ],
     ]
-    return markdown(["Measurement", "gala-mpi", "Best peer"], rows)
+    return markdown(["Measurement", "gala-mpi", "Compared with"], rows)
 
 
 GENERATED: dict[str, Callable[[], str]] = {
@@ -266,6 +277,7 @@ GENERATED: dict[str, Callable[[], str]] = {
     "suite, held out": partial(suite_table, "suite", 1),
     "32 ranks, tuning": partial(suite_table, "suite-ranks", 0),
     "32 ranks, held out": partial(suite_table, "suite-ranks", 1),
+    "model-based": model_based_table,
     "SAC": sac_table,
     "SAC's interval": partial(interval, SAC_ON_8),
     "peers, held out": peers_table,

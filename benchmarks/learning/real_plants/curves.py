@@ -43,7 +43,9 @@ def _number(value: float | None) -> str:
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:#.3g}".rstrip(".")
 
 
-def _cell(plant: str, runs: list[Run]) -> str:
+def cell(plant: str, row: list[Run]) -> str:
+    """The last return of each seed on a plant, of the runs in a row."""
+    runs = longest_on(plant, row)
     if not runs:
         return ""
     text = "; ".join(_number(run.curve[-1][1]) for run in runs)
@@ -59,7 +61,7 @@ def table(runs: Sequence[Run]) -> list[list[str]]:
     """The header and the rows, with the last return of every seed."""
     rows = [["Steps", *(f"{plant.title}, {plant.task.steps:,}" for plant in PLANTS.values())]]
     for name, own in by_title(runs).items():
-        rows.append([name, *(_cell(plant, longest_on(plant, own)) for plant in PLANTS)])
+        rows.append([name, *(cell(plant, own) for plant in PLANTS)])
     return rows
 
 

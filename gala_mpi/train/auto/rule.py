@@ -25,7 +25,7 @@ PATIENCE_S = 300.0
 FOR_MANY_STEPS = (PPO, SAC, MODEL_BASED)
 # SAC ends below no control on the film.
 FOR_FEW_STEPS = (MODEL_BASED, SAC, PPO)
-# The model-based learner balances neither of the suite's inverted pendulums. SAC does both.
+# The model-based learner does not balance the suite's double pendulum. SAC does.
 FOR_FEW_STEPS_WITH_FALLS = (SAC, MODEL_BASED, PPO)
 
 
