@@ -21,6 +21,9 @@ import sys, gala_mpi
 from controllers import PI
 for algorithm in sys.argv[1:]:
     given = dict(env_command="./vessel", base_controller=PI, algorithm=algorithm, verbose=False)
+    if algorithm == "sac":
+        # Else the clock decides the number of gradient steps, and no run repeats.
+        given["replay_ratio"] = 2
     class Stop(gala_mpi.Callback):
         def on_start(self, state):
             state.stop()
