@@ -14,7 +14,8 @@ with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "benchmarks" / "learning")
     from real_plants import curves
     from real_plants.catalogue import PLANTS
-    from real_plants.records import CONTROLLER, NO_CONTROL, Run, append, read
+    from real_plants.records import CONTROLLER, NO_CONTROL, Run, read
+    from suite.raw_files import append
 
     missing = runpy.run_path(str(ROOT / "benchmarks/learning/real_plants/__main__.py"))["missing"]
 

@@ -12,7 +12,8 @@ from harness.launch import clean_environment
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "benchmarks" / "learning")
-    from suite.results import PEER, Run, aggregate, append, read, tables
+    from suite.raw_files import append
+    from suite.results import PEER, Run, aggregate, read, tables
     from suite.tasks import TASKS, baseline, evaluate
 
 RUN = Run("default", 1, "gossip", 1.0, "gantry", 1, {}, "earlier", processor_s=2)

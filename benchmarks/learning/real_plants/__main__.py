@@ -25,10 +25,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from harness.launch import ROOT
 from suite.jobs import RUN_WITHIN_S, our_version, run_module
+from suite.raw_files import append
 
 from gala_mpi import UsageError
 from real_plants.catalogue import PLANTS, Tutorial
-from real_plants.records import FIXED, MBPO, OURS, TITLES, Run, append, read
+from real_plants.records import FIXED, MBPO, OURS, TITLES, Run, read
 
 INSTALL = "put the packages of `benchmarks/speed/peers/setup.sh plants .venv` in PYTHONPATH"
 

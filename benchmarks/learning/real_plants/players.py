@@ -19,13 +19,14 @@ import torch
 from harness.host import machine
 from suite.peers import make_peer
 from suite.plants import Array
+from suite.raw_files import append
 from suite.tasks import baseline, evaluate
 from suite.trainers import meet, processor_s
 
 import gala_mpi
 from real_plants.catalogue import PLANTS
 from real_plants.mbpo import Mbpo
-from real_plants.records import CONTROLLER, MBPO, NO_CONTROL, OURS, Run, append, read
+from real_plants.records import CONTROLLER, MBPO, NO_CONTROL, OURS, Run, read
 
 Act = Callable[[Array], Any]
 

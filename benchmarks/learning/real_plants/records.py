@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from suite.peers import DROQ, SMALL_DROQ
+from suite.raw_files import read_as
 
 NO_CONTROL = "no-control"
 CONTROLLER = "controller"
@@ -36,16 +36,4 @@ class Run:
 
 def read(path: Path) -> list[Run]:
     """The runs in a file, if it exists. Raises ValueError."""
-    runs = []
-    for number, line in enumerate(path.read_text().splitlines() if path.exists() else [], 1):
-        try:
-            runs.append(Run(**json.loads(line)))
-        except (TypeError, ValueError):
-            raise ValueError(f"line {number} of {path} is not a result; delete it, or give another --out") from None
-    return runs
-
-
-def append(path: Path, run: Run) -> None:
-    """Add a run, by a single write."""
-    with path.open("a") as file:
-        file.write(json.dumps(asdict(run)) + "\n")
+    return read_as(Run, path)

@@ -18,7 +18,8 @@ from harness.host import launcher
 from harness.launch import ROOT, for_any_launcher
 
 from gala_mpi import __version__
-from suite.results import Run, append
+from suite.raw_files import append
+from suite.results import Run
 from suite.tasks import SOLVERS, TASKS_AND_PROBES
 
 RUN_WITHIN_S = 3600

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,7 @@ import numpy as np
 
 from gala_mpi.inference.estimates import PERCENTILES, RESAMPLES, interquartile_mean
 from suite.peers import DROQ
+from suite.raw_files import read_as
 from suite.tasks import TASKS_AND_PROBES
 
 PEER = "stable-baselines3"
@@ -54,19 +54,7 @@ class Run:
 
 def read(path: Path) -> list[Run]:
     """The runs in a file, if it exists. Raises ValueError."""
-    runs = []
-    for number, line in enumerate(path.read_text().splitlines() if path.exists() else [], 1):
-        try:
-            runs.append(Run(**json.loads(line)))
-        except (TypeError, ValueError):
-            raise ValueError(f"line {number} of {path} is not a result; delete it, or give another --out") from None
-    return runs
-
-
-def append(path: Path, run: Run) -> None:
-    """Add a run, by a single write."""
-    with path.open("a") as file:
-        file.write(json.dumps(asdict(run)) + "\n")
+    return read_as(Run, path)
 
 
 def aggregate(scores: Sequence[Sequence[float]]) -> str:

@@ -26,7 +26,8 @@ from suite.ablation import CONSTANTS, overridden
 from suite.peers import DROQ, make_peer
 from suite.plants import Array
 from suite.probes import slow_mixes
-from suite.results import PEER_LABELS, Run, append, read
+from suite.raw_files import append
+from suite.results import PEER_LABELS, Run, read
 from suite.tasks import TASKS_AND_PROBES, Task, evaluate
 
 EVALUATION_WITHIN_S = 3600
