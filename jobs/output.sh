@@ -7,22 +7,13 @@
 
 outputs=()
 
-# Pass on what comes for as long as it comes, whether or not somebody takes it; what is no whole line after a while too.
+# Pass on what comes, in the pieces in which it comes, whether or not somebody takes it.
+# dd ends with 1 at a piece that it cannot write. The shell's own read will not do: at a timeout it can lose what it has read.
 copy_output() {
-    local LC_ALL=C piece rest code=0
     set +e
     # It ends when the output does.
     trap '' PIPE HUP INT TERM USR1
-    while ((code == 0 || code > 128)); do
-        IFS= read -r -N 4096 -t 0.2 piece
-        code=$?
-        # A piece may end within a line, into which the scheduler would write its own.
-        if [[ "$code" != 1 && -n "$piece" && "$piece" != *$'\n' ]]; then
-            IFS= read -r -t 0.2 rest && rest+=$'\n'
-            piece+=$rest
-        fi
-        printf '%s' "$piece" || :
-    done
+    while dd bs=65536; (($? == 1)); do :; done
 }
 
 keep_output() {
