@@ -44,8 +44,10 @@ __all__ = ["ROOT", "SECOND_ENV", "clean_environment", "rank_process"]
 
 # Imports and figures make millions of objects. By default Python looks for garbage after every 700.
 gc.set_threshold(50_000)
-# An example may be held up for seconds.
-settings.register_profile("shared machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# An example may be held up for seconds. Every run draws the same ones.
+settings.register_profile(
+    "shared machine", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("shared machine")
 # In some jobs ranks wait for each other's answer many thousand times, and beside other work each answer waits for a
 # core. Such a job took 30 times as long at a load of 40. These are its `timeout_s`, and the mark of its test.

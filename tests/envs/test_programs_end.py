@@ -98,7 +98,8 @@ def test_the_reaper_notes_a_program_that_has_dropped_its_variables():
         wait_for(lambda: descendants.read_proc(program, "comm") == b"sleep\n")
         words = [sys.executable, "-I", "-S", descendants.__file__, str(rank.pid), "an unused mark", "0"]
         subprocess.run(words, input=descendants.OPENED + b"\n", check=True, timeout=60)
-        assert descendants.start_time(program) is None
+        # A killed process ends when it next gets a core.
+        wait_for(lambda: descendants.start_time(program) is None)
 
 
 @pytest.mark.parametrize("kwargs", [SPAWNING["env_kwargs"], ("bare=True",)], ids=["marked", "bare"])

@@ -12,10 +12,11 @@ import time
 from pathlib import Path
 
 import pytest
+from harness.launch import PATIENCE
 from test_tasks import ODD, assert_same, play
 
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.workers.descendants import descendants
+from gala_mpi.envs.workers.descendants import descendants, read_proc
 from gala_mpi.envs.workers.vector import WorkerVectorEnv
 from gala_mpi.user_code import SimulatorError
 
@@ -78,9 +79,16 @@ def start_rank(fault: str, then: str) -> subprocess.Popen[str]:
 
 def test_simulators_that_were_stopped_with_their_rank_are_not_late() -> None:
     """As a job that a scheduler suspends."""
-    with start_rank("pause", "made.groups[0]._timeout_s = 3.0\ntest_tasks.play(made, 3)\nprint('went on')\n") as rank:
+    timeout_s = 3.0 * PATIENCE
+    then = f"made.groups[0]._timeout_s = {timeout_s}\ntest_tasks.play(made, 3)\nprint('went on')\n"
+    with start_rank("pause", then) as rank:
         assert os.WIFSTOPPED(os.waitpid(rank.pid, os.WUNTRACED)[1])
-        time.sleep(4)
+        # The worker stops itself after the rank, and would miss an earlier SIGCONT.
+        deadline_s = time.monotonic() + 60
+        while not any(b"(stopped)" in read_proc(pid, "status") for pid in descendants(rank.pid)):
+            assert time.monotonic() < deadline_s
+            time.sleep(0.05)
+        time.sleep(timeout_s + 1)
         for pid in (rank.pid, *descendants(rank.pid)):
             os.kill(pid, signal.SIGCONT)
         assert rank.communicate(timeout=120)[0] == "went on\n" and rank.returncode == 0

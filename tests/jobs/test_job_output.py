@@ -2,6 +2,7 @@
 
 import socket
 import subprocess
+from pathlib import Path
 
 from conftest import ROOT
 
@@ -24,7 +25,10 @@ def test_a_write_ends_with_a_whole_line_and_nothing_is_lost():
 
 
 def test_what_a_full_disk_refuses_is_dropped_and_holds_nobody_up():
-    with open("/dev/full", "wb") as full, subprocess.Popen(COPIER, stdin=subprocess.PIPE, stdout=full) as copier:
+    with (
+        Path("/dev/full").open("wb") as full,
+        subprocess.Popen(COPIER, stdin=subprocess.PIPE, stdout=full) as copier,
+    ):
         copier.stdin.write(b"more than a pipe holds\n" * 20_000)
         copier.stdin.close()
         assert copier.wait(60) == 0

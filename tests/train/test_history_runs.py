@@ -30,13 +30,15 @@ from gala_mpi.train.settings.inheritance import check_meaning
 pytestmark = pytest.mark.job
 PATH = f"import sys; sys.path.insert(0, {str(Path(hidden_speed.__file__).parent)!r})\n"
 ENV = ["--env", "hidden_speed:Cart"]
-CART = [*ENV, "--simulators", "2", "--total-steps", "300", "--hidden", "16"]
+CART = [*ENV, "--simulators", "2", "--total-steps", "300", "--budget", "per-rank", "--hidden", "16"]
 HISTORY = ["--history", "2", "--action-history", "3"]
 SAC = ["--algorithm", "sac", "--critic-hidden", "16", "--replay-ratio", "0.2"]
 FAST = ["--learning-rate", "0.02", "--record-transitions"]
 BASE = ["--base-controller", "hidden_speed:spring"]
+EVALUATED = ["--eval-every", "200", "--eval-episodes", "3", "--eval-greedy"]
 RUNS = {
-    "ppo": [*CART, *HISTORY, *FAST, "--eval-every", "200", "--eval-episodes", "3", "--eval-greedy"],
+    # A test needs a policy that its history moves. By all-reduce it is the same one each time.
+    "ppo": [*CART, *HISTORY, *FAST, *EVALUATED, "--exchange", "allreduce"],
     "sac": [*CART, *HISTORY, *SAC, "--workers", "2"],
     "corrected": [*CART, *HISTORY, *FAST, *BASE, "--core", "gru", "--core-size", "4"],
 }

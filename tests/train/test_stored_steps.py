@@ -86,7 +86,12 @@ def test_all_figures_agree_over_two_kills_and_another_number_of_ranks(exchange, 
     times_s = found.table("progress", void=True).groupby("segment")["time_s"]
     assert [segment.resumed["time_s"] for segment in found.segments[1:]] == times_s.max().tolist()[:2]
     cost = efficiency.cost(found)
-    assert cost["frames"] == 200 and cost["seconds"] == pytest.approx(curve["time_s"].iat[-1], rel=0.2)
+    updates = found.table("updates", void=True)
+    spans_s = updates.groupby("segment")["time_s"].max() - [0, *times_s.max()[:2]]
+    assert cost["frames"] == 200 and cost["seconds"] == pytest.approx(spans_s.sum())
+    # The last episode ends within the last update.
+    ends_s = updates.query("segment == 2").groupby("rank")["time_s"]
+    assert ends_s.nth(-2).max() <= curve["time_s"].iat[-1] <= ends_s.max().max()
     assert "killed 2 times" in verdicts.wrong(find(found, "run")).head
 
     # A start that has taken the folder, and has no metrics yet.

@@ -376,20 +376,35 @@ def test_a_silent_neighbour_is_lost_and_found_again(mpi: Mpi, tmp_path: Path) ->
     assert int(np.diff(without["messages_mixed"]).sum()) > 0
 
 
-# A run that lasts for some time need not compute meanwhile.
-ASLEEP = ("--wrapper", "slow:all_slow", "--simulators", "1", "--rollout-steps", "4")
-PROGRAMS = {"PYTHONPATH": str(ROOT / "tests" / "train" / "programs")}
+# After a rank's third update, its clock jumps by the time limit.
+LATE = """
+import sys
+from functools import partial
+from gala_mpi import Callback
+from gala_mpi.commands import cli, train as command
+class Jump(Callback):
+    def on_update(self, state):
+        if state.update == 3:
+            state._rank.position.zero_s -= 200
+command.run = partial(command.run, callbacks=[Jump()])
+sys.exit(cli.train(sys.argv[1:]))
+"""
 
 
 def test_a_time_limit_ends_all_ranks(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
-    args = ("--time-limit-s", "2", "--total-steps", "1_000_000_000", "--out", str(run))
-    done = one_mpi.run(2, *COMMAND, *ASLEEP, *args, env=PROGRAMS)
+    args = ("--time-limit-s", "200", "--total-steps", "1_000_000_000", "--out", str(run))
+    done = one_mpi.run(2, "-c", LATE, *COMMAND[3:], *args)
     assert done.returncode == 0, done.stderr
     for rank in range(2):
         # It is looked at after each update.
         times = rows(run, rank, "updates")["time_s"]
-        assert len(times) > 1 and (times[:-1] < 2).all()
+        assert len(times) == 3 and (times < 200).all()
+
+
+# A run that lasts for some time need not compute meanwhile.
+ASLEEP = ("--wrapper", "slow:all_slow", "--simulators", "1", "--rollout-steps", "4")
+PROGRAMS = {"PYTHONPATH": str(ROOT / "tests" / "train" / "programs")}
 
 
 def test_progress_is_shown(one_mpi: Mpi, tmp_path: Path) -> None:

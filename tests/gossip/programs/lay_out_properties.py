@@ -10,7 +10,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 import mpi4py
-from hypothesis import example, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 mpi4py.rc.initialize = False
@@ -22,7 +22,7 @@ from gala_mpi.mpi.window import PAGE_BYTES, WORD_BYTES  # noqa: E402
 EDGES = (0, 1, 64, 4032, 4033, 4095, 4096, 4097, 8192)
 
 
-@settings(deadline=None)
+@settings(deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.sampled_from(EDGES) | st.integers(0, 10**10), max_size=200))
 @example([])
 @example(list(EDGES))
@@ -45,7 +45,7 @@ def check(capacities: list[int]) -> None:
     check_gaps(used, nbytes)
 
 
-@settings(deadline=None)
+@settings(deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.sampled_from(EDGES) | st.integers(0, 10**10), max_size=200), st.integers(0, 200))
 @example([], 0)
 @example(list(EDGES), 0)

@@ -22,7 +22,7 @@ from typing import Any
 
 import numpy as np
 from broken_mailboxes import BROKEN_BACKGROUND_INBOXES, BROKEN_BACKGROUND_OUTBOXES
-from hypothesis import Phase, settings
+from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
     RuleBasedStateMachine,
@@ -857,15 +857,15 @@ def main() -> None:
     kinds = [*BROKEN_BACKGROUND_OUTBOXES, *BROKEN_BACKGROUND_INBOXES]
     parser.add_argument("--broken", choices=kinds, help="a wrong end of the mailbox, for any_order, edges_that_turn")
     arguments = parser.parse_args()
+    # Every run makes the same search, which also finds the same one of a broken end's symptoms first.
+    settings.register_profile("repeatable", derandomize=True, suppress_health_check=[HealthCheck.too_slow])
+    settings.load_profile("repeatable")
     if arguments.broken is None:
         CHECKS[arguments.check]()
         return
     for machine in (Delivery, Turning):
         machine.outboxes = BROKEN_BACKGROUND_OUTBOXES.get(arguments.broken, BackgroundOutbox)
         machine.inboxes = BROKEN_BACKGROUND_INBOXES.get(arguments.broken, BackgroundInbox)
-    # A broken end has several symptoms. The same search finds the same one first.
-    settings.register_profile("broken", derandomize=True)
-    settings.load_profile("broken")
     # By chance a few hundred may miss it; the first that does not ends the search.
     {any_order.__name__: any_order, edges_that_turn.__name__: edges_that_turn}[arguments.check](examples=20_000)
 

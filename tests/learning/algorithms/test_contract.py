@@ -47,11 +47,18 @@ PROGRAM = f"""
 import sys
 import gala_mpi
 from gala_mpi.config.algorithms import ALGORITHMS
+from mpi4py import MPI
 ALGORITHMS.update({EXAMPLES})
+
+class Meeting(gala_mpi.Callback):
+    # Else one rank may take all its steps before the other has sent any.
+    def on_update(self, state):
+        if state.update == 1:
+            MPI.COMM_WORLD.Barrier()
 
 variant = {VARIANTS}[sys.argv[1]]
 small = dict(simulators=8, rollout_steps=4, epochs=2, minibatches=2, hidden=(8,), learning_rate=0.01, budget="per-rank")
-gala_mpi.train("untidy:Follow", **variant, **small, total_steps=3200, out="run")
+gala_mpi.train("untidy:Follow", **variant, **small, total_steps=3200, out="run", callbacks=[Meeting()])
 gala_mpi.train("untidy:Follow", resume="run", total_steps=9600, exchange="allreduce")
 try:
     gala_mpi.train("untidy:Follow", resume="run", algorithm="a2c" if sys.argv[1] == "reinforce" else "reinforce")

@@ -18,14 +18,15 @@ import gala_mpi
 from test_model_based import Tank
 from test_model_based_jobs import half_open
 
-usual = {"algorithm": "model-based", "budget": "per-rank"}
+# Neither the clock nor a rank that runs ahead may decide how much is learned from how much data.
+usual = {"algorithm": "model-based", "budget": "per-rank", "replay_ratio": 1, "max_staleness": 1}
 gala_mpi.train(Tank, total_steps=200, out="first", **usual)
 gala_mpi.train(Tank, total_steps=400, resume="first")
 gala_mpi.train(Tank, total_steps=20, replay_from="first", out="replayed", **usual)
 gala_mpi.train(Tank, total_steps=400, base_controller=half_open, out="corrected", **usual)
 gala_mpi.train(Tank, total_steps=20, init_from="first", out="heir", **usual)
 gala_mpi.train(Tank, total_steps=160, resume="heir")
-short = {"total_steps": 120, "simulators": 2, "replay_ratio": 0.25, **usual}
+short = usual | {"total_steps": 120, "simulators": 2, "replay_ratio": 0.25, "max_staleness": None}
 gala_mpi.train("valves:Crew", exchange="allreduce", out="crew", **short)
 """
 

@@ -210,12 +210,15 @@ for name, settings in json.loads(sys.argv[2]).items():
     gala_mpi.train("spiky:Spiky", env_kwargs={"spike": 5e4, "cost": 1e9}, out=f"{sys.argv[1]}/{name}", **settings)
 """
 NORMALISED = {"normalise_observations": True, "normalise_rewards": True}
+# Each rank takes its share of the steps, and none runs far ahead.
+ABREAST = {"budget": "per-rank", "max_staleness": 4}
 SETTINGS = {
-    "ppo": {"total_steps": 8000},
+    "ppo": {"total_steps": 8000} | ABREAST,
     "allreduce": {"total_steps": 8000, "exchange": "allreduce"},
     "a2c": {"total_steps": 16000, "preset": "cartpole", "gamma": 0.5, "initial_log_std": -1, "optimiser": "adam"}
-    | NORMALISED,
-    "sac": {"total_steps": 1200, "algorithm": "sac"},
+    | NORMALISED
+    | ABREAST,
+    "sac": {"total_steps": 1200, "algorithm": "sac", "replay_ratio": 2} | ABREAST,
 }
 
 
