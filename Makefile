@@ -7,7 +7,9 @@
 # make check     before a commit: ruff, mypy, the quick tests without ranks, and one job of each kind
 # make levels    trains environments to their return thresholds, with three seeds: minutes for each
 # make mpis      runs a part of the tests on Debian's MPICH and Open MPI and on Intel MPI
-# make compilers runs the kernels' tests with gcc-11, clang-16 and fast-math flags
+# make sanitize  runs the C kernels under ASan and UBSan, with each instruction set that this processor has
+# make compilers runs the kernels' tests with gcc-11, clang-16 and fast-math flags, which must give the same bits,
+#                except in the off-policy learners' kernels
 # make lint      ruff, mypy, shellcheck, the C extension and the documentation with warnings as errors
 # make dist      builds a source archive, and a wheel from that alone, into build/dist
 # make docs      builds the documentation into build/site; make docs-serve shows it while you write

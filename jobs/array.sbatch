@@ -7,6 +7,7 @@
 #   GALA_MPI_MEMBERS=members.txt sbatch --array=1-9 jobs/array.sbatch            # line 1 to 9 of members.txt
 #
 # A line of that file has arguments of `gala-mpi train`, such as: --env ALE/Pong-v5 --topology ring --seed 3  # a comment
+# Its quotes are a shell's.
 # What follows the script's name goes to all members. Each has its own folder, runs/<job name>-<array's job id>/<member>, and
 # its own log, and goes on by itself after its time limit. A member that failed is run again alone, in the same folder:
 #

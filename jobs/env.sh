@@ -17,6 +17,7 @@ runs="${GALA_MPI_RUNS:-runs}"
 # How ranks are started: srun, mpirun for the MPI library's own launcher, or a command of your site, such as ibrun or
 # "mpiexec -n 32 --ppn 16".
 # auto: srun under Slurm, if it has the PMI of the MPI library and the other ranks go on when one dies; else mpirun.
+# That is mpirun for Open MPI, and for Intel MPI without I_MPI_PMI_LIBRARY.
 how="${GALA_MPI_LAUNCHER:-auto}"
 
 # Under srun: the PMI of the MPI library, of those that `srun --mpi=list` shows.

@@ -7,6 +7,8 @@
 #
 # The job starts MPS on each of its nodes, and ends it; that needs Slurm 22.05 or newer. Where MPS is not to be had it says so,
 # and ranks take turns on the GPU. All else is as in jobs/train.sbatch.
+# With --delivery device on several nodes it probes CUDA-aware MPI before MPS starts, which fails on shared
+# EXCLUSIVE_PROCESS GPUs. There, probe by hand with one rank per GPU, and remove probe_gpu_put below.
 # Change what is marked <...>. To use a line that begins with ##, remove one #:
 #
 #SBATCH --job-name=gala-mpi-gpu

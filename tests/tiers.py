@@ -2,6 +2,10 @@
 
 `make test` has 150 seconds on two cores, one MPI library, no root and no system package. To tune it, change costly.txt
 or the tables below. Tests marked `check` stay in it, whatever time they take.
+
+That allows about 200 CPU seconds in tests. A costly test stays only if its subsystem needs it there. Move all tests
+that share a run through `once`, or the next one pays for it. To move only some cases, mark them `extended`. If cores
+were idle, start long tests earlier in lanes.py, or raise WORKERS in the Makefile.
 """
 
 from __future__ import annotations

@@ -17,7 +17,8 @@ compare-pairs.csv     per pair of groups: group, other, probability (of improvem
 
 low and high bound a 95 % confidence interval from a bootstrap stratified by environment. They are empty if a group has
 a single run on some environment. The metrics follow Agarwal et al., Deep Reinforcement Learning at the Edge of the
-Statistical Precipice, 2021.
+Statistical Precipice, 2021. They are computed with SciPy, because its library, rliable 1.2.0, cannot be imported with
+pandas 3.1.
 """
 
 from __future__ import annotations

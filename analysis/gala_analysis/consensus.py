@@ -9,7 +9,7 @@ distance is sqrt(2 / dimension).
 
 Two more lines are derived from the update norms and mixing weights: `bound` is the worst-case radius, and `expected`
 the radius for uncorrelated updates. A radius far above `expected` means that ranks learn different things. Both are
-empty without gossip, if PPO mixes several times per update, while ranks are missing, before the first record, and
+empty without gossip, under interleaved PPO and SAC, while ranks are missing, before the first record, and
 shortly after a resume. The bound is rigorous for a short, unresumed run with --record-every 1 and --wire float32, where
 every message is replayed. Otherwise it is an estimate, which is too low after a large unrecorded update.
 

@@ -1,5 +1,7 @@
 ! Damp the chaos of the Kuramoto-Sivashinsky equation, u_t + u u_x + u_xx + u_xxxx = f, on a ring of length 22.
 !
+!   cmake -S examples/kuramoto_sivashinsky -B build/ks -DGalaSolver_DIR="$(gala-mpi --solver-dir)"
+!   cmake --build build/ks
 !   mpirun -n 2 gala-mpi train --env-command build/ks/ks --simulators 1 --total-steps 10000 --gamma 0.8
 !   mpirun -n 2 gala-mpi train --total-steps 10000 --gamma 0.8 : -n 4 build/ks/ks_mpi
 !

@@ -3,7 +3,11 @@
 One step posts the parameters as they are, and mixes what its in-neighbours have left since the last mix:
 x <- w0 x + sum of w_k m_k, where the weight of a neighbour that has left nothing stays with x. It never waits, unless a
 bound on staleness says so, and then with a deadline. The method is GALA (Assran et al. 2019, arXiv:1906.04585), whose
-algorithm 1 mixes when all in-neighbours have left a message; *design decisions* has why this one does not wait for all.
+algorithm 1 mixes when all in-neighbours have left a message. Under that rule one straggler slows all its neighbours'
+mixing. In simulation, mixing whatever has arrived gives more effective neighbours for slightly less progress an update.
+
+The mix is a plain average. Weights by message age and outer momentum steps gained little over Adam at a higher learning
+rate, and the best of these rules needs fresh parameters, for which ranks would have to wait.
 
 That wait cannot lock ranks against each other. Each posts before it waits. So if a rank waits for a neighbour that
 waits itself, that one's message was taken already, or is on its way and will end the wait. Taken it was before the

@@ -12,6 +12,9 @@ all ranks' rows together, in which each row of rank k counts as w_k rows. So
   slowly, by 1 / (1 + w d) if messages of weight w are d updates old, and means and deviations stay those of all rows.
 
 A value whose statistics are not finite on some rank is left out there, and the others' shares grow for it.
+
+Averaging variances would ignore the spread between means. Raw sums of squares cannot resolve a deviation of 1 near 1e8,
+even in float64.
 """
 
 from __future__ import annotations

@@ -15,6 +15,8 @@ There are three exceptions (`src/relay.c`). A gradient that is not finite stays 
 neighbour's parameters. One with a value above 4 is scaled down to that. A reader over 8 steps behind its group
 scales the backlog down, and drops one of over 3,000 gradients, whose sum could have wrapped.
 
+The sums have a resolution of 8e-6. That and the bound of 4 suit normalised rewards.
+
 Growth: 8 bytes per parameter and rank. A step reads 4 bytes per parameter and member. Nothing crosses a network.
 """
 

@@ -10,6 +10,14 @@ neighbour, which leaves it a sample of the stream.
 
 Growth: three slots of a message for each neighbour, and 8 bytes for each rank. A row takes at most 1.5 times the cube
 root of the ranks in hops, and goes round a lost rank by the other edges.
+
+Calculated for each of 1,024 ranks of SAC, with steps of 1 s, 20 sensors and 4 actuators:
+
+    a message    1,200 transitions; the default replay holds 1.2 million, or 20 minutes
+    mailboxes    5 to 11 MB: 3 messages for each neighbour, or 7 across nodes
+    traffic      1.3 MB/s, and 2 to 3 times that with repeats
+    delay        15 hops, of up to 50 ms with workers or solvers, else of a step
+    learning     2,048 gradient steps a second, at the default replay ratio
 """
 
 from __future__ import annotations

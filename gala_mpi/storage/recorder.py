@@ -2,6 +2,9 @@
 
 Serial HDF5, no collective call. Every dataset is made before single-writer multiple-reader mode (SWMR) is
 switched on, as none can be made after; from then on a killed run loses at most one flush interval.
+
+With a file for each rank, a slow write delays only that rank. A killed writer's file cannot be appended to, so every
+resume starts a new one.
 """
 
 from __future__ import annotations

@@ -3,6 +3,16 @@
 This is the one place where they are documented; the units travel in the file. Times and counts of a row are
 those at the moment it was made. Sums run since the rank's start, so that any two rows give the share of a
 phase, or the messages, between them.
+
+To add a column, raise SCHEMA_VERSION once per release, and supply its value under its name:
+
+    from the algorithm       a key of `Update.metrics`; compute a costly one only if `measure` is true
+    from the exchange        a field of `ExchangeCounters`
+    elsewhere in the loop    `train.records.metrics`
+    outside the loop         `Journal.add`
+
+Start a new table with `_WHEN`, so that it can be joined. Logged warnings become rows of `events`; for a kind of their
+own, pass `extra=event("kind")` and extend EVENTS.
 """
 
 from __future__ import annotations

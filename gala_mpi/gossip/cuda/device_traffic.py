@@ -25,6 +25,9 @@ if all of its values are finite; the receiver does not look again. Distances to 
 
 Messages to and from ranks whose devices cannot reach each other go through page-locked memory. So do those to other
 nodes, unless MPI reads them from the device (`device_put`).
+
+A helper thread for `publish` would contend for the GIL, and a CUDA event that both ranks share would hang the receiver
+if the sender died.
 """
 
 from __future__ import annotations

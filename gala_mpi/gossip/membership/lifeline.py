@@ -14,6 +14,9 @@ any number of times (`shared_rows`), and the next round brings another call.
 Nothing orders these words, and several ranks may write them at once. Win_sync makes them visible. The checksum is made
 of the reader's copy, so what is torn is dropped (see `background`). It is looked at again until it is whole.
 
+On MPICH over libfabric a call to a dead rank can hang or kill the caller. So a node is cut off if its search hits a
+rank that has just died, or if all its neighbours (at distances of 1, 2, 4, ...) die at once.
+
 Growth with N ranks: a slot of 64 N bytes for each rank, and one for each node. A look at both is two loads. A
 leader makes one call a round at most, unless it searches. Then it may call all N ranks. But it has only one Put under
 way to each, and the search ends when the next node is heard of.

@@ -20,6 +20,9 @@ news for a quarter of the timeout, not long enough for anybody else to be lost; 
 other as it was) does no harm, see `shared_rows`. If all standbys are suspected, the lowest other rank leads. It has no
 mailboxes: its node's news comes and goes by `lifeline`.
 
+Why three standbys: mailboxes for all ranks would cost quadratic memory. Their numbers are far apart, because faults
+tend to hit consecutive ranks.
+
 Why all rows: those of all live ranks change between two messages, so changes alone would save nothing, and a mailbox
 replaces what was not read yet. Why one neighbour a round: rows spread as fast as by a few rounds more, at an n-th of
 the traffic. A flag that rises (a request to stop, an end) is passed on at once to all neighbours, once a round at most.

@@ -233,6 +233,11 @@ def chosen(size: int, nodes: Sequence[str] | None = None) -> str:
     """What `auto` stands for with so many ranks, of which rank r runs on `nodes[r]`.
 
     A ring as long as it serves. Then one message an update for each rank, and between nodes one for each node.
+
+    This weighs effective neighbours against cost. A ring needs one mailbox, and loses little up to 8 ranks.
+    `one-peer-exponential` needs log2 N mailboxes, but sends one message where `exponential` sends log2 N.
+    `hierarchical` gives up some mixing for much less network traffic; its single peer within a node mixes nearly as
+    well as a complete graph.
     """
     if size <= RING_SERVES:
         return RING

@@ -15,6 +15,7 @@ progress thread, in place of one that still waits, and finds the newest that its
 
 *No order is asked of the network.* Words of 8 bytes may land whenever and in whatever order they like, those of one Put
 after those of a later one too, so there is no Flush, which might wait for a target that is gone, and no atomic.
+MPICH's flush waits with the library locked, its remote atomics leak memory, and Open MPI's block on a stopped rank.
 
 - What is given out is whole: the checksum is made of the copy, which nobody writes, so no word that lands late can
   change what was checked. A copy that mixes two messages passes with a chance of about 2**-64.

@@ -15,6 +15,7 @@ permutation of 0, 1, 2, so no slot is ever written and read at once, and neither
 The sender's Flush orders what it wrote before the swap that publishes it; the receiver's swap, flushed, and Win_sync
 order that publication before its loads, and its loads before the swap that gives the slot away. In a window that is
 shared inside a node the swaps do all of that alone: they are the processor's, and sequentially consistent (C11).
+MPICH's own atomics would not do there: they take a lock that a killed rank never releases, and some leak memory.
 
 A payload is the parameters and, behind them, the statistics that go with them (`traffic`). Both lie in the slot, and
 are written before the message is published: what is promised of one holds for the other.

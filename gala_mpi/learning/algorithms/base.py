@@ -1,4 +1,13 @@
-"""The interface between the training loop and an algorithm. Local, unless gradients are averaged."""
+"""The interface between the training loop and an algorithm. Local, unless gradients are averaged.
+
+An algorithm has two classes. Its `Spec` gives the default preset, checks and batch rule, the actor, which is exported,
+and auxiliary networks such as critics, which are only trained and exchanged. A spec that ships has a module of its own
+that imports torch only within methods, because every rank reads all specs with its settings.
+
+Its `Algorithm` gets a `Context`, whose `Controls` are the only way to the rest of the run. Step the simulators within
+`collecting`, call `poll` during long work, and call `average_gradient` before each optimiser step. An algorithm with
+long updates reports its steps through `count`.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 An engine makes a policy's passes over a rollout of T steps of N simulators, and differentiates a loss of them. The
 observations of a step may come in several groups, one *turn* of n rows each. All is local.
+
+No clock chooses among them, so runs stay reproducible.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The checkpointer: gathers the state of a rank's parts into checkpoints, and gives it back to them. Local."""
+"""The checkpointer: gathers the state of a rank's parts into checkpoints, and gives it back to them. Local.
+
+Gossip needs no consistent snapshot, because delayed messages could equally have produced policies of different ages.
+"""
 
 from __future__ import annotations
 

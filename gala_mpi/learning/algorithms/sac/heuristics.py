@@ -2,6 +2,8 @@
 
 docs/results/heuristics.md has their measured effects, and `off_policy.heuristics` those of the replay.
 `benchmarks/learning/suite/ablations/sac.py` switches each of them off.
+
+A return of several steps has the entropy bonus only at its end.
 """
 
 from __future__ import annotations
