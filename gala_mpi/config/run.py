@@ -39,8 +39,8 @@ class RunConfig:
     """Print at the end how long each part of an update takes, and how gradients are computed. On a GPU this makes the
     run slower, as each part is waited for."""
     eval_every: int | None = None
-    """Agent steps of all ranks together between two evaluations on separate simulators. Their returns then choose the
-    best checkpoint. None: no evaluation during training."""
+    """Agent steps of all ranks together between two evaluations. Their returns then choose the best checkpoint.
+    None: no evaluation during training."""
     eval_episodes: int = 10
     """Episodes of each evaluation during training."""
     stop_at_return: float | None = None
@@ -53,6 +53,10 @@ class RunConfig:
     too. They must have this environment's spaces and rewards. Repeat the option for each folder."""
     eval_greedy: bool = False
     """Evaluations during training take the likeliest actions, as an exported policy does."""
+    eval_simulators: Literal["auto", "new", "own"] = "auto"
+    """Where evaluations during training are played. new: on further simulators. own: on those of training, between
+    their episodes; that needs one simulator a rank, and ranks that do not wait for each other. auto: own for a task
+    file where that is so, else new."""
 
     def __post_init__(self) -> None:
         if self.resume is not None:

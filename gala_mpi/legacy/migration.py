@@ -73,6 +73,7 @@ ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {
     },
 }
 ADDED_IN_FORMAT_4: dict[str, dict[str, Any]] = {
+    "run": {"eval_simulators": "auto"},
     "environment": {
         "history": 0,
         "action_history": None,

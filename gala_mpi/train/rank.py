@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from gala_mpi.train.checkpoints.origin import Origin
     from gala_mpi.train.coordination.handover import Handover
     from gala_mpi.train.evaluation.evaluator import Evaluator
+    from gala_mpi.train.evaluation.own_simulator import OwnSimulator
     from gala_mpi.train.records.gauges import Gauges
     from gala_mpi.train.records.journal import Journal
     from gala_mpi.train.records.metrics import Metrics
@@ -102,6 +103,8 @@ class Rank:
     """Lines on what was chosen: devices, Atari's rules, the precision."""
     transitions: TableFile | None = None
     outlier_warnings: Warnings | None = None
+    own_simulator: OwnSimulator | None = None
+    """The layer of `simulators` that plays evaluations, under --eval-simulators own."""
 
     @property
     def files(self) -> list[TableFile]:

@@ -38,7 +38,7 @@ class TrainResult:
     mean_return: float
     """Over about the last 100 training episodes of all ranks; NaN without any."""
     evaluations: tuple[Score, ...]
-    """Those of rank 0 in this call."""
+    """Those that rank 0 has recorded in this call."""
     stopped: str | None
     """Why the run ended before its budget or time limit, if it did."""
     lost: tuple[int, ...]

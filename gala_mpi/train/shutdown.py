@@ -241,8 +241,7 @@ class Shutdown:
                     # Even to start a barrier with a dead rank may take for ever.
                     return True
                 # The last parameters of this rank have arrived before any rank may free its windows.
-                stream = self._rank.parts.stream
-                if not met and self._exchange.arrived() and (stream is None or stream.arrived()):
+                if not met and self._exchange.arrived() and all(one.arrived() for one in self._rank.parts.streams):
                     # A sum has all ranks' parts: it is known to none before the last has come.
                     met.append(self._comm.Iallreduce(*self._summed))
                 return bool(met) and bool(met[0].Test())
@@ -269,7 +268,7 @@ class Shutdown:
             rank.progress_thread.free()
             self._exchange.free()
             self._run_table.free()
-            for part in (rank.parts.relay, rank.parts.stream):
+            for part in (rank.parts.relay, *rank.parts.streams):
                 if part is not None:
                     part.free()
         timeout_s = rank.config.environment.simulator_timeout_s

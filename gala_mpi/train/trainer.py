@@ -19,6 +19,8 @@ from gala_mpi.train.control.stopping import Stopping
 from gala_mpi.train.control.tally import Tally
 from gala_mpi.train.coordination.handover import RolloutAbandonedError
 from gala_mpi.train.evaluation.periodic import PeriodicEvaluation
+from gala_mpi.train.evaluation.pooled import PooledEvaluation
+from gala_mpi.train.evaluation.scorer import Scorer
 from gala_mpi.train.evaluation.stages import Stages
 from gala_mpi.train.process_state import take_process_back
 from gala_mpi.train.rank import Rank
@@ -47,8 +49,11 @@ class Trainer(Controls):
         self.saver = Saver(rank, self.events, self.tally)
         self.heartbeat = Heartbeat(rank, self.stopping, self.saver, self.events, self.tally)
         self.scores: list[Score] = []
+        scorer = Scorer(rank, self.events, self.scores)
         if rank.evaluator is not None:
-            self.events.add([PeriodicEvaluation(rank, rank.evaluator, self.stopping, self.events, self.scores)])
+            self.events.add([PeriodicEvaluation(rank, rank.evaluator, self.stopping, scorer)])
+        if rank.own_simulator is not None:
+            self.events.add([PooledEvaluation(rank, rank.own_simulator, self.state, self.stopping, self.mixer, scorer)])
         self.stages = Stages(rank, self.stopping)
         self.events.add([self.stages, *builtin_callbacks(rank, verbose=verbose), *callbacks])
         batch = size * rank.simulators.count * config.learner.rollout_steps

@@ -89,3 +89,17 @@ def test_agents_run_alone_each_with_its_own_recurrent_state(mpich, once, tmp_pat
     for fault in ("nameless", "many", "late", "typo", "after", "rewards"):
         done = subprocess.run(["./a.out", "3", fault], cwd=tmp_path, capture_output=True, text=True, timeout=60)
         assert done.returncode == 2 and done.stderr.count("\n") == 1
+
+
+@pytest.mark.parametrize("algorithm", ["ppo", "sac", "model-based"])
+def test_an_mpi_solver_needs_no_further_instance_to_evaluate_on_its_own(one_mpi, once, tmp_path, algorithm):
+    options = "--algorithm", algorithm, "--eval-simulators", "own"
+    done = one_mpi.run(
+        2, *TRAIN, *SHORT, *EVALUATED, *options, *beside(2, built_jets(once, one_mpi), "2"), cwd=tmp_path
+    )
+    assert done.returncode == 0, done.stderr
+    assert sorted(path.name for path in tmp_path.glob("run/simulators/*")) == ["00000", "00001"]
+    run = read_run(tmp_path / "run")
+    assert run.table("evaluations")[["episodes", "mean_length"]].iloc[-1].tolist() == [3, 4]
+    assert set(run.table("episodes")["length"]) == {4}
+    assert 4 in list(run.table("evaluation_info")["value"])

@@ -76,6 +76,8 @@ class Kind:
     """The limit on --simulators."""
     chooses_algorithm: ClassVar[bool] = False
     """Whether --algorithm is auto by default. Kinds that were released without it keep their preset's."""
+    evaluates_on_own: ClassVar[bool] = False
+    """Whether --eval-simulators auto means own, where that can be. Kinds that were released without it keep new."""
 
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:

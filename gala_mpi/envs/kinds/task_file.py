@@ -34,6 +34,7 @@ class TaskFileKind(Kind):
 
     starts_anywhere = False
     chooses_algorithm = True
+    evaluates_on_own = True
     recording_keywords = (RECORD,)
     # A condition can change neither `observe` nor [actions].
     knows_spaces = True

@@ -186,6 +186,9 @@ class Algorithm(ABC):
         """The latest test of its model of the plant, if it has one, for the report. Another thread reads this."""
         return None
 
+    def receive(self) -> None:  # noqa: B027
+        """Take in what other ranks have sent. The run calls it while an evaluation holds up a simulator's step."""
+
     def finish(self) -> Update | None:
         """After the last update: wait for the simulators' steps that are under way, if any. It does not learn."""
         return None

@@ -24,6 +24,7 @@ from gala_mpi.envs.policy_view import policy_view
 from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.topology.mixing import effective_neighbours
+from gala_mpi.inference.episodes import longest_episode
 from gala_mpi.learning.algorithms.base import Context, Controls
 from gala_mpi.learning.algorithms.schedule import rate_of_share
 from gala_mpi.learning.policies.model import Model
@@ -54,7 +55,7 @@ from gala_mpi.train.assembly.suitability import (
 )
 from gala_mpi.train.assembly.trial import update_fault
 from gala_mpi.train.assembly.warm_start import adopt_layout, warm_start
-from gala_mpi.train.assembly.windows import open_stream, open_windows
+from gala_mpi.train.assembly.windows import open_streams, open_windows
 from gala_mpi.train.checkpoints.checkpointer import (
     Checkpointer,
     Identity,
@@ -66,15 +67,20 @@ from gala_mpi.train.checkpoints.origin import Origin, find_resumption, resume
 from gala_mpi.train.coordination.cores import threads_of
 from gala_mpi.train.coordination.handover import AttendedSimulators, Handover
 from gala_mpi.train.evaluation.evaluator import Evaluator, evaluating_ranks, make_evaluator
+from gala_mpi.train.evaluation.own_simulator import OwnSimulator
 from gala_mpi.train.process_state import take_process_back
 from gala_mpi.train.rank import Rank, Setup, file_timeout_s
 from gala_mpi.train.records.metrics import Metrics
 from gala_mpi.train.settings.defaults import for_spaces
+from gala_mpi.train.settings.own_simulators import evaluates_on_own
 from gala_mpi.train.settings.scaling import describe, for_ranks, ranks_that_count
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
+OWN_EVALUATIONS = (
+    "evaluations: on the simulators of training, between their episodes; these steps are beyond the budget"
+)
 log = logging.getLogger(__name__)
 
 
@@ -96,7 +102,10 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
         match_simulators(config, comm, setup.info, simulators)
         config = with_metrics(config, comm, setup.info, simulators)
         digests = check_controller(config, comm, setup.info)
-        acted_on = on_all_ranks(comm, lambda: policy_view(config.environment, simulators))
+        own = None
+        if evaluates_on_own(config, comm.size):
+            own = OwnSimulator(simulators, longest_episode(config.environment, simulators))
+        acted_on = on_all_ranks(comm, lambda: policy_view(config.environment, cast("Simulators", own or simulators)))
         if config.learner.from_spaces:
             config = for_spaces(config, acted_on.observations, acted_on.actions)
             on_all_ranks(comm, lambda: complete_config(config, setup.info) if comm.rank == 0 else None)
@@ -105,7 +114,7 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
         evaluator = on_all_ranks(comm, lambda: make_evaluator(config, setup, simulators, undo))
         set_up_process(config, threads)
         try:
-            rank = _around(acted_on, evaluator, config, setup, controls, windows)
+            rank = _around(acted_on, evaluator, own, config, setup, controls, windows)
             for file in rank.files:
                 undo.callback(file.close)
             for part in (rank.journal, rank.gauges):
@@ -154,6 +163,7 @@ def _warn_of_spaces(config: TrainConfig, comm: Intracomm, simulators: Simulators
 def _around(
     simulators: Simulators,
     evaluator: Evaluator | None,
+    own: OwnSimulator | None,
     config: TrainConfig,
     setup: Setup,
     controls: Controls,
@@ -176,8 +186,8 @@ def _around(
     progress_thread, run_table, exchange, relay = open_windows(
         config, setup, flat, moments, handover, stopwatch, poller, spaces.row
     )
-    shared = open_stream(config, comm, progress_thread, spaces.row)
-    for part in (shared, relay, run_table, exchange, progress_thread):
+    shared, evaluations = open_streams(config, comm, progress_thread, spaces.row)
+    for part in (evaluations, shared, relay, run_table, exchange, progress_thread):
         if part is not None:
             windows.callback(part.free)
 
@@ -216,7 +226,7 @@ def _around(
     dtype, precision = choose_precision(config, comm, algorithm, device)
     on_all_ranks(comm, lambda: start(config, algorithm, stream, device, dtype))
     take_process_back()
-    parts = Parts(flat, moments, algorithm, exchange, run_table, stopwatch, poller, relay, shared)
+    parts = Parts(flat, moments, algorithm, exchange, run_table, stopwatch, poller, relay, shared, evaluations)
     identity = Identity(info.run_id, info.segment, comm.rank, comm.size, config.as_dict())
     checkpointer = Checkpointer(
         folder, parts, identity, config.record.checkpoint_every_s, config.environment.simulators
@@ -239,6 +249,7 @@ def _around(
         *kind_of(config.environment).first_lines(info.folder, comm.size, evaluating_ranks(config, comm.size)),
         *condition_lines(config.environment, comm.size),
         *disturbance_lines(config.environment, simulators),
+        *([OWN_EVALUATIONS] if own else []),
         *describe(config, comm.size, counted, simulators.agents, group_size),
         *precision,
         *stored,
@@ -246,5 +257,5 @@ def _around(
     return Rank(
         config, setup, simulators, evaluator, policy, progress_thread, handover, parts,
         checkpointer, recorder, metrics, journal, gauges, origin, position, chosen, transitions,
-        shown.normaliser.warnings if isinstance(shown, NormalisedSimulators) else None,
+        shown.normaliser.warnings if isinstance(shown, NormalisedSimulators) else None, own,
     )  # fmt: skip

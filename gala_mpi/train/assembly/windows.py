@@ -30,7 +30,9 @@ from gala_mpi.storage.checkpoint import LARGEST_COUNT
 from gala_mpi.train.assembly.lease_holders import lease_holders
 from gala_mpi.train.coordination.handover import Handover
 from gala_mpi.train.coordination.run_table import RunTable, row_type
+from gala_mpi.train.evaluation.pool import episode_row
 from gala_mpi.train.rank import Setup
+from gala_mpi.train.settings.own_simulators import evaluates_on_own
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -54,8 +56,9 @@ def open_windows(
     nbytes += membership_bytes(comm.rank, node_leaders(comm), row_type(keys).itemsize)
     relays = config.relays(comm.size) and all(comm.allgather(flat.data.is_cpu))
     nbytes += relay_bytes(flat.size) * relays
-    if _streams(config, comm):
-        nbytes += lay_out([message_bytes(row)] * len(Circulant(comm.size).in_neighbours(comm.rank)))[1]
+    for streamed in _streamed(config, comm, row):
+        if streamed is not None:
+            nbytes += lay_out([message_bytes(streamed)] * len(Circulant(comm.size).in_neighbours(comm.rank)))[1]
     look_ahead(comm, nbytes, setup.info.folder)
     progress_thread = ProgressThread(comm, config.exchange.delivery)
     if comm.rank in lease_holders(progress_thread.leaders):
@@ -91,17 +94,26 @@ def open_windows(
     )
 
 
-def open_stream(
+def open_streams(
     config: TrainConfig, comm: Intracomm, progress_thread: ProgressThread, row: np.dtype[np.void]
-) -> Stream | None:
-    """What ranks share their transitions by, if they do. Collective."""
-    if not _streams(config, comm):
-        return None
-    return Stream(comm.rank, comm.size, row, Mailboxes(comm, progress_thread, Circulant(comm.size), message_bytes(row)))
+) -> list[Stream | None]:
+    """What ranks share their transitions by, and what their episodes of evaluations, if they do. Collective."""
+
+    def opened(streamed: np.dtype[np.void]) -> Stream:
+        mailboxes = Mailboxes(comm, progress_thread, Circulant(comm.size), message_bytes(streamed))
+        return Stream(comm.rank, comm.size, streamed, mailboxes)
+
+    return [None if streamed is None else opened(streamed) for streamed in _streamed(config, comm, row)]
 
 
-def _streams(config: TrainConfig, comm: Intracomm) -> bool:
-    return comm.size > 1 and spec_for(config.learner.algorithm).shares_transitions(config)
+def _streamed(config: TrainConfig, comm: Intracomm, row: np.dtype[np.void]) -> list[np.dtype[np.void] | None]:
+    """The rows of these two streams."""
+    shares_transitions = comm.size > 1 and spec_for(config.learner.algorithm).shares_transitions(config)
+    pools_evaluations = config.sharing(comm.size) > 1 and evaluates_on_own(config, comm.size)
+    return [
+        row if shares_transitions else None,
+        episode_row(config.environment.log_info) if pools_evaluations else None,
+    ]
 
 
 def look_ahead(comm: Intracomm, nbytes: int, folder: Path) -> None:

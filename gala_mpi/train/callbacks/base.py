@@ -31,7 +31,7 @@ class Callback:
         """After each update and its exchange."""
 
     def on_evaluation(self, state: TrainingState, score: Score) -> None:
-        """After each evaluation of `eval_every`, on the rank whose policy it was."""
+        """After each evaluation of `eval_every`, on the rank that records it."""
 
     def on_checkpoint(self, state: TrainingState, path: Path) -> None:
         """After this rank has written a checkpoint."""

@@ -64,6 +64,14 @@ class Parts:
     poller: Poller
     relay: Relay | None = None
     stream: Stream | None = None
+    """Of transitions."""
+    evaluations: Stream | None = None
+    """Of the episodes of evaluations."""
+
+    @property
+    def streams(self) -> list[Stream]:
+        """Those that the run has."""
+        return [one for one in (self.stream, self.evaluations) if one is not None]
 
 
 @dataclass(frozen=True)
@@ -164,9 +172,9 @@ class Checkpointer:
         self.failing, self._best_return = False, facts.best_return
         return path
 
-    def snapshot(self, update: int, agent_steps: int, time_s: float) -> Checkpoint:
-        """A checkpoint in memory, which further training does not change."""
-        tensors = {name: np.array(tensor) for name, tensor in self._tensors().items()}
+    def snapshot(self, update: int, agent_steps: int, time_s: float, noise: torch.Tensor | None = None) -> Checkpoint:
+        """A checkpoint in memory, without the `noise`. Further training does not change it."""
+        tensors = {name: np.array(tensor) for name, tensor in self._tensors(noise).items()}
         return Checkpoint(self._facts(update, agent_steps, time_s, self._best_return), tensors, self._folder.path)
 
     def keep_if_best(self, snapshot: Checkpoint, mean_return: float) -> None:

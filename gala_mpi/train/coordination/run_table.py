@@ -30,10 +30,12 @@ STOP, DIVERGED, FAILED, UNWRITTEN, EARLY = 2, 4, 8, 16, 128
 UNBIASED, DECISIVE = 1024, 2048
 # The rank has ended within an update.
 INTERRUPTED = 4096
+# The rank has played its last episode of an evaluation on its own simulator.
+EVALUATED = 8192
 LARGEST_WEIGHT = 2**16 - 1
 # Above the flags: which error has ended a rank.
 ERROR_AT = 16
-OWN_FLAGS = STOP | DIVERGED | FAILED | UNWRITTEN | EARLY | UNBIASED | DECISIVE | INTERRUPTED
+OWN_FLAGS = STOP | DIVERGED | FAILED | UNWRITTEN | EARLY | UNBIASED | DECISIVE | INTERRUPTED | EVALUATED
 assert not (FINISHED | MAY_BLOCK | SETTLED) & OWN_FLAGS
 
 # Short updates read the others' rows this often, and whenever they have spent this share of the remaining budget.
@@ -195,6 +197,15 @@ class RunTable:
     def note_interruption(self) -> None:
         """Let every rank see that this one ends within an update."""
         self._mine["flags"] |= INTERRUPTED
+
+    def note_evaluated(self) -> None:
+        """Let every rank see that this one plays no further episode of an evaluation."""
+        self._mine["flags"] |= EVALUATED
+
+    @property
+    def all_evaluated(self) -> bool:
+        """Whether every rank has said so, is done, or is lost."""
+        return bool(((self._flags & EVALUATED > 0) | self.membership.gone).all())
 
     def note_steps(self, agent_steps: int) -> None:
         """Set this rank's steps within an update. The next `poll` passes them on."""

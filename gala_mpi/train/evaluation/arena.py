@@ -23,6 +23,12 @@ from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Tensors
 from gala_mpi.user_code import PROGRESS, SimulatorError
 
 
+def learned_in(tensors: Tensors) -> Learned:
+    """The policy among the tensors of a checkpoint."""
+    named = {name.removeprefix(PARAMETERS): one for name, one in tensors.items() if name.startswith(PARAMETERS)}
+    return Learned("the policy", 0, named, tensors.get(MOMENTS, NONE))
+
+
 class Arena:
     """Plays the episodes of `gala-mpi eval --seed SEED --episodes N`. Raises ConfigError if it cannot be made.
 
@@ -73,10 +79,8 @@ class Arena:
             self.simulators.check_replay(around_step)
             self._renew()
         self._evaluations += 1
-        named = {name.removeprefix(PARAMETERS): one for name, one in tensors.items() if name.startswith(PARAMETERS)}
-        learned = Learned("the policy", 0, named, tensors.get(MOMENTS, NONE))
         current = self.simulators.current
-        policy = make_again(self._config, current.observations, current.actions, learned)
+        policy = make_again(self._config, current.observations, current.actions, learned_in(tensors))
         player = deployed(self._config.environment, policy, current, greedy=self._rules.greedy)
         episodes = []
         for number in range(len(self._settings)):

@@ -25,6 +25,7 @@ from gala_mpi.train.evaluation.arena import Arena
 from gala_mpi.train.evaluation.process import ChildEvaluator
 from gala_mpi.train.process_state import kept_generators, take_process_back
 from gala_mpi.train.rank import Setup
+from gala_mpi.train.settings.own_simulators import evaluates_on_own
 from gala_mpi.user_code import one_line
 
 log = logging.getLogger(__name__)
@@ -44,8 +45,8 @@ class Evaluator(Protocol):
 
 
 def evaluating_ranks(config: TrainConfig, ranks: int) -> int:
-    """How many of the first ranks evaluate."""
-    if config.run.eval_every is None:
+    """How many of the first ranks evaluate on new simulators."""
+    if config.run.eval_every is None or evaluates_on_own(config, ranks):
         return 0
     return ranks if config.exchange.exchange == "none" else 1
 

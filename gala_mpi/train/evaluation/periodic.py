@@ -1,35 +1,29 @@
-"""--eval-every: when a snapshot of the policy is evaluated, and what becomes of its returns. Local."""
+"""--eval-every: when a snapshot of the policy is evaluated on new simulators. Local."""
 
 from __future__ import annotations
 
-import logging
-from statistics import fmean
-
-from gala_mpi.episode_means import SUCCESS, info_means
-from gala_mpi.inference.episodes import PlayedEpisode, shortfalls
 from gala_mpi.storage.checkpoint import Checkpoint
-from gala_mpi.train.callbacks.base import Callback, Dispatcher
+from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.control.stopping import Stopping
 from gala_mpi.train.evaluation.evaluator import Evaluator
-from gala_mpi.train.rank import STUCK_FILES, Rank
-from gala_mpi.train.result import Score
-
-log = logging.getLogger(__name__)
+from gala_mpi.train.evaluation.scorer import Scorer
+from gala_mpi.train.rank import Rank
 
 
 class PeriodicEvaluation(Callback):
-    """One evaluation at a time, and one of the final policy. Each is recorded, and appended to `scores`."""
+    """One evaluation at a time, and one of the final policy."""
 
-    def __init__(
-        self, rank: Rank, evaluator: Evaluator, stopping: Stopping, events: Dispatcher, scores: list[Score]
-    ) -> None:
-        self._rank, self._evaluator, self._stopping, self._events = rank, evaluator, stopping, events
-        self._scores, self._every = scores, rank.config.run.eval_every or 1
+    def __init__(self, rank: Rank, evaluator: Evaluator, stopping: Stopping, scorer: Scorer) -> None:
+        self._rank = rank
+        self._evaluator = evaluator
+        self._stopping = stopping
+        self._scorer = scorer
+        self._every = rank.config.run.eval_every or 1
         learned = rank.origin.total_steps - sum(rank.origin.kept)
         self._period, self._update = learned // self._every, rank.origin.update
         self._snapshot: Checkpoint | None = None
-        self._steps, self._warned = 0, set[str]()
+        self._steps = 0
 
     def on_update(self, state: TrainingState) -> None:
         """Take a finished evaluation, and begin the next if it is due."""
@@ -40,12 +34,7 @@ class PeriodicEvaluation(Callback):
             self._collect(wait=False)
         elif periods > 1:
             remedy = "raise --eval-every, or lower --eval-episodes"
-            self._warn_once("--eval-every", f"training outruns evaluation, so some are skipped; {remedy}")
-
-    def _warn_once(self, subject: str, text: str) -> None:
-        if subject not in self._warned:
-            self._warned.add(subject)
-            log.warning("%s", text)
+            self._scorer.warn_once("--eval-every", f"training outruns evaluation, so some are skipped; {remedy}")
 
     def on_end(self, state: TrainingState) -> None:
         """A run that was asked to stop waits for no evaluation."""
@@ -73,20 +62,4 @@ class PeriodicEvaluation(Callback):
     def _collect(self, *, wait: bool) -> None:
         if self._snapshot is not None and (episodes := self._evaluator.result(self._cancelled, wait=wait)):
             snapshot, self._snapshot = self._snapshot, None
-            self._record(snapshot, episodes)
-
-    def _record(self, snapshot: Checkpoint, episodes: list[PlayedEpisode]) -> None:
-        rank, facts = self._rank, snapshot.facts
-        returns, lengths = tuple(one.episode_return for one in episodes), [one.length for one in episodes]
-        means = info_means([one.values for one in episodes])
-        values = {key: mean.value for key, mean in means.items()}
-        if self._scores and SUCCESS in self._scores[-1].values:
-            values.setdefault(SUCCESS, 0.0)
-        score = Score(self._steps, fmean(returns), returns, values, sum(one.cut for one in episodes))
-        for subject, text in shortfalls(episodes):
-            self._warn_once(subject, f"evaluation: {text}")
-        with rank.handover.locked(), rank.limit(STUCK_FILES):
-            rank.metrics.note_evaluation(facts.time_s, facts.update, self._steps, returns, lengths, values)
-            rank.checkpointer.keep_if_best(snapshot, score.mean_return)
-        self._scores.append(score)
-        self._events.emit_directly("on_evaluation", score)
+            self._scorer.record(snapshot, self._steps, episodes)

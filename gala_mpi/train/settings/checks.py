@@ -24,6 +24,7 @@ from gala_mpi.errors import ConfigError, at_home, reaching
 from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
 from gala_mpi.storage.resume import check_changes
 from gala_mpi.storage.run_folder import LEFT_OUT, as_toml, holds_a_run, run_id_of
+from gala_mpi.train.settings.own_simulators import evaluates_on_own
 from gala_mpi.train.settings.resolve import Resolution, resolve
 from gala_mpi.train.settings.scaling import for_ranks, overridden
 from gala_mpi.train.settings.surprises import dropped_arguments, unused
@@ -114,6 +115,7 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
     if size % per_simulator:
         raise ConfigError("ranks_per_simulator", per_simulator, f"a divisor of the job's number of ranks, {size}")
     make_topology(name, size // per_simulator)
+    evaluates_on_own(config, size // per_simulator)
     if name not in TOPOLOGIES:
         config = replace(config, exchange=replace(config.exchange, topology=str(Path(name).absolute())))
     if config.run.init_from is not None:

@@ -49,7 +49,7 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
     for kind in other_kinds(config.environment):
         yield kind.settings, f"{env} is not {kind.title}"
     if config.run.eval_every is None:
-        yield ("eval_episodes", "eval_greedy"), "--eval-every is not given"
+        yield ("eval_episodes", "eval_greedy", "eval_simulators"), "--eval-every is not given"
     if config.environment.base_controller is None:
         yield ("max_correction",), "--base-controller is not given"
     if not config.environment.max_action_change:

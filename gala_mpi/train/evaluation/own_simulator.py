@@ -1,0 +1,148 @@
+"""A rank's one simulator, which plays the episodes of evaluations between those of training. Local; no MPI.
+
+They are played within the step that ends an episode of training. That step then shows the first observation of the
+episode after them. So the layers above see only a slow reset: no learner, statistic, counter or file gets a step of an
+evaluation, and disturbances, which lie above too, do not reach it. No episode is cut, and no reset is added.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.spaces import Array
+from gala_mpi.envs.transitions import Transcriber
+from gala_mpi.inference.baselines import Baseline
+from gala_mpi.inference.episodes import PlayedEpisode
+from gala_mpi.train.coordination.handover import RolloutAbandonedError
+
+
+@dataclass(frozen=True)
+class Order:
+    """One episode of an `evaluation`. The `seed` is for the player's noise, and for a reset if that is needed."""
+
+    evaluation: int
+    player: Baseline
+    seed: int
+
+
+class OwnSimulator:
+    """As `Simulators`, of which there must be one. It cuts an evaluation's episode after `max_steps`.
+
+    It may step in a thread of its own. That thread alone takes from `orders` and adds to `played`.
+
+    Attributes:
+        orders: The episodes that it is to play.
+        played: Those that it has played, each with the number of its evaluation.
+        goes_on: Is called before each step of an evaluation. If it returns False, the simulator is given up.
+        error: What has ended an evaluation. The next step raises it, since the one before has succeeded.
+    """
+
+    def __init__(self, simulators: Simulators, max_steps: int) -> None:
+        self._raw = simulators
+        self._max_steps = max_steps
+        self._is_evaluating = False
+        self.transcriber: Transcriber | None = None
+        self.orders: deque[Order] = deque()
+        self.played: deque[tuple[int, PlayedEpisode]] = deque()
+        self.goes_on: Callable[[], bool] = lambda: True
+        self.error: Exception | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._raw, name)
+
+    @property
+    def oldest_episode(self) -> int:
+        """The steps of the episode of training that is under way."""
+        return 0 if self._is_evaluating else self._raw.oldest_episode
+
+    def reset(self, seed: int) -> Array:
+        """As `Simulators.reset`."""
+        observations = self._raw.reset(seed)
+        if self.transcriber:
+            self.transcriber.begin(observations)
+        return observations
+
+    def step(self, actions: Array, group: int = 0) -> Step:
+        """As `Simulators.step`."""
+        return self.take(self._raw.actions.decode(actions), group)
+
+    def take(self, taken: Array, group: int = 0) -> Step:
+        """As `Simulators.take`. Raises RolloutAbandonedError once the simulator has been given up."""
+        self.raise_error()
+        if self._is_evaluating:
+            raise RolloutAbandonedError
+        # An environment may change its action in place.
+        step = self._raw.take(taken.copy(), group)
+        if self.orders and self._begins_episode(step):
+            # A worker uses its arrays again.
+            step = copy.deepcopy(step)
+            if (observations := self._play_orders(step.observations)) is not None:
+                step.observations = observations
+                step.present = self._raw.present
+        if self.transcriber:
+            step.transitions = self.transcriber.note(self._raw.rows(group), taken, step.raw_rewards, step, step.finals)
+        return step
+
+    def finish(self) -> None:
+        """After training: drop its unfinished episode, and play the orders that are left. Raises as a step does."""
+        if self.orders and not self._is_evaluating and self.goes_on():
+            self._play_orders(self._raw.reset(self.orders[0].seed))
+        self.raise_error()
+
+    def raise_error(self) -> None:
+        """Raise `error`, once."""
+        error = self.error
+        self.error = None
+        if error is not None:
+            raise error
+
+    def state(self) -> None:
+        """A resume begins a new episode, since a checkpoint may be written within one of an evaluation."""
+
+    def restore(self, state: object) -> None:
+        """Raises ValueError."""
+        raise ValueError("the state of a simulator that also evaluates cannot be restored")
+
+    def _begins_episode(self, step: Step) -> bool:
+        # Of several agents, some may begin anew while the episode goes on.
+        return bool(step.over.all()) and not self._raw.oldest_episode
+
+    def _play_orders(self, first: Array) -> Array | None:
+        """From the `first` observations of an episode; returns those of the next one, or None if it was given up."""
+        self._is_evaluating = True
+        observations: Array | None = first
+        while self.orders and observations is not None:
+            observations = self._play(self.orders[0], observations)
+        self._is_evaluating = observations is None
+        return observations
+
+    def _play(self, order: Order, observations: Array) -> Array | None:
+        """Play one episode. If a restart breaks it off, the order stays."""
+        raw = self._raw
+        order.player.begin(order.seed, range(raw.count))
+        while self.goes_on():
+            try:
+                acting = np.ones(raw.count, np.bool_) if raw.present is None else raw.present
+                step = raw.take(order.player.act(observations, acting))
+                order.player.forget(step.over)
+                observations = step.observations.copy()
+                is_cut = raw.oldest_episode >= self._max_steps
+                for one in raw.under_way if is_cut else step.episodes:
+                    if not one.broken:
+                        episode = PlayedEpisode(0, one.episode_return, one.length, is_cut, values=dict(one.values))
+                        self.played.append((self.orders.popleft().evaluation, episode))
+                if is_cut:
+                    return raw.reset(order.seed)
+            except Exception as error:
+                self.error = error
+                return None
+            if self._begins_episode(step):
+                return observations
+        return None
