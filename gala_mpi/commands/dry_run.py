@@ -29,6 +29,7 @@ from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.gossip.topology.relay_groups import relay_group_of
 from gala_mpi.legacy.old_presets import warn_of_format
 from gala_mpi.machine.libraries import launch
+from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.storage.outcome import counted_steps
 from gala_mpi.train.auto.choice import OpenChoice, read_or_open
 from gala_mpi.train.settings.defaults import FEW_INPUTS, for_spaces
@@ -48,7 +49,7 @@ def report(args: list[str]) -> str:
     output.log_as(0, size)
     of_launch = launch_defaults(given)
     read = read_or_open(given | of_launch, size, dry=True)
-    found = read.decide() if isinstance(read, OpenChoice) else read
+    found = _decide(read) if isinstance(read, OpenChoice) else read
     now, ranks = found.settings, size // found.settings.values["ranks_per_simulator"]
     now.sources |= dict.fromkeys(of_launch, "default beside an MPI solver")
     found.notes += _check_folders(now.config)
@@ -71,6 +72,11 @@ def report(args: list[str]) -> str:
     elif warning := budget_warning(config, ranks, agents):
         lines.append(f"warning: {warning}")
     return "\n".join([*lines, f"dry run for {size} rank{'s' * (size > 1)}: nothing was written"])
+
+
+def _decide(choice: OpenChoice) -> Resolution:
+    with closing(Watchdog("dry run")) as watchdog, choice.limit(watchdog):
+        return choice.decide(watchdog)
 
 
 def _nearest_existing(config: TrainConfig) -> Path:

@@ -142,14 +142,12 @@ def _decide(choice: OpenChoice, comm: Intracomm, watchdog: Watchdog) -> Resoluti
 
     def on_first_rank() -> Resolution | None:
         try:
-            return choice.decide() if comm.rank == 0 else None
+            return choice.decide(watchdog) if comm.rank == 0 else None
         finally:
             # A blocking call would spin, and slow the simulator that is being timed. The watchdog bounds this wait.
             wait_until(comm.Ibarrier().Test, math.inf)
 
-    limit_s = START_WITHIN_S + choice.longest_s
-    complaint = f"--algorithm auto: the trial of a simulator takes over {limit_s:g} s (--simulator-timeout-s)"
-    with watchdog.limit(limit_s, complaint):
+    with choice.limit(watchdog):
         found: Resolution = comm.bcast(on_all_ranks(comm, on_first_rank))
     return found
 

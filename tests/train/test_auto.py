@@ -1,6 +1,7 @@
 """--algorithm auto: its rule, its trial of a simulator, and what a run keeps of its choice."""
 
 import random
+import subprocess
 import sys
 from pathlib import Path
 
@@ -188,3 +189,21 @@ def test_all_ranks_take_one_choice_which_a_resume_and_a_warm_start_keep(task, on
     lines = [line for line in done.stdout.splitlines() if line.startswith("auto: model-based")]
     for line, phrase in zip(lines, ("too small for PPO on 2 ranks", "resumed run", "--init-from"), strict=True):
         assert phrase in line
+
+
+HANGS = """
+import threading
+from gymnasium.envs.classic_control import PendulumEnv
+
+class Stuck(PendulumEnv):
+    def step(self, action):
+        threading.Event().wait()
+"""
+
+
+def test_a_dry_run_ends_if_a_step_of_the_trial_hangs(tmp_path):
+    (tmp_path / "hangs.py").write_text(HANGS)
+    options = ["train", "--env", "hangs:Stuck", "--algorithm", "auto", "--dry-run", "--simulator-timeout-s", "0.5"]
+    command = [sys.executable, "-m", "gala_mpi", *options]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode and "a step of the trial takes longer than 0.5 s" in done.stderr, done.stderr

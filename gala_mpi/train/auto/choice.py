@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -15,6 +15,7 @@ from gala_mpi.envs.making import check_environment
 from gala_mpi.envs.policy_view import policy_spaces
 from gala_mpi.envs.seeding import keeping_globals, seed_at_start
 from gala_mpi.errors import ConfigError, at_home
+from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.train.auto import rule
 from gala_mpi.train.auto.probe import make_probe, play
@@ -25,6 +26,8 @@ from gala_mpi.train.settings.scaling import for_ranks
 from gala_mpi.units import count_of
 
 SOURCE = "chosen by --algorithm auto"
+# The environment's modules may come from a busy network file system.
+IMPORTS_WITHIN_S = 900.0
 
 
 def read_or_open(
@@ -81,16 +84,20 @@ class OpenChoice:
             raise refusals[0]
         self._first = next(iter(self._configs.values()))
 
-    @property
-    def longest_s(self) -> float:
-        """What `decide` may take: the simulator is made, reset, stepped twice and closed."""
-        return 5 * self._first.environment.simulator_timeout_s
+    def limit(self, watchdog: Watchdog) -> AbstractContextManager[None]:
+        """The deadline of all of `decide`: the simulator is imported, made, reset, stepped twice and closed."""
+        limit_s = IMPORTS_WITHIN_S + 5 * self._first.environment.simulator_timeout_s
+        complaint = f"--algorithm auto: the trial of a simulator takes over {limit_s:g} s (--simulator-timeout-s)"
+        return watchdog.limit(limit_s, complaint)
 
-    def decide(self) -> Resolution:
-        """As `read_settings`, with the reason among the notes. It may try a simulator. Raises ConfigError."""
+    def decide(self, watchdog: Watchdog | None = None) -> Resolution:
+        """As `read_settings`, with the reason among the notes. Raises ConfigError.
+
+        It may try a simulator, each of whose steps the `watchdog` bounds.
+        """
         steps = self._given.get("total_steps")
         suits_ppo = steps is not None and rule.PPO in self._configs and rule.is_many(steps, self._ranks)
-        seen = self._try_simulator() if len(self._configs) > 1 and not suits_ppo else None
+        seen = self._try_simulator(watchdog) if len(self._configs) > 1 and not suits_ppo else None
         name = next(iter(self._configs))
         reasons = self._limits
         if len(self._configs) > 1:
@@ -122,7 +129,7 @@ class OpenChoice:
         names = [name for name in foreign_settings(algorithm) if self._given.get(name, False) is not False]
         return [f"--{name.replace('_', '-')}" for name in names]
 
-    def _try_simulator(self) -> rule.Behaviour | None:
+    def _try_simulator(self, watchdog: Watchdog | None) -> rule.Behaviour | None:
         """Drop the candidates that its spaces rule out, and play it if that leaves a choice."""
         environment = self._first.environment
         kind = kind_of(environment)
@@ -133,9 +140,13 @@ class OpenChoice:
         seed_at_start(self._first.run.seed, 0)
         check_environment(environment)
         environment = replace(environment, **kind.limit_settings())
+        timeout_s = environment.simulator_timeout_s
+        complaint = f"--algorithm auto: a step of the trial takes longer than {timeout_s:g} s (--simulator-timeout-s)"
+        step_limit = watchdog.limit(timeout_s, complaint, renewed=True) if watchdog else nullcontext()
         with keeping_globals(), closing(make_probe(environment)) as simulators:
             self._drop_unfit(simulators)
-            return play(environment, simulators) if len(self._configs) > 1 else None
+            with step_limit:
+                return play(environment, simulators) if len(self._configs) > 1 else None
 
     def _drop_unfit(self, simulators: Simulators) -> None:
         refusals = {}
