@@ -110,6 +110,7 @@ def _play(args: list[str], watchdog: Watchdog, clock: Callable[[], float]) -> tu
     from gala_mpi.commands.check.trials import Trials
     from gala_mpi.envs.kinds.registry import kind_of
     from gala_mpi.envs.making import make_simulators, refused
+    from gala_mpi.envs.rate_limit import RateLimit
 
     config = _environment(given)
     kind = kind_of(config)
@@ -133,7 +134,8 @@ def _play(args: list[str], watchdog: Watchdog, clock: Callable[[], float]) -> tu
 
     if not config.action_masks:
         simulators.checks.watch_masks()
-    trials = Trials(Player(simulators, clock, around_call), options.seed)
+    limit = RateLimit.of(config, simulators.observations, simulators.actions)
+    trials = Trials(Player(simulators, clock, around_call, limit), options.seed)
     try:
         trials.play(options.time_limit_s)
     except Exception:

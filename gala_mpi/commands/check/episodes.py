@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.rate_limit import RateLimit
 from gala_mpi.envs.rows import RowVectorEnv
 from gala_mpi.envs.spaces import Array
 
@@ -57,9 +58,19 @@ class Range:
 
 
 class Player:
-    """Plays the one simulator of `simulators`, each call within `around_call()`, and keeps what they cost and gave."""
+    """Plays the one simulator of `simulators`, each call within `around_call()`, and keeps what they cost and gave.
 
-    def __init__(self, simulators: Simulators, clock: Callable[[], float], around_call: AroundCall) -> None:
+    Under a rate `limit`, actions move towards those that are chosen, as fast as it allows.
+    """
+
+    def __init__(
+        self,
+        simulators: Simulators,
+        clock: Callable[[], float],
+        around_call: AroundCall,
+        limit: RateLimit | None = None,
+    ) -> None:
+        self.limit = limit
         self.simulators = simulators
         self.clock = clock
         self._around_call = around_call
@@ -95,10 +106,14 @@ class Player:
         self.seeds.add(seed)
         self.outcomes.append(outcome)
         yield Moment(self._noted(rows))
+        states = self.limit.start(len(rows)) if self.limit else np.zeros(0)
         for number in range(most_steps):
             if number and self.clock() + self.step_times_s[-1] > deadline_s:
                 return
             actions = choose(number, rows)
+            if self.limit:
+                actions = self.limit.towards(states, actions)
+                states = self.limit.after(actions)
             with self._timed(self.step_times_s):
                 step = simulators.take(actions.copy())
             if not step.valid.any():

@@ -8,6 +8,7 @@ import numpy as np
 
 from gala_mpi.commands.check.findings import MORE_TIME, constant_columns, listed, one_hot_parts
 from gala_mpi.commands.check.trials import Trials
+from gala_mpi.config.action_changes import changes_in_words
 from gala_mpi.units import count_of, rounded
 
 # With more numbers that have no names, a row stands for a whole part of the observation, or for all actions.
@@ -25,6 +26,8 @@ def measurements(trials: Trials, start_s: float) -> list[str]:
     }
     if period_s := player.simulators.chain.signals.period_s:
         facts["period"] = f"{period_s:g} s"
+    if player.limit:
+        facts["limit"] = f"actions change by at most {changes_in_words(player.limit.most.tolist())} in a step"
     facts["episodes"] = _episodes(trials)
     facts["repeats"] = _repeats(trials)
     if len(columns := constant_columns(trials)):

@@ -187,3 +187,19 @@ def test_a_task_file_whose_failures_are_free_is_judged_by_its_own_duration(tmp_p
     task = tank_fmu.write_task(tmp_path, duration="30", failure_reward="0", end_when='"level > 60"')
     command.check(["--env", str(task)], Patient(), lambda: 0.0)
     assert re.search(r"^level \[m\] .*^warning: failing early pays.* while 60 steps", said[0], re.M | re.S)
+
+
+@pytest.mark.extended
+def test_the_rate_limit_of_a_task_file_holds(tmp_path, monkeypatch):
+    said = []
+    monkeypatch.setattr(output, "say", said.append)
+    monkeypatch.setattr(trials, "REFERENCE_STEPS", 20)
+    monkeypatch.setattr(trials, "EXPLORATION_STEPS", 20)
+    tank_fmu = pytest.importorskip("tank_fmu")
+    tank_fmu.write_fmu(tmp_path / "tank.fmu")
+    task = tank_fmu.write_task(tmp_path, actions="{ inflow = [1, 50] }", max_rates="{ inflow = 2 }")
+    command.check(["--env", str(task)], Patient(), lambda: 0.0)
+    assert "at most 1 in a step" in said[0] and re.search(r"^repeats +yes", said[0], re.M)
+    # An episode has four steps, which lead nowhere near the upper bound.
+    ((least, greatest),) = re.findall(r"^.*inflow.* (\S+) +(\S+)$", said[0], re.M)
+    assert (float(least), float(greatest)) == pytest.approx((1, 5), rel=1e-3)
