@@ -12,6 +12,7 @@ from gymnasium.spaces import Box
 
 from gala_mpi.commands.export.c_source import array_definition, filled, policy_source
 from gala_mpi.config import TrainConfig
+from gala_mpi.config.action_changes import UNLIMITED
 from gala_mpi.envs.corrected import base_signals, corrected_spaces
 from gala_mpi.envs.rate_limit import RateLimit
 from gala_mpi.envs.spaces import UNBOUNDED, Actions, Array, Observations
@@ -51,6 +52,8 @@ class Controller:
     outputs: tuple[Port, ...]
     fields: dict[str, object]
     source: str
+    most_changes: tuple[float, ...] = ()
+    """The rate limit of each output, if any has one."""
 
     @classmethod
     def of(
@@ -80,12 +83,20 @@ class Controller:
             ),
             fields=fields,
             source=source + filled("sample.c", fields),
+            most_changes=tuple(limit.most.tolist()) if limit else (),
         )
 
     @property
     def inputs(self) -> tuple[Port, ...]:
         """All inputs, in the order of the C function's arguments."""
         return (*self.measurements, *self.base_inputs, *self.masks)
+
+    @property
+    def limits(self) -> str:
+        """The rate limits in words, by the names of the ports; empty without any."""
+        pairs = zip(self.outputs, self.most_changes, strict=False)
+        each = [f"{port.name} by at most {most:g}" for port, most in pairs if most < UNLIMITED]
+        return f"a sample changes {', '.join(each)}" if each else ""
 
     def named(self, spell: Callable[[str], str], reserved: Iterable[str]) -> Controller:
         """The same with a unique name for each port, which `spell` makes of its signal's. Namesakes are numbered."""

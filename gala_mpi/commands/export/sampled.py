@@ -39,6 +39,8 @@ def _notes(controller: Controller) -> list[str]:
         f"gives {_listed(controller.outputs)}",
         f"it samples every {controller.period_s:g} s, and holds its outputs in between",
     ]
+    if controller.limits:
+        notes.append(f"it keeps the rate limit, beginning at the outputs' start values: {controller.limits}")
     if controller.masks:
         notes.append(f"it also takes {_listed(controller.masks)}: true for each allowed action")
     if controller.base_inputs:

@@ -136,3 +136,12 @@ def test_fmu(case, version, tmp_path):
     assert fmu.get().tolist() == one.limit.initial.tolist()
     fmu.begin()
     one.check([fmu.step(row.tolist(), 2 * step, 2) for step, row in enumerate(one.rows)])
+
+
+def test_an_fmu_names_its_limits(tmp_path):
+    import fmpy
+
+    one = Limited("valves")
+    notes = write_fmu(tmp_path / "c.fmu", Controller.of(one.config, one.policy, *one.spaces, 2.0), 2)
+    for text in ("\n".join(notes), fmpy.read_model_description(str(tmp_path / "c.fmu")).description):
+        assert "rate limit" in text and "by at most 7.1, " in text and "by at most 0.3" in text

@@ -16,7 +16,8 @@ def model_description(controller: Controller, name: str, token: str, version: in
     """modelDescription.xml of the FMU `name`. The controller's ports have their names."""
     root = Element("fmiModelDescription", fmiVersion=f"{version}.0", modelName=name)
     root.set("guid" if version == 2 else "instantiationToken", token)
-    root.set("description", f"A trained policy, sampled and held every {controller.period_s!r} s")
+    limits = f", with a rate limit: {controller.limits}" if controller.limits else ""
+    root.set("description", f"A trained policy, sampled and held every {controller.period_s!r} s{limits}")
     root.set("generationTool", f"gala-mpi {__version__}")
     root.set("variableNamingConvention", "flat")
     if version == 2:
