@@ -301,6 +301,7 @@ DESCRIBES = {
     "formats.md": (
         "gala_mpi/commands/export/*.py",
         "gala_mpi/learning/algorithms/ppo/interleaved.py",
+        "gala_mpi/learning/algorithms/off_policy/credit.py",
         "gala_mpi/envs/transitions.py",
         "gala_mpi/datasets/minari_reader.py",
         "gala_mpi/storage/prediction.py",

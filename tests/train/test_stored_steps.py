@@ -120,3 +120,27 @@ def test_the_ranks_of_a_fault_do_not_read_as_a_count(fault):
     for ranks, named in (((0,), "rank 0"), ((1, 2, 3, 7), "ranks 1-3,7")):
         (line,) = replace(sound, **{fault: ranks}).faults
         assert named in line
+
+
+FINISHED = """
+import gala_mpi
+from gala_mpi.inference.parameters import find
+
+def learned(**given):
+    result = gala_mpi.train("Pendulum-v1", total_steps=24, **given)
+    (one,) = find(result.folder, ["0"], result.config)
+    return one.update, {name: values.tobytes() for name, values in one.tensors.items()}
+
+# With a worker, the learner is a step behind the simulator.
+small = dict(algorithm="sac", simulators=1, workers=1, hidden=(8,), critic_hidden=(8,))
+small |= dict(learning_starts=8, replay_ratio=1)
+first = learned(out="run", **small)
+assert learned(resume="run") == learned(resume="run") == first
+learned(out="other", seed=2, **small)
+assert learned(resume="run", replay_from=["other"])[0] > first[0]
+"""
+
+
+def test_a_resume_leaves_a_finished_policy_alone_unless_it_has_new_data(one_mpi, tmp_path):
+    done = one_mpi.run(1, "-c", FINISHED, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr

@@ -173,7 +173,10 @@ class OffPolicyAlgorithm(Algorithm):
 
     @property
     def behind(self) -> bool:
-        return self.learner.steps < self._pace.catch_up_steps
+        if self.learner.steps >= self._pace.catch_up_steps:
+            return False
+        # The very last steps of a finished run are no reason to change a policy that may be in use.
+        return not self._credit.has_kept_up or self._controls.progress() < 1
 
     @property
     def growing_bytes(self) -> int:
@@ -195,7 +198,8 @@ class OffPolicyAlgorithm(Algorithm):
 
     def state(self) -> dict[str, Array]:
         backlog = int(self._pace.backlog(self.learner.steps))
-        return self.learner.state() | self._credit.state(backlog)
+        keeps_up = self._pace.has_enough_data and not self.behind
+        return self.learner.state() | self._credit.state(backlog, keeps_up=keeps_up)
 
     def restore(self, saved: Saved) -> bool:
         self.learner.reset()

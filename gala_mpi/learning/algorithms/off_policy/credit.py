@@ -20,6 +20,8 @@ from gala_mpi.learning.algorithms.off_policy.scales import Scales
 # In checkpoints: the steps that are yet to be learned from, and the checksum of each known source of --replay-from.
 BACKLOG = "backlog"
 SOURCES = "sources"
+# Whether the backlog is only that of the newest steps, as at the end of any run whose simulators step meanwhile.
+KEPT_UP = "kept_up"
 
 
 class _Source(NamedTuple):
@@ -40,6 +42,8 @@ class Credit:
         self._own_ages = replay.add(earlier.own)
         self._new_own_steps = earlier.unlearned
         self.stored_steps = earlier.steps + replay.pinned
+        self.has_kept_up = False
+        """Whether the checkpoint's learner had kept up with its simulators, and no transition has been added since."""
 
     @property
     def unlearned_steps(self) -> int:
@@ -61,13 +65,17 @@ class Credit:
         # An empty slice would keep the whole array alive.
         self._own_rows = self._own_rows[:0].copy()
 
-    def state(self, backlog: int) -> dict[str, Array]:
+    def state(self, backlog: int, *, keeps_up: bool) -> dict[str, Array]:
         """Return what a checkpoint holds, given the `backlog` of transitions that the learner has yet to learn from."""
         # Until they are counted the statistics lack the new sources. So those stay new, and out of the backlog.
         known = self._checksums - {source.checksum for source in self._new_sources}
         if self._new_sources:
             backlog = self._new_own_steps
-        return {BACKLOG: np.array([backlog]), SOURCES: np.array(sorted(known), np.int64)}
+        return {
+            BACKLOG: np.array([backlog]),
+            SOURCES: np.array(sorted(known), np.int64),
+            KEPT_UP: np.array([keeps_up], np.int64),
+        }
 
     def restore(self, state: Mapping[str, Array]) -> None:
         """Leave out the sources that a checkpoint knows, and take over its backlog. Call this before `count_in`."""
@@ -76,4 +84,5 @@ class Credit:
             return
         known = state.get(SOURCES, ())
         self._new_sources = [source for source in self._new_sources if source.checksum not in known]
+        self.has_kept_up = bool(np.any(state.get(KEPT_UP, 0))) and not self.unlearned_steps
         self._new_own_steps += int(backlog.sum())
