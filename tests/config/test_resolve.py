@@ -397,3 +397,8 @@ def test_a_new_run_does_not_inherit_earlier_data():
     Path("old-data").mkdir()
     assert "old-data" in begin("--env Pendulum-v1 --algorithm sac --replay-from old-data")
     assert resolved("--init-from unborn --env-kwargs g=2", 1).run.replay_from == ()
+
+
+@pytest.mark.parametrize(("algorithm", "name"), [("sac", "SAC"), ("model-based", "model-based")])
+def test_only_acronyms_are_announced_in_capitals(algorithm, name):
+    assert f"\nlearner: {name}, " in dry_run.report(["--env", "solver", "--algorithm", algorithm, "--dry-run"])

@@ -59,7 +59,9 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, g
     )
     updates = math.ceil(config.run.total_steps / _job_steps(config, ranks, agents))
     batch = _job_steps(config, sharing, agents)
-    how = [learner.algorithm.upper(), f"learning rate {learning_rate(config, counted):.3g}"]
+    # A name of one word is an acronym.
+    name = learner.algorithm if "-" in learner.algorithm else learner.algorithm.upper()
+    how = [name, f"learning rate {learning_rate(config, counted):.3g}"]
     how += spec_for(learner.algorithm).describe(config, ranks, _job_steps(config, 1, agents))
     how += ["interleaved with gossip"] * config.interleaves(ranks)
     how += [f"gradients relayed among {group_size} ranks of a node"] * (group_size > 1)
