@@ -38,7 +38,8 @@ class Variable:
     """One value of a plant.
 
     An `input` can be set at any time, a `parameter` only at an episode's start, and an `output` never. `start` is its
-    value unless it is set. `advice` tells a user who tries to set an output what to do instead.
+    value unless it is set. `advice` tells a user who tries to set an output what to do instead. One that
+    `is_copy` of another, under a name that a tool has made up, may be used but is never offered.
     """
 
     role: Literal["input", "parameter", "output"]
@@ -48,6 +49,7 @@ class Variable:
     low: float = -math.inf
     high: float = math.inf
     advice: str = ""
+    is_copy: bool = False
 
 
 @dataclass(frozen=True)

@@ -212,7 +212,8 @@ class Task:
             for reference in formula.references if formula else ():
                 name = reference.name
                 if name not in known:
-                    raise ValueError(f"{key}: there is no signal {excerpt(name)}; {nearest(name, known)}")
+                    offered = [one for one in known if one not in self.variables or not self.variables[one].is_copy]
+                    raise ValueError(f"{key}: there is no signal {excerpt(name)}; {nearest(name, offered)}")
                 if name in self._columns and self._role(name) not in (None, "input"):
                     raise ValueError(f"{key}: {name} is both a column and a variable of the plant; rename the column")
                 yield reference

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import tank_fmu
 from tank_fmu import write_fmu, write_task
 from toy_plant import play
 
@@ -187,3 +188,15 @@ def test_inspect_refuses_what_is_no_plant():
     for args, phrase in ([], "usage"), (["gone.fmu"], "No such file"), (["notes.txt"], ".fmu file"):
         with pytest.raises(UsageError, match=phrase):
             inspect.report(args)
+
+
+def test_openmodelicas_copies_of_outputs_are_not_offered(monkeypatch):
+    copy = ("_D_outputAlias_tank_level", "Real", 'causality="output"', "")
+    monkeypatch.setattr(tank_fmu, "VARIABLES", [*tank_fmu.VARIABLES, copy])
+    write_fmu("tank.fmu")
+    draft = inspect.report(["tank.fmu"])
+    assert '"level",' in draft and "outputAlias" not in draft
+    with pytest.raises(ConfigError, match="no signal tank_level; did you mean") as refusal:
+        load_task(write_task(Path(), observe='["tank_level"]'))
+    assert "outputAlias" not in str(refusal.value)
+    load_task(write_task(Path(), observe='["_D_outputAlias_tank_level"]'))

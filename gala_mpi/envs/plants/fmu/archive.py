@@ -21,6 +21,8 @@ MODEL_EXCHANGE = "model-exchange"
 LARGEST_BYTES = 2**34
 LARGEST_DESCRIPTION_BYTES = 2**29
 # Larger arrays, such as tables of data, cannot be named.
+# OpenModelica copies each output that is a state.
+OUTPUT_ALIAS = "_D_outputAlias_"
 LARGEST_ARRAY = 100_000
 REAL_TYPES = ("Real", "Float32", "Float64")
 TRUTH = {"true": 1.0, "false": 0.0}
@@ -141,6 +143,7 @@ def _elements(declared: Any, version: int) -> Iterator[tuple[str, Variable, Plac
             low=_number(_attribute(declared, "min"), lowest),
             high=_number(_attribute(declared, "max"), highest),
             advice=advice,
+            is_copy=declared.name.startswith(OUTPUT_ALIAS),
         )
         name = f"{declared.name}[{','.join(map(str, indices))}]" if shape else declared.name
         yield name, variable, Place(fmi_type, declared.valueReference, index, starts)

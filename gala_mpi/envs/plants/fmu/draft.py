@@ -43,7 +43,8 @@ def _head(archive: Archive) -> Iterator[str]:
 
 def _observed(archive: Archive) -> list[str]:
     """The outputs. An FMU without any shows its states, or else its other variables."""
-    numbers = {name: one for name, one in archive.declarations.items() if archive.variables[name].type != "text"}
+    offered = [name for name, one in archive.variables.items() if one.type != "text" and not one.is_copy]
+    numbers = {name: archive.declarations[name] for name in offered}
     states = {one.derivative.name for one in numbers.values() if one.derivative}
     return (
         [name for name, one in numbers.items() if one.causality == "output"]
