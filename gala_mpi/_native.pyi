@@ -129,6 +129,7 @@ def policy_gradient(
     objective: tuple[Any, ...],
     starts: tuple[npt.NDArray[np.float32], ...],
     gradient: npt.NDArray[np.float32],
+    mismatch: tuple[npt.NDArray[np.float32], ...] | None = None,
     /,
 ) -> float: ...
 def approach(targets: npt.NDArray[np.float32], values: npt.NDArray[np.float32], share: float, /) -> None: ...

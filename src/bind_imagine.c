@@ -148,6 +148,20 @@ static int take_steps(struct held *held, PyObject *object, const char *name, siz
     return 0;
 }
 
+static int take_mismatch(struct held *held, PyObject *object, const struct plant *plant, size_t steps, struct mismatch *of)
+{
+    PyObject *given[7];
+    if (!PyArg_Parse(object, "(OOOOOOO)", given, given + 1, given + 2, given + 3, given + 4, given + 5, given + 6) ||
+        take_floats(held, given[0], "views", IMAGINED_ROWS * window_of(plant), &of->views) < 0 ||
+        take_floats(held, given[1], "commands", IMAGINED_ROWS * plant->actuators, &of->commands) < 0 ||
+        take_floats(held, given[2], "delays", steps * IMAGINED_ROWS, &of->delays) < 0 ||
+        take_floats(held, given[3], "gains", IMAGINED_ROWS, &of->gains) < 0 ||
+        take_floats(held, given[4], "noise", steps * IMAGINED_ROWS * plant->sensors, &of->noise) < 0 ||
+        take_floats(held, given[5], "rest", plant->actuators, &of->rest) < 0)
+        return -1;
+    return take_floats(held, given[6], "bounds", 2 * plant->sensors, &of->bounds);
+}
+
 /* The gradient of the first of the networks, and the scratch memory for all of them. */
 static int take_room(struct held *held, PyObject *object, const struct layers *networks, size_t count, size_t inputs,
                      size_t steps, float **grad, float **scratch)
@@ -215,16 +229,17 @@ static PyObject *py_reward_gradient(PyObject *Py_UNUSED(module), PyObject *args)
 }
 
 PyDoc_STRVAR(policy_doc,
-"policy_gradient(plant, reward, actor, objective, starts, gradient, /)\n--\n\n"
+"policy_gradient(plant, reward, actor, objective, starts, gradient, mismatch=None, /)\n--\n\n"
 "Write the gradient of `losses.policy_loss` for 32 rows, and return the loss. See `gradients.Fused`.\n" ERRORS);
 
 static PyObject *py_policy_gradient(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    PyObject *parts[4], *given[2], *out;
+    PyObject *parts[4], *given[2], *out, *drawn = Py_None;
     struct plant plant;
     struct reward reward;
     struct actor actor;
     struct objective objective;
+    struct mismatch mismatch;
     struct held held;
     const float *windows, *disturbances;
     float *grad, *scratch;
@@ -232,18 +247,20 @@ static PyObject *py_policy_gradient(PyObject *Py_UNUSED(module), PyObject *args)
     double loss;
 
     begin(&held);
-    if (!PyArg_ParseTuple(args, "OOOO(OO)O", parts, parts + 1, parts + 2, parts + 3, given, given + 1, &out) ||
+    if (!PyArg_ParseTuple(args, "OOOO(OO)O|O", parts, parts + 1, parts + 2, parts + 3, given, given + 1, &out, &drawn) ||
         take_plant(&held, parts[0], &plant) < 0 || take_reward(&held, parts[1], features_of(&plant), &reward) < 0 ||
         take_actor(&held, parts[2], &plant, &actor) < 0 ||
         take_objective(&held, parts[3], plant.sensors, &objective) < 0 ||
         take_floats(&held, given[0], "windows", IMAGINED_ROWS * window_of(&plant), &windows) < 0 ||
-        take_steps(&held, given[1], "disturbances", plant.sensors, &disturbances, &steps) < 0)
+        take_steps(&held, given[1], "disturbances", plant.sensors, &disturbances, &steps) < 0 ||
+        (drawn != Py_None && take_mismatch(&held, drawn, &plant, steps, &mismatch) < 0))
         return finish(&held, NULL);
     struct layers networks[] = {actor.network, plant.network, reward.network};
     if (take_room(&held, out, networks, 3, features_of(&plant) + reward.terms, steps, &grad, &scratch) < 0)
         return finish(&held, NULL);
     Py_BEGIN_ALLOW_THREADS
-    loss = kernels->imagine_policy(&plant, &reward, &actor, &objective, steps, windows, disturbances, grad, scratch);
+    loss = kernels->imagine_policy(&plant, &reward, &actor, &objective, steps, windows, disturbances,
+                                   drawn == Py_None ? NULL : &mismatch, grad, scratch);
     Py_END_ALLOW_THREADS
     return finish(&held, PyFloat_FromDouble(loss));
 }

@@ -115,7 +115,8 @@ class EnvironmentConfig:
     disturb: bool = field(default=False, kw_only=True)
     """Train for robustness: each episode draws sensor noise, a delay of the actions and a gain of the actuators, up to
     the milder strengths of eval --stress. Evaluations and exports have none. A policy without memory then gets
-    --history 2, by which it can tell them."""
+    --history 2, by which it can tell them. The model-based learner disturbs only its imagined rollouts, unless there
+    is a base controller or a rate limit."""
     condition: Repeated = field(default=(), kw_only=True)
     """An operating condition to train in, as NAME:key=value: an argument of the environment or the solver, or a key of
     the task file. Repeat the option for each key and each condition. A name alone is one of the task file's, or

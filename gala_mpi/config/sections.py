@@ -6,7 +6,7 @@ allowed raises ConfigError, whose text is the one line a user sees.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from gala_mpi.config.algorithms import ALGORITHMS, spec_for
@@ -64,6 +64,17 @@ class TrainConfig:
         suits = self.exchange.topology == "auto" and self.learner.learning_rate_scaling in ("ranks", "none")
         suits = suits and "relay_gradients" in spec_for(self.learner.algorithm).settings
         return self.learner.relay_gradients and suits and self.interleaves(ranks)
+
+    @property
+    def imagines_disturbances(self) -> bool:
+        """Whether --disturb acts on the rollouts in the learner's model, and not on real episodes."""
+        return self.environment.disturb and spec_for(self.learner.algorithm).imagines_disturbances(self.environment)
+
+    def as_played(self) -> TrainConfig:
+        """The settings of the real episodes, which lack --disturb if that is imagined."""
+        if not self.imagines_disturbances:
+            return self
+        return replace(self, environment=replace(self.environment, disturb=False))
 
     def as_dict(self) -> dict[str, dict[str, Any]]:
         """The sections as plain JSON values."""

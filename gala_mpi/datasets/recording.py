@@ -35,7 +35,7 @@ def record(config: TrainConfig, simulators: Simulators, folder: Path, segment: i
     """A new file in `folder` that gets those transitions. The caller flushes and closes it. Raises UsageError."""
     assert simulators.transcriber is not None
     spaces = Spaces.of(simulators)
-    about = spaces.described | {"environment": environment_of(config.as_dict())}
+    about = spaces.described | {"environment": environment_of(config.as_played().as_dict())}
     try:
         file = TransitionFile(folder, segment, rank, spaces.row, about, config.record.flush_every_s)
     except OSError as error:

@@ -37,6 +37,7 @@ class Disturbance:
 DISTURBANCES = (
     NOISY := Disturbance("noise", "sensor noise of 10 %", noise=0.1),
     Disturbance("noise", "sensor noise of 30 %", noise=0.3),
+    # Training draws up to this one. Imagined rollouts keep only one earlier command.
     LATE := Disturbance("delay", "actions 1 period late", delay=1),
     Disturbance("delay", "actions 2 periods late", delay=2),
     WEAKER := Disturbance("weaker", "actuators at 80 %", gain=0.8),
@@ -106,6 +107,16 @@ def with_noise(observations: Array, noise: Array, bounds: Array) -> Array:
     return shown
 
 
+def rest_of(actions: Actions) -> Array:
+    """The continuous action, of its space's shape, that no gain changes: 0, or the middle of a range without 0."""
+    box = actions.space
+    assert isinstance(box, spaces.Box)
+    bounded = has_bounds(box)
+    low = np.where(bounded, box.low, 0).astype(np.float64)
+    high = np.where(bounded, box.high, 0).astype(np.float64)
+    return np.where((low > 0) | (high < 0), (low + high) / 2, 0)
+
+
 class Actuators:
     """What becomes of the actions of so many rows, whose actuators may be up to `longest_delay` periods late.
 
@@ -123,10 +134,7 @@ class Actuators:
         self._asked = np.zeros((longest_delay + 1, count, *(space.shape or ())), space.dtype)
         self._is_new = np.ones(count, np.bool_)
         if isinstance(space, spaces.Box):
-            bounded = has_bounds(space)
-            low = np.where(bounded, space.low, 0).astype(np.float64)
-            high = np.where(bounded, space.high, 0).astype(np.float64)
-            self._rest = np.where((low > 0) | (high < 0), (low + high) / 2, 0)
+            self._rest = rest_of(actions)
 
     def forget(self, rows: Bools) -> None:
         """Note that a new episode begins in these rows (n,): no earlier action arrives in it."""

@@ -8,12 +8,24 @@ milder strength of each family of the stress test, so the stronger ones stay uns
 from __future__ import annotations
 
 import math
-from typing import Any, cast
+from collections.abc import Container
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.disturbances import LATE, NOISY, STREAM, STRONGER, WEAKER, Actuators, Spread, obstacle, with_noise
+from gala_mpi.config import EnvironmentConfig, TrainConfig
+from gala_mpi.envs.disturbances import (
+    LATE,
+    NOISY,
+    STREAM,
+    STRONGER,
+    WEAKER,
+    Actuators,
+    Disturbance,
+    Spread,
+    obstacle,
+    with_noise,
+)
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.transitions import Transcriber
@@ -28,6 +40,26 @@ DRAWN = {
 }
 
 
+class Strengths(NamedTuple):
+    """The `noise`, `delays` and `gains` (n,) of n episodes, each as a `Disturbance` has it."""
+
+    noise: Array
+    delays: Array
+    gains: Array
+
+
+def draw_strengths(generator: np.random.Generator, count: int, possible: Container[Disturbance] = DRAWN) -> Strengths:
+    """Draw for so many episodes, real or imagined. There is a delay and a gain only if they are `possible`."""
+    noise = generator.uniform(0, NOISY.noise, count)
+    delays = np.zeros(count, np.int64)
+    gains = np.ones(count)
+    if LATE in possible:
+        delays = generator.integers(LATE.delay, size=count, endpoint=True)
+    if WEAKER in possible:
+        gains = np.exp(generator.uniform(math.log(WEAKER.gain), math.log(STRONGER.gain), count))
+    return Strengths(noise, delays, gains)
+
+
 def disturbed(config: EnvironmentConfig, simulators: Simulators) -> Simulators:
     """The simulators under --disturb, if that is given. Their layout must be final. Raises ConfigError."""
     if not config.disturb:
@@ -38,11 +70,13 @@ def disturbed(config: EnvironmentConfig, simulators: Simulators) -> Simulators:
     return cast(Simulators, DisturbedSimulators(simulators))
 
 
-def disturbance_lines(config: EnvironmentConfig, simulators: Simulators) -> list[str]:
+def disturbance_lines(config: TrainConfig, simulators: Simulators) -> list[str]:
     """What the start of a run says of its disturbances."""
-    if not config.disturb:
+    if not config.environment.disturb:
         return []
     drawn = [text for one, text in DRAWN.items() if not obstacle(one, simulators.observations, simulators.actions)]
+    if config.imagines_disturbances:
+        return [f"disturbances: each imagined rollout draws {', '.join(drawn)}; real episodes have none"]
     return [f"disturbances: each episode draws {', '.join(drawn)}; evaluations have none"]
 
 
@@ -129,12 +163,10 @@ class _Group:
 
     def _draw(self, first_row: int) -> None:
         rows = slice(first_row, first_row + self._agents)
-        generator = self._generator
-        self._noise[rows] = generator.uniform(0, NOISY.noise)
-        if LATE in self._possible:
-            self.actuators.delays[rows] = generator.integers(LATE.delay, endpoint=True)
-        if WEAKER in self._possible:
-            self.actuators.gains[rows] = math.exp(generator.uniform(math.log(WEAKER.gain), math.log(STRONGER.gain)))
+        strengths = draw_strengths(self._generator, 1, self._possible)
+        self._noise[rows] = strengths.noise
+        self.actuators.delays[rows] = strengths.delays
+        self.actuators.gains[rows] = strengths.gains
 
     def _noisy(self, observations: Array) -> Array:
         deviations = self._spread.deviations() if self._deviations is None else self._deviations

@@ -155,11 +155,15 @@ def test_every_algorithm_trains_disturbed_and_is_evaluated_without(tmp_path):
     runs = {name: f"{common} --algorithm {name} {more}".split() for name, more in own.items()}
     first = f"import os, sys; sys.path.insert(0, os.path.dirname({gauges_file!r}))\n"
     done = train_all(either(), 1, runs, tmp_path, first=first)
-    assert done.stdout.count("each episode draws sensor noise") == len(runs)
+    assert done.stdout.count("each episode draws sensor noise") == len(runs) - 1
+    assert done.stdout.count("each imagined rollout draws sensor noise") == 1
     for name in runs:
         files = transition_files(tmp_path / name).values()
         rows = np.concatenate([chunk for path in files for chunk in examine(path).chunks()])
-        assert np.mean(rows["reward"] != rows["action"][:, 0]) > 0.5
+        changed_share = np.mean(rows["reward"] != rows["action"][:, 0])
+        is_real = name != "model-based"
+        assert changed_share > 0.5 if is_real else changed_share == 0
+        assert {Origin.read(examine(path).about["environment"]).disturb for path in files} == {is_real}
         found = gala_mpi.evaluate(tmp_path / name, "gauges:Gauge", episodes=2, greedy=True, baseline="3")
         assert found.returns[0] == pytest.approx(found.returns[1], abs=1e-3)
         assert found.baselines["3"].returns == [3 * STEPS] * 2

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     import numpy as np
     import torch
 
-    from gala_mpi.config import LearnerConfig, PolicyConfig, TrainConfig
+    from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, TrainConfig
     from gala_mpi.envs.spaces import Actions, Observations
     from gala_mpi.learning.algorithms.base import Algorithm, Context
     from gala_mpi.learning.policies.networks import Policy
@@ -126,6 +126,10 @@ class Spec(ABC):
 
     def interleaves(self, learner: Mapping[str, object]) -> bool:
         """Whether it calls `Controls.mix` under gossip, given the section [learner] of a configuration."""
+        return False
+
+    def imagines_disturbances(self, environment: EnvironmentConfig) -> bool:
+        """Whether it would apply --disturb inside a model of its own, so that real episodes need none."""
         return False
 
     def mixes(self, config: LearnerConfig) -> int:

@@ -105,7 +105,8 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
         own = None
         if evaluates_on_own(config, comm.size):
             own = OwnSimulator(simulators, longest_episode(config.environment, simulators))
-        acted_on = on_all_ranks(comm, lambda: policy_view(config.environment, cast("Simulators", own or simulators)))
+        played = config.as_played().environment
+        acted_on = on_all_ranks(comm, lambda: policy_view(played, cast("Simulators", own or simulators)))
         if config.learner.from_spaces:
             config = for_spaces(config, acted_on.observations, acted_on.actions)
             on_all_ranks(comm, lambda: complete_config(config, setup.info) if comm.rank == 0 else None)
@@ -248,7 +249,7 @@ def _around(
         device_line(comm, device),
         *kind_of(config.environment).first_lines(info.folder, comm.size, evaluating_ranks(config, comm.size)),
         *condition_lines(config.environment, comm.size),
-        *disturbance_lines(config.environment, simulators),
+        *disturbance_lines(config, simulators),
         *([OWN_EVALUATIONS] if own else []),
         *describe(config, comm.size, counted, simulators.agents, group_size),
         *precision,

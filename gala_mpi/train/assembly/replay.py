@@ -123,7 +123,7 @@ def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Arr
         if config.run.resume and not source.exists():
             log.warning("--replay-from: %s is gone, so the run continues without it", source)
             continue
-        rows, count = load(source, spaces, room // len(sources), config.environment)
+        rows, count = load(source, spaces, room // len(sources), config.as_played().environment)
         found.append(rows)
         lines.append(f"replay: {len(rows):,} of the {count:,} transitions of {source}")
     return found, lines
@@ -151,7 +151,7 @@ def _own(
         counts = comm.allreduce(counts)
     # Of each segment, what the later ones leave room for.
     shares = np.clip((room - (counts.sum() - counts.cumsum())) / np.maximum(counts, 1), 0, 1)
-    environment = environment_of(config.as_dict())
+    environment = environment_of(config.as_played().as_dict())
     if comm.rank == 0 and any(file.about.get("environment") != environment for file in files.values()):
         remedy = "if its dynamics or rewards have changed, start a new run with --init-from instead"
         log.warning("the replay keeps transitions from other settings of the environment; %s", remedy)

@@ -60,7 +60,7 @@ def started(**given):
     usual = {"algorithm": "model-based", "env": "test_model_based:Tank", "simulators": 1, "replay_ratio": 1}
     config = resolve(usual | given).settings.config
     simulators = make_simulators(config.environment, 1, apart=True)
-    return make_algorithm(config, policy_view(config.environment, simulators))
+    return make_algorithm(config, policy_view(config.as_played().environment, simulators))
 
 
 def train(algorithm, steps):

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 from test_model_based import drift, fitted, single_steps, started, tracking, train
-from test_model_based_formula import fit_after, settings_for
+from test_model_based_formula import CORRECTED, LIMITED, fit_after, settings_for
 from toy_plant import task_fixture  # noqa: F401
 
 from gala_mpi.learning.algorithms.base import Earlier
@@ -19,9 +19,15 @@ def test_a_sensor_that_has_never_moved_stays_still_in_the_model():
     assert changes[:, 0].any() and not changes[:, 1].any()
 
 
-def test_disturbed_sensors_do_not_go_into_a_formula(task, caplog):
-    fit, *_ = fit_after(20, settings_for(task, "-level", disturb=True))
+@pytest.mark.parametrize("given", [CORRECTED, LIMITED], ids=["corrected", "limited"])
+def test_disturbed_sensors_do_not_go_into_a_formula(task, caplog, given):
+    fit, *_ = fit_after(20, settings_for(task, "-level", disturb=True, **given))
     assert fit.reward.program is None and not caplog.messages
+
+
+def test_imagined_disturbances_keep_the_formula(task, caplog):
+    fit, *_ = fit_after(20, settings_for(task, "-level", disturb=True))
+    assert fit.reward.program is not None and not caplog.messages
 
 
 @pytest.mark.extended

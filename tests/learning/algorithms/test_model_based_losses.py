@@ -11,6 +11,7 @@ from gala_mpi.envs.history import HistoryLayout
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Autograd, Fused
 from gala_mpi.learning.algorithms.model_based.losses import Objective, Outcomes, Starts, Stretches, limited
+from gala_mpi.learning.algorithms.model_based.mismatch import Mismatch
 from gala_mpi.learning.algorithms.model_based.networks import Actor, Network, perceptron
 from gala_mpi.learning.algorithms.model_based.world import Curves, Plant, Reward
 
@@ -68,6 +69,21 @@ class Random:
     def starts(self, steps):
         return Starts(self.normal(ROWS, self.layout.size), self.normal(steps, ROWS, self.sensors))
 
+    def mismatch(self, starts):
+        steps = len(starts.disturbances)
+        actuators = self.layout.action_size
+        reach = self.normal(self.sensors).abs()
+        reach[2:3] = torch.inf
+        return Mismatch(
+            views=starts.windows + 0.02 * self.normal(ROWS, self.layout.size),
+            commands=self.normal(ROWS, actuators).tanh(),
+            delays=(self.normal(steps, ROWS) > 0).float(),
+            gains=(0.3 * self.normal(ROWS)).exp(),
+            noise=0.3 * self.normal(steps, ROWS, self.sensors),
+            rest=self.normal(actuators).tanh(),
+            bounds=torch.stack([-reach, reach]),
+        )
+
 
 def assert_agree(method, network, *arguments):
     found = []
@@ -110,6 +126,19 @@ def test_the_policys_gradient(seed, layout, hidden, steps, activation, switches)
 
 
 @examples
+@given(SEEDS, LAYOUTS, HIDDEN, STEPS, st.booleans())
+def test_the_policys_gradient_under_a_mismatch(seed, layout, hidden, steps, terminates):
+    random = Random(seed, layout, hidden)
+    actor = random.actor(nn.Tanh)
+    plant = random.plant()
+    # As in a fit, no ratio is near 0.
+    plant = plant._replace(ratios=plant.ratios + 0.05)
+    starts = random.starts(steps)
+    parts = plant, random.reward(0.7, terminates), actor, random.objective(), starts, random.mismatch(starts)
+    assert_agree("of_policy", actor.network, *parts)
+
+
+@examples
 @given(SEEDS, LAYOUTS)
 def test_a_window_moves_on_as_the_environments_does(seed, layout):
     random = Random(seed, layout, [1])
@@ -139,3 +168,7 @@ def test_the_kernel_refuses_parts_that_do_not_fit():
             Fused().of_policy(*parts)
     with pytest.raises(ValueError, match="whole steps"):
         Fused().of_policy(*parts_of(random)[:4], random.starts(0))
+    mismatch = random.mismatch(random.starts(2))
+    for name, values in mismatch._asdict().items():
+        with pytest.raises(ValueError, match=name):
+            Fused().of_policy(*parts_of(random), mismatch._replace(**{name: values[1:]}))

@@ -13,6 +13,7 @@ import torch
 from gala_mpi import _native
 from gala_mpi.learning.algorithms.model_based import losses
 from gala_mpi.learning.algorithms.model_based.losses import Objective, Outcomes, Starts, Stretches
+from gala_mpi.learning.algorithms.model_based.mismatch import Mismatch
 from gala_mpi.learning.algorithms.model_based.networks import Actor, Network
 from gala_mpi.learning.algorithms.model_based.program import Program
 from gala_mpi.learning.algorithms.model_based.world import Curves, Plant, Reward
@@ -33,9 +34,17 @@ class Autograd:
         """Write the gradient of the reward's network."""
         return _differentiate(losses.reward_loss(network, outcomes), network)
 
-    def of_policy(self, plant: Plant, reward: Reward, actor: Actor, objective: Objective, starts: Starts) -> float:
+    def of_policy(
+        self,
+        plant: Plant,
+        reward: Reward,
+        actor: Actor,
+        objective: Objective,
+        starts: Starts,
+        mismatch: Mismatch | None = None,
+    ) -> float:
         """Write the gradient of the actor."""
-        return _differentiate(losses.policy_loss(plant, reward, actor, objective, starts), actor.network)
+        return _differentiate(losses.policy_loss(plant, reward, actor, objective, starts, mismatch), actor.network)
 
 
 def _differentiate(loss: torch.Tensor, network: Network) -> float:
@@ -55,10 +64,18 @@ class Fused(Autograd):
     def of_reward(self, network: Network, outcomes: Outcomes) -> float:
         return _native.reward_gradient(_array(network), _arrays(outcomes), network.grad.numpy())
 
-    def of_policy(self, plant: Plant, reward: Reward, actor: Actor, objective: Objective, starts: Starts) -> float:
+    def of_policy(
+        self,
+        plant: Plant,
+        reward: Reward,
+        actor: Actor,
+        objective: Objective,
+        starts: Starts,
+        mismatch: Mismatch | None = None,
+    ) -> float:
         policy = _arrays([actor.network, actor.network.has_relu, *actor[1:]])
         given = _plant(plant), _arrays(reward), policy, _arrays(objective), _arrays(starts)
-        return _native.policy_gradient(*given, actor.network.grad.numpy())
+        return _native.policy_gradient(*given, actor.network.grad.numpy(), mismatch and _arrays(mismatch))
 
 
 def _plant(plant: Plant) -> tuple[Any, ...]:

@@ -11,6 +11,7 @@ from gala_mpi.learning.algorithms.model_based.fitting import Fit, known_changes
 from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Autograd
 from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.model_based.losses import Objective, Starts
+from gala_mpi.learning.algorithms.model_based.mismatch import Mismatches
 from gala_mpi.learning.algorithms.model_based.networks import Actor
 from gala_mpi.learning.algorithms.model_based.world import Reward
 
@@ -27,8 +28,9 @@ class Imagination:
     """Plays a policy in the model, from real windows and with the model's real errors as disturbances."""
 
     @torch.no_grad()
-    def __init__(self, fit: Fit, evidence: Evidence, gamma: float) -> None:
+    def __init__(self, fit: Fit, evidence: Evidence, gamma: float, mismatches: Mismatches | None = None) -> None:
         experience = fit.experience
+        self._mismatches = mismatches
         self._experience = experience
         self._paths = experience.paths[: evidence.horizon]
         self._on_path = experience.on_path[: evidence.horizon]
@@ -62,7 +64,8 @@ class Imagination:
         within_paths = sources[: len(self._paths)]
         within_paths[:] = torch.where(self._on_path[:, starts], self._paths[:, starts], within_paths)
         batch = Starts(experience.windows[starts], self._errors[sources])
-        return gradients.of_policy(self._plant, self._reward, actor, self._objective, batch)
+        mismatch = self._mismatches.draw(starts, self._steps, generator) if self._mismatches else None
+        return gradients.of_policy(self._plant, self._reward, actor, self._objective, batch, mismatch)
 
 
 def _noise_in(errors: torch.Tensor) -> torch.Tensor:

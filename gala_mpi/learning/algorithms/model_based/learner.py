@@ -23,6 +23,7 @@ from gala_mpi.learning.algorithms.model_based.gradients import Autograd, Fused
 from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.model_based.imagination import Imagination
 from gala_mpi.learning.algorithms.model_based.inheritance import Inheritance
+from gala_mpi.learning.algorithms.model_based.mismatch import Mismatches
 from gala_mpi.learning.algorithms.model_based.networks import Actor, Network
 from gala_mpi.learning.algorithms.model_based.prediction import predict
 from gala_mpi.learning.algorithms.off_policy.learner import OffPolicyLearner
@@ -61,7 +62,7 @@ class ModelBasedLearner(OffPolicyLearner):
         self._gradients = Autograd() if autograd_requested() else Fused()
         self.engine = self._gradients.name
 
-        known = kind_of(context.config.environment).known_reward()
+        known = kind_of(context.config.as_played().environment).known_reward()
         warn = partial(cast(Warnings, simulators.normaliser.warnings).once, "formula")
         self._guard = FormulaGuard(known, self._layout, simulators.actions, warn)
         self._evidence = Evidence()
@@ -156,7 +157,8 @@ class ModelBasedLearner(OffPolicyLearner):
         if last is None:
             for _ in range(min(len(rows), MOST_FIRST_FITS)):
                 self._fit.train(self._gradients, self.generator, self._fit_rate)
-        self._imagination = Imagination(self._fit, self._evidence, self._config.gamma)
+        mismatches = self._mismatches(self._fit.experience, rows, successors)
+        self._imagination = Imagination(self._fit, self._evidence, self._config.gamma, mismatches)
         self.metrics |= self._evidence.metrics()
         return self._fit
 
@@ -176,6 +178,12 @@ class ModelBasedLearner(OffPolicyLearner):
 
     def _experience(self, rows: Array, successors: Array, units: Units) -> Experience:
         return Experience(rows, successors, units, self._simulators.actions, HEURISTICS.longest_horizon)
+
+    def _mismatches(self, experience: Experience, rows: Array, successors: Array) -> Mismatches | None:
+        if not self.context.config.imagines_disturbances:
+            return None
+        simulators = self._simulators
+        return Mismatches(experience, rows, successors, simulators.observations, simulators.actions, self._layout)
 
     def _actor_in(self, units: Units) -> Actor:
         """Return the policy for windows in these units. Its own statistics change with each step and each mix."""

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import torch
 
+from gala_mpi.learning.algorithms.model_based.mismatch import Mismatch
 from gala_mpi.learning.algorithms.model_based.networks import Actor, Network
 from gala_mpi.learning.algorithms.model_based.world import Plant, Reward, features_of
 
@@ -111,25 +112,54 @@ def start_weights(shortfalls: torch.Tensor, evenness: float) -> torch.Tensor:
     return weights / weights.sum()
 
 
-def policy_loss(plant: Plant, reward: Reward, actor: Actor, objective: Objective, starts: Starts) -> torch.Tensor:
-    """Return minus the imagined return for each step, with the costs of caution."""
+def limited_together(parts: list[torch.Tensor], limit: float) -> tuple[torch.Tensor, ...]:
+    """Return the parts (N, ...) of the rollouts' state, whose gradients will be `limited` as those of one row."""
+    state = torch.cat(parts, 1)
+    if state.requires_grad:
+        state.register_hook(lambda gradients: limited(gradients, limit))  # type: ignore[no-untyped-call]
+    return state.split_with_sizes([part.shape[1] for part in parts], 1)
+
+
+def policy_loss(
+    plant: Plant, reward: Reward, actor: Actor, objective: Objective, starts: Starts, mismatch: Mismatch | None = None
+) -> torch.Tensor:
+    """Return minus the imagined return for each step, with the costs of caution.
+
+    The policy sees `views` and gives `commands`. Without a `mismatch` those are the plant's windows and actions.
+    """
     windows = starts.windows
+    if mismatch is not None:
+        views = mismatch.views
+        commands = mismatch.commands
     survivals = torch.ones(len(windows))
     losses = torch.zeros(len(windows))
     shortfalls = torch.zeros(len(windows))
-    for disturbances in starts.disturbances:
-        if windows.requires_grad:
-            windows.register_hook(lambda gradients: limited(gradients, objective.gradient_limit))  # type: ignore[no-untyped-call]
-        means = actor.means(windows)
-        actions = means.tanh()
+    for step, disturbances in enumerate(starts.disturbances):
+        if mismatch is None:
+            (windows,) = limited_together([windows], objective.gradient_limit)
+            views = windows
+        else:
+            windows, views, earlier_commands = limited_together([windows, views, commands], objective.gradient_limit)
+        means = actor.means(views)
+        commands = means.tanh()
+        actions = commands if mismatch is None else mismatch.arriving(step, commands, earlier_commands)
         changes = plant.change(windows, actions) + disturbances
         rewards, endings = reward.of(features_of(windows, actions, changes))
-        costs = action_cost(means, windows[:, plant.layout.action_columns], objective)
+        costs = action_cost(means, views[:, plant.layout.action_columns], objective)
         costs = costs + straying_cost(plant.sensors_after(windows, changes), objective)
         # Ending an episode must not pay as a way to escape the costs of caution.
         losses = losses + survivals.detach() * costs - survivals * (rewards + endings * reward.extra(rewards))
         shortfalls += reward.highest - rewards.detach()
         survivals = survivals * objective.gamma * (1 - endings)
         windows = plant.shift(windows, actions, changes)
+        if mismatch is not None:
+            views = next_views(
+                plant, views, commands, mismatch.shown(step, windows[:, plant.layout.observation_columns])
+            )
     steps = len(starts.disturbances)
     return start_weights(shortfalls / steps, objective.evenness) @ losses / steps
+
+
+def next_views(plant: Plant, views: torch.Tensor, commands: torch.Tensor, shown: torch.Tensor) -> torch.Tensor:
+    """Return the policy's windows (N, W) once it has given `commands` (N, A), and is `shown` the sensors (N, D)."""
+    return plant.shift(views, commands, (shown - views[:, plant.layout.observation_columns]) / plant.ratios)

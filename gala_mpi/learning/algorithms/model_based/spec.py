@@ -12,7 +12,7 @@ from gala_mpi.learning.algorithms.off_policy.spec import OffPolicy
 if TYPE_CHECKING:
     import torch
 
-    from gala_mpi.config import TrainConfig
+    from gala_mpi.config import EnvironmentConfig, TrainConfig
     from gala_mpi.envs.spaces import Actions, Observations
     from gala_mpi.learning.algorithms.base import Context
     from gala_mpi.learning.algorithms.off_policy.learner import OffPolicyLearner
@@ -64,6 +64,10 @@ class ModelBased(OffPolicy):
             fault = f"takes at most {MOST_INPUTS:,} inputs, not {inputs:,}; give fewer sensors or a shorter --history"
             raise self.refusal("algorithm", fault)
 
+    def imagines_disturbances(self, environment: EnvironmentConfig) -> bool:
+        """Not behind a base controller or a rate limit: the model has neither, and so lacks the actuators' action."""
+        return not (environment.base_controller or environment.max_action_change)
+
     def remedies_for_decline(self, config: TrainConfig) -> list[str]:
         return ["a longer --history if actions take effect late", "--algorithm sac"]
 
@@ -75,7 +79,7 @@ class ModelBased(OffPolicy):
     def first_lines(self, config: TrainConfig) -> list[str]:
         from gala_mpi.envs.kinds.registry import kind_of
 
-        known = kind_of(config.environment).known_reward()
+        known = kind_of(config.as_played().environment).known_reward()
         if known is None:
             return ["reward: learned from the observations and actions"]
         if not known.obstacle:
