@@ -143,7 +143,7 @@ def _keep(rank: Rank, result: TrainResult, stages: Stages, best: Sample) -> str:
 
 def is_like_eval(config: TrainConfig) -> bool:
     """Whether the run's own episodes compare with those of `eval`, which are undisturbed and in one condition."""
-    is_disturbed = config.environment.disturb and config.run.eval_every is None
+    is_disturbed = config.as_played().environment.disturb and config.run.eval_every is None
     return not is_disturbed and len(kind_of(config.environment).training_conditions()) == 1
 
 
