@@ -45,7 +45,8 @@ class Supervisor:
 
     def reset(self, groups: Sequence[Vector], firsts: Sequence[int], seed: int) -> list[tuple[Array, Info]]:
         """Reset each group, whose first simulator has its number in `firsts`; returns observations and infos."""
-        each = self.background.pool.map if self.background else map
+        # The thread of a single group may be the caller, and would wait for itself.
+        each = self.background.pool.map if self.background and len(groups) > 1 else map
         with self.marking:
             # Each simulator has a seed of its own, whichever group it is in.
             begun = list(each(lambda vector, first: vector.reset(seed=seed + first), groups, firsts))

@@ -8,6 +8,7 @@ from ledger_plant import LENGTH
 from toy_plant import task_fixture  # noqa: F401
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.background import Background
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.baselines import Baseline
@@ -84,6 +85,19 @@ def test_an_evaluation_lies_between_two_whole_episodes(raw, max_steps, length):
     assert list(own.played) == [(7, PlayedEpisode(0, expected, length, cut=length < LENGTH))]
     episodes = [episode for _ in range(LENGTH) for episode in own.step(STILL).episodes]
     assert [(one.episode_return, one.length) for one in episodes] == [(-LENGTH, LENGTH)]
+
+
+def test_an_episode_can_be_cut_in_the_thread_that_waits_for_a_solver(raw):
+    background = raw.supervisor.background = Background(1)
+    own = OwnSimulator(raw, 2)
+    own.reset(0)
+    own.orders.append(Order(7, Pushing(), 0))
+    try:
+        background.pool.submit(lambda: [own.step(STILL) for _ in range(LENGTH)]).result(timeout=120)
+    finally:
+        # This frees a thread that waits for itself.
+        background.pool.shutdown(cancel_futures=True)
+    assert [episode.cut for _, episode in own.played] == [True]
 
 
 def test_an_error_in_an_evaluation_costs_no_step_of_training(raw):
