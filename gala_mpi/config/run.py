@@ -56,7 +56,7 @@ class RunConfig:
     eval_simulators: Literal["auto", "new", "own"] = "auto"
     """Where evaluations during training are played. new: on further simulators. own: on those of training, between
     their episodes; that needs one simulator a rank, and ranks that do not wait for each other. auto: own for a task
-    file where that is so, else new."""
+    file where that is so, unless it holds starts out for evaluation; else new."""
 
     def __post_init__(self) -> None:
         if self.resume is not None:

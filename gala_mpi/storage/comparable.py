@@ -28,8 +28,15 @@ def evaluates(config: dict[str, Any]) -> bool:
 
 def task_of(config: dict[str, Any]) -> str:
     """What must be equal for the `best_return` of two checkpoints to be comparable."""
-    greedy = evaluates(config) and config["run"].get("eval_greedy") is True
-    return environment_of(config) + " evaluated" * evaluates(config) + " greedily" * greedy
+    words = [environment_of(config)]
+    if evaluates(config):
+        words.append("evaluated")
+        if config["run"].get("eval_greedy") is True:
+            words.append("greedily")
+        # Simulators for evaluation may differ from those for training. Where that is known, auto means new.
+        if config["run"].get("eval_simulators") == "own":
+            words.append("as trained")
+    return " ".join(words)
 
 
 def environment_of(config: dict[str, Any]) -> str:

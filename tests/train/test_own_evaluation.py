@@ -7,7 +7,7 @@ import pytest
 from ledger_plant import LENGTH
 from toy_plant import task_fixture  # noqa: F401
 
-from gala_mpi.config import EnvironmentConfig
+from gala_mpi.config import EnvironmentConfig, RunConfig, TrainConfig
 from gala_mpi.envs.background import Background
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
@@ -16,6 +16,7 @@ from gala_mpi.inference.episodes import PlayedEpisode
 from gala_mpi.train.coordination.handover import RolloutAbandonedError
 from gala_mpi.train.evaluation.own_simulator import Order, OwnSimulator
 from gala_mpi.train.evaluation.pool import Pool
+from gala_mpi.train.evaluation.verdict import is_like_eval
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.own_simulators import evaluates_on_own
 
@@ -139,3 +140,22 @@ def test_only_task_files_have_it_by_default_and_only_where_it_works(task):
     assert is_own(env=path)
     assert not is_own() and not is_own(env=path, eval_simulators="new")
     assert not any(is_own(env=path, **given) for given, _ in OBSTACLES)
+
+
+@pytest.fixture
+def held_out(task):
+    series = '{ file = "data.csv", start = 0, evaluation_start = 10 }'
+    return str(task("time,outflow\n0,0\n100,0\n", series=series).file.path)
+
+
+def test_held_out_starts_are_given_up_only_on_request_and_with_a_warning(held_out, caplog):
+    assert not is_own(env=held_out)
+    assert "held-out" not in caplog.text
+    assert is_own(env=held_out, eval_simulators="own")
+    assert "held-out" in caplog.text
+
+
+def test_returns_from_the_starts_of_training_are_not_held_against_a_baseline_from_held_out_ones(held_out):
+    runs = RunConfig(), RunConfig(eval_every=9, eval_simulators="own"), RunConfig(eval_every=9)
+    environment = EnvironmentConfig(env=held_out)
+    assert [is_like_eval(TrainConfig(run, environment)) for run in runs] == [False, False, True]

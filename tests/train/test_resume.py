@@ -594,7 +594,14 @@ def test_budgets_per_rank_divide_what_a_shared_one_has_left(one_mpi, run):
 
 
 @pytest.mark.parametrize(
-    ("change", "replaced"), [({"eval_every": None}, True), ({"eval_greedy": True}, True), ({"eval_every": 50}, False)]
+    ("change", "replaced"),
+    [
+        ({"eval_every": None}, True),
+        ({"eval_greedy": True}, True),
+        ({"eval_simulators": "own"}, True),
+        ({"eval_simulators": "new"}, False),
+        ({"eval_every": 50}, False),
+    ],
 )
 def test_another_way_of_scoring_announces_a_new_best_checkpoint(change, replaced):
     before, now = (TrainConfig(RunConfig(**{"eval_every": 100} | given)) for given in ({}, change))

@@ -290,6 +290,11 @@ class Kind:
         """How many simulators a rank has for evaluations, unless it is as many as for training."""
         return None
 
+    @property
+    def holds_out(self) -> bool:
+        """Whether it is known that simulators for evaluation play starts which those for training never have."""
+        return False
+
     def reserve_for_evaluation(self, evaluators: int) -> None:
         """Prepare for so many of the first ranks to evaluate, before any simulator is made. Raises ConfigError."""
 

@@ -171,6 +171,11 @@ class TaskFileKind(Kind):
         tasks = self._tasks_in(self.training_conditions()).values()
         return 1 if any(task.file.model.one_per_process for task in tasks) else None
 
+    @property
+    def holds_out(self) -> bool:
+        """By `evaluation_start` or `evaluation_snapshots`, in some condition of training."""
+        return any(task.holds_out for task in self._tasks_in(self.training_conditions()).values())
+
     def rules(self) -> dict[str, Any]:
         """The duration in periods, unless --max-episode-steps is shorter."""
         periods = self._as_played(self._task).file.timing.periods

@@ -117,6 +117,8 @@ class PlantModel(ABC):
     """Whether inputs move linearly during a period. `Plant.advance` then gets one row, for the period's end."""
     can_record = False
     """Whether its simulators have `Plant.record`."""
+    holds_out = False
+    """Whether simulators for evaluation have other starts than those for training."""
     step_may_be_coarse = False
     """Whether its accuracy may depend on `Timing.step_s`. A trial with a shorter step then precedes training."""
 

@@ -108,6 +108,11 @@ class Task:
         shifts = [0.0, *(one.shift_s for one in self.from_series)]
         return self.file.series.starts(-min(shifts), timing.total_s + max(shifts), evaluation=evaluation)
 
+    @property
+    def holds_out(self) -> bool:
+        """Whether evaluations start elsewhere than training, in the series or in the plant."""
+        return self.file.model.holds_out or self.series_starts(evaluation=True) != self.series_starts(evaluation=False)
+
     def unit(self, name: str) -> str:
         """A signal's unit, or the empty text."""
         if name == TIME:

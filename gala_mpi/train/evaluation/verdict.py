@@ -142,9 +142,14 @@ def _keep(rank: Rank, result: TrainResult, stages: Stages, best: Sample) -> str:
 
 
 def is_like_eval(config: TrainConfig) -> bool:
-    """Whether the run's own episodes compare with those of `eval`, which are undisturbed and in one condition."""
-    is_disturbed = config.as_played().environment.disturb and config.run.eval_every is None
-    return not is_disturbed and len(kind_of(config.environment).training_conditions()) == 1
+    """Whether the run's own episodes compare with those of `eval`: undisturbed, held out, and in one condition."""
+    kind = kind_of(config.environment)
+    is_training = config.run.eval_every is None
+    if is_training and config.as_played().environment.disturb:
+        return False
+    if kind.holds_out and (is_training or config.run.eval_simulators == "own"):
+        return False
+    return len(kind.training_conditions()) == 1
 
 
 def _known_baselines(rank: Rank) -> list[Comparison]:

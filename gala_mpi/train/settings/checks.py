@@ -115,7 +115,8 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
     if size % per_simulator:
         raise ConfigError("ranks_per_simulator", per_simulator, f"a divisor of the job's number of ranks, {size}")
     make_topology(name, size // per_simulator)
-    evaluates_on_own(config, size // per_simulator)
+    if evaluates_on_own(config, size // per_simulator) and kind.holds_out:
+        log.warning("--eval-simulators own plays the starts of training; only gala-mpi eval plays the held-out ones")
     if name not in TOPOLOGIES:
         config = replace(config, exchange=replace(config.exchange, topology=str(Path(name).absolute())))
     if config.run.init_from is not None:

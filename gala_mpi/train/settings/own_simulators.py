@@ -14,7 +14,8 @@ def evaluates_on_own(config: TrainConfig, ranks: int) -> bool:
         return False
     obstacle = _obstacle(config, ranks)
     if run.eval_simulators == "auto":
-        return obstacle is None and kind_of(config.environment).evaluates_on_own
+        kind = kind_of(config.environment)
+        return obstacle is None and kind.evaluates_on_own and not kind.holds_out
     if obstacle:
         raise ConfigError.because("eval_simulators", f"{obstacle}, or --eval-simulators new")
     return True

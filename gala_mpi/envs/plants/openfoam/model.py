@@ -58,6 +58,7 @@ class FoamModel(PlantModel):
         self._section = section
         self._coupling = Coupling(case.path, _command(section), starts, evaluation_starts or starts, sensors, entries)
         self.path = case.path
+        self.holds_out = bool(held_out)
         self._loose_files = named_loose_files(case.path, self._files_in_folders())
         self.variables = {
             **{name: Variable("output", sensor.unit, advice="it is a sensor") for name, sensor in sensors.items()},

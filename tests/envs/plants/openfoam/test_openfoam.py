@@ -175,6 +175,7 @@ def test_a_solver_that_is_killed_is_a_fault_and_no_divergence(cylinder, tmp_path
 
 def test_training_and_evaluation_draw_their_own_snapshots(cylinder, tmp_path):
     task = cylinder(section="snapshots = [4.7, 4.8]\nevaluation_snapshots = 4.9")
+    assert task.holds_out
     starts = []
     for evaluation in (False, True):
         with PlantEnv(task, Instance(evaluation=evaluation, root=tmp_path)) as env:
