@@ -117,8 +117,9 @@ from mpi4py import MPI
 from gala_mpi.commands import train as command
 from gala_mpi.train.signals import StopRequest
 assert command.run({options!r}, MPI.COMM_WORLD, StopRequest(), []) == 0
-for expected in ([96, 144], []):
-    result = gala_mpi.train("ledger_plant:Plant", resume="run", total_steps=144)
+# 192 is within a batch of the last budget, so the final evaluation takes its place.
+for budget, expected in ((144, [96, 144]), (144, []), (200, [208])):
+    result = gala_mpi.train("ledger_plant:Plant", resume="run", total_steps=budget)
     assert [score.total_steps for score in result.evaluations] == expected, result.evaluations
 """
     done = one_mpi.run(1, "-c", program, cwd=tmp_path)

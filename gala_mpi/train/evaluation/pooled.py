@@ -64,7 +64,8 @@ class PooledEvaluation(Callback):
         batch = state.size * rank.simulators.count * config.learner.rollout_steps
         self._interval = max(config.run.eval_every or 1, batch)
         self._latest = rank.origin.total_steps // self._interval
-        self._final = math.ceil(config.run.total_steps / self._interval)
+        # One within the last batch would repeat the final one, and lack the ranks that have ended by then.
+        self._final = max(config.run.total_steps - batch, 0) // self._interval + 1
         # By the numbers of their evaluations, in order: the run's steps, and this rank's policy.
         self._unfinished: dict[int, tuple[int, Checkpoint]] = {}
         self._is_training = True
