@@ -20,9 +20,9 @@ CO_SIMULATION = "co-simulation"
 MODEL_EXCHANGE = "model-exchange"
 LARGEST_BYTES = 2**34
 LARGEST_DESCRIPTION_BYTES = 2**29
-# Larger arrays, such as tables of data, cannot be named.
 # OpenModelica copies each output that is a state.
 OUTPUT_ALIAS = "_D_outputAlias_"
+# Larger arrays, such as tables of data, cannot be named.
 LARGEST_ARRAY = 100_000
 REAL_TYPES = ("Real", "Float32", "Float64")
 TRUTH = {"true": 1.0, "false": 0.0}
