@@ -1,7 +1,7 @@
 """Train without each heuristic of an algorithm, and print the table of their effects.
 
     python benchmarks/learning/ablate.py ppo
-    python benchmarks/learning/ablate.py ppo --only "KL penalty" "novelty bonus"
+    python benchmarks/learning/ablate.py ppo --only "action penalty" "novelty bonus"
     python benchmarks/learning/ablate.py --page
 
 The experiments are in suite/ablations, and run one at a time. Runs that the raw file has for today's preset are
@@ -72,6 +72,8 @@ def main() -> int:
     """Make the runs that are missing, and print or write the table."""
     args = options().parse_args()
     try:
+        if args.only and not args.algorithm:
+            raise ValueError(f"--only: name the algorithm before it; choose from {', '.join(algorithms())}")
         if args.algorithm:
             out = raw_file(args.results, args.algorithm)
             if code := make_runs(missing(chosen(args.algorithm, args.only), args.algorithm, read(out)), out):

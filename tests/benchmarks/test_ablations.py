@@ -1,5 +1,6 @@
 """The ablations switch off what exists, share and resume their runs, and give the manual's table."""
 
+import shlex
 from dataclasses import replace
 
 import pytest
@@ -34,6 +35,18 @@ def test_experiments_name_what_exists_and_no_held_out_task(algorithm):
         assert {*ablation.settings, *ablation.given} <= settings.values(TrainConfig()).keys(), ablation.name
         with overridden(ablation.constants):
             assert bool(ablation.tasks) == bool(ablation.settings or ablation.constants), ablation.name
+
+
+def test_the_example_in_the_help_names_ablations_that_exist():
+    (example,) = (line for line in ablate.__doc__.splitlines() if "--only" in line)
+    args = ablate.options().parse_args(shlex.split(example)[2:])
+    assert [ablation.name for ablation in ablate.chosen(args.algorithm, args.only)] == args.only
+
+
+def test_only_without_an_algorithm_is_refused(monkeypatch, capsys):
+    monkeypatch.setattr("sys.argv", ["ablate.py", "--only", "curiosity"])
+    assert ablate.main() == 2
+    assert "name the algorithm" in capsys.readouterr().err
 
 
 def test_a_constant_is_overridden_only_within_the_block():
