@@ -4,6 +4,7 @@ import math
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,6 +19,7 @@ from gala_mpi.storage import lease
 from gala_mpi.storage.checkpoint import CheckpointFolder, read_facts
 from gala_mpi.tools.status import status_of
 from gala_mpi.tools.watch import observer
+from gala_mpi.train.assembly.replay import StoredTransitions
 from gala_mpi.train.result import TrainResult
 
 # Each rank takes so many steps, which are all flushed. Then all are killed, or the disk is full from there on.
@@ -144,3 +146,10 @@ assert learned(resume="run", replay_from=["other"])[0] > first[0]
 def test_a_resume_leaves_a_finished_policy_alone_unless_it_has_new_data(one_mpi, tmp_path):
     done = one_mpi.run(1, "-c", FINISHED, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(("unsaved", "words"), [(1, "1 step newer"), (1200, "1,200 steps newer")])
+def test_a_resume_says_how_many_steps_the_checkpoints_lack(unsaved, words):
+    stored = SimpleNamespace(lines=[])
+    StoredTransitions._report(stored, SimpleNamespace(valid=2000), unsaved)
+    assert words in stored.lines[0]

@@ -28,7 +28,7 @@ from gala_mpi.train.assembly.inherited import load_inherited
 from gala_mpi.train.checkpoints.origin import NOT_WRITTEN
 from gala_mpi.train.checkpoints.since import count_stored_steps
 from gala_mpi.train.rank import Setup
-from gala_mpi.units import in_units
+from gala_mpi.units import count_of, in_units
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -96,7 +96,7 @@ class StoredTransitions:
     def _report(self, own: _Own, unsaved: int) -> None:
         line = f"replay: refilled from {own.valid:,} stored transitions"
         if unsaved > 0:
-            line += f"; {unsaved:,} steps are newer than the checkpoints"
+            line += f", with {count_of(unsaved, 'step')} newer than the checkpoints"
         self.lines.append(line)
         if unsaved < 0 and self._setup.info.before.unwritten and self._setup.comm.rank == 0:
             log.warning("the replay lacks the transitions of %s steps that count: %s", f"{-unsaved:,}", NOT_WRITTEN)
