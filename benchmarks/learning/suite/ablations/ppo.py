@@ -28,6 +28,7 @@ ABLATIONS = [
         given=SMALL_SHARES,
         ranks=8,
         budget_factor=0.4,
+        seeds=10,
     ),
     Ablation(
         "tuned settings",
@@ -48,6 +49,7 @@ ABLATIONS = [
         "A critic that sees part of the state can steer the mean action wrong. A pull towards 0 counters that.",
         "gantry heater ks film",
         settings={"action_penalty": 0.0},
+        seeds=10,
     ),
     Ablation(
         "discount warm-up",
@@ -100,6 +102,7 @@ ABLATIONS = [
         "ks",
         settings={"learning_rate": 0.001, "critic_rate_factor": 4.0},
         given={"hidden": [256, 256]},
+        seeds=10,
     ),
     Ablation(
         "slower actor for many inputs",
@@ -107,6 +110,7 @@ ABLATIONS = [
         "film",
         settings={"learning_rate": 0.001, "critic_rate_factor": 4.0},
         budget_factor=0.3,
+        seeds=10,
     ),
     Ablation(
         "normalised observations",
@@ -130,6 +134,7 @@ ABLATIONS = [
         given=NO_RELAY,
         ranks=8,
         budget_factor=0.4,
+        seeds=10,
     ),
     Ablation(
         "clip range scaled by ranks",
@@ -139,6 +144,7 @@ ABLATIONS = [
         given=NO_RELAY | {"kl_penalty": 0.0, "clip_range": 0.2, "clip_range_scaling": "ranks"},
         ranks=4,
         budget_factor=0.15,
+        seeds=10,
     ),
     Ablation(
         "relayed gradients",

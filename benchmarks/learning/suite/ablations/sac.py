@@ -23,8 +23,9 @@ ABLATIONS = [
     experiment(
         "random first biases",
         "Without them a layer norm hides the size of the inputs. The held-out springs fell from 0.88 to 0.81.",
-        "heater design",
+        "gantry heater design",
         constants={f"{SAC}.first_bias_deviation": 0.0},
+        seeds=10,
     ),
     experiment(
         "low first temperature",
@@ -44,6 +45,7 @@ ABLATIONS = [
             f"{SAC}.temperature_rate": 0.001,
             f"{SAC}.temperature_momentum": 0.9,
         },
+        seeds=10,
     ),
     experiment(
         "delayed actor",
@@ -83,6 +85,7 @@ ABLATIONS = [
             f"{SAC}.output_gain": 1.0,
             f"{SAC}.cautious_action_dimensions": 1,
         },
+        seeds=10,
     ),
     experiment(
         "one-step targets",
@@ -93,8 +96,9 @@ ABLATIONS = [
     experiment(
         "longer returns if episodes terminate",
         "They tell of a termination sooner. The held-out hopper fell from 0.46 to 0.20, with a wide spread.",
-        "walker",
+        "walker invertedpendulum",
         constants={f"{SAC}.terminations_lengthen_returns": False},
+        seeds=10,
     ),
     experiment(
         "tuned settings",
@@ -103,6 +107,7 @@ ABLATIONS = [
         "gantry heater ks",
         settings={"tau": 0.005, "target_entropy": -1.0, "critic_rate_factor": 1.0, "learning_rate_decay": "none"},
         constants={f"{REPLAY}.reward_deviation": 1.0},
+        seeds=10,
     ),
     experiment(
         "learning in spare time",
@@ -112,6 +117,7 @@ ABLATIONS = [
         settings=FIXED_RATIO,
         given={"replay_ratio": 4},
         budget_factor=0.05,
+        seeds=10,
     ),
     experiment(
         "use of earlier data",
