@@ -73,7 +73,8 @@ ABLATIONS = [
         "A critic with few transitions supports only a short horizon, and needs varied data. So the discount rises "
         "and the target entropy falls.",
         "gantry ks",
-        settings={"cautious_steps": 0},
+        constants={f"{SAC}.first_horizon": None, f"{SAC}.first_target_entropy": None},
+        seeds=10,
     ),
     experiment(
         "fading action penalty, shorter caution for few actuators, small last layers",
