@@ -18,7 +18,7 @@ from gala_mpi.envs.transitions import transition_type
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Controls, Earlier, Saved
 from gala_mpi.learning.algorithms.off_policy.replay import FEW_NEW_ROWS, Replay
-from gala_mpi.learning.algorithms.sac.heuristics import HEURISTICS, caution, one_step_share
+from gala_mpi.learning.algorithms.sac.heuristics import HEURISTICS, caution
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.train.settings.resolve import resolve
 
@@ -92,21 +92,15 @@ def test_caution_ends_sooner_with_fewer_components(components, steps):
 
 
 @pytest.mark.parametrize(
-    ("env", "cautious_steps", "share"),
-    [("Pendulum-v1", 0, 0.6), ("test_sac:Falls", 10**9, 0.6), ("test_sac:Falls", 0, 0)],
+    ("env", "cautious_steps"), [("Pendulum-v1", 0), ("test_sac:Falls", 10**9), ("test_sac:Falls", 0)]
 )
-def test_only_a_trained_critic_of_terminations_has_no_targets_of_one_step(env, cautious_steps, share):
+def test_three_in_five_targets_are_of_one_step(env, cautious_steps):
     algorithm, *_ = started(env=env, cautious_steps=cautious_steps, gamma=0.5, replay_ratio=0.01)
     for _ in range(300):
         algorithm.advance(0.0, measure=False)
     # The first batches were drawn from fewer transitions.
     batches = [algorithm.learner._next_batch()[0] for _ in range(40)][8:]
-    assert np.mean([batch.discounts == 0.5 for batch in batches]) == pytest.approx(share, abs=0.05)
-
-
-def test_many_actuators_with_terminations_never_have_targets_of_one_step():
-    shares = [one_step_share(configured(), 0, *task) for task in ((5, True), (6, False), (6, True))]
-    assert shares == [0.6, 0.6, 0]
+    assert np.mean([batch.discounts == 0.5 for batch in batches]) == pytest.approx(0.6, abs=0.05)
 
 
 def test_the_temperature_stays_bounded_if_the_target_entropy_is_out_of_reach(monkeypatch):

@@ -22,7 +22,7 @@ ABLATIONS = [
     ),
     experiment(
         "random first biases",
-        "Without them a layer norm hides the size of the inputs. The held-out springs fell from 0.88 to 0.81.",
+        "Without them a layer norm hides the size of the inputs.",
         "gantry heater design",
         constants={f"{SAC}.first_bias_deviation": 0.0},
         seeds=10,
@@ -36,7 +36,7 @@ ABLATIONS = [
     experiment(
         "bolder losses",
         "Values lie near the critics' mean, the entropy bonus is centred, and the temperature learns faster. "
-        "The held-out hopper fell from 0.46 to 0.24, with a wide spread.",
+        "The gain is clear on ks alone.",
         "gantry ks walker",
         constants={
             f"{SAC}.target_pessimism": 1.0,
@@ -71,15 +71,15 @@ ABLATIONS = [
     experiment(
         "cautious start",
         "A critic with few transitions supports only a short horizon, and needs varied data. So the discount rises "
-        "and the target entropy falls.",
+        "and the target entropy falls. The gain is clear on ks alone.",
         "gantry ks",
         constants={f"{SAC}.first_horizon": None, f"{SAC}.first_target_entropy": None},
         seeds=10,
     ),
     experiment(
         "fading action penalty, shorter caution for few actuators, small last layers",
-        "They keep the first actions near the middle while the critic is young. The held-out reacher fell from 0.77 "
-        "to 0.72, and hopper from 0.31 to 0.22.",
+        "They keep the first actions near the middle while the critic is young. They stay for the held-out tasks: "
+        "without them reacher has 0.72 for 0.77, and hopper 0.22 for 0.31.",
         "gantry heater ks walker",
         constants={
             f"{SAC}.first_action_penalty": 0.0,
@@ -93,13 +93,6 @@ ABLATIONS = [
         "A longer return holds the noise of later actions, so 60 % of the targets sum one reward.",
         "ks",
         constants={f"{SAC}.one_step_share": 0.0},
-    ),
-    experiment(
-        "longer returns if episodes terminate",
-        "They tell of a termination sooner. The held-out hopper fell from 0.46 to 0.20, with a wide spread.",
-        "walker invertedpendulum",
-        constants={f"{SAC}.terminations_lengthen_returns": False},
-        seeds=10,
     ),
     experiment(
         "tuned settings",

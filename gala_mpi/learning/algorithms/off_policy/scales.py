@@ -74,11 +74,6 @@ class Scales:
         self._inherited_moments = None
         self._first_rewards = np.empty(0)
 
-    @property
-    def terminates(self) -> bool:
-        """Whether an episode has ended other than by truncation."""
-        return bool(self._statistics.mean[TERMINATED] > 0)
-
     def observations(self, raw: Array) -> Array:
         """Return observations as the networks see them, in float32."""
         return self._normaliser.normalise(raw).astype(np.float32, copy=False)

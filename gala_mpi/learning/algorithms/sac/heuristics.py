@@ -67,9 +67,6 @@ class Heuristics:
     one_step_share: float = 0.6
     """This share of the targets sums one reward, and the others --return-steps. A longer return holds the noise of
     later actions, which a critic learns by heart. Off: 0."""
-    terminations_lengthen_returns: bool = True
-    """A longer return tells of a termination sooner. So where episodes terminate, the share of one-step targets fades
-    over --cautious-steps, and is zero from the start with `cautious_action_dimensions` or more. Off: False."""
 
 
 HEURISTICS = Heuristics()
@@ -95,15 +92,6 @@ def caution(config: TrainConfig, progress: float, transitions: float, action_dim
         target_entropy=_target_entropy(learner.target_entropy, elapsed),
         action_penalty=_action_penalty(progress, elapsed),
     )
-
-
-def one_step_share(config: TrainConfig, transitions: float, action_dimensions: int, terminates: bool) -> float:
-    """Return the share of the targets that sum a single reward. `terminates` says whether any episode has."""
-    if not terminates or not HEURISTICS.terminations_lengthen_returns:
-        return HEURISTICS.one_step_share
-    if action_dimensions >= HEURISTICS.cautious_action_dimensions:
-        return 0.0
-    return HEURISTICS.one_step_share * (1 - _elapsed_caution(config, transitions))
 
 
 def _elapsed_caution(config: TrainConfig, transitions: float) -> float:

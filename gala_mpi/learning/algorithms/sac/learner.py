@@ -18,7 +18,7 @@ from gala_mpi.learning.algorithms.off_policy.replay import Batch, Replay
 from gala_mpi.learning.algorithms.off_policy.scales import Scales
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS, Adam
 from gala_mpi.learning.algorithms.sac.gradients import gradients_for
-from gala_mpi.learning.algorithms.sac.heuristics import HEURISTICS, caution, one_step_share
+from gala_mpi.learning.algorithms.sac.heuristics import HEURISTICS, caution
 from gala_mpi.learning.algorithms.sac.losses import Weights, temperature_gradient
 from gala_mpi.learning.algorithms.sac.networks import Auxiliary
 from gala_mpi.learning.algorithms.schedule import critic_factor, decayed
@@ -66,8 +66,6 @@ class SACLearner(OffPolicyLearner):
         self._actor_rate = decayed(rate, self._config.learning_rate_decay, progress)
         self._critic_rate = self._actor_rate * critic_factor(config, rate)
         self._caution = caution(config, progress, transitions, self._action_dimensions)
-        terminates = self.scales.terminates
-        self._one_step_share = one_step_share(config, transitions, self._action_dimensions, terminates)
 
     @property
     def _trains_actor(self) -> bool:
@@ -115,7 +113,7 @@ class SACLearner(OffPolicyLearner):
         steps = max(DRAWN_ROWS // self.batch_rows, 1)
         shape = steps, self.batch_rows
         places = self.replay.draw(self.generator, shape)
-        lengths = np.where(self.generator.random(shape) < self._one_step_share, 1, self._config.return_steps)
+        lengths = np.where(self.generator.random(shape) < HEURISTICS.one_step_share, 1, self._config.return_steps)
         batches = self.batch_at(places, lengths, self._caution.gamma)
         noise = self.generator.standard_normal((steps, 2, self.batch_rows, self._action_dimensions), np.float32)
         self._drawn = zip(map(Batch, *batches), noise, strict=True)
