@@ -27,6 +27,8 @@ from suite.peers import DROQ, SMALL_DROQ
 from suite.results import PEER, aggregate, read, tables
 from suite.tasks import DISCRETE, FURTHER_TASKS, TASKS
 
+from gala_mpi.units import count_of
+
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
 PAGES = [ROOT / "README.md", ROOT / "docs" / "model-based.md", *sorted((ROOT / "docs" / "results").glob("*.md"))]
@@ -56,6 +58,11 @@ class Side(NamedTuple):
     def iqm(self, tasks: Iterable[str]) -> str:
         """The interquartile mean over these tasks, without its interval."""
         return aggregate(self.scores(tasks)).split()[0]
+
+    def seeds(self, task: str) -> str:
+        """The score of each seed."""
+        (scores,) = self.scores([task])
+        return ", ".join(f"{score:z.2f}" for score in scores)
 
     def score_range(self, task: str) -> str:
         """The least and the greatest score of the seeds."""
@@ -112,8 +119,8 @@ def sac_table() -> str:
     tuning = [name for name in tasks if name not in HELD_OUT]
     rows = []
     for task in tasks:
-        ours, peer, ppo = (side.scores([task])[0] for side in (SAC_ON_8, PEER_SHORT_SAC, PPO_ON_8))
-        seeds = ", ".join(f"{score:z.2f}" for score in ours)
+        peer, ppo = (side.scores([task])[0] for side in (PEER_SHORT_SAC, PPO_ON_8))
+        seeds = SAC_ON_8.seeds(task)
         rows.append([f"*{task}*" if task in HELD_OUT else task, seeds, f"{median(peer):z.2f}", f"{median(ppo):z.2f}"])
     means = [f"{side.iqm(tuning)}; *{side.iqm(CONTINUOUS)}*" for side in (SAC_ON_8, PEER_SHORT_SAC, PPO_ON_8)]
     header = [
@@ -130,12 +137,21 @@ def model_based_table() -> str:
     tasks = {name: task for name, task in (TASKS | FURTHER_TASKS).items() if name not in DISCRETE}
     rows = []
     for name, task in sorted(tasks.items(), key=lambda item: item[1].held_out):
-        (ours,) = MODEL_BASED.scores([name])
-        seeds = ", ".join(f"{score:z.2f}" for score in ours)
+        seeds = MODEL_BASED.seeds(name)
         ppo = median(_ppo_scores(name))
         rows.append([f"*{name}*" if task.held_out else name, f"{task.steps // 25:,}", seeds, f"{ppo:z.2f}"])
     header = ["Task", "Steps", "Seeds 1 to 3", "PPO's median, from 25 times the steps"]
     return markdown(header, [*rows, ["median of all runs", "", *_medians_of_all_runs()]])
+
+
+def model_based_ranks_table() -> str:
+    """The model-based learner on several numbers of ranks, with a fiftieth of PPO's steps on each."""
+    sizes = 1, 8, 32
+    rows = []
+    for name in ("heater", "ks", "pendulum"):
+        sides = (Side("suite-model-based-ranks", MODEL_BASED.label, ranks) for ranks in sizes)
+        rows.append([name, f"{TASKS[name].steps // 50:,}", *(side.seeds(name) for side in sides)])
+    return markdown(["Task", "Steps", *(count_of(ranks, "rank") for ranks in sizes)], rows)
 
 
 def _ppo_scores(task: str) -> list[float]:
@@ -278,6 +294,7 @@ GENERATED: dict[str, Callable[[], str]] = {
     "32 ranks, tuning": partial(suite_table, "suite-ranks", 0),
     "32 ranks, held out": partial(suite_table, "suite-ranks", 1),
     "model-based": model_based_table,
+    "model-based, ranks": model_based_ranks_table,
     "SAC": sac_table,
     "SAC's interval": partial(interval, SAC_ON_8),
     "peers, held out": peers_table,

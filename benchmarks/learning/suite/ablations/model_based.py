@@ -42,7 +42,7 @@ ABLATIONS = [
     experiment("shrinking horizon", "Long rollouts of a poor model mislead.", "ks", horizon_shrinkage=0.0),
     experiment(
         "replayed and clipped errors",
-        "A policy must not amplify noise. Without them Cdr's cost was 1.4 to 3.2 times as high.",
+        "A policy must not amplify noise. Without them the cost on [Cdr](plants.md) was 1.4 to 3.2 times as high.",
         "ks",
         disturbance=0.0,
     ),

@@ -128,7 +128,7 @@ ABLATIONS = [
     Ablation(
         "rate scaled by ranks",
         "Without a relay, Adam divides a rank's gradient by its own noise, which grows with the root of the ranks. "
-        "The critic's rate at most doubles.",
+        "The critic's rate at most doubles. Released presets set it.",
         "gantry",
         settings={"learning_rate_scaling": "none"},
         given=NO_RELAY,
@@ -138,7 +138,7 @@ ABLATIONS = [
     ),
     Ablation(
         "clip range scaled by ranks",
-        "In the tuned presets, a rank's distance from the consensus uses up part of a clip range of 0.2.",
+        "A rank's distance from the consensus uses up part of a clip range of 0.2. Released presets set it.",
         "gantry",
         settings={"clip_range_scaling": "none"},
         given=NO_RELAY | {"kl_penalty": 0.0, "clip_range": 0.2, "clip_range_scaling": "ranks"},
