@@ -49,8 +49,7 @@ ABLATIONS = [
     experiment("cost of doubt", "Large and abrupt actions exploit errors.", "film", effort=0.0, roughness=0.0),
     experiment(
         "small safeguards",
-        "They keep single tests, jumps, bad starts, stray rollouts and old habits from steering the policy. "
-        "None has shown a gain alone.",
+        "They keep single tests, jumps, bad starts, stray rollouts and old habits from steering the policy.",
         "ks film",
         evidence_memory=0.0,
         robust_passes=0,

@@ -36,7 +36,7 @@ ABLATIONS = [
     experiment(
         "bolder losses",
         "Values lie near the critics' mean, the entropy bonus is centred, and the temperature learns faster. "
-        "The gain is clear on ks alone.",
+        "On ks alone the gain is 0.03 ± 0.02.",
         "gantry ks walker",
         constants={
             f"{SAC}.target_pessimism": 1.0,
@@ -71,7 +71,7 @@ ABLATIONS = [
     experiment(
         "cautious start",
         "A critic with few transitions supports only a short horizon, and needs varied data. So the discount rises "
-        "and the target entropy falls. The gain is clear on ks alone.",
+        "and the target entropy falls. On ks alone the gain is 0.05 ± 0.03.",
         "gantry ks",
         constants={f"{SAC}.first_horizon": None, f"{SAC}.first_target_entropy": None},
         seeds=10,
