@@ -74,6 +74,7 @@ PPO = Side("suite", "default")
 PPO_ON_8 = Side("suite", "default", 8)
 SAC_ON_8 = Side("suite-sac", "default SAC", 8)
 MODEL_BASED = Side("suite-model-based", "default model-based")
+LONGER_MODEL_BASED = Side("suite-model-based-long", MODEL_BASED.label)
 FURTHER_PPO = Side("suite-model-based", "default")
 PEER_PPO = Side("suite", PEER)
 PEER_SAC = Side("suite-sac-long", f"{PEER} SAC")
@@ -295,6 +296,7 @@ GENERATED: dict[str, Callable[[], str]] = {
     "32 ranks, held out": partial(suite_table, "suite-ranks", 1),
     "model-based": model_based_table,
     "model-based, ranks": model_based_ranks_table,
+    "model-based, longer film": partial(LONGER_MODEL_BASED.score_range, "film"),
     "SAC": sac_table,
     "SAC's interval": partial(interval, SAC_ON_8),
     "peers, held out": peers_table,

@@ -77,16 +77,19 @@ ABLATIONS = [
         seeds=10,
     ),
     experiment(
-        "fading action penalty, shorter caution for few actuators, small last layers",
-        "They keep the first actions near the middle while the critic is young. They stay for the held-out tasks: "
-        "without them reacher has 0.72 for 0.77, and hopper 0.22 for 0.31.",
-        "gantry heater ks walker",
-        constants={
-            f"{SAC}.first_action_penalty": 0.0,
-            f"{SAC}.output_gain": 1.0,
-            f"{SAC}.cautious_action_dimensions": 1,
-        },
+        "shorter caution for few actuators",
+        "The effect of an action shows in fewer transitions.",
+        "heater",
+        constants={f"{SAC}.cautious_action_dimensions": 1},
         seeds=10,
+    ),
+    experiment(
+        "fading action penalty, small last layers",
+        "They keep many actuators near the middle while the critic is young. Without them and the shorter caution, "
+        "the heater has 0.93 for 0.84.",
+        "halfcheetah",
+        constants={f"{SAC}.first_action_penalty": 0.0, f"{SAC}.output_gain": 1.0},
+        seeds=8,
     ),
     experiment(
         "one-step targets",
