@@ -83,10 +83,9 @@ def test_returns_follow_a_trajectory_up_to_an_end_or_a_gap(seed):
         assert (batch.discounts[place], batch.next_observations[place]) == expected
 
 
-@pytest.mark.parametrize(("components", "steps"), [(1, 2500), (3, 7500), (6, 15_000), (17, 15_000)])
-def test_caution_ends_sooner_with_fewer_components(components, steps):
+def test_caution_ends_after_the_cautious_steps():
     config = configured()
-    before, after = (caution(config, 0.0, transitions, components) for transitions in (steps - 1, steps))
+    before, after = (caution(config, 0.0, transitions) for transitions in (14_999, 15_000))
     assert after == (0.99, -0.5, 0.0)
     assert before.gamma < after.gamma and before.target_entropy > after.target_entropy and before.action_penalty > 0
 

@@ -77,13 +77,6 @@ ABLATIONS = [
         seeds=10,
     ),
     experiment(
-        "shorter caution for few actuators",
-        "The effect of an action shows in fewer transitions.",
-        "heater",
-        constants={f"{SAC}.cautious_action_dimensions": 1},
-        seeds=10,
-    ),
-    experiment(
         "fading action penalty, small last layers",
         "They keep many actuators near the middle while the critic is young. Without them and the shorter caution, "
         "the heater has 0.93 for 0.84.",

@@ -60,9 +60,6 @@ class Heuristics:
     the temperature. It keeps the actor from exploiting the errors of a young critic. Off: 0."""
     penalised_budget_share: float = 0.8
     """That pull biases the policy, so it is gone after this share of even a small budget. Off: infinite."""
-    cautious_action_dimensions: int = 6
-    """With fewer action dimensions than these, the effect of an action shows in proportionally fewer transitions, and
-    the three schedules above end that much sooner. Off: 1."""
 
     one_step_share: float = 0.6
     """This share of the targets sums one reward, and the others --return-steps. A longer return holds the noise of
@@ -80,11 +77,10 @@ class Caution(NamedTuple):
     action_penalty: float
 
 
-def caution(config: TrainConfig, progress: float, transitions: float, action_dimensions: int) -> Caution:
+def caution(config: TrainConfig, progress: float, transitions: float) -> Caution:
     """Return the schedules' values at this share of the budget, when the job has so many `transitions`."""
     learner = config.learner
-    speed = max(HEURISTICS.cautious_action_dimensions / action_dimensions, 1)
-    elapsed = _elapsed_caution(config, transitions * speed)
+    elapsed = _elapsed_caution(config, transitions)
     if elapsed == 1:
         return Caution(learner.gamma, learner.target_entropy, 0.0)
     return Caution(

@@ -65,7 +65,7 @@ class SACLearner(OffPolicyLearner):
         rate = self.context.rate()
         self._actor_rate = decayed(rate, self._config.learning_rate_decay, progress)
         self._critic_rate = self._actor_rate * critic_factor(config, rate)
-        self._caution = caution(config, progress, transitions, self._action_dimensions)
+        self._caution = caution(config, progress, transitions)
 
     @property
     def _trains_actor(self) -> bool:
