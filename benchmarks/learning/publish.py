@@ -95,6 +95,7 @@ WITH_8 = {
     "gala-mpi's SAC": ("sac", 8),
     "SBX's DroQ": (DROQ, 1),
     "SBX's DroQ, small": (SMALL_DROQ, 1),
+    "MBPO, small": (records.MBPO, 1),
 }
 TASKS_WITH_8 = {"pendulum": "Pendulum", "heater": "Heater", "cstr": "Cstr"}
 

@@ -9,8 +9,10 @@
 Each rank has one simulator. The policy of rank 0 plays the suite's episodes, each time the steps have grown by a tenth.
 A peer has --simulators, and does not sleep: its time is its processor time without evaluations, plus the longest of so
 many drawn durations for each step. `waiting_s` is that second part, which no faster processor would shorten.
+MBPO steps one simulator, but waits as if its steps were divided among them.
 
-Each run adds a line of JSON to --out, and is skipped if it has one. SBX and cstr need benchmarks/speed/peers/setup.sh.
+Each run adds a line of JSON to --out, and is skipped if it has one. SBX, MBPO and cstr need
+benchmarks/speed/peers/setup.sh.
 """
 
 from __future__ import annotations
@@ -32,7 +34,9 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.host import machine
 from real_plants.catalogue import PLANTS
+from real_plants.mbpo import Mbpo
 from real_plants.players import greedy, snapshot
+from real_plants.records import MBPO
 from slow_pendulum import MEAN_S, SIGMA, Slow
 from suite.peers import PEERS, make_peer
 from suite.plants import Array
@@ -42,6 +46,8 @@ from suite.trainers import meet
 import gala_mpi
 
 SIMULATORS, FIRST_EVALUATION, GROWTH = 32, 400, 1.1
+MOST_MBPO_STEPS = 100_000
+ALL_PEERS = (*PEERS, MBPO)
 
 
 @dataclass(frozen=True)
@@ -123,24 +129,45 @@ def ours(program: str, watch: Watch, seed: int, step_s: float, settings: dict[st
     return watch.judge.result | {"seconds": round(watch.seconds, 1), "replay_ratio": round(watch.ratio, 1)}
 
 
-def peer(program: str, judge: Judge, seed: int, simulators: int, most_s: float) -> tuple[dict[str, Any], float, float]:
-    """The result, its processor seconds, and its wait for simulators with a mean step of 1 s. Local."""
+def started_peer(
+    program: str, goal: Goal, seed: int, simulators: int
+) -> tuple[Callable[[int], int], Callable[[Array], Any]]:
+    """A peer's function that takes so many more steps and returns all that it has taken, and its greedy policy."""
+    if program == MBPO:
+        mbpo = Mbpo(goal.task.make(Path()), MOST_MBPO_STEPS, seed)
+
+        def learn_mbpo(steps: int) -> int:
+            mbpo.learn(steps)
+            return mbpo.num_timesteps
+
+        return learn_mbpo, mbpo.act
+
     from stable_baselines3.common.vec_env import DummyVecEnv, VecNormalize
 
-    spent_s = 0.0
-    plain = DummyVecEnv([lambda: judge.goal.task.make(Path())] * simulators)
+    plain = DummyVecEnv([lambda: goal.task.make(Path())] * simulators)
     normalised = VecNormalize(plain)
-    model = make_peer(program, plain if judge.goal.is_scaled else normalised, seed)
+    model = make_peer(program, plain if goal.is_scaled else normalised, seed)
+
+    def learn(steps: int) -> int:
+        return int(model.learn(steps, reset_num_timesteps=False).num_timesteps)
 
     def act(seen: Array) -> Any:
-        return model.predict(seen if judge.goal.is_scaled else normalised.normalize_obs(seen), deterministic=True)[0]
+        return model.predict(seen if goal.is_scaled else normalised.normalize_obs(seen), deterministic=True)[0]
 
+    return learn, act
+
+
+def peer(program: str, judge: Judge, seed: int, simulators: int, most_s: float) -> tuple[dict[str, Any], float, float]:
+    """The result, its processor seconds, and its wait for simulators with a mean step of 1 s. Local."""
+    learn, act = started_peer(program, judge.goal, seed, simulators)
+    judge.steps = learn(0) if program == MBPO else 0
+    spent_s = 0.0
     durations, waits = np.random.default_rng(seed), list[float]()
     while not judge.reached and spent_s + sum(waits) < most_s:
         began_s = time.process_time()
-        model.learn(int(judge.next_steps) - judge.steps, reset_num_timesteps=False)
+        steps = learn(int(judge.next_steps) - judge.steps)
         spent_s += time.process_time() - began_s
-        judge.look(model.num_timesteps, act)
+        judge.look(steps, act)
         rounds = judge.steps // simulators - len(waits)
         waits += durations.lognormal(-(SIGMA**2) / 2, SIGMA, (rounds, simulators)).max(1).tolist()
     return judge.result, spent_s, sum(waits)
@@ -149,7 +176,7 @@ def peer(program: str, judge: Judge, seed: int, simulators: int, most_s: float) 
 def options() -> argparse.ArgumentParser:
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("programs", nargs="+", choices=["sac", "ppo", "model-based", *PEERS])
+    parser.add_argument("programs", nargs="+", choices=["sac", "ppo", "model-based", *ALL_PEERS])
     parser.add_argument("--tasks", nargs="+", choices=GOALS, default=["pendulum"])
     parser.add_argument("--step-s", nargs="+", type=float, default=[1.0])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
@@ -188,14 +215,14 @@ def main() -> None:
         }
         if args.first_evaluation != FIRST_EVALUATION:
             run["first_evaluation"] = args.first_evaluation
-        if program in PEERS and args.simulators != SIMULATORS:
+        if program in ALL_PEERS and args.simulators != SIMULATORS:
             run["simulators"] = args.simulators
         if run in done:
             if COMM_WORLD.rank == 0:
                 print(*run.values(), f"is already in {args.out}; to repeat it, give another --out", flush=True)
             continue
         judge = Judge(GOALS[task], args.first_evaluation)
-        if program in PEERS:
+        if program in ALL_PEERS:
             if (key := (program, task, seed)) not in trained:
                 trained[key] = peer(program, judge, seed, args.simulators, args.most_s)
             result, spent_s, waits = trained[key]

@@ -31,7 +31,9 @@ BUILD_WITHIN_S = 900
 
 @dataclass(frozen=True)
 class Tutorial(Task):
-    """The task file of the example `env`. Evaluation has snapshots or a demand that training never sees."""
+    """A task `file` of the example `env`. Evaluation has snapshots or a demand that training never sees."""
+
+    file: str = "task.toml"
 
     def folder(self, built: Path) -> Path:
         """Where its copy is built. An edited example gets a new one."""
@@ -57,12 +59,12 @@ class Tutorial(Task):
         (folder / "built").touch()
 
     def keywords(self, built: Path) -> dict[str, Any]:
-        return {"env": str(self.folder(built) / "task.toml")}
+        return {"env": str(self.folder(built) / self.file)}
 
     def make(self, built: Path, *, evaluation: bool = True) -> gymnasium.Env[Any, Any]:
         """One instance, which works in a new temporary folder."""
         instance = Instance(evaluation=evaluation, root=Path(tempfile.mkdtemp()))
-        return PlantEnv(load_task(self.folder(built) / "task.toml"), instance)
+        return PlantEnv(load_task(self.folder(built) / self.file), instance)
 
 
 @dataclass(frozen=True)
