@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, cast
+from typing import cast
 
 import numpy as np
 from gymnasium import spaces
@@ -16,8 +16,8 @@ from gymnasium import spaces
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.controllers import Controller, Controllers, find_controller
 from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.layer import Layer
 from gala_mpi.envs.spaces import Actions, Array, Observations, Space, has_bounds
-from gala_mpi.envs.transitions import Transcriber
 from gala_mpi.errors import ConfigError
 from gala_mpi.signals import Signal
 
@@ -36,7 +36,7 @@ class Correction:
             fault = f"a correction is a share of each action's range, but {unbounded} has no bounds"
             raise ConfigError.because(SETTING, f"{fault}; give it real ones")
         reach = np.asarray(config.max_correction * (box.high.astype(np.float64) - box.low), box.dtype)
-        self._box, self._name, self._raw = box, str(config.base_controller), (observations, actions)
+        self._box, self._name, self._inner = box, str(config.base_controller), (observations, actions)
         self.observations = followed_by_action(observations, actions, "base_action")
         self.actions = Actions.of(spaces.Box(np.asarray(-reach), reach, box.shape, box.dtype.type), scaled=True)
         self.actions = replace(self.actions, signals=actions.signals)
@@ -48,7 +48,7 @@ class Correction:
 
     def controllers(self, count: int, *, checked: bool = False) -> Controllers:
         """New instances of it for so many rows. If `checked`, a warning tells of state that they share."""
-        return Controllers(SETTING, self._name, *self._raw, count, self.controller, checked=checked)
+        return Controllers(SETTING, self._name, *self._inner, count, self.controller, checked=checked)
 
     def shown(self, observations: Array, base: Array) -> Array:
         """The policy's rows (n, m), of the environment's (n, ...) and of the controller's actions (n, ...)."""
@@ -108,43 +108,37 @@ def corrected(config: EnvironmentConfig, simulators: Simulators) -> Simulators:
     return simulators if config.base_controller is None else cast(Simulators, CorrectedSimulators(config, simulators))
 
 
-class CorrectedSimulators:
+class CorrectedSimulators(Layer):
     """As `Simulators`. Groups may step in threads of their own: each touches only its rows, and their controllers."""
 
     def __init__(self, config: EnvironmentConfig, simulators: Simulators) -> None:
-        self._raw, self._correction = simulators, Correction(config, simulators.observations, simulators.actions)
+        super().__init__(simulators)
+        self._correction = Correction(config, simulators.observations, simulators.actions)
         self.observations, self.actions = self._correction.observations, self._correction.actions
         self._controllers = self._correction.controllers(simulators.count, checked=True)
         space = simulators.actions.space
         self._base = np.zeros((simulators.count, *(space.shape or ())), space.dtype)
-        self.transcriber: Transcriber | None = None
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._raw, name)
 
     def reset(self, seed: int) -> Array:
         """As `Simulators.reset`. Raises ConfigError if the controller fails."""
-        raw = self._raw.reset(seed)
+        raw = self._inner.reset(seed)
         self._controllers.forget(np.ones(len(raw), np.bool_))
-        self._base[:] = self._controllers.act(raw, where=self._raw.present)
+        self._base[:] = self._controllers.act(raw, where=self._inner.present)
         shown = self._correction.shown(raw, self._base)
-        if self.transcriber:
-            self.transcriber.begin(shown)
+        self._transcribe_reset(shown)
         return shown
 
     def step(self, actions: Array, group: int = 0) -> Step:
         """As `Simulators.step`, for corrections."""
-        rows = self._raw.rows(group)
+        rows = self._inner.rows(group)
         step = self.take(self._correction.taken(self._base[rows], actions), group)
-        if self.transcriber:
-            corrections = self.actions.decode(actions)
-            step.transitions = self.transcriber.note(rows, corrections, step.raw_rewards, step, step.finals)
+        self._transcribe_step(step, self.actions.decode(actions), group)
         return step
 
     def take(self, taken: Array, group: int = 0) -> Step:
         """As `Simulators.take`: these actions include the controller's. It makes no transitions."""
-        rows = self._raw.rows(group)
-        step = self._raw.take(taken, group)
+        rows = self._inner.rows(group)
+        step = self._inner.take(taken, group)
         step.finals = self._finals(step, rows) if (step.terminated | step.truncated).any() else None
         if step.finals is not None and step.final_observations is not None:
             step.final_observations = step.finals[step.truncated]

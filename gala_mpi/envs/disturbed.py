@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple, cast
 
 import numpy as np
 
@@ -27,8 +27,8 @@ from gala_mpi.envs.disturbances import (
     with_noise,
 )
 from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.layer import Layer
 from gala_mpi.envs.spaces import Array
-from gala_mpi.envs.transitions import Transcriber
 from gala_mpi.errors import ConfigError
 
 # The noise is scaled by so many recent episodes. Those of a poor early policy vary far more than later ones.
@@ -80,36 +80,30 @@ def disturbance_lines(config: TrainConfig, simulators: Simulators) -> list[str]:
     return [f"disturbances: each episode draws {', '.join(drawn)}; evaluations have none"]
 
 
-class DisturbedSimulators:
+class DisturbedSimulators(Layer):
     """As `Simulators`. Groups may step in threads of their own, so each has its own draws and statistics."""
 
     def __init__(self, simulators: Simulators) -> None:
-        self._raw = simulators
+        super().__init__(simulators)
         self._groups: list[_Group] = []
-        self.transcriber: Transcriber | None = None
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._raw, name)
 
     def reset(self, seed: int) -> Array:
         """As `Simulators.reset`. The seed fixes the draws too. No sensor has varied yet, so there is no noise."""
-        observations = self._raw.reset(seed)
-        self._groups = [_Group(self._raw, number, seed) for number in range(len(self._raw.groups))]
-        if self.transcriber:
-            self.transcriber.begin(observations)
+        observations = self._inner.reset(seed)
+        self._groups = [_Group(self._inner, number, seed) for number in range(len(self._inner.groups))]
+        self._transcribe_reset(observations)
         return observations
 
     def step(self, actions: Array, group: int = 0) -> Step:
         """As `Simulators.step`."""
-        return self.take(self._raw.actions.decode(actions), group)
+        return self.take(self._inner.actions.decode(actions), group)
 
     def take(self, taken: Array, group: int = 0) -> Step:
         """As `Simulators.take`, for the actions that are asked for."""
         own = self._groups[group]
-        step = self._raw.take(own.actuators.arriving(taken), group)
+        step = self._inner.take(own.actuators.arriving(taken), group)
         own.follow(step)
-        if self.transcriber:
-            step.transitions = self.transcriber.note(self._raw.rows(group), taken, step.raw_rewards, step, step.finals)
+        self._transcribe_step(step, taken, group)
         return step
 
     def state(self) -> None:

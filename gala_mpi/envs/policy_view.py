@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import cast
 
 import numpy as np
 
@@ -12,9 +12,9 @@ from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.disturbed import disturbed
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.history import History
+from gala_mpi.envs.layer import Layer
 from gala_mpi.envs.rate_limit import LimitedSimulators, RateLimit, limited_spaces
 from gala_mpi.envs.spaces import Actions, Array, Observations
-from gala_mpi.envs.transitions import Transcriber
 
 # Their name in the state of the simulators.
 WINDOWS = "windows"
@@ -39,25 +39,20 @@ def policy_view(config: EnvironmentConfig, simulators: Simulators) -> Simulators
     return simulators if history is None else cast(Simulators, HistorySimulators(history, simulators))
 
 
-class HistorySimulators:
+class HistorySimulators(Layer):
     """As `Simulators`, but they show windows. Groups may step in threads of their own: each touches only its rows."""
 
     def __init__(self, history: History, simulators: Simulators) -> None:
-        self._inner = simulators
+        super().__init__(simulators)
         self.history = history
         self.observations = history.observations
-        self.transcriber: Transcriber | None = None
         self._shown = np.zeros((simulators.count, *self.observations.shape), np.float32)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._inner, name)
 
     def reset(self, seed: int) -> Array:
         """As `Simulators.reset`."""
         shown = self.history.shown(self.history.start(len(self._shown)), self._inner.reset(seed))
         self._shown[:] = shown
-        if self.transcriber:
-            self.transcriber.begin(shown)
+        self._transcribe_reset(shown)
         return shown
 
     def step(self, actions: Array, group: int = 0) -> Step:
@@ -73,8 +68,7 @@ class HistorySimulators:
         states[step.over] = 0
         step.observations = self.history.shown(states, step.observations)
         self._shown[rows] = step.observations
-        if self.transcriber:
-            step.transitions = self.transcriber.note(rows, taken, step.raw_rewards, step, step.finals)
+        self._transcribe_step(step, taken, group)
         return step
 
     def state(self) -> dict[str, Array] | None:

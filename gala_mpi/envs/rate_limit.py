@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 from gymnasium.spaces import Box
@@ -19,8 +18,8 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.config.action_changes import UNLIMITED
 from gala_mpi.envs.corrected import corrected_spaces, followed_by_action
 from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.layer import Layer
 from gala_mpi.envs.spaces import Actions, Array, Observations, has_bounds
-from gala_mpi.envs.transitions import Transcriber
 from gala_mpi.errors import ConfigError
 
 SETTING = "max_action_change"
@@ -165,28 +164,23 @@ def limited_spaces(
     return (limit.observations, limit.actions) if limit else corrected_spaces(config, observations, actions)
 
 
-class LimitedSimulators:
+class LimitedSimulators(Layer):
     """As `Simulators`, under a limit. Groups may step in threads of their own: each touches only its rows."""
 
     def __init__(self, limit: RateLimit, simulators: Simulators) -> None:
-        self._inner = simulators
+        super().__init__(simulators)
         self.rate_limit = limit
         self.observations = limit.observations
         self.actions = limit.actions
-        self.transcriber: Transcriber | None = None
         self._states = limit.start(simulators.count)
         self._shown = np.zeros((simulators.count, *self.observations.shape), self.observations.dtype)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._inner, name)
 
     def reset(self, seed: int) -> Array:
         """As `Simulators.reset`."""
         self._states[:] = 0
         shown = self.rate_limit.shown(self._states, self._inner.reset(seed))
         self._shown[:] = shown
-        if self.transcriber:
-            self.transcriber.begin(shown)
+        self._transcribe_reset(shown)
         return shown
 
     def step(self, actions: Array, group: int = 0) -> Step:
@@ -206,8 +200,7 @@ class LimitedSimulators:
         step.observations = limit.shown(states, step.observations)
         self._states[rows] = states
         self._shown[rows] = step.observations
-        if self.transcriber:
-            step.transitions = self.transcriber.note(rows, chosen, step.raw_rewards, step, step.finals)
+        self._transcribe_step(step, chosen, group)
         return step
 
     def state(self) -> dict[str, Array] | None:

@@ -26,6 +26,8 @@ STDERR = 2
 # Beyond a limit, for a process that is busy rather than locked.
 LOCKED_FOR_S = 5.0
 LONGEST_S = 1e7
+# An environment's modules may come from a busy network file system.
+IMPORTS_WITHIN_S = 900.0
 LOCKED = "every thread waits for a library that holds the GIL"
 
 

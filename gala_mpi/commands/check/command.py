@@ -15,14 +15,12 @@ from gala_mpi.config.ranges import above_zero, at_least
 from gala_mpi.errors import ConfigError
 from gala_mpi.exit_codes import EXIT_OK
 from gala_mpi.mpi.collective import on_all_ranks
-from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 HELP = "Play a few steps of a simulator, and show its costs, ranges and faults: gala-mpi check --env Pendulum-v1"
-# The environment's modules may come from a busy network file system.
-IMPORTS_WITHIN_S = 600.0
 
 
 @dataclass(frozen=True)

@@ -8,11 +8,9 @@ from collections.abc import Iterator, Sequence
 
 from gala_mpi import output
 from gala_mpi.commands.eval.shares import Series
-from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog
 
 PROGRESS_EVERY_S = 10.0
-# The environment's modules may come from a busy network file system.
-IMPORTS_WITHIN_S = 600.0
 
 
 def starting(watchdog: Watchdog, timeout_s: float) -> contextlib.AbstractContextManager[object]:

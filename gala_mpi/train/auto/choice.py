@@ -15,7 +15,7 @@ from gala_mpi.envs.making import check_environment
 from gala_mpi.envs.policy_view import policy_spaces
 from gala_mpi.envs.seeding import keeping_globals, seed_at_start
 from gala_mpi.errors import ConfigError, at_home
-from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog
 from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.train.auto import rule
 from gala_mpi.train.auto.probe import make_probe, play
@@ -26,8 +26,6 @@ from gala_mpi.train.settings.scaling import for_ranks
 from gala_mpi.units import count_of
 
 SOURCE = "chosen by --algorithm auto"
-# The environment's modules may come from a busy network file system.
-IMPORTS_WITHIN_S = 900.0
 
 
 def read_or_open(

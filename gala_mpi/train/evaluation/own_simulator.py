@@ -11,13 +11,12 @@ import copy
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
 from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.layer import Layer
 from gala_mpi.envs.spaces import Array
-from gala_mpi.envs.transitions import Transcriber
 from gala_mpi.inference.baselines import Baseline
 from gala_mpi.inference.episodes import PlayedEpisode
 from gala_mpi.train.coordination.handover import RolloutAbandonedError
@@ -32,7 +31,7 @@ class Order:
     seed: int
 
 
-class OwnSimulator:
+class OwnSimulator(Layer):
     """As `Simulators`, of which there must be one. It cuts an evaluation's episode after `max_steps`.
 
     It may step in a thread of its own. That thread alone takes from `orders` and adds to `played`.
@@ -45,33 +44,28 @@ class OwnSimulator:
     """
 
     def __init__(self, simulators: Simulators, max_steps: int) -> None:
-        self._raw = simulators
+        super().__init__(simulators)
         self._max_steps = max_steps
         self._is_evaluating = False
-        self.transcriber: Transcriber | None = None
         self.orders: deque[Order] = deque()
         self.played: deque[tuple[int, PlayedEpisode]] = deque()
         self.goes_on: Callable[[], bool] = lambda: True
         self.error: Exception | None = None
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._raw, name)
-
     @property
     def oldest_episode(self) -> int:
         """The steps of the episode of training that is under way."""
-        return 0 if self._is_evaluating else self._raw.oldest_episode
+        return 0 if self._is_evaluating else self._inner.oldest_episode
 
     def reset(self, seed: int) -> Array:
         """As `Simulators.reset`."""
-        observations = self._raw.reset(seed)
-        if self.transcriber:
-            self.transcriber.begin(observations)
+        observations = self._inner.reset(seed)
+        self._transcribe_reset(observations)
         return observations
 
     def step(self, actions: Array, group: int = 0) -> Step:
         """As `Simulators.step`."""
-        return self.take(self._raw.actions.decode(actions), group)
+        return self.take(self._inner.actions.decode(actions), group)
 
     def take(self, taken: Array, group: int = 0) -> Step:
         """As `Simulators.take`. Raises RolloutAbandonedError once the simulator has been given up."""
@@ -79,21 +73,20 @@ class OwnSimulator:
         if self._is_evaluating:
             raise RolloutAbandonedError
         # An environment may change its action in place.
-        step = self._raw.take(taken.copy(), group)
+        step = self._inner.take(taken.copy(), group)
         if self.orders and self._begins_episode(step):
             # A worker uses its arrays again.
             step = copy.deepcopy(step)
             if (observations := self._play_orders(step.observations)) is not None:
                 step.observations = observations
-                step.present = self._raw.present
-        if self.transcriber:
-            step.transitions = self.transcriber.note(self._raw.rows(group), taken, step.raw_rewards, step, step.finals)
+                step.present = self._inner.present
+        self._transcribe_step(step, taken, group)
         return step
 
     def finish(self) -> None:
         """After training: drop its unfinished episode, and play the orders that are left. Raises as a step does."""
         if self.orders and not self._is_evaluating and self.goes_on():
-            self._play_orders(self._raw.reset(self.orders[0].seed))
+            self._play_orders(self._inner.reset(self.orders[0].seed))
         self.raise_error()
 
     def raise_error(self) -> None:
@@ -112,7 +105,7 @@ class OwnSimulator:
 
     def _begins_episode(self, step: Step) -> bool:
         # Of several agents, some may begin anew while the episode goes on.
-        return bool(step.over.all()) and not self._raw.oldest_episode
+        return bool(step.over.all()) and not self._inner.oldest_episode
 
     def _play_orders(self, first: Array) -> Array | None:
         """From the `first` observations of an episode; returns those of the next one, or None if it was given up."""
@@ -125,7 +118,7 @@ class OwnSimulator:
 
     def _play(self, order: Order, observations: Array) -> Array | None:
         """Play one episode. If a restart breaks it off, the order stays."""
-        raw = self._raw
+        raw = self._inner
         order.player.begin(order.seed, range(raw.count))
         while self.goes_on():
             try:
