@@ -9,6 +9,7 @@
 !
 ! Arguments: the strength of the jets (`film 0` is the uncontrolled film), and the seed of the developed flow that all
 ! episodes start from. Both are 1 by default. A third names a file, which gets a line of heights after each step.
+! With the word `agents` before them, each jet is an agent that has its own sensors and pays its own cost.
 program falling_film
   use, intrinsic :: iso_c_binding, only: dp => c_double, int64 => c_int64_t
   use gala_solver
@@ -22,16 +23,25 @@ program falling_film
   real(dp), dimension(0:n) :: h, q, developed_h, developed_q
   real(dp) :: h_rate(n - 1), q_rate(n - 1), action(jets), amplitudes(jets), strength
   integer(int64) :: random_state
-  integer :: seed, steps, flow, profiles
+  integer :: seed, steps, flow, profiles, skipped
   character(4096) :: profiles_file
-  logical :: developed = .false., has_rates
+  character(8) :: first_word
+  logical :: developed = .false., has_rates, has_agents
 
+  call get_command_argument(1, first_word)
+  has_agents = first_word == "agents"
+  skipped = merge(1, 0, has_agents)
   strength = argument(1)
   flow = nint(argument(2))
-  call get_command_argument(3, profiles_file)
+  call get_command_argument(skipped + 3, profiles_file)
   if (profiles_file /= "") open (newunit=profiles, file=profiles_file, status="replace", action="write")
   call gala_connect()
-  call gala_declare(jets*pitch/sensor_gap, low=off - 1, high=off + 1)
+  if (has_agents) then
+    call gala_declare_agents(jets)
+    call gala_declare(pitch/sensor_gap, low=[-1.0_dp], high=[1.0_dp])
+  else
+    call gala_declare(jets*pitch/sensor_gap, low=off - 1, high=off + 1)
+  end if
   do
     select case (gala_wait(action, seed))
     case (GALA_RESET)
@@ -54,19 +64,25 @@ contains
     integer :: status
 
     argument = 1
-    if (command_argument_count() < place) return
-    call get_command_argument(place, text)
+    if (command_argument_count() < skipped + place) return
+    call get_command_argument(skipped + place, text)
     read (text, *, iostat=status) argument
-    if (status /= 0) error stop "usage: film [strength of the jets] [seed of the developed flow] [file]"
+    if (status /= 0) error stop "usage: film [agents] [strength of the jets] [seed of the developed flow] [file]"
   end function
 
   subroutine answer()
-    real(dp) :: sensors(jets*pitch/sensor_gap), cost
+    real(dp) :: sensors(jets*pitch/sensor_gap), squares(jets*pitch), cost
 
     ! A NaN fails these comparisons too.
     if (all(abs(h) <= highest .and. abs(q) <= highest**3)) then
       sensors = q(first_jet - pitch:first_jet + (jets - 1)*pitch - 1:sensor_gap)
-      cost = dx*sum((h(first_jet:first_jet + jets*pitch - 1) - 1)**2)/(jets*pitch)
+      squares = (h(first_jet:first_jet + jets*pitch - 1) - 1)**2
+      cost = dx*sum(squares)/(jets*pitch)
+      if (has_agents) then
+        ! The mean of the agents' costs is the cost of the whole film.
+        call gala_rewards(-dx*sum(reshape(squares, [pitch, jets]), 1)/pitch)
+        cost = 0
+      end if
       call gala_send(sensors, -cost, merge(GALA_TRUNCATED, GALA_RUNNING, steps == episode_steps))
     else
       sensors = 1

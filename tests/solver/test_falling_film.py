@@ -59,6 +59,18 @@ def test_a_jet_slows_the_flow_beneath_it_and_a_blow_up_ends_only_the_episode(fil
     assert change.argmin() == 30 and change[30] == pytest.approx(-0.2, rel=0.2) and np.abs(change[:20]).max() < 1e-6
 
 
+def test_agents_divide_the_sensors_and_the_cost_of_the_same_film(film):
+    jets = np.linspace(-1, 1, 5)
+    with film() as whole, film("agents") as divided:
+        whole.reset(seed=3)
+        divided.reset(seed=3)
+        for _ in range(20):
+            seen, reward, *_ = whole.step(jets)
+            result = divided.step_all(jets[:, None])
+            assert (result.observations == seen.reshape(5, 10)).all()
+            assert np.mean(result.rewards) == pytest.approx(reward) and len(set(result.rewards)) == 5
+
+
 def test_the_page_leads_from_the_source_to_a_solver_that_runs_alone(one_mpi, tmp_path):
     require_fortran()
     (tmp_path / "examples").symlink_to(ROOT / "examples")

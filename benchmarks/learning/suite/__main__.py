@@ -29,7 +29,7 @@ from gala_mpi.train.auto.rule import CANDIDATES
 from suite.jobs import make_runs, our_version
 from suite.peers import DROQ
 from suite.results import PEER, PEER_LABELS, Run, read, tables
-from suite.tasks import DISCRETE, FURTHER_TASKS, TASKS
+from suite.tasks import DISCRETE, TASKS, TASKS_AND_PROBES
 
 GROUPS = {
     "tuning": [name for name, task in TASKS.items() if not task.held_out],
@@ -49,7 +49,7 @@ def options() -> argparse.ArgumentParser:
         "--algorithm", choices=SUFFIXES, default="ppo", help="of both; sac and model-based skip discrete tasks"
     )
     parser.add_argument("--peer", nargs="?", const=PEER, choices=PEER_LABELS, help=f"train {PEER}, or the one named")
-    parser.add_argument("--tasks", nargs="+", choices=[*GROUPS, *TASKS, *FURTHER_TASKS], default=["tuning"])
+    parser.add_argument("--tasks", nargs="+", choices=[*GROUPS, *TASKS_AND_PROBES], default=["tuning"])
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--label", default="default", help="names gala-mpi's column; change it when the code changes")
     parser.add_argument("--settings", type=json.loads, default={}, help="keywords of gala_mpi.train, as JSON")

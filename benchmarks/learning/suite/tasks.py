@@ -44,6 +44,8 @@ class Task:
     """Each mix takes so much more processor time, as on a slow link."""
     first_seed: int = FIRST_SEED
     """That of the first evaluation episode."""
+    agents: int = 1
+    """In training, so many agents of a solver divide its sensors and actuators. Each one's step counts."""
 
     def score(self, mean_return: float) -> float:
         """Not clipped: below 0 is worse than the baseline."""
@@ -52,7 +54,8 @@ class Task:
     def keywords(self, built: Path) -> dict[str, Any]:
         """What names the environment to `gala_mpi.train`. Solvers have been `built` in that folder."""
         if self.env in SOLVERS:
-            return {"env_command": shlex.quote(str(built / self.env / self.env))}
+            words = [str(built / self.env / self.env), *(["agents"] if self.agents > 1 else [])]
+            return {"env_command": shlex.join(words)}
         return {"env": self.env}
 
     def make(self, built: Path) -> gymnasium.Env[Any, Any]:
@@ -90,7 +93,7 @@ FURTHER_TASKS = {
     "lander": Task("LunarLanderContinuous-v3", 60_000, 10, -118.16, 200, held_out=True),
     "swimmer": Task("Swimmer-v5", 60_000, 4, 2.921, 50, held_out=True),
 }
-# For ablations only.
+# For ablations and other single experiments.
 PROBES = {
     "timedheater": replace(TASKS["heater"], env="suite.probes:TimedHeater", baseline=10_999.4, reference=11_891.24),
     "noisyheater": Task("suite.probes:NoisyHeater", 15_000, 20, -1166.9, -478.22),
@@ -100,6 +103,8 @@ PROBES = {
     "continuedcartpole": Task("CartPole-v1", 6000, 10, 22, 475, init_from="cartpole"),
     "continuedks": replace(TASKS["ks"], steps=5000, init_from="ks"),
     "replayedks": replace(TASKS["ks"], steps=5000, prior_steps=1500),
+    # As many steps of the solver as the film has.
+    "filmagents": replace(TASKS["film"], steps=250_000, agents=5),
     "walker": Task("Walker2d-v5", 60_000, 10, 90, 1000),
     "setpoint": Task("suite.probes:Setpoint", 4000, 50, -5 / 3, 0),
     "slowlink": Task("suite.probes:Setpoint", 1024, 50, -5 / 3, 0, mix_delay_s=0.002),
@@ -115,6 +120,12 @@ def solver(words: list[str]) -> gymnasium.Env[Any, Any]:
     return SolverEnv(SolverProcess(words, 600), 0, 0, b".")
 
 
+def _actions(task: Task, act: Callable[[Array], Any], seen: Array) -> Any:
+    if task.agents == 1:
+        return act(seen)
+    return np.reshape(act(seen.reshape(len(seen) * task.agents, -1)), (len(seen), -1))
+
+
 def evaluate(task: Task, built: Path, act: Callable[[Array], Any]) -> float:
     """The mean return of the task's whole episodes, from fixed seeds. `act` maps observations (N, ...) to N actions.
 
@@ -126,7 +137,7 @@ def evaluate(task: Task, built: Path, act: Callable[[Array], Any]) -> float:
         running = list(range(task.episodes))
         total = 0.0
         while running:
-            actions = list(act(np.array(seen)))
+            actions = list(_actions(task, act, np.array(seen)))
             for index in list(running):
                 observation, reward, terminated, truncated, _ = envs[index].step(actions[index])
                 total += float(reward)
