@@ -29,7 +29,7 @@ from suite.tasks import DISCRETE, SOLVERS, TASKS, evaluate
 
 import gala_mpi
 
-TASK_NAMES = ("gantry", "springs", "ks", "pendulum", "halfcheetah")
+TASK_NAMES = ("gantry", "springs", "film", "pendulum", "reacher", "halfcheetah", "hopper")
 # Of the suite's budget: what the model-based learner gets, and what both learners get together.
 FIRST_SHARE = 0.0333
 SHARES = {"ppo": 1.0, "sac": 0.1}
@@ -45,7 +45,7 @@ def controller_of(run: Path) -> type:
         state = None
 
         def __call__(self, observation: Array) -> Any:
-            action, self.state = policy.predict(observation, self.state)
+            action, self.state = policy.predict(observation, self.state, episode_start=self.state is None)
             return action
 
     return Controller

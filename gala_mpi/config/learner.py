@@ -18,6 +18,7 @@ FROM_SPACES = (
     "minibatches",
     "critic_rate_factor",
     "relay_gradients",
+    "gae_lambda",
 )
 # The remedy that warnings give. A lower --learning-rate alone may leave a capped rate as it is.
 LOWER_RATE = "a lower --learning-rate (--learning-rate-max, if the rate is at that cap)"
@@ -105,7 +106,8 @@ class LearnerConfig:
     waiting. Only with --topology auto, and with --learning-rate-scaling none or ranks, which then counts groups."""
     from_spaces: tuple[str, ...] = ()
     """Settings to choose from the environment's spaces and the network, unless their flags are given: learning_rate,
-    entropy_weight, normalise_observations, epochs, minibatches, critic_rate_factor, relay_gradients."""
+    entropy_weight, normalise_observations, epochs, minibatches, critic_rate_factor, relay_gradients. And gae_lambda,
+    from the budget."""
     epochs: int = 4
     """PPO: passes of an update over its rollout."""
     minibatches: int = 4

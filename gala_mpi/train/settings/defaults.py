@@ -26,6 +26,10 @@ FEW_INPUTS, MOST_SLOWING = 16, 4
 # Of actor and critic. With more, a full relay group reads over 12 MB per rank and step.
 MOST_RELAYED_WEIGHTS = 100_000
 FEWEST_BATCHES = 40
+# Beyond this budget the advantages' horizon, 1 / (1 - gae_lambda), grows in proportion, up to a limit. More steps
+# average the noise of real rewards away, but not the bias of a critic that sees only part of the state.
+SHORT_BUDGET = 60_000
+MOST_LENGTHENING = 2.5
 
 
 def default_preset(given: Mapping[str, Any]) -> str:
@@ -63,6 +67,7 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
     slowing = 1.0
     if two_networks and not plain and {"learning_rate", "critic_rate_factor"} <= set(learner.from_spaces):
         slowing = min(max(len(observations.numbers) / FEW_INPUTS, 1), MOST_SLOWING)
+    lengthening = min(max(config.run.total_steps / SHORT_BUDGET, 1), MOST_LENGTHENING)
     chosen: dict[str, Any] = {
         "learning_rate": learner.learning_rate * REFERENCE_WIDTH / width / slowing,
         "critic_rate_factor": learner.critic_rate_factor * slowing if two_networks else 1.0,
@@ -71,6 +76,7 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
         "relay_gradients": cheap_steps and weights <= MOST_RELAYED_WEIGHTS,
         "epochs": DENSE_EPOCHS if cheap_steps else learner.epochs,
         "minibatches": DENSE_MINIBATCHES if cheap_steps else learner.minibatches,
+        "gae_lambda": round(1 - (1 - learner.gae_lambda) / lengthening, 6),
     }
     named = {name: chosen[name] for name in learner.from_spaces}
     return replace(config, learner=replace(learner, from_spaces=(), **named))
