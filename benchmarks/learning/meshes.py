@@ -41,10 +41,10 @@ SETTINGS: dict[str, Any] = {"algorithm": "model-based", "replay_ratio": 4, "verb
 # Each stage is a mesh and a number of actions.
 RECIPES = (
     "coarse:1000",
-    "coarse:1000 medium:500",
+    "medium:1000",
     "coarse:1000 fine:240",
+    "medium:1000 fine:240",
     "fine:240",
-    "fine:480",
 )
 
 
