@@ -23,6 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.host import machine
 from harness.launch import ROOT
 from real_plants.players import greedy
+from suite.budget_tables import FIXED_RATIOS
 from suite.jobs import build, our_version
 from suite.plants import Array
 from suite.raw_files import append
@@ -35,8 +36,6 @@ TASK_NAMES = ("gantry", "springs", "film", "pendulum", "reacher", "halfcheetah",
 # Of the suite's budget: what the model-based learner gets, and what both learners get together.
 FIRST_SHARE = 0.0333
 SHARES = {"ppo": 1.0, "sac": 0.1}
-# So the clock plays no part.
-SETTINGS: dict[str, dict[str, Any]] = {"model-based": {"replay_ratio": 1}, "sac": {"replay_ratio": 2}, "ppo": {}}
 
 
 def controller_of(run: Path) -> type:
@@ -67,7 +66,9 @@ def mean_return(run: Run, folder: Path, *, idle: bool) -> float:
     first = folder / f"{run.task}-{run.seed}"
     first_steps = round(FIRST_SHARE * task.steps)
     if not idle and not first.exists():
-        gala_mpi.train(out=first, algorithm="model-based", total_steps=first_steps, **SETTINGS["model-based"], **common)
+        gala_mpi.train(
+            out=first, algorithm="model-based", total_steps=first_steps, **FIXED_RATIOS["model-based"], **common
+        )
     controller = idle_controller(task, folder) if idle else controller_of(first)
     second = Path(tempfile.mkdtemp(dir=folder))
     steps = run.budget - first_steps
@@ -89,7 +90,7 @@ def main() -> None:
         for name in SOLVERS.keys() & set(args.tasks):
             build(name, Path(scratch))
         for seed, task, (algorithm, share) in product(args.seeds, args.tasks, SHARES.items()):
-            settings = {"algorithm": algorithm, **SETTINGS[algorithm]}
+            settings = {"algorithm": algorithm, **FIXED_RATIOS[algorithm]}
             label = f"{'no control ' * args.idle}handed to {algorithm}"
             run = Run(label, 1, "gossip", share, task, seed, settings, our_version(algorithm))
             if run not in read(args.out):

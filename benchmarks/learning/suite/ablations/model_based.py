@@ -8,9 +8,9 @@ HEURISTICS = "gala_mpi.learning.algorithms.model_based.heuristics:HEURISTICS"
 # So the clock plays no part.
 FIXED_RATIO = {"replay_ratio": 1}
 # Of PPO's budget. With 0.04, the gantry and the pendulum are solved without most heuristics.
-SHARES = {"gantry": 0.005, "pendulum": 0.015}
+SHARES = dict.fromkeys(("pendulum", "gantry", "gantry heater", "gantry pendulum"), 0.015)
 # The film takes five times as long as the others, and the inverted pendulum either stands or falls.
-SEEDS = {"film": 5, "ks film": 5, "invertedpendulum": 16}
+SEEDS = {"ks film": 5, "invertedpendulum": 16}
 
 
 def experiment(name: str, reason: str, tasks: str, **switched_off: Any) -> Ablation:
@@ -40,30 +40,47 @@ ABLATIONS = [
         peril=0.0,
     ),
     experiment("shrinking horizon", "Long rollouts of a poor model mislead.", "ks", horizon_shrinkage=0.0),
+    experiment("long rollouts", "They have up to 80 steps, in place of 10.", "gantry", longest_horizon=10),
     experiment(
-        "replayed and clipped errors",
+        "replayed errors",
         "A policy must not amplify noise. Without them the cost on [Cdr](plants.md) was 1.4 to 3.2 times as high.",
-        "ks",
+        "ks noisyheater",
         disturbance=0.0,
     ),
-    experiment("cost of doubt", "Large and abrupt actions exploit errors.", "film", effort=0.0, roughness=0.0),
+    experiment("cost of doubt", "Large and abrupt actions exploit errors.", "ks film", effort=0.0, roughness=0.0),
     experiment(
-        "small safeguards",
-        "They keep single tests, jumps, bad starts, stray rollouts and old habits from steering the policy.",
-        "ks film",
-        evidence_memory=0.0,
-        robust_passes=0,
+        "weight on fine control",
+        "Costly starts count for less, in the reward's fit and in rollouts.",
+        "gantry heater",
         relative_errors=0.0,
         evenness=0.0,
+    ),
+    experiment(
+        "bounded rollouts",
+        "Their gradients are limited, and leaving the data or saturating an action costs.",
+        "gantry pendulum",
         gradient_limit=1e9,
         straying=0.0,
-        forgetting=0.0,
         saturation=0.0,
+    ),
+    experiment(
+        "clipped errors",
+        "A set point's jump must not bend a fit, or pass for noise.",
+        "heater noisyheater",
+        robust_passes=0,
+        error_limit=1e9,
+    ),
+    experiment(
+        "fading memories",
+        "Tests count beyond the last one, and the policy drops what earlier models taught it.",
+        "ks noisyheater",
+        evidence_memory=0.0,
+        forgetting=0.0,
     ),
     experiment(
         "exploration",
         "Its noise is correlated in time and falls over the budget, but stays high while the model is poor.",
-        "ks",
+        "ks noisyheater",
         noise_correlation=0.0,
         last_noise_share=1.0,
         curiosity=0.0,
