@@ -8,7 +8,7 @@ import subprocess
 import tempfile
 import zlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ from typing import Any
 import gymnasium
 from harness.launch import ROOT
 from suite.plants import Array
-from suite.tasks import Task
+from suite.tasks import PROBES, Task
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.envs.plants.plant_env import PlantEnv
@@ -107,7 +107,7 @@ PLANTS = {
     ),
     "cstr": Plant(
         "Cstr",
-        Task("real_plants.outside:cstr", 2000, 5, -0.5103, -0.11761),
+        replace(PROBES["cstr"], steps=2000),
         "NMPC",
         partial(outside.Nmpc, "cstr"),
         "pcgym",
@@ -119,7 +119,7 @@ PLANTS = {
         partial(outside.Nmpc, "fourtank"),
         "pcgym",
     ),
-    "cdr": Plant("Cdr", Task("real_plants.outside:Cdr", 5000, 20, -2518.4, -507.5), "LQG", outside.Lqg, "controlgym"),
+    "cdr": Plant("Cdr", replace(PROBES["cdr"], steps=5000), "LQG", outside.Lqg, "controlgym"),
     "motor": Plant(
         "Motor",
         Task("real_plants.outside:motor", 10_000, 10, -96.218, -5.0199),

@@ -133,7 +133,7 @@ def time_share(seconds: Scores) -> float:
 
 
 def row(ablation: Ablation, algorithm: str, results: Sequence[Run]) -> str:
-    """Return an ablation's row of the table. A gain is bold if its interval leaves out 0."""
+    """Return an ablation's row of the table. A gain is bold if its interval lies above 0."""
     start = f"| {TITLES[algorithm]}: {ablation.name} | {ablation.reason} |"
     scores = measured(ablation, algorithm, results)
     if not scores:
@@ -147,7 +147,7 @@ def row(ablation: Ablation, algorithm: str, results: Sequence[Run]) -> str:
     if ablation.budget_factor != 1:
         conditions.append(f"{ablation.budget_factor:g} x budget")
     gain, margin = gain_of(scores)
-    effect = f"**{gain:+z.2f}**" if abs(gain) > margin else f"{gain:+z.2f}"
+    effect = f"**{gain:+z.2f}**" if gain > margin else f"{gain:+z.2f}"
     effect += f" ± {margin:.2f}"
     if ablation.timed:
         effect += f", in {time_share(measured(ablation, algorithm, results, 'processor_s')):.2f} of the time"

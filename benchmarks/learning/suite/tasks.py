@@ -105,6 +105,9 @@ PROBES = {
     "replayedks": replace(TASKS["ks"], steps=5000, prior_steps=1500),
     # As many steps of the solver as the film has.
     "filmagents": replace(TASKS["film"], steps=250_000, agents=5),
+    # Two of the real plants, whose packages they need. The budgets only give the ablations' shares a size.
+    "cstr": Task("real_plants.outside:cstr", 100_000, 5, -0.5103, -0.11761),
+    "cdr": Task("real_plants.outside:Cdr", 100_000, 20, -2518.4, -507.5),
     "walker": Task("Walker2d-v5", 60_000, 10, 90, 1000),
     "setpoint": Task("suite.probes:Setpoint", 4000, 50, -5 / 3, 0),
     "slowlink": Task("suite.probes:Setpoint", 1024, 50, -5 / 3, 0, mix_delay_s=0.002),

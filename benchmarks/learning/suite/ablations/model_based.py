@@ -8,7 +8,7 @@ HEURISTICS = "gala_mpi.learning.algorithms.model_based.heuristics:HEURISTICS"
 # So the clock plays no part.
 FIXED_RATIO = {"replay_ratio": 1}
 # Of PPO's budget. With 0.04, the gantry and the pendulum are solved without most heuristics.
-SHARES = dict.fromkeys(("pendulum", "gantry", "gantry heater", "gantry pendulum"), 0.015)
+SHARES = dict.fromkeys(("pendulum", "gantry", "gantry heater cstr cdr", "gantry pendulum cdr"), 0.015)
 # The film takes five times as long as the others, and the inverted pendulum either stands or falls.
 SEEDS = {"ks film": 5, "invertedpendulum": 16}
 
@@ -43,22 +43,22 @@ ABLATIONS = [
     experiment("long rollouts", "They have up to 80 steps, in place of 10.", "gantry", longest_horizon=10),
     experiment(
         "replayed errors",
-        "A policy must not amplify noise. Without them the cost on [Cdr](plants.md) was 1.4 to 3.2 times as high.",
-        "ks noisyheater",
+        "A policy must not amplify noise.",
+        "ks noisyheater cdr",
         disturbance=0.0,
     ),
     experiment("cost of doubt", "Large and abrupt actions exploit errors.", "ks film", effort=0.0, roughness=0.0),
     experiment(
         "weight on fine control",
         "Costly starts count for less, in the reward's fit and in rollouts.",
-        "gantry heater",
+        "gantry heater cstr cdr",
         relative_errors=0.0,
         evenness=0.0,
     ),
     experiment(
         "bounded rollouts",
         "Their gradients are limited, and leaving the data or saturating an action costs.",
-        "gantry pendulum",
+        "gantry pendulum cdr",
         gradient_limit=1e9,
         straying=0.0,
         saturation=0.0,
