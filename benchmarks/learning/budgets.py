@@ -3,7 +3,7 @@
     python benchmarks/learning/budgets.py
 
 Each candidate trains on one rank with the two smaller budgets. With the whole one only PPO and auto's choice do, as the
-others would take hours. Runs that the folder already has are skipped, so the same command resumes.
+others would take hours. PPO also trains with four times the budget. Runs that the folder already has are skipped.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.launch import ROOT
-from suite.budget_tables import CHOICES, FACTORS, FIXED_RATIOS, RUNS, SEEDS
+from suite.budget_tables import CHOICES, FACTORS, FIXED_RATIOS, LONG_FACTOR, LONG_RUNS, RUNS, SEEDS
 from suite.jobs import build, make_runs, our_version
 from suite.results import Run, read
 from suite.tasks import DISCRETE, SOLVERS, TASKS
@@ -48,6 +48,8 @@ def planned(chosen: dict[str, list[str]]) -> list[Run]:
         if algorithm in (PPO, chosen[task][place]) or is_affordable:
             settings = {"algorithm": algorithm, **FIXED_RATIOS[algorithm]}
             runs.append(Run(algorithm, 1, "gossip", factor, task, seed, settings, our_version(algorithm)))
+    for (label, given), task, seed in product(LONG_RUNS.items(), TASKS, SEEDS):
+        runs.append(Run(label, 1, "gossip", LONG_FACTOR, task, seed, {"algorithm": PPO, **given}, our_version()))
     return runs
 
 

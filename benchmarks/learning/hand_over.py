@@ -3,7 +3,8 @@
     python benchmarks/learning/hand_over.py
     python benchmarks/learning/hand_over.py --idle --tasks halfcheetah
 
-PPO has the suite's budget, and SAC a tenth of it, on one rank. Runs that --out already has are skipped.
+The model-based learner has a thirtieth of the suite's budget. With it, PPO has the whole and SAC a tenth, on one rank.
+Runs that --out already has are skipped.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.host import machine
 from harness.launch import ROOT
 from real_plants.players import greedy
-from suite.budget_tables import FIXED_RATIOS
+from suite.budget_tables import FACTORS, FIXED_RATIOS, HAND_OVERS, SHARES
 from suite.jobs import build, our_version
 from suite.plants import Array
 from suite.raw_files import append
@@ -33,9 +34,6 @@ from suite.tasks import DISCRETE, SOLVERS, TASKS, Task, evaluate
 import gala_mpi
 
 TASK_NAMES = ("gantry", "springs", "film", "pendulum", "reacher", "halfcheetah", "hopper")
-# Of the suite's budget: what the model-based learner gets, and what both learners get together.
-FIRST_SHARE = 0.0333
-SHARES = {"ppo": 1.0, "sac": 0.1}
 
 
 def controller_of(run: Path) -> type:
@@ -64,7 +62,7 @@ def mean_return(run: Run, folder: Path, *, idle: bool) -> float:
     task = TASKS[run.task]
     common = task.keywords(folder) | {"seed": run.seed, "verbose": False}
     first = folder / f"{run.task}-{run.seed}"
-    first_steps = round(FIRST_SHARE * task.steps)
+    first_steps = round(FACTORS[0] * task.steps)
     if not idle and not first.exists():
         gala_mpi.train(
             out=first, algorithm="model-based", total_steps=first_steps, **FIXED_RATIOS["model-based"], **common
@@ -82,7 +80,7 @@ def main() -> None:
     parser.add_argument("--tasks", nargs="+", choices=sorted(TASKS.keys() - DISCRETE), default=TASK_NAMES)
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--idle", action="store_true", help="hand on no control, to see what small actions gain alone")
-    parser.add_argument("--out", type=Path, default=ROOT / "runs" / "hand-over.jsonl")
+    parser.add_argument("--out", type=Path, default=ROOT / "runs" / HAND_OVERS)
     args = parser.parse_args()
     torch.set_num_threads(1)
     args.out.parent.mkdir(parents=True, exist_ok=True)

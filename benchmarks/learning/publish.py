@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from real_plants import curves, records
+from suite import budget_tables
 from suite.peers import DROQ, SMALL_DROQ
 from suite.results import PEER, aggregate, read, tables
 from suite.tasks import DISCRETE, FURTHER_TASKS, TASKS
@@ -31,7 +32,8 @@ from gala_mpi.units import count_of
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
-PAGES = [ROOT / "README.md", ROOT / "docs" / "model-based.md", *sorted((ROOT / "docs" / "results").glob("*.md"))]
+DOCS = ROOT / "docs"
+PAGES = [ROOT / "README.md", DOCS / "model-based.md", DOCS / "cylinder.md", *sorted(DOCS.glob("results/*.md"))]
 MARKED = re.compile(
     r"(?P<comment><!-- generated: (?P<name>[^>]+?) -->(?:\n\n)?)"
     r"(?:\|.*(?:\n\|.*)*|-?\d+\.\d+(?: to -?\d+\.\d+)?)?"
@@ -98,6 +100,15 @@ WITH_8 = {
     "MBPO, small": (records.MBPO, 1),
 }
 TASKS_WITH_8 = {"pendulum": "Pendulum", "heater": "Heater", "cstr": "Cstr"}
+MESH_RECIPES = {
+    records.NO_CONTROL: "no control",
+    records.CONTROLLER: "the P controller",
+    "coarse:1000": "1,000 on 1,332 cells",
+    "medium:1000": "1,000 on 2,386 cells",
+    "coarse:1000 fine:240": "1,000 on 1,332 cells, then 240 fine ones",
+    "medium:1000 fine:240": "1,000 on 2,386 cells, then 240 fine ones",
+    "fine:240": "240 fine ones alone",
+}
 
 
 def markdown(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -240,6 +251,21 @@ def plants_table() -> str:
     return markdown(header, rows)
 
 
+def meshes_table() -> str:
+    """The returns on the cylinder's fine mesh, for each recipe."""
+    runs = [json.loads(line) for line in (RESULTS / "meshes.jsonl").read_text("utf-8").splitlines()]
+    runs.sort(key=lambda run: run["seed"])
+    rows = []
+    for recipe, title in MESH_RECIPES.items():
+        rows.append([title, "; ".join(f"{run['mean_return']:z.1f}" for run in runs if run["recipe"] == recipe)])
+    return markdown(["Actions in training", "Return on 5,284 cells"], rows)
+
+
+def budget_table(header: Sequence[str], rows_of: Callable[[Path], list[list[str]]]) -> str:
+    """One of the tables on budgets."""
+    return markdown(["Task", *header], rows_of(RESULTS))
+
+
 def imagination_lead() -> str:
     """The range over the sizes of the kernel's lead over JAX."""
     ratios = [size["ratio"] for size in json.loads((RESULTS / "imagined-steps.json").read_text("utf-8"))["sizes"]]
@@ -312,6 +338,16 @@ GENERATED: dict[str, Callable[[], str]] = {
     "time, straggler": straggler_table,
     "time, 8 simulators": time_with_8_table,
     "plants": plants_table,
+    "meshes": meshes_table,
+    "auto": partial(budget_table, ["A thirtieth", "A tenth", "The whole budget"], budget_tables.auto_rows),
+    "four times": partial(
+        budget_table, ["The budget, median", "Four times", "Four times, lambda 0.9"], budget_tables.long_rows
+    ),
+    "hand-over": partial(
+        budget_table, ["Model-based", "PPO", "Handed to PPO", "SAC", "Handed to SAC"], budget_tables.hand_over_rows
+    ),
+    "no control handed to PPO": partial(budget_tables.idle_hand_over, RESULTS, "ppo"),
+    "no control handed to SAC": partial(budget_tables.idle_hand_over, RESULTS, "sac"),
     "imagined steps": imagination_lead,
 }
 

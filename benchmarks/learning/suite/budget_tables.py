@@ -13,7 +13,13 @@ from suite.tasks import TASKS
 
 RUNS = "budgets.jsonl"
 CHOICES = "budgets-auto.json"
+HAND_OVERS = "hand-over.jsonl"
 FACTORS = (0.0333, 0.1, 1.0)
+LONG_FACTOR = 4.0
+# PPO's settings for each label of its long runs.
+LONG_RUNS: dict[str, dict[str, Any]] = {"ppo": {}, "ppo, lambda 0.9": {"gae_lambda": 0.9}}
+# Of the suite's budget, what the learner that takes over has together with the first one.
+SHARES = {"ppo": 1.0, "sac": 0.1}
 SEEDS = (1, 2, 3)
 # So the clock plays no part.
 FIXED_RATIOS: dict[str, dict[str, Any]] = {"model-based": {"replay_ratio": 1}, "sac": {"replay_ratio": 2}, "ppo": {}}
@@ -59,3 +65,33 @@ def auto_rows(folder: Path) -> list[list[str]]:
         below = sum(round(score, 2) < 0 for score in everything)
         columns.append([*cells, f"{near} of {len(TASKS)}", f"{below} of {len(everything)}"])
     return [list(row) for row in zip(*columns, strict=True)]
+
+
+def long_rows(folder: Path) -> list[list[str]]:
+    """Return PPO's median with the suite's budget, and its scores with four times as much under each of LONG_RUNS."""
+    runs = read(folder / RUNS)
+    rows = []
+    for task in TASKS:
+        usual = median(scores(runs, "ppo", task, 1.0))
+        rows.append([task, listed([usual]), *(listed(scores(runs, label, task, LONG_FACTOR)) for label in LONG_RUNS)])
+    return rows
+
+
+def hand_over_rows(folder: Path) -> list[list[str]]:
+    """Return the model-based learner's median, and for PPO and SAC their own and the scores after a hand-over."""
+    alone = read(folder / RUNS)
+    handed = read(folder / HAND_OVERS)
+    rows = []
+    for task in dict.fromkeys(run.task for run in handed):
+        row = [task, listed([median(scores(alone, "model-based", task, FACTORS[0]))])]
+        for algorithm, share in SHARES.items():
+            row.append(listed([median(scores(alone, algorithm, task, share))]))
+            row.append(listed(scores(handed, f"handed to {algorithm}", task, share)))
+        rows.append(row)
+    return rows
+
+
+def idle_hand_over(folder: Path, algorithm: str) -> str:
+    """Return HalfCheetah's median if no control is handed on."""
+    label = f"no control handed to {algorithm}"
+    return listed([median(scores(read(folder / HAND_OVERS), label, "halfcheetah", SHARES[algorithm]))])

@@ -58,6 +58,14 @@ ABLATIONS = [
         settings={"gamma_warmup": 0},
     ),
     Ablation(
+        "lambda by the budget",
+        "More steps average the noise of real rewards away, but not "
+        "[the critic's bias](budgets.md#four-times-the-budget).",
+        "film",
+        settings={"gae_lambda": 0.9},
+        budget_factor=4.0,
+    ),
+    Ablation(
         "more noise after `--init-from`",
         "A trained policy has too little noise to find another environment's optimum.",
         "redesign",
