@@ -53,6 +53,7 @@ nav:
       - Summary: results/index.md
       - Real plants: results/plants.md
       - Task suite: results/suite.md
+      - Budgets and the choice of algorithm: results/budgets.md
       - Heuristics: results/heuristics.md
       - Time to a policy: results/time-to-policy.md
       - SAC: results/sac.md

@@ -2,7 +2,7 @@
 !
 !   h_t = -q_x        q_t = -(6/5) (q^2/h)_x + (h (1 + h_xxx) - q/h^2) / (5 delta) - jets
 !
-!   gala-mpi train --env-command build/film/film --total-steps 200k --gae-lambda 0.98
+!   gala-mpi train --env-command build/film/film --total-steps 200k
 !
 ! Noise at the inlet grows into waves. The policy reads q at 10 points upstream of each jet, and pays for (h - 1)^2
 ! downstream of it. The parameters are those of the case `shkadov` in the beacon benchmark (github.com/jviquerat/beacon).

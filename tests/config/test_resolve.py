@@ -194,6 +194,20 @@ def test_a_dry_run_marks_the_settings_that_the_job_ignores(args, ignored, used):
     assert {name for name in ignored | used if "ignored" in found[name][1]} == ignored
 
 
+@pytest.mark.parametrize(
+    ("more", "expected"),
+    [
+        ("--total-steps 60k", 0.9),
+        ("--total-steps 120k", 0.95),
+        ("--total-steps 10M", 0.96),
+        ("--total-steps 10M --gae-lambda 0.9", 0.9),
+        ("--total-steps 10M --preset walker2d", 0.95),
+    ],
+)
+def test_the_default_lambda_rises_with_the_budget_unless_it_is_given(more, expected):
+    assert for_spaces(resolved(f"--env Pendulum-v1 {more}", 1), *SPACES).learner.gae_lambda == expected
+
+
 def test_hidden_layers_that_a_custom_network_lacks_leave_its_rate_alone():
     job = "--env Pendulum-v1 --network n:Net"
     rates = [for_spaces(resolved(job + more, 1), *SPACES).learner.learning_rate for more in ("", " --hidden 1024")]

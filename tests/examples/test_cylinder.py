@@ -62,6 +62,19 @@ def test_the_page_leads_from_a_case_to_a_solver_that_controls_itself(openfoam, o
         np.testing.assert_allclose(3.2 - drag - 0.2 * abs(lift), coupled_rewards(folder), atol=1e-3)
 
 
+def test_a_run_goes_on_on_a_finer_mesh(openfoam, one_mpi, once, tmp_path):
+    """As on the page, but each mesh is one step coarser."""
+    folder = openfoam.cylinder(once, tmp_path)
+    openfoam.run(folder, "./Allrefine", "medium")
+    assert "nCells: 2386" in (folder / "medium/log.blockMesh").read_text()
+    assert tomllib.loads((folder / "medium.toml").read_text())["openfoam"]["case"] == "medium"
+    for line in re.findall(r"^    gala-mpi (train .*)", PAGE, flags=re.M):
+        words = line.replace("medium.toml", "task.toml").replace("fine.toml", "medium.toml").split()
+        done = one_mpi.run(1, "-m", "gala_mpi", *words, "--total-steps", "80", cwd=folder, timeout_s=300)
+        assert done.returncode == 0, (line, done.stderr)
+    assert "starts from runs/medium" in done.stdout
+
+
 def coupled_rewards(folder):
     """Those of the trained policy from the snapshot at which the deployed one starts."""
     path = folder / "last.toml"

@@ -1,4 +1,4 @@
-"""The rule of --algorithm auto, with all its thresholds. docs/choosing.md has the evidence. Local."""
+"""The rule of --algorithm auto, with all its thresholds. docs/results/budgets.md has its scores. Local."""
 
 from __future__ import annotations
 
