@@ -72,7 +72,7 @@ def test_a_run_goes_on_on_a_finer_mesh(openfoam, one_mpi, once, tmp_path):
         words = line.replace("medium.toml", "task.toml").replace("fine.toml", "medium.toml").split()
         done = one_mpi.run(1, "-m", "gala_mpi", *words, "--total-steps", "80", cwd=folder, timeout_s=300)
         assert done.returncode == 0, (line, done.stderr)
-    assert "starts from runs/medium" in done.stdout
+    assert re.search(r"starts from \S*runs/medium ", done.stdout)
 
 
 def coupled_rewards(folder):
