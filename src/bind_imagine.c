@@ -127,8 +127,8 @@ static int take_actor(struct held *held, PyObject *object, const struct plant *p
 static int take_objective(struct held *held, PyObject *object, size_t sensors, struct objective *of)
 {
     PyObject *given[2];
-    if (!PyArg_Parse(object, "(OOffffffff)", given, given + 1, &of->gamma, &of->effort, &of->roughness, &of->straying,
-                     &of->peril, &of->saturation, &of->evenness, &of->gradient_limit) ||
+    if (!PyArg_Parse(object, "(OOfffffff)", given, given + 1, &of->gamma, &of->effort, &of->roughness, &of->straying,
+                     &of->peril, &of->saturation, &of->evenness) ||
         take_floats(held, given[0], "lowest", sensors, &of->lowest) < 0)
         return -1;
     return take_floats(held, given[1], "highest", sensors, &of->highest);

@@ -426,19 +426,6 @@ static void through_actor(const struct rollout *rollout, const struct step *step
         by_view[i] += fabsf(step->inputs[i]) >= actor->bound ? 0.0f : actor->factors[u] * by_inputs[i];
 }
 
-/* `losses.limited` */
-static void limit(size_t width, float most, const float *restrict by_x, float *restrict limited)
-{
-    float norms[ROWS] = {0}, logarithms = 0.0f;
-    EACH_ROW(u, width) norms[r] += by_x[i] * by_x[i];
-    for (size_t r = 0; r < ROWS; r++)
-        logarithms += logf(norms[r] = sqrtf(norms[r]) + TINY);
-    most *= expf(logarithms / ROWS);
-    for (size_t r = 0; r < ROWS; r++)
-        norms[r] = norms[r] > most ? most / norms[r] : 1.0f;
-    EACH_ROW(u, width) limited[i] = norms[r] * by_x[i];
-}
-
 /* `losses.start_weights`, in place of the rollouts' mean shortfalls. */
 static void weigh(float evenness, float *shortfalls)
 {
@@ -521,7 +508,7 @@ double imagine_policy(const struct plant *plant, const struct reward *reward, co
             memcpy(by_state, by_x, window * sizeof *by_x);
             memcpy(by_state + window, by_view, window * sizeof *by_view);
         }
-        limit(state / ROWS, objective->gradient_limit, by_state, by_next);
+        memcpy(by_next, by_state, state * sizeof *by_next);
         for (size_t r = 0; r < ROWS; r++) {
             float earned = step.rewards[r] + step.endings[r] * extra(reward, step.rewards[r]);
             losses[r] += weights[r] * (costs[r] - earned);

@@ -70,7 +70,7 @@ struct actor {
 /* `losses.Objective` */
 struct objective {
     const float *lowest, *highest;
-    float gamma, effort, roughness, straying, peril, saturation, evenness, gradient_limit;
+    float gamma, effort, roughness, straying, peril, saturation, evenness;
 };
 
 /* `mismatch.Mismatch` */

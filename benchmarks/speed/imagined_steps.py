@@ -4,7 +4,7 @@ r"""Imagined steps with their gradient on one core: the model-based learner's ke
       --out benchmarks/results/imagined-steps.json
 
 Both sides have the same networks, linear map, window, rollouts and horizon, and take turns. JAX is spared the simple
-part of the reward, terminations, the costs of caution and the limit on gradients, which the kernel computes as well.
+part of the reward, terminations and the costs of caution, which the kernel computes as well.
 Compilation is left out. Exits with 1 if a median ratio is below the target. JAX comes with `peers/setup.sh sbx`.
 """
 

@@ -19,8 +19,9 @@ from gala_mpi.learning.algorithms.base import Saved
 from gala_mpi.learning.algorithms.model_based.evidence import Evidence
 from gala_mpi.learning.algorithms.model_based.experience import Experience, Units
 from gala_mpi.learning.algorithms.model_based.fitting import Fit, Networks
-from gala_mpi.learning.algorithms.model_based.gradients import Fused
+from gala_mpi.learning.algorithms.model_based.gradients import Autograd, Fused
 from gala_mpi.learning.algorithms.model_based.imagination import Imagination
+from gala_mpi.learning.algorithms.model_based.networks import Actor, Network
 from gala_mpi.learning.algorithms.model_based.regression import ridge
 from gala_mpi.learning.algorithms.model_based.world import features_of
 from gala_mpi.learning.algorithms.off_policy.replay import Replay
@@ -143,6 +144,23 @@ def test_unusual_states_cost_only_if_they_end_episodes_that_pay(reward, ends_at_
     rows = single_steps(300, drift, lambda states, actions: reward)
     rows["terminated"] = np.arange(300) % 10 == 0 if ends_at_random else abs(rows["observation"][:, 0] - 300) > 0.9
     assert (Imagination(fitted(rows), Evidence(), 0.99)._objective.peril > 0) == is_perilous
+
+
+@pytest.mark.parametrize(("slope", "is_kept"), [(1.0, True), (1e4, False)])
+def test_a_gradient_that_outgrows_float32_is_dropped(slope, is_kept):
+    """The plant rests at an equilibrium, from which each step would amplify a deviation by 1 plus the slope."""
+    fit = fitted(single_steps(100, drift, lambda states, actions: -np.square(states - 300).sum(1)))
+    imagination = Imagination(fit, Evidence(), 0.99)
+    fit.experience.windows.zero_()
+    imagination._errors.zero_()
+    imagination._steps = 14
+    weight = torch.tensor([[slope, 0, 1], [0, 0, 0]])
+    imagination._plant = fit.plant._replace(
+        weight=weight, bias=torch.zeros(2), gains=torch.zeros(2), ratios=torch.ones(2)
+    )
+    actor = Actor(Network.smooth([2, 4, 2], torch.Generator().manual_seed(0)), torch.ones(2), torch.zeros(2), 5.0)
+    assert np.isfinite(imagination.differentiate(actor, Autograd(), np.random.default_rng(0)))
+    assert actor.network.grad.isfinite().all() and actor.network.grad.any() == is_kept
 
 
 def test_rollouts_have_the_noise_of_a_sensor_but_not_the_jumps_of_a_set_point():

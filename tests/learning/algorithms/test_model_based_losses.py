@@ -10,7 +10,7 @@ from torch import nn
 from gala_mpi.envs.history import HistoryLayout
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Autograd, Fused
-from gala_mpi.learning.algorithms.model_based.losses import Objective, Outcomes, Starts, Stretches, limited
+from gala_mpi.learning.algorithms.model_based.losses import Objective, Outcomes, Starts, Stretches
 from gala_mpi.learning.algorithms.model_based.mismatch import Mismatch
 from gala_mpi.learning.algorithms.model_based.networks import Actor, Network, perceptron
 from gala_mpi.learning.algorithms.model_based.world import Curves, Plant, Reward
@@ -64,7 +64,7 @@ class Random:
 
     def objective(self):
         reach = self.normal(self.sensors).abs()
-        return Objective(-reach, reach, 0.9, 0.4, 0.7, 1.3, 0.2, 0.6, 0.8, 1.5)
+        return Objective(-reach, reach, 0.9, 0.4, 0.7, 1.3, 0.2, 0.6, 0.8)
 
     def starts(self, steps):
         return Starts(self.normal(ROWS, self.layout.size), self.normal(steps, ROWS, self.sensors))
@@ -147,11 +147,6 @@ def test_a_window_moves_on_as_the_environments_does(seed, layout):
     actions = random.normal(ROWS, layout.action_size)
     expected = layout.advance(windows.numpy(), actions.numpy(), plant.sensors_after(windows, changes).numpy())
     np.testing.assert_allclose(plant.shift(windows, actions, changes), expected, atol=1e-5)
-
-
-def test_only_an_unusual_gradient_is_limited():
-    gradients = torch.tensor([[0.0, 1.0], [1.0, 0.0], [0.0, -1000.0]])
-    torch.testing.assert_close(limited(gradients, 3.0), torch.tensor([[0.0, 1.0], [1.0, 0.0], [0.0, -30.0]]))
 
 
 def test_the_kernel_refuses_parts_that_do_not_fit():

@@ -57,9 +57,8 @@ ABLATIONS = [
     ),
     experiment(
         "bounded rollouts",
-        "Their gradients are limited, and leaving the data or saturating an action costs.",
+        "Leaving the data or saturating an action costs.",
         "gantry pendulum cdr",
-        gradient_limit=1e9,
         straying=0.0,
         saturation=0.0,
     ),

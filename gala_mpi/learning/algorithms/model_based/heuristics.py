@@ -40,8 +40,6 @@ class Heuristics:
     """Those errors are clipped at so many times their median, since no policy can foresee a jump. Off: infinite."""
     evenness: float = 1.0
     """A rollout's weight falls with this power of its cost, so that bad starts do not drown fine control. Off: 0."""
-    gradient_limit: float = 3.0
-    """At each step no rollout's gradient exceeds so many times the typical one, since some explode. Off: infinite."""
 
     effort: float = 1.0
     """The squared action costs so many times the error of imagined rewards on unseen steps. Off: 0."""

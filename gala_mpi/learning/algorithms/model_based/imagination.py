@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 import torch
 
@@ -52,7 +54,6 @@ class Imagination:
             peril=HEURISTICS.peril * _peril(experience, sensors, self._reward, gamma),
             saturation=HEURISTICS.saturation,
             evenness=HEURISTICS.evenness,
-            gradient_limit=HEURISTICS.gradient_limit,
         )
 
     def differentiate(self, actor: Actor, gradients: Autograd, generator: np.random.Generator) -> float:
@@ -65,7 +66,11 @@ class Imagination:
         within_paths[:] = torch.where(self._on_path[:, starts], self._paths[:, starts], within_paths)
         batch = Starts(experience.windows[starts], self._errors[sources])
         mismatch = self._mismatches.draw(starts, self._steps, generator) if self._mismatches else None
-        return gradients.of_policy(self._plant, self._reward, actor, self._objective, batch, mismatch)
+        loss = gradients.of_policy(self._plant, self._reward, actor, self._objective, batch, mismatch)
+        if math.isfinite(loss) and not actor.network.grad.isfinite().all():
+            # Through a chaotic model a gradient can outgrow float32. It would have no meaningful direction anyway.
+            actor.network.grad.zero_()
+        return loss
 
 
 def _noise_in(errors: torch.Tensor) -> torch.Tensor:

@@ -60,7 +60,6 @@ class Objective(NamedTuple):
     peril: float
     saturation: float
     evenness: float
-    gradient_limit: float
 
 
 def soft_abs(errors: torch.Tensor) -> torch.Tensor:
@@ -99,25 +98,10 @@ def straying_cost(sensors: torch.Tensor, objective: Objective) -> torch.Tensor:
     return (objective.straying * beyond.abs() + objective.peril * sensors.square()).mean(1)
 
 
-def limited(gradients: torch.Tensor, limit: float) -> torch.Tensor:
-    """Scale down each row (N, W) that is longer than `limit` times the geometric mean of all."""
-    norms = gradients.norm(dim=1, keepdim=True) + TINY
-    scaled: torch.Tensor = gradients * (limit * norms.log().mean().exp() / norms).clamp(max=1)
-    return scaled
-
-
 def start_weights(shortfalls: torch.Tensor, evenness: float) -> torch.Tensor:
     """Return weights (N,) that sum to 1, and are lower for rollouts that fall far short of the highest reward."""
     weights = (shortfalls + SHORTFALL_FLOOR * shortfalls.mean() + TINY) ** -evenness
     return weights / weights.sum()
-
-
-def limited_together(parts: list[torch.Tensor], limit: float) -> tuple[torch.Tensor, ...]:
-    """Return the parts (N, ...) of the rollouts' state, whose gradients will be `limited` as those of one row."""
-    state = torch.cat(parts, 1)
-    if state.requires_grad:
-        state.register_hook(lambda gradients: limited(gradients, limit))  # type: ignore[no-untyped-call]
-    return state.split_with_sizes([part.shape[1] for part in parts], 1)
 
 
 def policy_loss(
@@ -136,10 +120,9 @@ def policy_loss(
     shortfalls = torch.zeros(len(windows))
     for step, disturbances in enumerate(starts.disturbances):
         if mismatch is None:
-            (windows,) = limited_together([windows], objective.gradient_limit)
             views = windows
         else:
-            windows, views, earlier_commands = limited_together([windows, views, commands], objective.gradient_limit)
+            earlier_commands = commands
         means = actor.means(views)
         commands = means.tanh()
         actions = commands if mismatch is None else mismatch.arriving(step, commands, earlier_commands)
