@@ -35,7 +35,7 @@ def choices() -> dict[str, list[str]]:
             build(solver, Path(scratch))
         for (name, task), factor in product(TASKS.items(), FACTORS):
             given = task.keywords(Path(scratch)) | {"total_steps": round(factor * task.steps)}
-            resolution = OpenChoice(Keywords({}).read(given), 1, dry=False).decide()
+            resolution = OpenChoice(Keywords(()).read(given), 1, dry=False).decide()
             found[name].append(resolution.settings.values["algorithm"])
     return found
 

@@ -72,8 +72,10 @@ def trained(stages: list[str], seed: int, folder: Path, scratch: Path) -> Path:
     out = scratch / "-".join([*stages, str(seed)]).replace(":", "")
     if not out.exists():
         mesh, actions = stages[-1].split(":")
-        earlier = {"init_from": trained(stages[:-1], seed, folder, scratch)} if stages[:-1] else {}
-        gala_mpi.train(str(folder / FILES[mesh]), total_steps=int(actions), seed=seed, out=out, **earlier, **SETTINGS)
+        given = SETTINGS | {"total_steps": int(actions), "seed": seed, "out": out}
+        if earlier := stages[:-1]:
+            given["init_from"] = trained(earlier, seed, folder, scratch)
+        gala_mpi.train(str(folder / FILES[mesh]), **given)
     return out
 
 

@@ -63,8 +63,8 @@ def test_each_gradient_is_the_slope_of_its_loss(layout, hidden, actor_hidden, st
     reward = reward_network, 0.1 * normal(terms, features), curves, curves, 1.0, 1e4, 0.0, False, program, 0.0
     actor_network = network(window, *actor_hidden, 2 * actuators)
     actor = actor_network, False, *normal(2, window), 10.0
-    # With even weights and without a limit, the gradient is the loss's own.
-    objective = *normal(2, sensors) + np.float32([[-1], [1]]), 0.9, 0.5, 0.5, 1.0, 0.2, 0.1, 0.0, 1e30
+    # With even weights, the gradient is the loss's own.
+    objective = *normal(2, sensors) + np.float32([[-1], [1]]), 0.9, 0.5, 0.5, 1.0, 0.2, 0.1, 0.0
     parts = plant, reward, actor, objective, (windows, noise)
     assert_is_slope(lambda out: _native.policy_gradient(*parts, out), actor_network[1])
 
