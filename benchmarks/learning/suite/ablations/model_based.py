@@ -8,7 +8,7 @@ HEURISTICS = "gala_mpi.learning.algorithms.model_based.heuristics:HEURISTICS"
 # So the clock plays no part.
 FIXED_RATIO = {"replay_ratio": 1}
 # Of PPO's budget. With 0.04, the gantry and the pendulum are solved without most heuristics.
-SHARES = dict.fromkeys(("pendulum", "gantry", "gantry heater cstr cdr", "gantry pendulum cdr"), 0.015)
+SHARES = dict.fromkeys(("pendulum", "gantry", "gantry heater cstr cdr", "gantry pendulum"), 0.015)
 # The film takes five times as long as the others, and the inverted pendulum either stands or falls.
 SEEDS = {"ks film": 5, "invertedpendulum": 16}
 
@@ -58,7 +58,7 @@ ABLATIONS = [
     experiment(
         "bounded rollouts",
         "Leaving the data or saturating an action costs.",
-        "gantry pendulum cdr",
+        "gantry pendulum",
         straying=0.0,
         saturation=0.0,
     ),
