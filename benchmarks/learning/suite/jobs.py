@@ -35,7 +35,9 @@ def build(name: str, folder: Path) -> None:
     """Compile a Fortran example. CMake takes further flags from FFLAGS. Raises ValueError."""
     cmake = shutil.which("cmake", path=Path(sys.executable).parent) or "cmake"
     library = f"-DGalaSolver_DIR={resources.files('gala_mpi') / 'solver'}"
-    source = ["-S", str(ROOT / "examples" / SOLVERS[name]), library]
+    # The serial programs need no MPI, and a system's may lack its headers.
+    source = ["-S", str(ROOT / "examples" / SOLVERS[name]), library, "-DCMAKE_DISABLE_FIND_PACKAGE_MPI=ON"]
+    source.append("--no-warn-unused-cli")
     try:
         for words in ([*source, "-B", str(folder / name)], ["--build", str(folder / name), "--target", name]):
             subprocess.run([cmake, *words], check=True, stdout=subprocess.DEVNULL, timeout=600)
