@@ -208,6 +208,33 @@ def test_the_default_lambda_rises_with_the_budget_unless_it_is_given(more, expec
     assert for_spaces(resolved(f"--env Pendulum-v1 {more}", 1), *SPACES).learner.gae_lambda == expected
 
 
+def test_a_lambda_that_is_not_the_presets_is_left_alone():
+    Path("mine.toml").write_text(EXTENDS)
+    config = files.load_preset("mine.toml")
+    config = replace(config, learner=replace(config.learner, gae_lambda=0.95))
+    assert for_spaces(config, *SPACES).learner.gae_lambda == 0.95
+    job = "--env Pendulum-v1 --total-steps 200k --from-spaces gae_lambda"
+    begin(job)
+    assert for_spaces(resolved(f"{job} --resume unborn", 1), *SPACES).learner.gae_lambda == 0.96
+
+
+@pytest.mark.parametrize("start", ["resume", "init_from"])
+def test_a_run_whose_budget_outgrows_its_lambda_says_so(start):
+    def notes(**more):
+        return " ".join(read_settings({start: Path("unborn"), **more}, 1).notes)
+
+    begin("--env Pendulum-v1 --total-steps 50k")
+    assert "give --gae-lambda 0.96" in notes(total_steps=200_000)
+    assert "give --gae-lambda" not in notes(total_steps=60_000) + notes(total_steps=200_000, gae_lambda=0.9)
+
+
+def test_evaluation_on_own_simulators_takes_one_a_rank_unless_a_number_is_given():
+    job = "--env Pendulum-v1 --eval-every 1000 --eval-simulators own"
+    assert resolved(job, 1).environment.simulators == 1
+    with pytest.raises(UsageError, match="one simulator a rank"):
+        resolved(f"{job} --simulators 2", 1)
+
+
 def test_hidden_layers_that_a_custom_network_lacks_leave_its_rate_alone():
     job = "--env Pendulum-v1 --network n:Net"
     rates = [for_spaces(resolved(job + more, 1), *SPACES).learner.learning_rate for more in ("", " --hidden 1024")]

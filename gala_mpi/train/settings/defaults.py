@@ -29,6 +29,7 @@ FEWEST_BATCHES = 40
 # Beyond this budget the advantages' horizon, 1 / (1 - gae_lambda), grows in proportion, up to a limit. More steps
 # average the noise of real rewards away, but not the bias of a critic that sees only part of the state.
 SHORT_BUDGET = 60_000
+SHORT_LAMBDA = 0.9
 MOST_LENGTHENING = 2.5
 
 
@@ -46,6 +47,12 @@ def foreign_settings(algorithm: str) -> tuple[str, ...]:
 def largest_batch(total_steps: int) -> int:
     """What the batch of a built-in preset shrinks to, so that a small budget leaves enough updates."""
     return max(total_steps // FEWEST_BATCHES, 1)
+
+
+def lambda_for(total_steps: int) -> float:
+    """What the default PPO's gae_lambda becomes under this budget."""
+    lengthening = min(max(total_steps / SHORT_BUDGET, 1), MOST_LENGTHENING)
+    return round(1 - (1 - SHORT_LAMBDA) / lengthening, 6)
 
 
 def for_spaces(config: TrainConfig, observations: Observations, actions: Actions) -> TrainConfig:
@@ -67,7 +74,8 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
     slowing = 1.0
     if two_networks and not plain and {"learning_rate", "critic_rate_factor"} <= set(learner.from_spaces):
         slowing = min(max(len(observations.numbers) / FEW_INPUTS, 1), MOST_SLOWING)
-    lengthening = min(max(config.run.total_steps / SHORT_BUDGET, 1), MOST_LENGTHENING)
+    # Another value is the user's own, or has been raised before.
+    is_presets_lambda = learner.gae_lambda == SHORT_LAMBDA
     chosen: dict[str, Any] = {
         "learning_rate": learner.learning_rate * REFERENCE_WIDTH / width / slowing,
         "critic_rate_factor": learner.critic_rate_factor * slowing if two_networks else 1.0,
@@ -76,7 +84,7 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
         "relay_gradients": cheap_steps and weights <= MOST_RELAYED_WEIGHTS,
         "epochs": DENSE_EPOCHS if cheap_steps else learner.epochs,
         "minibatches": DENSE_MINIBATCHES if cheap_steps else learner.minibatches,
-        "gae_lambda": round(1 - (1 - learner.gae_lambda) / lengthening, 6),
+        "gae_lambda": lambda_for(config.run.total_steps) if is_presets_lambda else learner.gae_lambda,
     }
     named = {name: chosen[name] for name in learner.from_spaces}
     return replace(config, learner=replace(learner, from_spaces=(), **named))

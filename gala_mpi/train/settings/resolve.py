@@ -25,7 +25,7 @@ from gala_mpi.legacy import migration
 from gala_mpi.legacy.old_presets import kept_from_release
 from gala_mpi.storage.resume import check_algorithm
 from gala_mpi.storage.run_folder import LEFT_OUT, first_revision, saved_config, trained_config
-from gala_mpi.train.settings.defaults import default_preset, largest_batch
+from gala_mpi.train.settings.defaults import default_preset, lambda_for, largest_batch
 from gala_mpi.train.settings.inheritance import INHERITED
 
 RESUMED, TRAINED, CONFIG = "resumed run", "--init-from run", "config"
@@ -79,11 +79,29 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
     if of_preset("action_penalty") and now.values["action_penalty"] and not now.values["scale_actions"]:
         # 0 may then be a bound of the actions, or beyond it.
         now.take({"action_penalty": 0.0}, "scale_actions is off")
+    evaluates_on_own = now.values["eval_every"] is not None and now.values["eval_simulators"] == "own"
+    if evaluates_on_own and of_preset("simulators") and of_preset("total_simulators"):
+        now.choose({"simulators": 1}, "eval_simulators is own", built_in=True)
     if of_preset("batch_steps") and (now.values["batch_steps"] or 0) > (
         largest := largest_batch(now.values["total_steps"])
     ):
         now.take({"batch_steps": largest}, "derived from total_steps")
+    _note_short_lambda(found, given)
     return found
+
+
+def _note_short_lambda(found: Resolution, given: Mapping[str, Any]) -> None:
+    """A run keeps its lambda when its budget grows, although a new run of that budget would get a higher one."""
+    now = found.settings
+    if now.sources["gae_lambda"] not in (RESUMED, TRAINED) or "gae_lambda" in now.values["from_spaces"]:
+        return
+    earlier = found.saved or _trained(given["init_from"])
+    kept, suited = now.values["gae_lambda"], lambda_for(now.values["total_steps"])
+    if kept == lambda_for(earlier.run.total_steps) < suited:
+        found.notes.append(
+            f"warning: the run keeps --gae-lambda {kept:g}, with which more steps can make a policy worse; "
+            f"for this budget give --gae-lambda {suited:g}"
+        )
 
 
 def _check_family(found: Resolution) -> None:
