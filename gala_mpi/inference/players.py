@@ -19,6 +19,7 @@ from gala_mpi.inference.episodes import AroundStep
 from gala_mpi.inference.policy import as_trained, make_again
 from gala_mpi.inference.protocol import Job
 from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.storage.signals import compare_signals
 from gala_mpi.user_code import kind_and_text
 
 
@@ -33,6 +34,9 @@ def make_players(job: Job, simulators: Simulators, warn: Callable[[str], None]) 
     torch.set_num_threads(1)
     for warning in as_trained(simulators, job.config, job.layout):
         warn(warning)
+    if job.options.run:
+        for warning in compare_signals(simulators.chain.signals, job.options.run, "env"):
+            warn(warning)
     seen, actions, count = simulators.observations, simulators.actions, simulators.count
     environment = job.config.environment
     if job.options.run and environment.base_controller:

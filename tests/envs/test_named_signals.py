@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+from pathlib import Path
 
 import gymnasium
 import numpy as np
@@ -13,7 +14,7 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.corrected import Correction
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.wrapper_chain import Chain
-from gala_mpi.storage.signals import SIGNALS_FILE, read_signals, write_signals
+from gala_mpi.storage.signals import SIGNALS_FILE, compare_signals, read_signals, write_signals
 from gala_mpi.user_code import provide, withdraw
 
 SEEN = Signal("drum.p", "bar"), Signal('T\n\x1b[2J"\ud800', "°C")
@@ -102,6 +103,40 @@ def test_the_file_holds_any_text_and_goes_when_nothing_is_declared(tmp_path):
     write_signals(tmp_path, Signals())
     assert read_signals(tmp_path) == Signals()
     assert not list(tmp_path.iterdir())
+
+
+def test_signals_are_compared_with_a_runs_where_both_declare_them(tmp_path):
+    assert compare_signals(SIGNALS, tmp_path, "init_from") == []
+    write_signals(tmp_path, SIGNALS)
+    assert compare_signals(SIGNALS, tmp_path, "init_from") == compare_signals(Signals(), tmp_path, "init_from") == []
+    unit, period = compare_signals(Signals((Signal("drum.p", "Pa"), SEEN[1]), TAKEN, 5), tmp_path, "init_from")
+    assert f"drum.p [Pa] where {tmp_path} has drum.p [bar]" in unit
+    assert "5 s, but 60 s" in period
+    with pytest.raises(ConfigError, match=r"^--init-from: [^\n]+ order\Z"):
+        compare_signals(Signals(SEEN[::-1], TAKEN, 60), tmp_path, "init_from")
+
+
+SWAPPED = """
+import gala_mpi, pytest
+from test_named_signals import SEEN, TAKEN, Drum
+
+small = {"algorithm": "sac", "simulators": 1, "hidden": (8,), "verbose": False}
+gala_mpi.train(Drum, out="first", total_steps=4, **small)
+Drum.signals = gala_mpi.Signals(SEEN[::-1], TAKEN, 60)
+for index, start in enumerate([{"init_from": "first"}, {"replay_from": ["first"]}]):
+    with pytest.raises(gala_mpi.ConfigError, match="that run's order"):
+        gala_mpi.train(Drum, out=f"second-{index}", total_steps=4, **start, **small)
+with pytest.raises(gala_mpi.ConfigError, match="that run's order"):
+    gala_mpi.train(Drum, resume="first", total_steps=8)
+with pytest.raises(gala_mpi.ConfigError, match="that run's order"):
+    gala_mpi.evaluate("first", Drum, episodes=1, max_episode_steps=2)
+"""
+
+
+@pytest.mark.extended
+def test_nothing_builds_on_a_run_whose_sensors_have_another_order(one_mpi, tmp_path):
+    done = one_mpi.run(2, "-c", SWAPPED, cwd=tmp_path, env={"PYTHONPATH": str(Path(__file__).parent)})
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize(

@@ -6,9 +6,11 @@ A new run is refused. A resumed one gets a warning instead: what is stored must 
 from __future__ import annotations
 
 import logging
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gala_mpi.config import TrainConfig
+from gala_mpi.datasets.loading import run_of
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.layout import adopt, layout_of
 from gala_mpi.envs.space_json import describe_spaces
@@ -21,7 +23,7 @@ from gala_mpi.learning.policies.user_module import is_user_module
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.controller_file import write_digests
 from gala_mpi.storage.run_folder import RunInfo
-from gala_mpi.storage.signals import write_signals
+from gala_mpi.storage.signals import compare_signals, write_signals
 from gala_mpi.storage.spaces_file import SPACES_FILE, read_spaces, write_spaces
 from gala_mpi.train.assembly.replayed_controllers import warn_of_other_controllers
 
@@ -48,6 +50,22 @@ def match_simulators(config: TrainConfig, comm: Intracomm, info: RunInfo, simula
     warnings = comm.gather(on_all_ranks(comm, match)) or []
     for warning in dict.fromkeys(text for of_rank in warnings for text in of_rank if text):
         log.warning("%s", warning)
+
+
+def check_signals(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: Simulators) -> None:
+    """Compare names, units and period with those of each run that this one builds on. Collective. Raises UsageError."""
+    runs = [("replay_from", run_of(Path(source))) for source in config.run.replay_from]
+    if info.segment:
+        runs = [("resume", info.folder)]
+    elif config.run.init_from:
+        runs.append(("init_from", config.run.init_from))
+
+    def check() -> None:
+        for setting, run in runs:
+            for warning in compare_signals(simulators.chain.signals, run, setting):
+                log.warning("%s", warning)
+
+    on_all_ranks(comm, lambda: check() if comm.rank == 0 else None)
 
 
 def check_controller(config: TrainConfig, comm: Intracomm, info: RunInfo) -> dict[str, str] | None:
