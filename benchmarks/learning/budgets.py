@@ -17,7 +17,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.launch import ROOT
-from suite.budget_tables import CHOICES, FACTORS, FIXED_RATIOS, LONG_FACTOR, LONG_RUNS, RUNS, SEEDS
+from suite.budget_tables import CHOICES, COMPARED, FACTORS, FIXED_RATIOS, LONG_FACTOR, LONG_RUNS, RUNS, SEEDS
 from suite.jobs import build, make_runs, our_version
 from suite.results import Run, read
 from suite.tasks import DISCRETE, SOLVERS, TASKS
@@ -49,7 +49,8 @@ def planned(chosen: dict[str, list[str]]) -> list[Run]:
             settings = {"algorithm": algorithm, **FIXED_RATIOS[algorithm]}
             runs.append(Run(algorithm, 1, "gossip", factor, task, seed, settings, our_version(algorithm)))
     for (label, given), task, seed in product(LONG_RUNS.items(), TASKS, SEEDS):
-        runs.append(Run(label, 1, "gossip", LONG_FACTOR, task, seed, {"algorithm": PPO, **given}, our_version()))
+        if not given or task in COMPARED:
+            runs.append(Run(label, 1, "gossip", LONG_FACTOR, task, seed, {"algorithm": PPO, **given}, our_version()))
     return runs
 
 
@@ -62,8 +63,10 @@ def main() -> int:
         chosen = choices()
         folder.mkdir(parents=True, exist_ok=True)
         (folder / CHOICES).write_text(json.dumps(chosen) + "\n")
-        done = read(folder / RUNS)
-        return make_runs([run for run in planned(chosen) if run not in done], folder / RUNS)
+        done, wanted = read(folder / RUNS), planned(chosen)
+        if any(run not in wanted for run in done):
+            raise ValueError(f"{folder / RUNS} has runs of another version or plan; delete it, or change --results")
+        return make_runs([run for run in wanted if run not in done], folder / RUNS)
     except (ValueError, OSError) as error:
         print(error, file=sys.stderr)
         return 2

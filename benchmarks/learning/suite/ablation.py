@@ -151,6 +151,8 @@ def row(ablation: Ablation, algorithm: str, results: Sequence[Run]) -> str:
     effect += f" ± {margin:.2f}"
     if ablation.timed:
         effect += f", in {time_share(measured(ablation, algorithm, results, 'processor_s')):.2f} of the time"
+    elif gain < -margin:
+        effect += ", harmful"
     elif gain <= margin:
         effect += ", a guard" if ablation.guard else ", unproven"
     return f"{start} {'; '.join(parts)} ({', '.join(conditions)}) | {effect} |"

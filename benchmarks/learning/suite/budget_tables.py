@@ -18,6 +18,8 @@ FACTORS = (0.0333, 0.1, 1.0)
 LONG_FACTOR = 4.0
 # PPO's settings for each label of its long runs.
 LONG_RUNS: dict[str, dict[str, Any]] = {"ppo": {}, "ppo, lambda 0.9": {"gae_lambda": 0.9}}
+# Only these also have long runs with other settings than the default.
+COMPARED = ("film", "frozenlake", "halfcheetah", "hopper")
 # Of the suite's budget, what the learner that takes over has together with the first one.
 SHARES = {"ppo": 1.0, "sac": 0.1}
 SEEDS = (1, 2, 3)

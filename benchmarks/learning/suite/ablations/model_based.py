@@ -9,8 +9,8 @@ HEURISTICS = "gala_mpi.learning.algorithms.model_based.heuristics:HEURISTICS"
 FIXED_RATIO = {"replay_ratio": 1}
 # Of PPO's budget. With 0.04, the gantry and the pendulum are solved without most heuristics.
 SHARES = dict.fromkeys(("pendulum", "gantry", "gantry heater cstr cdr", "gantry pendulum"), 0.015)
-# The film takes five times as long as the others, and the inverted pendulum either stands or falls.
-SEEDS = {"ks film": 5, "invertedpendulum": 16}
+# The film and Cdr take far longer than the others, and the inverted pendulum either stands or falls.
+SEEDS = {"ks film": 5, "ks noisyheater cdr": 5, "gantry heater cstr cdr": 5, "invertedpendulum": 16}
 
 
 def experiment(name: str, reason: str, tasks: str, **switched_off: Any) -> Ablation:

@@ -78,8 +78,7 @@ ABLATIONS = [
     ),
     experiment(
         "fading action penalty, small last layers",
-        "They keep many actuators near the middle while the critic is young. Without them and the shorter caution, "
-        "the heater has 0.93 for 0.84.",
+        "They keep many actuators near the middle while the critic is young.",
         "halfcheetah",
         constants={f"{SAC}.first_action_penalty": 0.0, f"{SAC}.output_gain": 1.0},
         seeds=8,
