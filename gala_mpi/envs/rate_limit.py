@@ -10,12 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from textwrap import shorten
 
 import numpy as np
 from gymnasium.spaces import Box
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.config.action_changes import UNLIMITED
+from gala_mpi.config.action_changes import UNLIMITED, changes_in_words
 from gala_mpi.envs.corrected import corrected_spaces, followed_by_action
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.layer import Layer
@@ -162,6 +163,15 @@ def limited_spaces(
     """The spaces of an environment under the base controller and the limit, if any. Raises ConfigError."""
     limit = RateLimit.of(config, observations, actions)
     return (limit.observations, limit.actions) if limit else corrected_spaces(config, observations, actions)
+
+
+def limit_lines(simulators: Simulators) -> list[str]:
+    """What the start of a run says of the limit of these simulators, if they have one."""
+    limit: RateLimit | None = getattr(simulators, "rate_limit", None)
+    if limit is None:
+        return []
+    most, initial = (shorten(changes_in_words(values.tolist()), 60) for values in (limit.most, limit.initial))
+    return [f"rate limit: actions change by at most {most} in a step, and begin at {initial}"]
 
 
 class LimitedSimulators(Layer):

@@ -12,7 +12,7 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.policy_view import policy_view
-from gala_mpi.envs.rate_limit import RateLimit
+from gala_mpi.envs.rate_limit import RateLimit, limit_lines
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import Transcriber
 from gala_mpi.errors import ConfigError
@@ -100,6 +100,13 @@ def transcribed(config):
     simulators.transcriber = Transcriber(Spaces.of(simulators).row, simulators.count)
     simulators.reset(1)
     return closing(simulators)
+
+
+def test_the_start_of_a_run_names_the_limit_and_the_initial_action():
+    with transcribed(replace(CART, max_action_change=(0.125,), history=1)) as simulators:
+        assert limit_lines(simulators) == ["rate limit: actions change by at most 0.125 in a step, and begin at 47"]
+    with transcribed(replace(CART, max_action_change=(), initial_action=())) as simulators:
+        assert limit_lines(simulators) == []
 
 
 def played(simulators, steps):

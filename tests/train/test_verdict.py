@@ -45,6 +45,9 @@ small = {"simulators": 1, "hidden": (8,), "rollout_steps": 4, "epochs": 1, "mini
 gala_mpi.train(Hill, env_kwargs={"effort": 1000}, total_steps=8, out="run", verbose=False, **small)
 gala_mpi.evaluate("run", Hill, baseline=["zero"], episodes=5)
 gala_mpi.train(Hill, total_steps=408, resume="run", time_limit_s=10**6)
+gala_mpi.train(Hill, total_steps=8, out="disturbed", disturb=True, verbose=False, **small)
+gala_mpi.evaluate("disturbed", Hill, baseline=["zero"], episodes=5)
+gala_mpi.train(Hill, total_steps=80, resume="disturbed")
 """
 
 
@@ -132,4 +135,6 @@ def test_every_algorithm_keeps_the_policy_of_its_peak_from_the_episodes_of_all_r
 
 @pytest.mark.extended
 def test_a_baseline_of_an_earlier_evaluation_is_named(one_mpi, tmp_path):
-    assert re.search(r"^below a baseline: .* use zero,", run(one_mpi, 1, ALONE, tmp_path), re.M)
+    said = run(one_mpi, 1, ALONE, tmp_path)
+    assert re.search(r"^below a baseline: .* use zero,", said, re.M)
+    assert said.count("not compared with the baseline zero") == 1

@@ -21,6 +21,7 @@ from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.policy_view import policy_view
+from gala_mpi.envs.rate_limit import limit_lines
 from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.topology.mixing import effective_neighbours
@@ -49,6 +50,7 @@ from gala_mpi.train.assembly.model import (
 from gala_mpi.train.assembly.replay import StoredTransitions, disk_lines
 from gala_mpi.train.assembly.suitability import (
     check_controller,
+    check_signals,
     keep_controller,
     keep_layout,
     match_simulators,
@@ -100,6 +102,7 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
         simulators = on_all_ranks(comm, lambda: _simulators(config, setup, threads, undo))
         adopt_layout(config, setup, simulators)
         match_simulators(config, comm, setup.info, simulators)
+        check_signals(config, comm, setup.info, simulators)
         config = with_metrics(config, comm, setup.info, simulators)
         digests = check_controller(config, comm, setup.info)
         own = None
@@ -250,6 +253,7 @@ def _around(
         *kind_of(config.environment).first_lines(info.folder, comm.size, evaluating_ranks(config, comm.size)),
         *condition_lines(config.environment, comm.size),
         *disturbance_lines(config, simulators),
+        *limit_lines(simulators),
         *([OWN_EVALUATIONS] if own else []),
         *describe(config, comm.size, counted, simulators.agents, group_size),
         *precision,

@@ -115,7 +115,10 @@ def conclude(rank: Rank, result: TrainResult, stages: Stages, sums: npt.NDArray[
         lines.append(f"below its best: {ending}, but {best.mean:.4g} {when}; {advice}")
     with rank.limit(STUCK_FILES):
         baseline = max(_known_baselines(rank), key=lambda one: one.baseline_return, default=None)
-    if baseline and is_below(last, replace(last, mean=baseline.baseline_return, episodes=max(baseline.episodes, 1))):
+    if baseline and not is_like_eval(config):
+        reason = "the run's episodes have other starts, conditions or disturbances than those of eval"
+        lines.append(f"not compared with the baseline {baseline.baseline}: {reason}; repeat gala-mpi eval")
+    elif baseline and is_below(last, replace(last, mean=baseline.baseline_return, episodes=max(baseline.episodes, 1))):
         advice = f"use {baseline.baseline}, unless gala-mpi eval --greedy finds the policy better"
         lines.append(f"below a baseline: {ending}, but {baseline.baseline_return:.4g} in {COMPARISONS_FILE}; {advice}")
     return lines
@@ -155,8 +158,6 @@ def is_like_eval(config: TrainConfig) -> bool:
 def _known_baselines(rank: Rank) -> list[Comparison]:
     """Those that were played in this environment. There are none if a resume has changed it."""
     info = rank.setup.info
-    if not is_like_eval(rank.config):
-        return []
     try:
         found = [one for one in read_comparisons(info.folder, info.run_id) if not one.changes]
         for segment in range(info.segment) if found else ():
