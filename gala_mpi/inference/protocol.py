@@ -177,10 +177,11 @@ def _environment(options: PlayOptions, before: EnvironmentConfig) -> Environment
     """The run's environment under this evaluation's rules: rewards are not clipped. Raises ConfigError."""
     given = {name: getattr(options, name) for name in ("noop_max", "sticky_actions")}
     changed = {name: value for name, value in given.items() if value is not None}
-    found = replace(before, clip_rewards=False, log_info=(*before.log_info, *options.log_info), **changed)
     # It imports Gymnasium, which takes a while.
     from gala_mpi.envs.kinds.registry import kind_of, other_kinds
 
+    keys = (*before.log_info, *kind_of(before).default_settings().get("log_info", ()), *options.log_info)
+    found = replace(before, clip_rewards=False, log_info=keys, **changed)
     kind_of(before).warn_of_settings()
     for name in changed:
         for kind in other_kinds(before):

@@ -6,11 +6,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.plants.plant_env import FAILED
 from gala_mpi.episode_means import info_means
 from gala_mpi.inference.actuation import Actuator, actuators_of
 from gala_mpi.inference.episodes import PlayedEpisode, shortfalls
 from gala_mpi.inference.estimates import Estimate, difference, estimate
 from gala_mpi.inference.protocol import Job
+from gala_mpi.units import count_of
 
 
 @dataclass(frozen=True)
@@ -98,6 +100,14 @@ def _ignored_seeds(one: Evaluation, ranks: int) -> Iterator[str]:
         yield f"{one.policy}: {fault}; if more should, the ranks repeat each other: {remedy}"
 
 
+def plant_failures(job: Job, one: Evaluation) -> Iterator[str]:
+    """A warning, if a task file's plant has failed in some of the episodes."""
+    failed = sum(bool(episode.values.get(FAILED)) for episode in one.episodes)
+    if failed and job.config.environment.is_task_file:
+        share = f"{failed:,} of {count_of(len(one.episodes), 'episode')}"
+        yield f"{one.policy}: the plant failed in {share}; a failure ends an episode with failure_reward"
+
+
 def caveats(job: Job, one: Evaluation, ranks: int = 1) -> Iterator[str]:
     """What makes the result, which so many `ranks` have played, say less than it seems to."""
     kind = kind_of(job.config.environment)
@@ -106,8 +116,10 @@ def caveats(job: Job, one: Evaluation, ranks: int = 1) -> Iterator[str]:
         yield from _ignored_seeds(one, ranks)
     if one.update == 0 and job.config.run.init_from is None:
         yield f"{one.policy}: the checkpoint is of update 0, so this policy is untrained"
+    yield from plant_failures(job, one)
+    unasked = kind.default_settings().get("log_info", ())
     for key in job.config.environment.log_info:
-        if key not in one.info:
+        if key not in one.info and key not in unasked:
             yield f"--log-info: no episode of {one.policy} gave a number as info[{key!r}]; check the key"
     for subject, text in shortfalls(one.episodes):
         if subject != "--max-episode-steps" or job.options.max_episode_steps is None:

@@ -25,7 +25,7 @@ from gala_mpi.inference.deployed import in_own_units
 from gala_mpi.inference.disturbances import Disturbed
 from gala_mpi.inference.episodes import longest_episode
 from gala_mpi.inference.protocol import Job
-from gala_mpi.inference.results import Evaluation
+from gala_mpi.inference.results import Evaluation, plant_failures
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.storage.comparisons import outcome
 from gala_mpi.storage.stress_tests import Row
@@ -166,6 +166,7 @@ def gathered(job: Job, label: str, shares: Sequence[Share]) -> tuple[list[Evalua
     """The results of all ranks in a variant, and its first failure or else the empty text.
 
     There are results only if all episodes were played: the mean of those that did not fail would flatter.
+    It warns of failures of a plant, whose episodes do count.
     """
     parts = [share[label] for share in shares if label in share]
     failure = ""
@@ -174,7 +175,10 @@ def gathered(job: Job, label: str, shares: Sequence[Share]) -> tuple[list[Evalua
         failure = f"{names}: {failures[min(failures)]}"
     played = [own for own, _ in parts]
     is_whole = sum(map(len, played)) == len(job.players) * job.options.episodes
-    return summarised(job, played) if is_whole else [], failure
+    results = summarised(job, played) if is_whole else []
+    for warning in (text for one in results for text in plant_failures(job, one)):
+        log.warning("%s: %s", label, warning)
+    return results, failure
 
 
 def as_row(family: str, label: str, results: Sequence[Evaluation], failure: str = "") -> Row:

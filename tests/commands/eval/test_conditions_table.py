@@ -89,3 +89,17 @@ def test_chosen_conditions_are_played_alone_and_not_stored(evaluate, run):
     assert not (run / "conditions.json").exists()
     played = gala_mpi.evaluate(run, "gauges:Gauge", episodes=1, baseline="zero", condition="dire")
     assert played.baselines["zero"].returns == [-30 * STEPS]
+
+
+def test_failures_of_a_plant_show_without_a_run_for_each_player_and_condition(evaluate, task, caplog):
+    tail = "[unseen_conditions.leaky]\nparameters.outflow = 3"
+    options = ["--env", task(tail=tail).file.path, "--episodes", "2", "--baseline", "1", "--baseline", "-1"]
+    found = json.loads(evaluate(*options, "--json").out)
+    assert [one["info"] for one in found["baselines"]] == [{"failed": 0}, {"failed": 1}]
+    assert [text.partition(";")[0] for text in caplog.messages if "failed" in text] == [
+        "baseline -1: the plant failed in 2 of 2 episodes",
+        "condition leaky: baseline 1: the plant failed in 2 of 2 episodes",
+        "condition leaky: baseline -1: the plant failed in 2 of 2 episodes",
+    ]
+    assert "mean failed" in evaluate(*options, "--max-episode-steps", "1").out
+    assert "--log-info" not in caplog.text
