@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from importlib import resources
 from pathlib import Path
 from string import Template
@@ -54,10 +54,11 @@ def write_sources(
     actions: Actions,
     period_s: float | None = None,
     limit: RateLimit | None = None,
+    sampling: Sequence[str] = (),
 ) -> list[Path]:
     """Write `out`, and the other two files beside it. Raises ConfigError, rather than replace the user's code."""
     fields, source = policy_source(prefix, config, policy, seen, actions, limit)
-    fields.update(signal_fields(prefix, seen, actions, period_s))
+    fields.update(signal_fields(prefix, seen, actions, period_s, sampling))
     header, alone, module = (filled(name, fields) for name in ("policy.h", "alone.c", "policy.f90"))
     files = {
         out: header + source + alone,

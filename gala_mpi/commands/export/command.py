@@ -98,11 +98,14 @@ def report(args: list[str]) -> str:
     from gala_mpi.commands.export.sampled import write_block, write_fmu
     from gala_mpi.envs.corrected import corrected_spaces
     from gala_mpi.envs.history import History
+    from gala_mpi.envs.plants.stored_task import sampling_notes
     from gala_mpi.envs.rate_limit import RateLimit
     from gala_mpi.inference.policy import make_again
 
     form = FORMATS[suffix]() if (suffix := out.suffix.lower()) in FORMATS else None
     observations, actions, notes = (_stored if stored else _environment)(config, options)
+    sampling = sampling_notes(options.run) if trained_config(options.run, RUN).environment.is_task_file else []
+    notes = [*sampling, *notes]
     policy = make_again(config, observations, actions, learned)
     observations, actions = _named(options.run, observations, actions, signals)
     if suffix in (FMU, MODELICA):
@@ -122,7 +125,9 @@ def report(args: list[str]) -> str:
     if form is None:
         # The stored spaces do without the wrappers, but a solver that is to run alone cannot.
         trained = replace(config, environment=trained_config(options.run, RUN).environment) if stored else config
-        files = write_sources(out, options.prefix, trained, policy, observations, actions, signals.period_s, limit)
+        files = write_sources(
+            out, options.prefix, trained, policy, observations, actions, signals.period_s, limit, sampling
+        )
         notes += order_notes(options.prefix, observations, actions)
         names = ", ".join(str(options.out.with_name(path.name)) for path in files)
         return "\n  ".join([f"{names}: {learned.name}, update {learned.update:,}", *notes])

@@ -1,4 +1,4 @@
-"""What a run keeps of its task: a copy of the file for people, and hashes by which a change is noticed. Local.
+"""What a run keeps of its task: a copy of the file, and hashes by which a change is noticed. Local.
 
 Rank 0 writes both at each start. Nothing in either is ever run, or taken as a path.
 """
@@ -10,10 +10,12 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from gala_mpi.config.conditions import NOMINAL
+from gala_mpi.envs.plants.task_file import read_sampling
 from gala_mpi.envs.plants.wiring import Task
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line, read_file, write_file
 from gala_mpi.formats import check_format
+from gala_mpi.signals import printable
 
 DIGESTS_FILE = "task.json"
 # Not task.toml: the user's own file may lie in the same folder.
@@ -55,6 +57,21 @@ def stored_conditions(run: Path) -> dict[str, object]:
     """The digests of the run's conditions of training, by name; none if it has no task. Raises UsageError."""
     stored = _read(run)
     return stored[1] if stored else {}
+
+
+def sampling_notes(run: Path) -> list[str]:
+    """How training differed from sampling the signals and holding the actions; nothing if it did not."""
+    try:
+        ramps, averaged = read_sampling(read_file(run / COPY_FILE, LARGEST_BYTES).decode())
+    except (OSError, ValueError):
+        return [f"the run's {COPY_FILE} cannot be read: see your task file for whether training held or ramped actions"]
+    notes = []
+    if ramps:
+        notes.append("training ramped linearly from the last action to the new one during each period: add that ramp")
+    if averaged:
+        names = printable(", ".join(averaged))
+        notes.append(f"these sensors were means over the period, if the case writes them at every time step: {names}")
+    return notes
 
 
 def _read(run: Path) -> tuple[dict[str, object], dict[str, object]] | None:

@@ -96,6 +96,17 @@ def read_task_file(path: Path, condition: Condition | None = None) -> TaskFile:
     )
 
 
+def read_sampling(text: str) -> tuple[bool, list[str]]:
+    """Whether a task's actions ramp, and which observed signals may be means over a period. Raises ValueError.
+
+    It opens none of the files that the `text` names.
+    """
+    top = _top_table(text, Path())
+    kind, section = _plant_section(top)
+    observed = {one.name for formula in _observed(top) for one in formula.references}
+    return kind.ramps_inputs, [name for name in kind.averaged_outputs(section) if name in observed]
+
+
 def _parse(text: str) -> dict[str, Any]:
     try:
         return parse_toml(text, 'write each key once, with a value such as 0.5, "text" or [0, 1]')
@@ -133,12 +144,17 @@ def _section(top: Table, title: str, keys: tuple[str, ...]) -> Table:
 
 
 def _model(top: Table, timing: Timing) -> PlantModel:
+    kind, section = _plant_section(top)
+    return kind(section, timing)
+
+
+def _plant_section(top: Table) -> tuple[type[PlantModel], Table]:
     named = [name for name in PLANTS if name in top]
     if len(named) != 1:
         lines = " or ".join(f'{name} = "PATH"' for name in PLANTS)
         raise ValueError(f"it must name one plant, by a line {lines}; gala-mpi inspect PATH writes a draft")
     kind = plant_kind(named[0])
-    return kind(_section(top, named[0], kind.keys), timing)
+    return kind, _section(top, named[0], kind.keys)
 
 
 def _timing(top: Table) -> Timing:

@@ -17,7 +17,7 @@ from gala_mpi.envs.plants.openfoam.case import Case, Snapshot, files_below, name
 from gala_mpi.envs.plants.openfoam.draft import draft_task
 from gala_mpi.envs.plants.openfoam.entries import read_entries
 from gala_mpi.envs.plants.openfoam.foam_file import read_dictionary, word
-from gala_mpi.envs.plants.openfoam.sensors import read_sensors
+from gala_mpi.envs.plants.openfoam.sensors import column_sensors, read_sensors
 from gala_mpi.envs.plants.openfoam.simulation import Coupling, FoamPlant, Start
 from gala_mpi.envs.plants.plant import TIME, Plant, PlantModel, Timing, Variable
 from gala_mpi.envs.plants.tables import Table, as_number, wrong
@@ -94,6 +94,11 @@ class FoamModel(PlantModel):
     def open(self, inputs: Sequence[str], outputs: Sequence[str], timing: Timing, instance: Instance) -> Plant:
         """Copy the case into the instance's folder, and try the solver."""
         return FoamPlant(self._coupling, inputs, outputs, timing, instance)
+
+    @classmethod
+    def averaged_outputs(cls, section: Table) -> list[str]:
+        """The sensors that read the case's own function objects."""
+        return column_sensors(section)
 
     @classmethod
     def draft(cls, path: Path) -> str | None:

@@ -48,8 +48,7 @@ def read_sensors(section: Table, snapshot: Snapshot) -> dict[str, Sensor]:
     """All sensors by name. The probes of one field share a function object."""
     sensors: dict[str, Sensor] = {}
     probes: dict[str, int] = {}
-    for name, values in section.section("sensors").items():
-        table = Table(f"{section.title}.sensors.{name}", values, KEYS, section.folder)
+    for name, table in _tables(section).items():
         is_probe = any(key in table for key in PROBE_KEYS)
         if is_probe == any(key in table for key in COLUMN_KEYS):
             raise ValueError(f"[{table.title}] needs either field and at, or function and column")
@@ -67,6 +66,18 @@ def read_sensors(section: Table, snapshot: Snapshot) -> dict[str, Sensor]:
             function = _word(table, "function", '"forces"')
             sensors[name] = Sensor(name, function, _column(table), file, row, component, unit)
     return sensors
+
+
+def column_sensors(section: Table) -> list[str]:
+    """The names of those that are no probes."""
+    return [name for name, table in _tables(section).items() if "function" in table]
+
+
+def _tables(section: Table) -> dict[str, Table]:
+    return {
+        name: Table(f"{section.title}.sensors.{name}", values, KEYS, section.folder)
+        for name, values in section.section("sensors").items()
+    }
 
 
 def _word(table: Table, key: str, example: str) -> str:
