@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
+from gala_mpi.config.action_changes import changes_in_words, same_changes
 from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.storage.run_folder import trained_config
@@ -95,11 +96,16 @@ def configuration(
 
 def _with_own_limit(played: EnvironmentConfig) -> EnvironmentConfig:
     """With the initial action that the environment declares. Raises ConfigError if it has another rate limit."""
-    own = _kind_of(played).limit_settings()
-    if own and not played.max_action_change:
+    trained = played.max_action_change
+    declared = _kind_of(replace(played, max_action_change=(), initial_action=())).limit_settings()
+    if declared and not trained:
         remedy = "leave it out there, or train a policy under it"
         raise ConfigError.because("env", f"{played.env} has a rate limit, but the run was trained without; {remedy}")
-    return replace(played, **own)
+    if declared and not same_changes(trained, changes := declared["max_action_change"]):
+        allowed = f"{played.env} allows changes of {changes_in_words(changes)} in a period"
+        fault = f"{allowed}, but the run was trained with {changes_in_words(trained)}"
+        raise ConfigError.because("env", f"{fault}; restore its [max_rates], or train a policy under the new ones")
+    return replace(played, **_kind_of(played).limit_settings())
 
 
 def _kind_of(environment: EnvironmentConfig) -> Kind:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from gala_mpi.storage.comparisons import WORSE
-from gala_mpi.storage.stress_tests import Row, StressTest
+from gala_mpi.storage.stress_tests import Row, StressTest, listed
 from gala_mpi.units import rounded
 
 TRAINED = "trained"
@@ -51,4 +51,4 @@ class ConditionTest(StressTest):
         for row in self.conditions:
             for name in self.baselines_with(row, WORSE):
                 defeats.setdefault(name, []).append(self.title(row))
-        return [f"It is behind {name} in {' and '.join(titles)}." for name, titles in defeats.items()]
+        return [f"It is behind {name} in {listed(titles)}." for name, titles in defeats.items()]

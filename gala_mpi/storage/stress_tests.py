@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
@@ -18,6 +19,12 @@ from gala_mpi.storage.comparisons import BETTER, EQUAL, UNDECIDED, WORSE
 FORMAT = 1
 LARGEST_BYTES = 2**22
 UNDISTURBED = "none"
+
+
+def listed(names: Sequence[str]) -> str:
+    """At least one name, as in "a, b and c"."""
+    *others, last = names
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 @dataclass(frozen=True)
@@ -73,7 +80,7 @@ class StressTest:
             return "unknown: an episode failed"
         for outcome, words in ((WORSE, "behind"), (UNDECIDED, "undecided against"), (EQUAL, "equal to")):
             if names := self.baselines_with(condition, outcome):
-                return f"{words} {' and '.join(names)}"
+                return f"{words} {listed(names)}"
         return "ahead" if condition.outcomes else ""
 
     def failures(self) -> list[str]:

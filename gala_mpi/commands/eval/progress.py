@@ -45,7 +45,9 @@ class Progress:
         """Around each step, which follows so many of its episode: each simulator's call must end."""
         if self._speaks and time.monotonic() > self._next_s:
             self._next_s = time.monotonic() + PROGRESS_EVERY_S
-            done = f"{self.played:,} of {self._episodes:,} episodes of rank 0"
+            done = (
+                f"this process has played {self.played:,} of its {self._episodes:,} episodes, any baselines' included"
+            )
             output.complain(f"{self._prefix}{done}; {steps:,} steps into the next")
         complaint = f"a simulator: no answer within {self._timeout_s:g} s (the run's --simulator-timeout-s)"
         with self._watchdog.limit(self._timeout_s, self._prefix + complaint, renewed=True):

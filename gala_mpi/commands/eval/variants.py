@@ -28,7 +28,7 @@ from gala_mpi.inference.protocol import Job
 from gala_mpi.inference.results import Evaluation, plant_failures
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.storage.comparisons import outcome
-from gala_mpi.storage.stress_tests import Row
+from gala_mpi.storage.stress_tests import Row, listed
 from gala_mpi.units import count_of, duration
 from gala_mpi.user_code import one_line
 
@@ -171,7 +171,7 @@ def gathered(job: Job, label: str, shares: Sequence[Share]) -> tuple[list[Evalua
     parts = [share[label] for share in shares if label in share]
     failure = ""
     if failures := {number: text for _, own in parts for number, text in own.items()}:
-        names = " and ".join(job.players[number] for number in sorted(failures))
+        names = listed([job.players[number] for number in sorted(failures)])
         failure = f"{names}: {failures[min(failures)]}"
     played = [own for own, _ in parts]
     is_whole = sum(map(len, played)) == len(job.players) * job.options.episodes

@@ -38,7 +38,7 @@ def _changes(task: Task, given: tuple[float, ...]) -> tuple[float, ...]:
     own = tuple(min(file.max_rates.get(name, math.inf) * file.timing.period_s, UNLIMITED) for name in file.actions)
     if given and not same_changes(given, own):
         fault = f"[max_rates] in {file.path} allows {changes_in_words(own)} in a period, but the flag or the run has"
-        remedy = "leave the flag out; a trained policy needs the limits that it was trained with"
+        remedy = "leave out the flag if you gave it; a trained policy needs the [max_rates] that it was trained with"
         raise ConfigError.because("max_action_change", f"{fault} {changes_in_words(given)}; {remedy}")
     return own
 

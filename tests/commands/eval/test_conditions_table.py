@@ -52,7 +52,7 @@ def test_the_table_has_each_condition_and_stress_plays_the_first(evaluate, task)
     assert stressed["actions 1 period late"] == [-15, -9]
     said = evaluate(*options).out
     assert "The worst condition is long (unseen), with a mean return of -35" in said
-    assert "It is behind baseline 0.5 in nominal and geared and long (unseen)." in said
+    assert "It is behind baseline 0.5 in nominal, geared and long (unseen)." in said
     with pytest.raises(UsageError, match="a condition of training has this name"):
         evaluate(*options, "--unseen-condition", "nominal:duration=2")
 

@@ -257,3 +257,9 @@ def test_a_sensor_that_is_steady_within_an_episode_gets_noise_by_all_episodes(ev
     monkeypatch.setattr(stress_command, "make_plan", plan)
     evaluate(*RAMP, "--baseline", "4", "--simulators", "2")
     assert plans[0].variants[0].deviations == pytest.approx([0, np.std(shown[:15])])
+
+
+def test_progress_does_not_count_the_episodes_of_baselines_as_those_of_a_policy(evaluate, monkeypatch):
+    monkeypatch.setattr("gala_mpi.commands.eval.progress.PROGRESS_EVERY_S", -1)
+    said = evaluate(*QUICK, "--baseline", "1").err
+    assert "2 of its 4 episodes, any baselines' included" in said and "rank 0" not in said

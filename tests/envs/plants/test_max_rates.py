@@ -60,7 +60,7 @@ def test_a_policy_plays_another_task_from_its_start_but_not_under_other_limits(t
     limited, free = settings_of(task(**KEYS)), settings_of(task(**KEYS | {"max_rates": None}))
     assert played(limited) == limited.environment
     assert played(limited, parameters="{ inflow = 1 }").initial_action == (1, 1)
-    with pytest.raises(ConfigError, match="trained with"):
+    with pytest.raises(ConfigError, match=r"^--env: .* 0.2 inf .* trained with 0.5 inf; restore its \[max_rates\]"):
         played(limited, max_rates="{ inflow = 0.1 }")
     with pytest.raises(ConfigError, match="trained without"):
         played(free)
