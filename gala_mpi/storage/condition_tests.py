@@ -29,14 +29,25 @@ class ConditionTest(StressTest):
         return f"{row.label} ({UNSEEN})" if row.family == UNSEEN else row.label
 
     @property
-    def worst(self) -> Row:
-        """The first condition in which an episode failed, or else that of the first player's lowest mean return."""
-        failed = [one for one in self.conditions if one.failure or not one.returns]
-        return failed[0] if failed else min(self.conditions, key=lambda one: one.returns[0])
+    def worst(self) -> Row | None:
+        """The first condition in which an episode failed, or else that of the first player's lowest mean return.
+
+        Returns of different durations name none, not even per step: a start's transient weighs more in a short episode.
+        """
+        if failed := [one for one in self.conditions if one.failure or not one.returns]:
+            return failed[0]
+        return min(self.conditions, key=lambda one: one.returns[0]) if len(self._durations) <= 1 else None
+
+    @property
+    def _durations(self) -> list[int]:
+        return sorted({one.steps for one in self.conditions if one.steps})
 
     def worst_line(self) -> str:
         """A sentence that names it."""
         worst = self.worst
+        if worst is None:
+            span = f"{self._durations[0]:,} to {self._durations[-1]:,} steps"
+            return f"The conditions differ in duration ({span}), so their returns do not tell which is the worst."
         if worst.failure or not worst.returns:
             return f"The worst condition is {self.title(worst)}, where an episode failed."
         return f"The worst condition is {self.title(worst)}, with a mean return of {rounded(worst.returns[0])}."

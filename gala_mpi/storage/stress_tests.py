@@ -33,7 +33,8 @@ class Row:
 
     Both are empty if it was `skipped`, which says why. Those of a `family` follow each other, the mildest first.
     `failure` names the players that met an error, and the first error. Both are empty then too, unless restarted
-    simulators have played other episodes instead.
+    simulators have played other episodes instead. `steps` is the duration of an operating condition's episodes, or 0
+    if that is not known.
     """
 
     family: str
@@ -42,6 +43,7 @@ class Row:
     outcomes: tuple[str, ...] = ()
     skipped: str = ""
     failure: str = ""
+    steps: int = 0
 
 
 @dataclass(frozen=True)
@@ -145,4 +147,5 @@ def _condition(given: Any, players: int) -> Row:
     is_whole = len(returns) in counts and all(map(math.isfinite, returns))
     if not is_whole or len(outcomes) >= players or set(outcomes) - {BETTER, WORSE, UNDECIDED, EQUAL}:
         raise ValueError("a condition's results do not fit the players")
-    return Row(str(given["family"]), str(given["label"]), returns, outcomes, skipped, failure)
+    steps = int(given.get("steps", 0))
+    return Row(str(given["family"]), str(given["label"]), returns, outcomes, skipped, failure, steps)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from gala_mpi.commands.eval.variants import Share, Variant, as_row, gathered
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.config.conditions import Condition
 from gala_mpi.envs.conditions import in_condition
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.inference.protocol import Job
 from gala_mpi.inference.results import Evaluation
 from gala_mpi.storage.condition_tests import TRAINED, UNSEEN, ConditionTest
+from gala_mpi.storage.stress_tests import Row
 
 
 def variants_of(job: Job, environment: EnvironmentConfig) -> list[Variant]:
@@ -22,9 +25,22 @@ def variants_of(job: Job, environment: EnvironmentConfig) -> list[Variant]:
 def as_test(job: Job, plain: Sequence[Evaluation], shares: Sequence[Share]) -> ConditionTest:
     """The results of all ranks together."""
     first, *others = job.conditions
-    rows = [as_row(_family(first), first.name, plain)]
-    rows += [as_row(_family(one), one.name, *gathered(job, _label(one), shares)) for one in others]
+    rows = [_row(job, first, plain)]
+    rows += [_row(job, one, *gathered(job, _label(one), shares)) for one in others]
     return ConditionTest(tuple(job.players), tuple(rows), job.options.greedy, job.options.episodes)
+
+
+def _row(job: Job, condition: Condition, results: Sequence[Evaluation], failure: str = "") -> Row:
+    row = as_row(_family(condition), condition.name, results, failure)
+    return replace(row, steps=_duration(job, condition, results))
+
+
+def _duration(job: Job, condition: Condition, results: Sequence[Evaluation]) -> int:
+    """The limit of its episodes' steps; without one, the length that they all have; or else 0."""
+    if limit := kind_of(in_condition(job.config.environment, condition)).longest_episode():
+        return min(limit, job.options.max_episode_steps or limit)
+    lengths = {episode.length for one in results for episode in one.episodes}
+    return lengths.pop() if len(lengths) == 1 else 0
 
 
 def _label(condition: Condition) -> str:

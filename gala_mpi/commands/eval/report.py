@@ -109,7 +109,7 @@ def as_json(
         about["conditions"] = {
             "players": condition_test.players,
             "conditions": list(map(asdict, condition_test.conditions)),
-            "worst": condition_test.worst.label,
+            "worst": condition_test.worst.label if condition_test.worst else None,
         }
     if stress_test:
         about["stress"] = {"players": stress_test.players, "conditions": list(map(asdict, stress_test.conditions))}

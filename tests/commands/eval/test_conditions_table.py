@@ -51,7 +51,10 @@ def test_the_table_has_each_condition_and_stress_plays_the_first(evaluate, task)
     stressed = {one["label"]: one["returns"] for one in json.loads(printed)["stress"]["conditions"]}
     assert stressed["actions 1 period late"] == [-15, -9]
     said = evaluate(*options).out
-    assert "The worst condition is long (unseen), with a mean return of -35" in said
+    assert "The conditions differ in duration (3 to 5 steps)" in said and "The worst condition is" not in said
+    assert json.loads(printed)["conditions"]["worst"] is None
+    alike = evaluate(*options, "--env-kwargs", "duration=6").out
+    assert "The worst condition is geared, with a mean return of -27" in alike
     assert "It is behind baseline 0.5 in nominal, geared and long (unseen)." in said
     with pytest.raises(UsageError, match="a condition of training has this name"):
         evaluate(*options, "--unseen-condition", "nominal:duration=2")
@@ -103,3 +106,10 @@ def test_failures_of_a_plant_show_without_a_run_for_each_player_and_condition(ev
     ]
     assert "mean failed" in evaluate(*options, "--max-episode-steps", "1").out
     assert "--log-info" not in caplog.text
+
+
+def test_durations_that_only_the_simulator_knows_are_not_ranked_but_early_ends_are(evaluate):
+    options = ["--episodes", "2", "--baseline", "4", "--unseen-condition", "brief:ends_after=1"]
+    said = evaluate("--env", "ramps:Ramp", "--condition", "usual:ends_after=3", *options).out
+    assert "The conditions differ in duration (1 to 3 steps)" in said
+    assert "The worst condition is brief" in evaluate("--env", "Ramp-v0", "--import", "ramps", *options).out
