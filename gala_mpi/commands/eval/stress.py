@@ -64,10 +64,9 @@ def _variant(evaluation: RankEvaluation, disturbance: Disturbance, deviations: A
         return variant
     kind = kind_of(evaluation.environment)
     steps = disturbance.length * longest
-    longer = kind.with_episodes_of(steps)
     if longest < min(kind.longest_episode() or math.inf, evaluation.rules.max_steps):
         raise ValueError(OWN_END)
-    return replace(variant, environment=longer, max_steps=steps)
+    return replace(variant, environment=kind.with_episodes_of(steps), max_steps=steps)
 
 
 def as_test(job: Job, plan: Plan, undisturbed: Sequence[Evaluation], shares: Sequence[Share]) -> StressTest:

@@ -130,12 +130,30 @@ class TaskFileKind(Kind):
         return task.lasting(options[DURATION]) if DURATION in options else task
 
     def with_episodes_of(self, steps: int) -> EnvironmentConfig:
-        """The series must be long enough for that."""
+        """The series must be long enough for that, from some of an evaluation's starts."""
         task = self._task
         duration_s = steps * task.file.timing.period_s
-        task.lasting(duration_s)
+        config = self.config
+        try:
+            task.lasting(duration_s)
+        except ValueError:
+            if (starts := task.starts_fitting(duration_s)) is None:
+                raise
+            config = self._starting_within(*starts)
+            if starts != task.series_starts(evaluation=True):
+                log.warning(
+                    "episodes of %g s start only within [%g, %g] s, so that they fit the series", duration_s, *starts
+                )
         others = [text for text in self.config.env_kwargs if keyword(text, Instance())[0] not in (DURATION, RECORD)]
-        return replace(self.config, max_episode_steps=None, env_kwargs=(*others, f"{DURATION}={duration_s!r}"))
+        return replace(config, max_episode_steps=None, env_kwargs=(*others, f"{DURATION}={duration_s!r}"))
+
+    def _starting_within(self, low_s: float, high_s: float) -> EnvironmentConfig:
+        """The settings of the first condition alone, with this range of starts in the series."""
+        first = self.conditions()[0]
+        changes = {change.partition("=")[0]: change for change in first.changes}
+        changes |= {key: f"{key}={[low_s, high_s]}" for key in ("series.start", "series.evaluation_start")}
+        narrowed = replace(first, changes=tuple(changes.values()))
+        return replace(self.config, condition=narrowed.texts, unseen_condition=())
 
     def warn_of_settings(self) -> None:
         """Name inputs that nothing sets, and units that differ."""

@@ -46,10 +46,15 @@ class Series:
             digest.update(self._columns[name])
         return digest.hexdigest()
 
+    @property
+    def end_s(self) -> float:
+        """The time of the last row."""
+        return self._times[-1]
+
     def starts(self, before_s: float, after_s: float, *, evaluation: bool) -> tuple[float, float]:
         """The range of an episode's start, if it needs values from so long before that until so long after it."""
         earliest = self._times[0] + before_s
-        latest = self._times[-1] - after_s
+        latest = self.end_s - after_s
         if latest + self._slack_s < earliest:
             raise ValueError(
                 f"[series] {self.path.name} covers {self._times[-1] - self._times[0]:g} s, but an episode with its "

@@ -108,6 +108,16 @@ class Task:
         shifts = [0.0, *(one.shift_s for one in self.from_series)]
         return self.file.series.starts(-min(shifts), timing.total_s + max(shifts), evaluation=evaluation)
 
+    def starts_fitting(self, duration_s: float) -> tuple[float, float] | None:
+        """The part of an evaluation's `series_starts` from which so long an episode fits the series, if any."""
+        if self.file.series is None:
+            return None
+        timing = self.file.timing
+        forecast_s = max([0.0, *(one.shift_s for one in self.from_series)])
+        latest = self.file.series.end_s - (timing.warm_up_periods * timing.period_s + duration_s + forecast_s)
+        low, high = self.series_starts(evaluation=True)
+        return (low, min(high, latest)) if low <= latest else None
+
     @property
     def holds_out(self) -> bool:
         """Whether evaluations start elsewhere than training, in the series or in the plant."""

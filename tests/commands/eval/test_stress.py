@@ -92,6 +92,15 @@ def test_a_task_file_gets_a_longer_duration_if_its_series_allows(evaluate, task)
     assert "data.csv" in conditions(evaluate(*options, "--stress").out)["episodes twice as long"]
 
 
+@pytest.mark.parametrize(("start", "warns"), [("[10, 24]", True), ("[10, 18]", False)])
+def test_longer_episodes_start_where_they_fit_the_series(evaluate, task, caplog, start, warns):
+    series = f'{{ file = "data.csv", start = [0, 20], evaluation_start = {start}, interpolation = "hold" }}'
+    path = task("time,wind\n0,0\n10,1\n30,1\n", series=series, reward='"wind"').file.path
+    found = conditions(evaluate("--env", path, "--baseline", "zero", "--episodes", "4", "--stress", "--json").out)
+    assert (found["none"], found["episodes twice as long"]) == ([3], [6])
+    assert ("episodes of 12 s start only within [10, 18] s" in caplog.text) == warns
+
+
 class Echo(Baseline):
     def act(self, observations, where):
         return observations.copy()
