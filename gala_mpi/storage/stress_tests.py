@@ -34,7 +34,7 @@ class Row:
     Both are empty if it was `skipped`, which says why. Those of a `family` follow each other, the mildest first.
     `failure` names the players that met an error, and the first error. Both are empty then too, unless restarted
     simulators have played other episodes instead. `steps` is the duration of an operating condition's episodes, or 0
-    if that is not known.
+    if that is not known. A `note` is what its label leaves unsaid.
     """
 
     family: str
@@ -44,6 +44,7 @@ class Row:
     skipped: str = ""
     failure: str = ""
     steps: int = 0
+    note: str = ""
 
 
 @dataclass(frozen=True)
@@ -84,6 +85,10 @@ class StressTest:
             if names := self.baselines_with(condition, outcome):
                 return f"{words} {listed(names)}"
         return "ahead" if condition.outcomes else ""
+
+    def notes(self) -> list[str]:
+        """The rows' notes, each once."""
+        return list(dict.fromkeys(one.note for one in self.conditions if one.note))
 
     def failures(self) -> list[str]:
         """A line for each condition under which an episode failed."""
@@ -148,4 +153,5 @@ def _condition(given: Any, players: int) -> Row:
     if not is_whole or len(outcomes) >= players or set(outcomes) - {BETTER, WORSE, UNDECIDED, EQUAL}:
         raise ValueError("a condition's results do not fit the players")
     steps = int(given.get("steps", 0))
-    return Row(str(given["family"]), str(given["label"]), returns, outcomes, skipped, failure, steps)
+    note = str(given.get("note", ""))
+    return Row(str(given["family"]), str(given["label"]), returns, outcomes, skipped, failure, steps, note)

@@ -225,7 +225,7 @@ def _on_stress(test: StressTest) -> list[str]:
             ending.append("Where it is undecided, it may be behind: raise --episodes.")
         if not ending and not test.failures():
             ending = ["Under no disturbance does it fall behind a baseline."]
-    return [*test.failures(), *ending]
+    return [*test.notes(), *test.failures(), *ending]
 
 
 def _table(rows: list[list[str]]) -> list[str]:

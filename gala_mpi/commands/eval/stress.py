@@ -10,23 +10,25 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gala_mpi.commands.eval.rank_evaluation import RankEvaluation
+from gala_mpi.commands.eval.report import MOST_ACTUATORS
 from gala_mpi.commands.eval.variants import Share, Variant, as_row, gathered
-from gala_mpi.envs.disturbances import DISTURBANCES, Disturbance, Spread, obstacle
+from gala_mpi.envs.disturbances import DISTURBANCES, Disturbance, Spread, obstacle, rest_of
 from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.envs.spaces import Array
+from gala_mpi.envs.spaces import Actions, Array
 from gala_mpi.inference.protocol import Job
 from gala_mpi.inference.results import Evaluation
-from gala_mpi.storage.stress_tests import UNDISTURBED, Row, StressTest
+from gala_mpi.storage.stress_tests import UNDISTURBED, Row, StressTest, listed
 
 OWN_END = "the episodes end by themselves"
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The `variants` to play, and the reason for each disturbance that is `skipped`."""
+    """The `variants` to play, the reason for each disturbance that is `skipped`, and the note on other gains."""
 
     variants: Sequence[Variant]
     skipped: Mapping[Disturbance, str]
+    gain_note: str
 
 
 def make_plan(
@@ -41,7 +43,17 @@ def make_plan(
             variants.append(_variant(evaluation, one, deviations, _longest(results)))
         except ValueError as error:
             skipped[one] = str(error)
-    return Plan(variants, skipped)
+    return Plan(variants, skipped, _gain_note(evaluation.simulators.current.actions))
+
+
+def _gain_note(actions: Actions) -> str:
+    """Names the actuators whose gain does not scale from 0; empty if there are none."""
+    rests = [] if actions.choices else rest_of(actions).ravel().tolist()
+    named = [f"{rest:g} for {actions.signal(index).label}" for index, rest in enumerate(rests) if rest]
+    if len(named) > MOST_ACTUATORS:
+        named[MOST_ACTUATORS:] = [f"likewise for {len(named) - MOST_ACTUATORS:,} more"]
+    meaning = "An actuator's percentage scales its distance from the middle of a range without 0"
+    return f"{meaning}: from {listed(named)}." if named else ""
 
 
 def _deviations(by_episode: Mapping[int, Spread]) -> Array:
@@ -77,9 +89,11 @@ def as_test(job: Job, plan: Plan, undisturbed: Sequence[Evaluation], shares: Seq
         skipped = plan.skipped.get(one, "")
         if one.length > 1 and results and not failure and _longest(results) <= _longest(undisturbed):
             skipped = OWN_END
-        rows.append(
-            Row(one.family, one.label, skipped=skipped) if skipped else as_row(one.family, one.label, results, failure)
-        )
+        if skipped:
+            rows.append(Row(one.family, one.label, skipped=skipped))
+        else:
+            row = as_row(one.family, one.label, results, failure)
+            rows.append(row if one.gain == 1 else replace(row, note=plan.gain_note))
     return StressTest(tuple(job.players), tuple(rows), job.options.greedy, job.options.episodes)
 
 

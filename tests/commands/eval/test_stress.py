@@ -80,6 +80,15 @@ def test_a_range_without_zero_scales_about_its_middle_and_an_own_end_is_not_leng
     assert found["episodes twice as long"] == "the episodes end by themselves"
 
 
+def test_the_table_says_from_where_a_gain_scales_unless_that_is_zero(evaluate, task):
+    def table(inflow):
+        path = task(actions=f"{{ inflow = {inflow}, outflow = [0, 1] }}").file.path
+        return evaluate("--env", path, "--baseline", "1,0", "--episodes", "2", "--stress").out
+
+    assert table("[1, 4]").count("middle of a range without 0: from 2.5 for inflow [m/s].") == 1
+    assert "middle" not in table("[0, 4]")
+
+
 def test_a_task_file_gets_a_longer_duration_if_its_series_allows(evaluate, task):
     path = task().file.path
     options = ["--env", path, "--baseline", "zero", "--episodes", "1", "--json"]
