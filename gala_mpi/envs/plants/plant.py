@@ -39,7 +39,7 @@ class Variable:
 
     An `input` can be set at any time, a `parameter` only at an episode's start, and an `output` never. `start` is its
     value unless it is set. `advice` tells a user who tries to set an output what to do instead. One that
-    `is_copy` of another, under a name that a tool has made up, may be used but is never offered.
+    `is_copy` of another, under a name that a tool has made up, may be used but is never offered as a signal.
     """
 
     role: Literal["input", "parameter", "output"]

@@ -200,3 +200,10 @@ def test_openmodelicas_copies_of_outputs_are_not_offered(monkeypatch):
         load_task(write_task(Path(), observe='["tank_level"]'))
     assert "outputAlias" not in str(refusal.value)
     load_task(write_task(Path(), observe='["_D_outputAlias_tank_level"]'))
+
+
+def test_a_copy_that_sets_the_start_of_an_output_says_so(monkeypatch):
+    copy = ("_D_outputAlias_level", "Real", 'initial="exact"', 'start="0"')
+    monkeypatch.setattr(tank_fmu, "VARIABLES", [*tank_fmu.VARIABLES, copy])
+    write_fmu("tank.fmu")
+    assert "# _D_outputAlias_level = 0  # the start value of level" in inspect.report(["tank.fmu"])

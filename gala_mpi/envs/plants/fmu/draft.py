@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from gala_mpi.envs.plants.drafts import as_key, joined, quoted
-from gala_mpi.envs.plants.fmu.archive import CO_SIMULATION, MODEL_EXCHANGE, Archive
+from gala_mpi.envs.plants.fmu.archive import CO_SIMULATION, MODEL_EXCHANGE, OUTPUT_ALIAS, Archive
 from gala_mpi.envs.plants.formula import as_written
 from gala_mpi.envs.plants.task_file import TASK_FORMAT
 from gala_mpi.text_files import excerpt
@@ -116,5 +116,8 @@ def _rest(names: Sequence[str]) -> Iterator[str]:
 
 def _comment(archive: Archive, name: str) -> str:
     unit = archive.variables[name].unit
-    words = f"{f'[{unit}]' if unit else ''} {excerpt(archive.declarations[name].description or '')}".split()
+    description = archive.declarations[name].description or ""
+    if archive.variables[name].is_copy:
+        description = f"the start value of {name.removeprefix(OUTPUT_ALIAS)}"
+    words = f"{f'[{unit}]' if unit else ''} {excerpt(description)}".split()
     return f"  # {' '.join(words)}" if words else ""
