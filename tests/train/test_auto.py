@@ -72,7 +72,7 @@ def read(size=1, base=None, dry=False, **given):
 
 
 def chosen(**given):
-    found = read(**{"algorithm": "auto", "env": "test_auto:Plant", "total_steps": 500} | given)
+    found = read(**{"algorithm": "auto", "env": "test_auto:Plant", "total_steps": 5000} | given)
     (line,) = [note for note in found.notes if note.startswith("auto: ")]
     assert line.startswith(f"auto: {found.settings.config.learner.algorithm}") and "\n" not in line
     return found.settings.config.learner.algorithm, line
@@ -81,8 +81,9 @@ def chosen(**given):
 @pytest.mark.parametrize(
     ("steps", "ranks", "step_s", "falls", "time_limit_s", "expected"),
     [
-        (1000, 1, 1e-6, False, None, "model-based"),
-        (1000, 1, 1e-6, True, None, "sac"),
+        (5000, 1, 1e-6, False, None, "model-based"),
+        (5000, 1, 1e-6, True, None, "sac"),
+        (2000, 1, 1e-6, True, None, "model-based"),
         (50_000, 1, 10.0, True, 60, "ppo"),
         (50_000, 256, 10.0, False, None, "model-based"),
         (None, 1, 1e-4, True, None, "ppo"),
@@ -103,6 +104,7 @@ def test_a_budget_decides_or_else_the_time_of_a_step(steps, ranks, step_s, falls
         ({"env_kwargs": ("lengths=[3]",)}, "model-based", "no episode terminated early"),
         ({"env_kwargs": ("lengths=[3,5]",)}, "sac", "episodes terminate early"),
         ({"env_kwargs": ("lengths=[3]",), "max_episode_steps": 9}, "sac", "episodes terminate early"),
+        ({"env_kwargs": ("lengths=[3,5]",), "total_steps": 500}, "model-based", "and for SAC"),
         ({"env": "CartPole-v1"}, "ppo", "the spaces rule out sac and model-based"),
         ({"clip_range": 0.1}, "ppo", "sac has no --clip-range"),
         ({"tau": 0.1, "total_steps": 10**6}, "sac", "ppo has no --tau"),
