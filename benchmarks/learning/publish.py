@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import functools
 import json
+import math
 import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -19,26 +20,26 @@ from functools import partial
 from itertools import chain
 from pathlib import Path
 from statistics import median
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from harness.launch import ROOT
 from real_plants import curves, records
 from suite import budget_tables
-from suite.peers import DROQ, SMALL_DROQ
+from suite.peers import DROQ
+from suite.published import RESULTS, markdown
 from suite.results import PEER, aggregate, read, tables
 from suite.tasks import DISCRETE, FURTHER_TASKS, TASKS
+from suite.time_tables import race, straggler_table, time_table, time_with_8_table
 
 from gala_mpi.units import count_of
 
-ROOT = Path(__file__).resolve().parents[2]
-RESULTS = ROOT / "benchmarks" / "results"
 DOCS = ROOT / "docs"
 PAGES = [ROOT / "README.md", DOCS / "model-based.md", DOCS / "cylinder.md", *sorted(DOCS.glob("results/*.md"))]
 MARKED = re.compile(
     r"(?P<comment><!-- generated: (?P<name>[^>]+?) -->(?:\n\n)?)"
     r"(?:\|.*(?:\n\|.*)*|-?\d+\.\d+(?: to -?\d+\.\d+)?)?"
 )
-SEEDS = (1, 2, 3)
 
 HELD_OUT = [name for name, task in TASKS.items() if task.held_out]
 CONTINUOUS = [name for name in HELD_OUT if name not in DISCRETE]
@@ -83,23 +84,16 @@ PEER_SAC = Side("suite-sac-long", f"{PEER} SAC")
 PEER_SHORT_SAC = Side("suite-sac", f"{PEER} SAC")
 PEER_DROQ = Side("suite-droq", DROQ)
 
-# The name and the ranks of each program of time_to_policy.py, by its title.
-OURS = {"gala-mpi's SAC": ("sac", 32), "gala-mpi's PPO": ("ppo", 32), "gala-mpi's SAC, one simulator": ("sac", 1)}
-PEERS = {
-    "SBX's DroQ": ("sbx-droq", 1),
-    "SBX's TQC": ("sbx-tqc", 1),
-    "SBX's SAC": ("sbx-sac", 1),
-    "stable-baselines3's SAC": ("sb3-sac", 1),
+# The task, the label and the budget's factor of each row.
+FILM_RUNS = {
+    "50,000": ("film", "ppo", 1.0),
+    "200,000": ("film", "ppo", 4.0),
+    "50,000, an agent for each jet": ("filmagents", "default", 1.0),
+    "50,000, an agent for each jet, lambda 0.9": ("filmagents", "agents", 1.0),
 }
-# The same for the runs with 8 simulators, and the titles of their tasks.
-WITH_8 = {
-    "gala-mpi's model-based": ("model-based", 8),
-    "gala-mpi's SAC": ("sac", 8),
-    "SBX's DroQ": (DROQ, 1),
-    "SBX's DroQ, small": (SMALL_DROQ, 1),
-    "MBPO, small": (records.MBPO, 1),
-}
-TASKS_WITH_8 = {"pendulum": "Pendulum", "heater": "Heater", "cstr": "Cstr"}
+MUJOCO = {"hopper": "Hopper", "walker": "Walker2d", "halfcheetah": "HalfCheetah"}
+# Means of ten seeds; docs/results/sac.md has the sources.
+PUBLISHED = {"SimbaV2": (1050, 601, 5887), "CrossQ": (1421, 1096, 6345), "DR.Q": (1987, 1658, 8114)}
 MESH_RECIPES = {
     records.NO_CONTROL: "no control",
     records.CONTROLLER: "the P controller",
@@ -109,11 +103,6 @@ MESH_RECIPES = {
     "medium:1000 fine:240": "1,000 on 2,386 cells, then 240 fine ones",
     "fine:240": "240 fine ones alone",
 }
-
-
-def markdown(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A table."""
-    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
 
 
 def suite_table(file: str, index: int) -> str:
@@ -197,54 +186,6 @@ def interval(side: Side) -> str:
     return aggregate(side.scores(CONTINUOUS)).partition("(")[2].rstrip(")")
 
 
-def timed_runs(program: tuple[str, int], task: str, step_s: float, **settings: Any) -> list[dict[str, Any]]:
-    """The rows of time_to_policy.py for `SEEDS`. Of a repeated run, the last one counts."""
-    rows = map(json.loads, (RESULTS / "time-to-policy.jsonl").read_text("utf-8").splitlines())
-    wanted = {"program": program[0], "ranks": program[1], "task": task, "step_s": step_s, **settings}
-    by_seed = {row["run"]["seed"]: row for row in rows if row["run"] == wanted | {"seed": row["run"]["seed"]}}
-    return [by_seed[seed] for seed in SEEDS]
-
-
-def seconds(run: dict[str, Any]) -> str:
-    """A run's time, with halves rounded up. That of a run that was given up is only a lower bound."""
-    return f"{'' if run['reached'] else 'over '}{int(run['seconds'] + 0.5):,}"
-
-
-def median_run(runs: list[dict[str, Any]]) -> dict[str, Any]:
-    """The run with the median time. It counts as given up if the order depends on a run that was."""
-    ordered = sorted(runs, key=lambda run: run["seconds"])
-    middle = len(ordered) // 2
-    return ordered[middle] | {"reached": all(run["reached"] for run in ordered[: middle + 1])}
-
-
-def _listed(runs: list[dict[str, Any]]) -> str:
-    return "; ".join(map(seconds, runs))
-
-
-def _median_steps(runs: list[dict[str, Any]]) -> str:
-    return f"{median(run['steps'] for run in runs):,}"
-
-
-def time_table(task: str) -> str:
-    """Every program's times on a task."""
-    rows = []
-    for title, program in (OURS | PEERS).items():
-        slow = timed_runs(program, task, 1.0)
-        rows.append([title, _listed(slow), _listed(timed_runs(program, task, 0.1)), _median_steps(slow)])
-    return markdown(["Program", "Seconds at 1 s a step", "Seconds at 100 ms a step", "Median steps, at 1 s"], rows)
-
-
-def time_with_8_table() -> str:
-    """The times of all seeds that have been run with 8 simulators."""
-    runs = [json.loads(line) for line in (RESULTS / "time-to-policy-8.jsonl").read_text("utf-8").splitlines()]
-    runs.sort(key=lambda row: row["run"]["seed"])
-    rows = []
-    for title, program in WITH_8.items():
-        if own := [row for row in runs if (row["run"]["program"], row["run"]["ranks"]) == program]:
-            rows.append([title, *(_listed([row for row in own if row["run"]["task"] == one]) for one in TASKS_WITH_8)])
-    return markdown(["Seconds at 1 s a step", *TASKS_WITH_8.values()], rows)
-
-
 def plants_table() -> str:
     """Every player's last returns on the real plants."""
     header, *rows = curves.table(records.read(RESULTS / "plants.jsonl"))
@@ -261,6 +202,25 @@ def meshes_table() -> str:
     return markdown(["Actions in training", "Return on 5,284 cells"], rows)
 
 
+def film_table() -> str:
+    """The shares of the film's uncontrolled cost that PPO leaves, with one policy for all jets and one agent for each."""
+    runs = [*read(RESULTS / budget_tables.RUNS), *read(RESULTS / "suite-film-agents.jsonl")]
+    rows = []
+    for title, key in FILM_RUNS.items():
+        own = sorted((run for run in runs if (run.task, run.label, run.budget_factor) == key), key=lambda run: run.seed)
+        shares = [100 * (run.mean_return or math.nan) / TASKS["film"].baseline for run in own]
+        rows.append([title, "; ".join(f"{share:.1f} %" for share in shares)])
+    return markdown(["The default PPO, with so many steps of the solver", "Seeds 1 to 3"], rows)
+
+
+def mujoco_table() -> str:
+    """SAC's returns after 50,000 steps of the three MuJoCo tasks."""
+    runs = sorted(read(RESULTS / "suite-sac-mujoco.jsonl"), key=lambda run: run.seed)
+    cells = ["; ".join(f"{run.mean_return:,.0f}" for run in runs if run.task == task) for task in MUJOCO]
+    published = ([title, *(f"{value:,}" for value in values)] for title, values in PUBLISHED.items())
+    return markdown(["After 50,000 steps", *MUJOCO.values()], [["our SAC, seeds 1 to 3", *cells], *published])
+
+
 def budget_table(header: Sequence[str], rows_of: Callable[[Path], list[list[str]]]) -> str:
     """One of the tables on budgets."""
     return markdown(["Task", *header], rows_of(RESULTS))
@@ -270,23 +230,6 @@ def imagination_lead() -> str:
     """The range over the sizes of the kernel's lead over JAX."""
     ratios = [size["ratio"] for size in json.loads((RESULTS / "imagined-steps.json").read_text("utf-8"))["sizes"]]
     return f"{min(ratios):.1f} to {max(ratios):.1f}"
-
-
-def straggler_table() -> str:
-    """PPO's times on Pendulum if one rank is half as fast as the others."""
-    rows = []
-    for title, settings in (("gossip", {}), ("all-reduce", {"exchange": "allreduce"})):
-        runs = timed_runs(("ppo", 32), "pendulum", 0.1, straggler=2, **settings)
-        rows.append([title, _listed(runs), _median_steps(runs)])
-    return markdown(["Exchange", "Seconds, seeds 1 to 3", "Median steps"], rows)
-
-
-def race(task: str, step_s: float) -> list[str]:
-    """The median time of our SAC, and that of the fastest peer."""
-    ours = median_run(timed_runs(("sac", 32), task, step_s))
-    peers = {title: median_run(timed_runs(program, task, step_s)) for title, program in PEERS.items()}
-    fastest = min(peers, key=lambda title: peers[title]["seconds"])
-    return [f"SAC: {seconds(ours)} s", f"{fastest}: {seconds(peers[fastest])} s"]
 
 
 def _on_plant(plant: str) -> list[str]:
@@ -339,6 +282,8 @@ GENERATED: dict[str, Callable[[], str]] = {
     "time, 8 simulators": time_with_8_table,
     "plants": plants_table,
     "meshes": meshes_table,
+    "film": film_table,
+    "SAC, MuJoCo": mujoco_table,
     "auto": partial(budget_table, ["A thirtieth", "A tenth", "The whole budget"], budget_tables.auto_rows),
     "four times": partial(
         budget_table, ["The budget, median", "Four times", "Four times, lambda 0.9"], budget_tables.long_rows

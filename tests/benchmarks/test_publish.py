@@ -6,6 +6,7 @@ from conftest import ROOT
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "benchmarks" / "learning")
     import publish
+    from suite import time_tables
 
 
 @pytest.mark.parametrize("page", publish.PAGES, ids=lambda page: page.stem)
@@ -31,7 +32,7 @@ def test_tables_and_figures_are_replaced_and_the_text_is_kept(monkeypatch):
 @pytest.mark.parametrize(("given_up_s", "shown"), [(10, "over 20"), (25, "over 25"), (40, "31")])
 def test_a_median_that_depends_on_a_run_that_was_given_up_is_a_lower_bound(given_up_s, shown):
     runs = [{"seconds": time_s, "reached": time_s != given_up_s} for time_s in (given_up_s, 20, 30.5)]
-    assert publish.seconds(publish.median_run(runs)) == shown
+    assert time_tables.seconds(time_tables.median_run(runs)) == shown
 
 
 def test_the_times_of_the_readme_were_measured():

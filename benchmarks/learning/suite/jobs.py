@@ -37,7 +37,7 @@ def build(name: str, folder: Path) -> None:
     library = f"-DGalaSolver_DIR={resources.files('gala_mpi') / 'solver'}"
     # The serial programs need no MPI, and a system's may lack its headers.
     source = ["-S", str(ROOT / "examples" / SOLVERS[name]), library, "-DCMAKE_DISABLE_FIND_PACKAGE_MPI=ON"]
-    source.append("--no-warn-unused-cli")
+    source.append("-Wno-unused-cli")
     try:
         for words in ([*source, "-B", str(folder / name)], ["--build", str(folder / name), "--target", name]):
             subprocess.run([cmake, *words], check=True, stdout=subprocess.DEVNULL, timeout=600)

@@ -64,6 +64,7 @@ ABLATIONS = [
         "film",
         settings={"gae_lambda": 0.9},
         budget_factor=4.0,
+        seeds=5,
     ),
     Ablation(
         "more noise after `--init-from`",
