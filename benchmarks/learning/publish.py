@@ -203,7 +203,7 @@ def meshes_table() -> str:
 
 
 def film_table() -> str:
-    """The shares of the film's uncontrolled cost that PPO leaves, with one policy for all jets and one agent for each."""
+    """The shares of the film's uncontrolled cost that PPO leaves, also with an agent for each jet."""
     runs = [*read(RESULTS / budget_tables.RUNS), *read(RESULTS / "suite-film-agents.jsonl")]
     rows = []
     for title, key in FILM_RUNS.items():
