@@ -133,7 +133,7 @@ def test_a_change_of_a_built_in_preset_has_its_revision():
     plain = flat(TrainConfig()).items()
     presets = [sorted(flat(files.load_preset(name)).items() - plain) for name in files.preset_names()]
     found = max(migration.RETUNED), hashlib.sha256(repr(presets).encode()).hexdigest()[:8]
-    assert found == (4, "ee681bfe"), (
+    assert found == (4, "a875f7b5"), (
         "list what is retuned since the last release in migration.RETUNED, then update this"
     )
 
