@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.envs.plants.plant_env import FAILED
 from gala_mpi.episode_means import info_means
 from gala_mpi.inference.actuation import Actuator, actuators_of
 from gala_mpi.inference.episodes import PlayedEpisode, shortfalls
@@ -101,9 +100,9 @@ def _ignored_seeds(one: Evaluation, ranks: int) -> Iterator[str]:
 
 
 def plant_failures(job: Job, one: Evaluation) -> Iterator[str]:
-    """A warning, if a task file's plant has failed in some of the episodes."""
-    failed = sum(bool(episode.values.get(FAILED)) for episode in one.episodes)
-    if failed and job.config.environment.is_task_file:
+    """A warning, if the plant has failed in some of the episodes."""
+    kind = kind_of(job.config.environment)
+    if failed := sum(kind.has_failed(episode.values) for episode in one.episodes):
         share = f"{failed:,} of {count_of(len(one.episodes), 'episode')}"
         yield f"{one.policy}: the plant failed in {share}; a failure ends an episode with failure_reward"
 

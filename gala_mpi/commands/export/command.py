@@ -98,13 +98,13 @@ def report(args: list[str]) -> str:
     from gala_mpi.commands.export.sampled import write_block, write_fmu
     from gala_mpi.envs.corrected import corrected_spaces
     from gala_mpi.envs.history import History
-    from gala_mpi.envs.plants.stored_task import sampling_notes
+    from gala_mpi.envs.kinds.registry import kind_of
     from gala_mpi.envs.rate_limit import RateLimit
     from gala_mpi.inference.policy import make_again
 
     form = FORMATS[suffix]() if (suffix := out.suffix.lower()) in FORMATS else None
     observations, actions, notes = (_stored if stored else _environment)(config, options)
-    sampling = sampling_notes(options.run) if trained_config(options.run, RUN).environment.is_task_file else []
+    sampling = kind_of(trained_config(options.run, RUN).environment).sampling_notes(options.run)
     notes = [*sampling, *notes]
     policy = make_again(config, observations, actions, learned)
     observations, actions = _named(options.run, observations, actions, signals)

@@ -370,6 +370,10 @@ class Kind:
     def warn_of_changes(self, run: Path, trained: EnvironmentConfig) -> None:
         """Log how the environment differs from the one that a run was `trained` on, before its policy plays in it."""
 
+    def has_failed(self, metrics: Mapping[str, float]) -> bool:
+        """Whether the metrics of an episode say that a failure of the plant has ended it."""
+        return False
+
     def changed_files(self, run: Path) -> bool:
         """Whether files that the settings name differ from the run's, so that returns are not those of its task."""
         return False
@@ -378,6 +382,10 @@ class Kind:
 
     def export_notes(self) -> list[str]:
         """What the user of an exported policy must know to feed it."""
+        return []
+
+    def sampling_notes(self, run: Path) -> list[str]:
+        """How the run's training differed from sampling the signals and holding the actions."""
         return []
 
     def c_macros(self) -> Mapping[str, int]:

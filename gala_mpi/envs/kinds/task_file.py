@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ from gala_mpi.envs.plants.known_reward import known_reward
 from gala_mpi.envs.plants.plant_env import FAILED, PlantEnv
 from gala_mpi.envs.plants.rates import check_limited, limit_settings
 from gala_mpi.envs.plants.step_trial import coarse_step_warning
-from gala_mpi.envs.plants.stored_task import changed_parts, store_task, stored_conditions
+from gala_mpi.envs.plants.stored_task import changed_parts, sampling_notes, store_task, stored_conditions
 from gala_mpi.envs.plants.wiring import Task, load_task
 from gala_mpi.envs.reward_terms import KnownReward
 from gala_mpi.errors import ConfigError, at_home
@@ -228,6 +228,14 @@ class TaskFileKind(Kind):
         """A policy may be tried on another task, but not unawares."""
         if changed := self._changed_parts(run, self.conditions()):
             log.warning("--env: this is not the task that the run was trained on: %s changed", changed)
+
+    def has_failed(self, metrics: Mapping[str, float]) -> bool:
+        """Every episode has the metric `failed`."""
+        return bool(metrics.get(FAILED))
+
+    def sampling_notes(self, run: Path) -> list[str]:
+        """By the run's copy of the task file, so the plant need not be there."""
+        return sampling_notes(run)
 
     def changed_files(self, run: Path) -> bool:
         """Whether the task file, its plant or its series differ from the run's."""
