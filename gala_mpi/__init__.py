@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from gala_mpi.train.callbacks.state import TrainingState
     from gala_mpi.train.result import Score, TrainingError, TrainingInterrupted, TrainResult
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = [
     "Callback",
     "ConfigError",
