@@ -30,7 +30,7 @@ from suite.peers import DROQ
 from suite.published import RESULTS, markdown
 from suite.results import PEER, aggregate, read, tables
 from suite.tasks import DISCRETE, FURTHER_TASKS, TASKS
-from suite.time_tables import race, straggler_table, time_table, time_with_8_table
+from suite.time_tables import race, straggler_table, time_table
 
 from gala_mpi.units import count_of
 
@@ -251,7 +251,7 @@ def headline() -> str:
             f"stable-baselines3's PPO: {PEER_PPO.iqm(HELD_OUT)}",
         ],
         [
-            "[Time to solve Pendulum](docs/results/time-to-policy.md) with 32 simulators, at 1 s a step",
+            "[Time to solve Pendulum](docs/results/time-to-policy.md) with 8 simulators, at 1 s a step",
             *race("pendulum", 1.0),
         ],
     ]
@@ -276,10 +276,8 @@ GENERATED: dict[str, Callable[[], str]] = {
     "PPO on 8, continuous": partial(PPO_ON_8.iqm, CONTINUOUS),
     "best of stable-baselines3": partial(best_of, PEER_PPO, PEER_SAC),
     "best of all peers": partial(best_of, PEER_PPO, PEER_SAC, PEER_DROQ),
-    "time, pendulum": partial(time_table, "pendulum"),
-    "time, double pendulum": partial(time_table, "doublependulum"),
+    "time": time_table,
     "time, straggler": straggler_table,
-    "time, 8 simulators": time_with_8_table,
     "plants": plants_table,
     "meshes": meshes_table,
     "film": film_table,
