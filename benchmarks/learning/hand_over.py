@@ -1,7 +1,6 @@
 """Does it pay to hand a model-based policy on to PPO or SAC, which learns a correction for the rest of the budget?
 
     python benchmarks/learning/hand_over.py
-    python benchmarks/learning/hand_over.py --idle --tasks halfcheetah
 
 The model-based learner has a thirtieth of the suite's budget. With it, PPO has the whole and SAC a tenth, on one rank.
 Runs that --out already has are skipped.
@@ -12,7 +11,6 @@ from __future__ import annotations
 import argparse
 import sys
 import tempfile
-from collections.abc import Callable
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
@@ -29,7 +27,7 @@ from suite.jobs import build, our_version
 from suite.plants import Array
 from suite.raw_files import append
 from suite.results import Run, read
-from suite.tasks import DISCRETE, SOLVERS, TASKS, Task, evaluate
+from suite.tasks import DISCRETE, SOLVERS, TASKS, evaluate
 
 import gala_mpi
 
@@ -50,24 +48,17 @@ def controller_of(run: Path) -> type:
     return Controller
 
 
-def idle_controller(task: Task, built: Path) -> Callable[[Array], Any]:
-    """Return no control as a base controller."""
-    with task.make(built) as env:
-        zero = 0 * env.action_space.sample()
-    return lambda _: zero
-
-
-def mean_return(run: Run, folder: Path, *, idle: bool) -> float:
+def mean_return(run: Run, folder: Path) -> float:
     """Train both learners, one after the other, and judge the corrected policy."""
     task = TASKS[run.task]
     common = task.keywords(folder) | {"seed": run.seed, "verbose": False}
     first = folder / f"{run.task}-{run.seed}"
     first_steps = round(FACTORS[0] * task.steps)
-    if not idle and not first.exists():
+    if not first.exists():
         gala_mpi.train(
             out=first, algorithm="model-based", total_steps=first_steps, **FIXED_RATIOS["model-based"], **common
         )
-    controller = idle_controller(task, folder) if idle else controller_of(first)
+    controller = controller_of(first)
     second = Path(tempfile.mkdtemp(dir=folder))
     steps = run.budget - first_steps
     gala_mpi.train(out=second, base_controller=controller, total_steps=steps, **run.settings, **common)
@@ -79,7 +70,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tasks", nargs="+", choices=sorted(TASKS.keys() - DISCRETE), default=TASK_NAMES)
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
-    parser.add_argument("--idle", action="store_true", help="hand on no control, to see what small actions gain alone")
     parser.add_argument("--out", type=Path, default=ROOT / "runs" / HAND_OVERS)
     args = parser.parse_args()
     torch.set_num_threads(1)
@@ -89,10 +79,9 @@ def main() -> None:
             build(name, Path(scratch))
         for seed, task, (algorithm, share) in product(args.seeds, args.tasks, SHARES.items()):
             settings = {"algorithm": algorithm, **FIXED_RATIOS[algorithm]}
-            label = f"{'no control ' * args.idle}handed to {algorithm}"
-            run = Run(label, 1, "gossip", share, task, seed, settings, our_version(algorithm))
+            run = Run(f"handed to {algorithm}", 1, "gossip", share, task, seed, settings, our_version(algorithm))
             if run not in read(args.out):
-                run = replace(run, mean_return=mean_return(run, Path(scratch), idle=args.idle), machine=machine())
+                run = replace(run, mean_return=mean_return(run, Path(scratch)), machine=machine())
                 append(args.out, run)
                 print(f"{run.label}: {task}, seed {seed}: {run.score:.2f}", flush=True)
 

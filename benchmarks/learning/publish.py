@@ -286,11 +286,7 @@ GENERATED: dict[str, Callable[[], str]] = {
     "four times": partial(
         budget_table, ["The budget, median", "Four times", "Four times, lambda 0.9"], budget_tables.long_rows
     ),
-    "hand-over": partial(
-        budget_table, ["Model-based", "PPO", "Handed to PPO", "SAC", "Handed to SAC"], budget_tables.hand_over_rows
-    ),
-    "no control handed to PPO": partial(budget_tables.idle_hand_over, RESULTS, "ppo"),
-    "no control handed to SAC": partial(budget_tables.idle_hand_over, RESULTS, "sac"),
+    "hand-over": partial(budget_tables.hand_over_gain, RESULTS),
     "imagined steps": imagination_lead,
 }
 

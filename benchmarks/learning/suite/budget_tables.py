@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -79,21 +80,13 @@ def long_rows(folder: Path) -> list[list[str]]:
     return rows
 
 
-def hand_over_rows(folder: Path) -> list[list[str]]:
-    """Return the model-based learner's median, and for PPO and SAC their own and the scores after a hand-over."""
+def hand_over_gain(folder: Path) -> str:
+    """Return the most by which the median after a hand-over exceeds that of the better of its two learners."""
     alone = read(folder / RUNS)
     handed = read(folder / HAND_OVERS)
-    rows = []
-    for task in dict.fromkeys(run.task for run in handed):
-        row = [task, listed([median(scores(alone, "model-based", task, FACTORS[0]))])]
-        for algorithm, share in SHARES.items():
-            row.append(listed([median(scores(alone, algorithm, task, share))]))
-            row.append(listed(scores(handed, f"handed to {algorithm}", task, share)))
-        rows.append(row)
-    return rows
-
-
-def idle_hand_over(folder: Path, algorithm: str) -> str:
-    """Return HalfCheetah's median if no control is handed on."""
-    label = f"no control handed to {algorithm}"
-    return listed([median(scores(read(folder / HAND_OVERS), label, "halfcheetah", SHARES[algorithm]))])
+    gains = []
+    for task, (algorithm, share) in product({run.task for run in handed}, SHARES.items()):
+        first = median(scores(alone, "model-based", task, FACTORS[0]))
+        second = median(scores(alone, algorithm, task, share))
+        gains.append(median(scores(handed, f"handed to {algorithm}", task, share)) - max(first, second))
+    return listed([max(gains)])
