@@ -33,7 +33,7 @@ commands, each with a --help that lists its settings:
   report     write an HTML report: gala-mpi report runs/pong (gala-mpi-analysis has more)
   eval       measure a policy against baselines, plot an episode or record a video
              gala-mpi eval runs/pong --baseline random --video pong.mp4
-  export     write a run's policy for programs without this package
+  export     write a run's policy as C, an FMU, a Modelica block or ONNX
              gala-mpi export runs/pong --out policy.onnx
   jobs       write job templates for Slurm, PBS and LSF: gala-mpi jobs init .
   topology   describe and draw a communication graph

@@ -17,6 +17,7 @@ from gala_mpi.train.settings.defaults import default_preset
 EXAMPLES = """Train a policy, on one process or on all ranks of mpirun.
 
   gala-mpi train --env CartPole-v1 --total-steps 100k
+  mpirun -n 8 gala-mpi train --env task.toml --out runs/plant
   mpirun -n 8 gala-mpi train --env my_module:MyEnv --out runs/mine
   mpirun -n 8 gala-mpi train --env-command ./solver --out runs/solver
   mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/pong
@@ -24,14 +25,16 @@ EXAMPLES = """Train a policy, on one process or on all ranks of mpirun.
   gala-mpi train --env Pendulum-v1 --dry-run --ranks 64"""
 COMMON = {
     "environment": {
-        "--env": "A Gymnasium id, module:Class or module:function.",
+        "--env": "A task file, a Gymnasium id, module:Class or module:function.",
         "--env-kwargs": "An argument for it, as key=value. Repeatable.",
         "--env-command": "The command of a solver in C, C++ or Fortran.",
         "--wrapper": "A wrapper, as module:callable. Repeatable.",
         "--base-controller": "Learn a correction to this module:function.",
         "--max-episode-steps": "Truncate episodes after so many steps.",
+        "--simulators": "Environment instances of each rank.",
         "--total-simulators": "Environment instances of all ranks together.",
         "--workers": "Processes that step a rank's simulators.",
+        "--max-env-restarts": "How often a rank may rebuild a failed simulator.",
     },
     "run": {
         "--out": "Folder of the run; by default a new one in runs/.",
