@@ -54,7 +54,7 @@ demo: $(VENV)/.demo
 	gala-mpi eval $$run/crane --env crane:Crane --greedy --baseline zero --baseline crane:anti_sway && \
 	echo "== Solving CartPole on $(RANKS) ranks" && \
 	mpirun -n $(RANKS) gala-mpi train --env CartPole-v1 --total-steps 200k --device cpu --out $$run/cartpole --progress-every-s 2 && \
-	gala-mpi-analysis report $$run/cartpole && \
+	gala-mpi report $$run/cartpole && \
 	echo "== Training Pong for $(DEMO_SECONDS) s with the default settings; learning it takes millions of steps" && \
 	mpirun -n $(RANKS) gala-mpi train --device cpu --out $$run/pong --time-limit-s $(DEMO_SECONDS) --progress-every-s 5 && \
 	echo "== Open $$run/cartpole/report.html in a browser"
@@ -133,7 +133,7 @@ $(BIN)/python:
 $(VENV)/.demo: $(BIN)/python $(SOURCES)
 	@echo "$(SETTING_UP)"
 	$(OTHER_TORCH)
-	$(BIN)/python $(PIP) -e '.[mpich,analysis]'
+	$(BIN)/python $(PIP) -e '.[mpich,analysis,fmu]'
 	@echo "compiling Python modules"
 	@$(BIN)/python $(COMPILE)
 	@touch $@

@@ -11,7 +11,7 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/*
 COPY . /src
 RUN python -m venv /opt/gala-mpi \
-    && /opt/gala-mpi/bin/pip install --no-cache-dir -c /src/constraints.txt "/src[mpich,analysis]"
+    && /opt/gala-mpi/bin/pip install --no-cache-dir -c /src/constraints.txt "/src[mpich,analysis,fmu]"
 
 FROM python:3.12-slim-bookworm
 COPY --from=build /opt/gala-mpi /opt/gala-mpi
