@@ -1,5 +1,5 @@
 site_name: gala-mpi
-site_description: Deep reinforcement learning on a cluster by asynchronous gossip over one-sided MPI
+site_description: Controllers for slow simulators, by reinforcement learning with asynchronous gossip over one-sided MPI
 docs_dir: docs
 site_dir: build/site
 strict: true

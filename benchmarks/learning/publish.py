@@ -25,7 +25,7 @@ from typing import NamedTuple
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.launch import ROOT
 from real_plants import curves, records
-from suite import budget_tables
+from suite import budget_tables, guide_tables
 from suite.peers import DROQ
 from suite.published import RESULTS, markdown
 from suite.results import PEER, aggregate, read, tables
@@ -35,7 +35,7 @@ from suite.time_tables import race, straggler_table, time_table
 from gala_mpi.units import count_of
 
 DOCS = ROOT / "docs"
-PAGES = [ROOT / "README.md", DOCS / "model-based.md", DOCS / "cylinder.md", *sorted(DOCS.glob("results/*.md"))]
+PAGES = [ROOT / "README.md", *sorted(DOCS.glob("*.md")), *sorted(DOCS.glob("results/*.md"))]
 MARKED = re.compile(
     r"(?P<comment><!-- generated: (?P<name>[^>]+?) -->(?:\n\n)?)"
     r"(?:\|.*(?:\n\|.*)*|-?\d+\.\d+(?: to -?\d+\.\d+)?)?"
@@ -288,6 +288,12 @@ GENERATED: dict[str, Callable[[], str]] = {
     ),
     "hand-over": partial(budget_tables.hand_over_gain, RESULTS),
     "imagined steps": imagination_lead,
+    "base controller": guide_tables.base_controller_table,
+    "chain of jobs": guide_tables.chain_table,
+    "history": guide_tables.history_table,
+    "rate limit": guide_tables.rate_limit_table,
+    "disturbances": guide_tables.disturbances_table,
+    "topologies": guide_tables.topologies_table,
 }
 
 
