@@ -92,7 +92,7 @@ FILM_RUNS = {
     "50,000, an agent for each jet, lambda 0.9": ("filmagents", "agents", 1.0),
 }
 MUJOCO = {"hopper": "Hopper", "walker": "Walker2d", "halfcheetah": "HalfCheetah"}
-# Means of ten seeds; docs/results/sac.md has the sources.
+# Means of ten seeds; docs/results/plants.md has the sources.
 PUBLISHED = {"SimbaV2": (1050, 601, 5887), "CrossQ": (1421, 1096, 6345), "DR.Q": (1987, 1658, 8114)}
 MESH_RECIPES = {
     records.NO_CONTROL: "no control",
@@ -252,7 +252,7 @@ def headline() -> str:
         ],
         [
             "[Time to solve Pendulum](docs/results/time-to-policy.md) with 8 simulators, at 1 s a step",
-            *race("pendulum", 1.0),
+            *race("pendulum"),
         ],
     ]
     return markdown(["Measurement", "gala-mpi", "Compared with"], rows)

@@ -12,13 +12,7 @@ from suite.published import RESULTS, markdown
 RUNS = "time-to-policy.jsonl"
 # The title of each program of time_to_policy.py.
 PROGRAMS = {"model-based": "gala-mpi's model-based", "sac": "gala-mpi's SAC", SMALL_DROQ: "SBX's DroQ, small"}
-# The task and the seconds of a step, by a column's title.
-COLUMNS = {
-    "Heater": ("heater", 1.0),
-    "Cstr": ("cstr", 1.0),
-    "Pendulum": ("pendulum", 1.0),
-    "Pendulum, 100 ms a step": ("pendulum", 0.1),
-}
+COLUMNS = {"Heater": "heater", "Cstr": "cstr", "Pendulum": "pendulum"}
 
 
 def timed_runs(file: str, **wanted: Any) -> list[dict[str, Any]]:
@@ -48,7 +42,7 @@ def time_table() -> str:
     """The times of every program and seed."""
     rows = []
     for program, title in PROGRAMS.items():
-        runs = (timed_runs(RUNS, program=program, task=task, step_s=step_s) for task, step_s in COLUMNS.values())
+        runs = (timed_runs(RUNS, program=program, task=task) for task in COLUMNS.values())
         rows.append([title, *map(_listed, runs)])
     return markdown(["Seconds", *COLUMNS], rows)
 
@@ -62,7 +56,7 @@ def straggler_table() -> str:
     return markdown(["Exchange", "Seconds, seeds 1 to 3", "Median steps"], rows)
 
 
-def race(task: str, step_s: float) -> list[str]:
+def race(task: str) -> list[str]:
     """The median time of the model-based learner, and that of the peer."""
-    ours, peer = (timed_runs(RUNS, program=one, task=task, step_s=step_s) for one in ("model-based", SMALL_DROQ))
+    ours, peer = (timed_runs(RUNS, program=one, task=task) for one in ("model-based", SMALL_DROQ))
     return [f"model-based: {seconds(median_run(ours))} s", f"{PROGRAMS[SMALL_DROQ]}: {seconds(median_run(peer))} s"]
