@@ -294,6 +294,7 @@ GENERATED: dict[str, Callable[[], str]] = {
     "rate limit": guide_tables.rate_limit_table,
     "disturbances": guide_tables.disturbances_table,
     "topologies": guide_tables.topologies_table,
+    "Pong": guide_tables.pong_table,
 }
 
 

@@ -63,12 +63,13 @@ def test_a_return_is_the_mean_of_the_last_episodes_over_all_starts(atari, one_mp
     assert found["returns"][atari.PARTS // 2 - 1] == pytest.approx(returns[0][-last:].mean(), abs=0.051)
 
 
-def test_the_page_has_the_curve_of_the_default_job():
+@pytest.mark.parametrize(("title", "file"), [("0.3.0", "32"), ("0.4.0, stopped at 15", "32-to-15")])
+def test_the_page_has_the_curve_of_the_default_job(title, file):
     page = (ROOT / "docs" / "results" / "atari.md").read_text("utf-8")
-    millions, shown = (re.search(rf"\| {name} \|(.*)\|", page)[1].split("|") for name in ("Million steps", "Return"))
-    curve = pd.read_csv(ROOT / "benchmarks" / "results" / "pong-atari-32.csv")
-    for steps, value in zip(millions, shown, strict=True):
-        before = curve[curve["agent_steps"] <= 1e6 * float(steps)]
-        assert len(before) < len(curve) and f"{before['mean_return'].iat[-1]:.1f}" == value.strip()
-    last = curve.iloc[-1]
-    assert f"{round(last['agent_steps'] / 1e6, 2):g} M steps at {last['mean_return']:.1f}" in page
+    header, row = (re.search(rf"\| {name} \|(.*)\|", page)[1].split("|") for name in ("Million steps", title))
+    curve = pd.read_csv(ROOT / "benchmarks" / "results" / f"pong-atari-{file}.csv")
+    millions = curve["agent_steps"] / 1e6
+    for steps, value in zip(map(float, header[:-1]), row[:-1], strict=True):
+        expected = f"{curve['mean_return'][millions <= steps].iat[-1]:.1f}" if steps < millions.max() + 0.01 else ""
+        assert value.strip() == expected
+    assert row[-1].strip() == f"{millions[curve['mean_return'] >= 15].iat[0]:.2f} M"

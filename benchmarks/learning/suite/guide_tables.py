@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import json
 from collections.abc import Iterable
 from typing import Any
@@ -24,6 +25,8 @@ DISTURBANCES = {
     "Actions 1 period late": "actions 1 period late",
     "Actuator at 80 %": "actuators at 80 %",
 }
+# Files of `gala-mpi-analysis learning-curves`, by a row's title.
+PONG_CURVES = {"0.4.0, stopped at 15": "pong-atari-32-to-15.csv", "0.3.0": "pong-atari-32.csv"}
 
 
 def rows_of(file: str, **wanted: object) -> list[Row]:
@@ -98,3 +101,20 @@ def topologies_table() -> str:
         cells = f"{few['neighbours']:.2g}", f"{many['neighbours']:.2g}", f"{many['messages']:.3g}"
         lines.append([f"`{topology}`", *cells])
     return markdown(["Topology", "On 8 ranks", "On 32", "Messages per rank and update, on 32"], lines)
+
+
+def pong_table() -> str:
+    """The default job's mean returns after so many steps, and the steps until it reached 15."""
+    millions = 0.5, 1, 1.5, 2, 4, 10
+    rows = []
+    for title, file in PONG_CURVES.items():
+        episodes = csv.DictReader((RESULTS / file).read_text("utf-8").splitlines())
+        curve = [(int(episode["agent_steps"]) / 1e6, float(episode["mean_return"])) for episode in episodes]
+        end = round(curve[-1][0], 2)
+        returns = []
+        for steps in millions:
+            so_far = [mean for at, mean in curve if at <= steps]
+            returns.append(f"{so_far[-1]:.1f}" if steps <= end else "")
+        passed = next(at for at, mean in curve if mean >= 15)
+        rows.append([title, *returns, f"{passed:.2f} M"])
+    return markdown(["Million steps", *map(str, millions), "Steps to 15"], rows)
