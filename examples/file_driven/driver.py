@@ -1,10 +1,13 @@
 """A solver that cannot be changed, and that is driven through files. In a copy of this folder:
 
-    mpirun -n 2 gala-mpi train --env driver:Tank --algorithm model-based --total-steps 300 --out runs/tank
-    gala-mpi eval runs/tank --env driver:Tank --greedy --baseline zero
+    gala-mpi check --env driver:Tank --max-episode-steps 20
+    mpirun -n 2 gala-mpi train --env driver:Tank --max-episode-steps 20 --algorithm auto --total-steps 300 --out runs/a
+    gala-mpi eval runs/a --env driver:Tank --greedy --baseline zero --stress --episodes 4
+    gala-mpi export runs/a --env driver:Tank --out controller.c
 
 Each step writes the program's input, runs it from its restart file, and reads its output. Every simulator does so in
-a folder of its own. `tank.sh` stands in for your program. With `--max-env-restarts`, training survives its failures.
+a folder of its own, where `solver.log` has what the program printed in its last run. `tank.sh` stands in for your
+program. With `--max-env-restarts`, training survives its failures.
 """
 
 from __future__ import annotations
@@ -19,13 +22,13 @@ import numpy.typing as npt
 from gymnasium.spaces import Box
 
 import gala_mpi
+from gala_mpi import Signal, Signals
 
 Array = npt.NDArray[Any]
 
 COMMAND = ["sh", str(Path(__file__).resolve().with_name("tank.sh"))]
 TIMEOUT_S = 300
 SET_POINT_M = 1.0
-EPISODE_STEPS = 20
 
 
 class Tank(gymnasium.Env[Array, Array]):
@@ -33,15 +36,14 @@ class Tank(gymnasium.Env[Array, Array]):
 
     observation_space = Box(0.0, np.inf, (1,), np.float64)
     action_space = Box(0.0, 1.0, (1,), np.float64)
+    signals = Signals([Signal("level", "m")], [Signal("pump")], period_s=1.0)
 
     def __init__(self) -> None:
         self.folder = gala_mpi.current_instance().folder
-        self.steps = 0
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Array, dict[str, Any]]:
         """Replace the restart file, so that nothing of the last episode remains."""
         super().reset(seed=seed)
-        self.steps = 0
         level = self.np_random.uniform(0.5, 1.5, 1)
         np.savetxt(self.folder / "restart.txt", level)
         return level, {}
@@ -52,7 +54,7 @@ class Tank(gymnasium.Env[Array, Array]):
         # A program that writes nothing must not pass its last output off as new.
         output = self.folder / "output.txt"
         output.unlink(missing_ok=True)
-        subprocess.run(COMMAND, cwd=self.folder, check=True, timeout=TIMEOUT_S)
+        with (self.folder / "solver.log").open("wb") as log:
+            subprocess.run(COMMAND, cwd=self.folder, stdout=log, stderr=log, check=True, timeout=TIMEOUT_S)
         level = np.loadtxt(output, ndmin=1)
-        self.steps += 1
-        return level, -abs(float(level[0]) - SET_POINT_M), False, self.steps >= EPISODE_STEPS, {}
+        return level, -abs(float(level[0]) - SET_POINT_M), False, False, {}

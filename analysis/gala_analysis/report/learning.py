@@ -86,7 +86,7 @@ def _improved(found: Findings) -> Verdict:
         )
     returns = curve["episode_return"].to_numpy(float)
     if len(returns) < ENOUGH_EPISODES:
-        return Verdict("unknown", TOO_EARLY, f"Episodes so far: {len(returns)} of {ENOUGH_EPISODES} needed.")
+        return Verdict("unknown", TOO_EARLY, f"Episodes so far: {len(returns)} of {ENOUGH_EPISODES} for a trend.")
     if (full := curve[curve["decisive"]]).empty:
         return Verdict("unknown", TOO_EARLY, "Some simulators have finished too few episodes for a fair mean.")
     closing, fair = full.iloc[-1], curve[~curve["provisional"]]

@@ -48,7 +48,8 @@ class Progress:
             done = (
                 f"this process has played {self.played:,} of its {self._episodes:,} episodes, any baselines' included"
             )
-            output.complain(f"{self._prefix}{done}; {steps:,} steps into the next")
+            rest = f"; {steps:,} steps into the next" if self.played < self._episodes else ""
+            output.complain(f"{self._prefix}{done}{rest}")
         complaint = f"a simulator: no answer within {self._timeout_s:g} s (the run's --simulator-timeout-s)"
         with self._watchdog.limit(self._timeout_s, self._prefix + complaint, renewed=True):
             yield
