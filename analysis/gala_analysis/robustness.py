@@ -1,7 +1,7 @@
 """Which method learns most reliably? Tables and a figure from a CSV of benchmarks/learning/evidence/gather.py.
 
     gala-mpi-analysis robustness benchmarks/results/evidence/robustness.csv --where all_simulators=256
-    gala-mpi-analysis robustness benchmarks/results/evidence/robustness.csv --x all_simulators --methods gossip ring
+    gala-mpi-analysis robustness benchmarks/results/evidence/robustness.csv --x all_simulators --methods ring
 
 The first table has a line for each task and method. A task's level is the mean return of all its runs of
 stable-baselines3, whatever --where says. `reached` counts the runs that ended at the level or above. `iqm` is the mean
