@@ -316,7 +316,7 @@ DESCRIBES = {
     "task-files.md": ("gala_mpi/envs/plants/**/*.py",),
     "trust.md": ("gala_mpi/envs/plants/task_file.py", "gala_mpi/envs/plants/task_conditions.py"),
     "water-heater.md": ("gala_mpi/envs/plants/task_file.py",),
-    "troubleshooting.md": ("jobs/*.sh", "gala_mpi/solver/*.h"),
+    "troubleshooting.md": ("jobs/*.sh", "gala_mpi/solver/*.h", "gala_mpi/envs/plants/task_file.py"),
     "using-a-policy.md": (
         "gala_mpi/commands/eval/*.py",
         "gala_mpi/commands/export/*.py",
