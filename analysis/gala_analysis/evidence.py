@@ -1,7 +1,7 @@
 """What experiments say: a table and a figure from a CSV that benchmarks/learning/evidence/gather.py has written.
 
     gala-mpi-analysis evidence benchmarks/results/evidence/epsilon-ball.csv --x ranks --where topology=ring
-    gala-mpi-analysis evidence benchmarks/results/evidence/epsilon-ball.csv --slopes gap --where topology=ring
+    gala-mpi-analysis evidence epsilon-ball.csv --numbers radius --slopes gap --where topology=ring
 
 Runs that differ in nothing but their seed are one line of the table: the median of each number, with the least and the
 greatest behind it. `blind` counts the runs at whose end values no longer varied with what was seen (explained variance
