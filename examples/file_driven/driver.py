@@ -36,7 +36,7 @@ class Tank(gymnasium.Env[Array, Array]):
 
     observation_space = Box(0.0, np.inf, (1,), np.float64)
     action_space = Box(0.0, 1.0, (1,), np.float64)
-    signals = Signals([Signal("level", "m")], [Signal("pump")], period_s=1.0)
+    signals = Signals((Signal("level", "m"),), (Signal("pump"),), period_s=1.0)
 
     def __init__(self) -> None:
         self.folder = gala_mpi.current_instance().folder
