@@ -194,11 +194,10 @@ def plants_table() -> str:
 
 def meshes_table() -> str:
     """The returns on the cylinder's fine mesh, for each recipe."""
-    runs = [json.loads(line) for line in (RESULTS / "meshes.jsonl").read_text("utf-8").splitlines()]
-    runs.sort(key=lambda run: run["seed"])
     rows = []
     for recipe, title in MESH_RECIPES.items():
-        rows.append([title, "; ".join(f"{run['mean_return']:z.1f}" for run in runs if run["recipe"] == recipe)])
+        runs = guide_tables.rows_of("meshes.jsonl", recipe=recipe)
+        rows.append([title, "; ".join(f"{run['mean_return']:z.1f}" for run in runs)])
     return markdown(["Actions in training", "Return on 5,284 cells"], rows)
 
 
