@@ -2,6 +2,8 @@
 # Train until the run ends or the job must. This file observes and acts; gala_mpi.commands.jobs.retry decides.
 
 declare -gA retry_state=()
+# Whether the launcher ends all ranks when one fails.
+ends_all=""
 
 train() {
     local given action launched="" nodes_answer=""
@@ -74,7 +76,7 @@ call_policy() {
     trap '' USR1 TERM INT
     for key in "${!retry_state[@]}"; do known+=("$key=${retry_state[$key]}"); done
     for key in idle idle_at held older out scheduler restarts warned ended launched nodes_answer \
-        run_code run_segment run_steps run_state; do
+        ends_all run_code run_segment run_steps run_signal run_state; do
         known+=("$key=${!key:-}")
     done
     known+=("held_s=$held_s" "most_idle=${most_idle:-}" "most_held=${most_held:-}" "dead_node_s=${dead_node_s:-}")
@@ -109,12 +111,13 @@ drop_notes() {
     rmdir "$runs" || :
 } 2> /dev/null
 
-# Exit code, last segment, steps and state of the run in $out, by its own record; nothing if there is none. A container may
-# print lines of its own.
+# Exit code, last segment, steps, signal and state of the run in $out, by its own record; nothing if there is none. A container
+# may print lines of its own.
 read_run() {
-    run_code="" run_segment="" run_steps=0 run_state=""
-    read -r run_code run_segment run_steps run_state < <(gala-mpi status "$out" --only code segment steps state 2> /dev/null |
-        grep -E '^([0-9]+ ){3}') || :
+    run_code="" run_segment="" run_steps=0 run_signal="" run_state=""
+    read -r run_code run_segment run_steps run_signal run_state < <(
+        gala-mpi status "$out" --only code segment steps signal state 2> /dev/null | grep -E '^([0-9]+ ){4}'
+    ) || :
 }
 
 tell_run() { gala-mpi status "$out" 2> /dev/null | sed 's/^/job: /' || :; }

@@ -35,5 +35,5 @@ end_with_any_rank() {
             *) kept+=("$word") ;;
         esac
     done
-    launcher=("${kept[@]}")
+    launcher=("${kept[@]}") ends_all=1
 }

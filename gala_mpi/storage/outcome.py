@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import signal
 from collections.abc import Callable, Iterator
 from itertools import takewhile
 from pathlib import Path
@@ -183,6 +184,22 @@ def is_final(folder: Path, facts: Facts) -> bool:
             since = dict(takewhile(lambda row: row[0] != b"checkpoint", reversed(rows.tolist())))
             return since.get(b"ended") == facts.update and b"diverged" not in since
     return False
+
+
+def stopping_signal(folder: Path, segment: int) -> int:
+    """The number of the signal that stopped a segment, by the first rank that recorded one; else 0."""
+    # h5py is slow to import.
+    from gala_mpi.storage.reader import RunError, last_rows, read_file
+
+    with contextlib.suppress(OSError):
+        for rank in ranks_with_metrics(folder, segment):
+            with contextlib.suppress(RunError):
+                path = stored_rank_file(folder, rank, segment)
+                rows, _ = read_file(path, lambda file: last_rows(file, "events", ("kind", "text"), LAST_EVENTS))
+                name = dict(rows.tolist()).get(b"signal", b"").decode(errors="replace")
+                if name in signal.Signals.__members__:
+                    return signal.Signals[name].value
+    return 0
 
 
 def _newest_facts(folder: Path) -> Iterator[Facts]:

@@ -18,7 +18,7 @@ from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
 from gala_mpi.exit_codes import AT_TIME_LIMIT, EXIT_DIVERGED, EXIT_HELD, EXIT_LOST, EXIT_OK, EXIT_STOPPED
 from gala_mpi.storage.lease import End, HeldError, LeaseError, how_it_ended
-from gala_mpi.storage.outcome import completed, recorded_steps, state_at_end, steps_at_end
+from gala_mpi.storage.outcome import completed, recorded_steps, state_at_end, steps_at_end, stopping_signal
 from gala_mpi.storage.run_folder import RUN_FILE, run_id_of, saved_config, segments
 from gala_mpi.units import steps_of_budget
 
@@ -40,9 +40,9 @@ class StatusOptions:
     """Folders of runs."""
     json: bool = False
     """Print a line of JSON for each run instead of text."""
-    only: tuple[Literal["code", "segment", "steps", "total_steps", "state"], ...] = ()
+    only: tuple[Literal["code", "segment", "steps", "total_steps", "state", "signal"], ...] = ()
     """Print only these, in this order, for scripts: `code` is the exit code, `segment` the number of the last start,
-    counted from 0, and `state` has several words."""
+    counted from 0, `state` has several words, and `signal` is the number of the one that stopped the run, or 0."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "run", tuple(at_home(RUN, run) for run in self.run))
@@ -58,6 +58,7 @@ class Status:
     segment: int
     steps: int
     total_steps: int
+    signal: int = 0
 
 
 def report(args: list[str]) -> tuple[str, int]:
@@ -96,7 +97,8 @@ def status_of(folder: Path) -> Status:
     state = state_at_end(end, folder, total_steps) if end.ended or end.code is not None else KILLED
     steps = recorded_steps(folder, last) if code == EXIT_HELD else 0
     steps = steps or steps_at_end(end, folder)
-    return Status(str(folder), state, code, last, steps, total_steps)
+    signal = stopping_signal(folder, last) if end.code == EXIT_STOPPED else 0
+    return Status(str(folder), state, code, last, steps, total_steps, signal)
 
 
 def _status_or_why_not(folder: Path) -> Status | UsageError:

@@ -2,6 +2,7 @@
 
 import os
 import random
+import signal
 import subprocess
 import sys
 
@@ -15,6 +16,7 @@ SILENT = {"job_state": "", "job_restarts": None}
 PBS = SILENT | {"scheduler": "pbs"}
 STOPPED = {"run_code": 75, "run_segment": 0, "run_steps": 100, "launched": 75}
 KILLED = STOPPED | {"run_state": "killed", "launched": 137}
+TERMINATED = STOPPED | {"ends_all": True, "run_signal": signal.SIGTERM, "launched": 137}
 
 
 def decide(state, **seen):
@@ -36,6 +38,12 @@ def decide(state, **seen):
         ({"preempted": True, "job_state": "CANCELLED"}, "return"),
         (KILLED | {"warned": True}, "requeue"),
         (KILLED | {"job_state": "CANCELLED"}, "return"),
+        (TERMINATED | {"ends_all": False}, "return"),
+        (TERMINATED | {"run_signal": signal.SIGUSR1}, "return"),
+        (TERMINATED | {"ended": True}, "return"),
+        (TERMINATED | {"job_state": "CANCELLED"}, "return"),
+        (TERMINATED | {"warned": True}, "requeue"),
+        (TERMINATED | {"preempted": True}, "requeue"),
         (SILENT | {"warned": True}, "requeue"),
         (SILENT | {"warned": True, "ended": True}, "return"),
         (PBS | {"warned": True}, "requeue"),
@@ -66,6 +74,7 @@ def test_a_recorded_end_outranks_the_launcher_and_the_time_limit(code):
         (KILLED, True),
         (KILLED | SILENT, True),
         (STOPPED | {"open_mpi": True}, True),
+        (TERMINATED, True),
     ],
 )
 def test_only_failures_that_may_pass_are_retried(seen, retried):

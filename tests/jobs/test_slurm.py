@@ -560,6 +560,19 @@ def test_a_job_whose_mpi_solver_is_killed_starts_all_ranks_again(site: Site, mpi
     assert "restart 1" not in site.log(job)
 
 
+def test_ranks_that_stop_in_order_for_srun_start_again_but_not_for_a_user(site: Site, mpich: Mpi) -> None:
+    """When a solver's rank dies, srun first sends SIGTERM to all. Learners that do not wait for that rank obey it."""
+    job = with_solver(site, mpich)
+    site.says(job, "steps/s")
+    site.slurm.run("scancel", "--signal=TERM", str(job))
+    site.says(job, "resumes from")
+    wait_for(lambda: "steps/s" in site.log(job).partition("resumes from")[2], "the second start's progress")
+    site.slurm.run("scancel", "--signal=USR1", str(job))
+    assert site.ends(job) == 75
+    found = status_of(site.run(job))
+    assert (found.segment, found.signal) == (1, signal.SIGUSR1) and "stopped (SIGTERM)" in site.log(job)
+
+
 def test_a_job_with_an_mpi_solver_ends_with_the_code_of_its_run(site: Site, mpich: Mpi) -> None:
     assert site.ends(job := with_solver(site, mpich, "--total-steps=64")) == 0, site.log(job)
     assert site.ends(job := with_solver(site, mpich, GALA_MPI_LEARNERS="5")) == 2

@@ -6,6 +6,7 @@ this package may be in a container. Local, without I/O.
 
 from __future__ import annotations
 
+import signal
 from dataclasses import dataclass
 from enum import StrEnum, auto
 
@@ -67,6 +68,9 @@ class Observation:
     most_idle: int = 3
     most_held: int = 20
     dead_node_s: int = 330  # Slurm notices a dead node within 300 s, PBS within 310 s
+    # Scripts of 0.3.0 send neither.
+    ends_all: bool = False  # the launcher ends all ranks when one fails, as beside an MPI solver
+    run_signal: int = 0  # that stopped the run, from `gala-mpi status`
 
     @property
     def signalled(self) -> bool:
@@ -75,6 +79,15 @@ class Observation:
     @property
     def run_finished(self) -> bool:
         return self.run_code in (EXIT_OK, EXIT_LOST, EXIT_DIVERGED)
+
+    @property
+    def stopped_by_launcher(self) -> bool:
+        """Whether the ranks may have stopped in order only because their launcher saw a failure.
+
+        Open MPI's stops the others when it loses a node. srun sends SIGTERM before it kills; a user sends SIGUSR1.
+        """
+        terminated = self.ends_all and self.run_signal == signal.SIGTERM
+        return self.run_code == EXIT_STOPPED and (self.open_mpi or terminated)
 
     @property
     def job_is_ending(self) -> bool:
@@ -148,8 +161,7 @@ class Policy:
             state.lingered_s += LINGER_POLL_S
             return self._wait(LINGER_POLL_S, Phase.LAUNCHED)
         code, killed = seen.run_code, seen.run_state == "killed"
-        if code == EXIT_STOPPED and seen.open_mpi:
-            # Its launcher stops the other ranks when it loses a node.
+        if seen.stopped_by_launcher:
             killed = True
         elif killed and seen.launched > EXIT_HELD:
             code = seen.launched

@@ -19,7 +19,7 @@ from gala_mpi.storage.outcome import ENDED
 from gala_mpi.storage.run_folder import run_id_of
 from gala_mpi.tools.status import StatusOptions, report, status_of
 
-KEYS = {"run", "state", "code", "segment", "steps", "total_steps"}
+KEYS = {"run", "state", "code", "segment", "steps", "total_steps", "signal"}
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_a_finished_run_says_so(run: Path) -> None:
 def test_the_exit_code_is_that_of_the_run(code: int, run: Path) -> None:
     write_lease(run, run_id_of(run), 0, End(ended=code != 5, code=code, steps=320))
     found = status_of(run)
-    assert (found.code, found.steps, found.state) == (code, 320, MEANING[code])
+    assert (found.code, found.steps, found.state, found.signal) == (code, 320, MEANING[code], 0)
     said, greatest = report([str(run), str(run), "--only", "code", "steps"])
     assert (said, greatest) == (f"{code} 320\n{code} 320", code)
 
