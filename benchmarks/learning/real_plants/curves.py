@@ -90,7 +90,7 @@ def _label_axes(panel: Any, name: str, *, shows_cost: bool) -> None:
         panel.set_yscale("log")
         panel.invert_yaxis()
         panel.yaxis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5)))
-        panel.yaxis.set_major_formatter("{x:,g}")
+        panel.yaxis.set_major_formatter("{x:,.10g}")
         panel.yaxis.set_minor_locator(ticker.NullLocator())
 
 
