@@ -266,7 +266,7 @@ def test_the_code_of_a_job_is_what_its_run_has_recorded(launched: int, recorded:
     """Some launchers say 0 after a signal or an error, or 137 of a single rank that was killed."""
     environment = stand_ins(tmp_path)
     command(environment, "mpirun", f"touch {tmp_path}/started\nexit {launched}")
-    command(environment, "gala-mpi", f"if [ -e {tmp_path}/started ]; then echo {recorded} 0 4000 ended; fi")
+    command(environment, "gala-mpi", f"if [ -e {tmp_path}/started ]; then echo {recorded} 0 4000 0 ended; fi")
     assert finish(start(tmp_path, environment=environment), 60).returncode == recorded
 
 
@@ -279,7 +279,7 @@ def test_a_run_whose_ranks_were_killed_is_begun_again_while_it_comes_further(tmp
     command(environment, "mpirun", f"echo >> {starts}\nexit 137")
     command(tmp_path, "sleep", "")
     # The last three come no further than the second.
-    command(environment, "gala-mpi", f"n=$(wc -l < {starts})\necho 75 $n $((n < 2 ? n : 2)) killed")
+    command(environment, "gala-mpi", f"n=$(wc -l < {starts})\necho 75 $n $((n < 2 ? n : 2)) 0 killed")
     ended = finish(start(tmp_path, environment=environment), 60)
     assert ended.returncode == 137 and starts.read_text() == "\n" * 5, ended
     assert "was killed at 2 steps (exit code 137); resuming" in ended.stdout
@@ -296,7 +296,7 @@ def test_an_mpi_that_does_not_start_is_started_again(library: str, says: int, fa
     starts.touch()
     fails = f"echo >> {starts}\nif [ $(wc -l < {starts}) -le {failures} ]; then exit {says}; fi"
     command(environment, "mpirun", f"{fails}\ntouch {tmp_path}/trained")
-    command(environment, "gala-mpi", f"if [ -e {tmp_path}/trained ]; then echo 0 0 2 finished; fi")
+    command(environment, "gala-mpi", f"if [ -e {tmp_path}/trained ]; then echo 0 0 2 0 finished; fi")
     ended = finish(start(tmp_path, environment=environment, given=given), 60)
     assert ended.returncode == (0 if failures < 3 else says), ended
     assert starts.read_text() == "\n" * min(failures + 1, 3), ended
@@ -310,7 +310,7 @@ def test_starts_are_not_used_up_on_a_dead_node(dead: bool, tmp_path: Path) -> No
     command(environment, "srun", f"exit {int(dead)}")
     command(environment, "mpirun", f"echo mpirun\n[ -e {tmp_path}/slept ] && touch trained")
     command(tmp_path, "sleep", f'[ "$1" != 330 ] || touch {tmp_path}/slept')
-    command(environment, "gala-mpi", "if [ -e trained ]; then echo 0 0 4000 ended; fi")
+    command(environment, "gala-mpi", "if [ -e trained ]; then echo 0 0 4000 0 ended; fi")
     ended = finish(start(tmp_path, environment=environment), 60)
     assert ended.returncode == (0 if dead else 1) and ended.stdout.count("\nmpirun\n") == (2 if dead else 1), ended
     assert ("a node may be dead: waiting for slurm to find it" in ended.stdout) == dead
@@ -329,7 +329,7 @@ def test_a_job_that_is_told_before_its_ranks_are_up_goes_on_later(tmp_path: Path
 
 def test_a_job_that_is_ended_while_it_waits_for_another_stays_so(tmp_path: Path) -> None:
     environment = stand_ins(tmp_path)
-    command(environment, "gala-mpi", "echo 6 0 4000 goes on")
+    command(environment, "gala-mpi", "echo 6 0 4000 0 goes on")
     command(tmp_path, "sleep", f"touch {tmp_path}/waits\nexec /bin/sleep $1")
     job = start(tmp_path, environment=environment)
     wait_for((tmp_path / "waits").exists, "the job that waits")
@@ -344,7 +344,7 @@ def test_a_run_that_comes_no_further_is_not_begun_for_ever(tmp_path: Path) -> No
     (tmp_path / "run").mkdir()
     starts = tmp_path / "starts"
     command(environment, "srun", f"{OTHER_STEPS}\necho >> {starts}\nkill -USR1 $PPID\nexec sleep 60")
-    command(environment, "gala-mpi", f'echo 75 "$(wc -l < {starts})" 4000 stopped')
+    command(environment, "gala-mpi", f'echo 75 "$(wc -l < {starts})" 4000 0 stopped')
     starts.touch()
     said = []
     for restart in range(3):
@@ -367,9 +367,9 @@ def test_runs_that_ended_before_the_job_go_on_with_a_larger_budget(again: str, t
     environment, folder = stand_ins(tmp_path), tmp_path / "run"
     for exchange in ("gossip", "allreduce", "none"):
         (folder / exchange).mkdir(parents=True)
-        (folder / exchange / "state").write_text("0 0 4000 finished\n")
+        (folder / exchange / "state").write_text("0 0 4000 0 finished\n")
     command(environment, "gala-mpi", 'cat "$2/state"')
-    trained = 'until [ "$1" = --out ]; do shift; done\necho "$4" >> trained\necho 0 1 9000 finished > "$2/state"'
+    trained = 'until [ "$1" = --out ]; do shift; done\necho "$4" >> trained\necho 0 1 9000 0 finished > "$2/state"'
     command(environment, "mpirun", f"[ -e told ] || {{ touch told; kill -USR1 $PPID; exec sleep 60; }}\n{trained}")
     command(environment, "gala-mpi-analysis", "exit 0")
     command(tmp_path, "sbatch", "env -0 > submitted")
@@ -390,7 +390,7 @@ def test_runs_that_ended_before_the_job_go_on_with_a_larger_budget(again: str, t
 def test_a_comparison_that_goes_on_leaves_runs_alone_that_have_ended(given: dict[str, str], tmp_path: Path) -> None:
     """To train them again would forget that a rank was lost. PBS and LSF do not tell that they begin a job again."""
     environment = stand_ins(tmp_path)
-    command(environment, "gala-mpi", "echo 3 0 4000 finished")
+    command(environment, "gala-mpi", "echo 3 0 4000 0 finished")
     job = start(tmp_path, script="compare.sbatch", environment=environment, given={**SLURM, **given})
     ended = finish(job, 60)
     assert ended.returncode == 3 and ended.stdout.count("has ended already") == 3, ended
@@ -403,7 +403,7 @@ def test_a_job_that_waited_for_ranks_of_its_own_run_takes_their_word(restart: in
     environment = stand_ins(tmp_path)
     (tmp_path / "run").mkdir()
     command(tmp_path, "sleep", f"echo >> {tmp_path}/slept")
-    command(environment, "gala-mpi", f"[ -e {tmp_path}/slept ] && echo 3 0 4000 finished || echo 6 0 3000 running")
+    command(environment, "gala-mpi", f"[ -e {tmp_path}/slept ] && echo 3 0 4000 0 finished || echo 6 0 3000 0 running")
     given = {**SLURM, "SLURM_RESTART_COUNT": str(restart)}
     ended = finish(start(tmp_path, environment=environment, given=given), 60)
     assert ended.stdout.count("another job is still using") == 1
@@ -416,7 +416,7 @@ def test_a_job_waits_for_another_in_the_queue_but_not_for_ever(tmp_path: Path) -
     environment = stand_ins(tmp_path)
     (tmp_path / "run").mkdir()
     command(tmp_path, "sleep", "")
-    command(environment, "gala-mpi", "echo 6 0 3000 running")
+    command(environment, "gala-mpi", "echo 6 0 3000 0 running")
     said = []
     for restart, before in enumerate(["18", ""]):
         given = {**SLURM, "SLURM_RESTART_COUNT": str(restart), "GALA_MPI_HELD": before, "GALA_MPI_HELD_S": "60"}
@@ -437,7 +437,7 @@ def test_a_comparison_goes_on_with_the_run_that_it_was_at(scheduler: str, tmp_pa
         f"touch {tmp_path}/told; kill -USR1 $PPID; sleep 1; exit 138",
     )
     command(environment, "mpirun", "\n".join(trains))
-    command(environment, "gala-mpi", '[ -e "$2/ended" ] && echo 0 0 4000 finished')
+    command(environment, "gala-mpi", '[ -e "$2/ended" ] && echo 0 0 4000 0 finished')
     command(environment, "gala-mpi-analysis", 'echo drawn: "$@"')
     command(tmp_path, "qsub", f'cat "${{@: -1}}" > {tmp_path}/submitted')
     given = {"sbatch": SLURM, "pbs": pbs(tmp_path), "lsf": LSF}[scheduler]
@@ -732,7 +732,7 @@ def test_only_starts_in_a_row_that_had_their_time_count_against_a_job(why: str, 
     environment = stand_ins(tmp_path)
     ends = "exit 75" if why == "preempted" else "kill -USR1 $PPID; exec sleep 60"
     command(environment, "mpirun", f"echo >> starts; {ends}")
-    command(environment, "gala-mpi", 'echo 75 "$(wc -l < starts)" "$STEPS" stopped')
+    command(environment, "gala-mpi", 'echo 75 "$(wc -l < starts)" "$STEPS" 0 stopped')
     (tmp_path / "starts").touch()
     for restart, steps in enumerate(["100", "100", "200", "200"]):
         given = {"STEPS": "100", "PREEMPTED": "now"} if why == "preempted" else {"STEPS": steps}
