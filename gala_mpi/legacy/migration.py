@@ -17,8 +17,8 @@ from gala_mpi.formats import check_format
 
 T = TypeVar("T")
 
-CONFIG_FORMAT = 4
-CHECKPOINT_FORMAT = 4
+CONFIG_FORMAT = 5
+CHECKPOINT_FORMAT = 5
 
 CONFIG_HEADER = "# The effective configuration of this run; `--preset` reads it."
 # Every run stores these. Together they identify a run's configuration whose header was removed.
@@ -84,7 +84,8 @@ ADDED_IN_FORMAT_4: dict[str, dict[str, Any]] = {
         "unseen_condition": [],
     },
 }
-ADDED_SINCE = {1: ADDED_IN_FORMAT_2, 2: ADDED_IN_FORMAT_3, 3: ADDED_IN_FORMAT_4}
+ADDED_IN_FORMAT_5: dict[str, dict[str, Any]] = {}
+ADDED_SINCE = {1: ADDED_IN_FORMAT_2, 2: ADDED_IN_FORMAT_3, 3: ADDED_IN_FORMAT_4, 4: ADDED_IN_FORMAT_5}
 NEWER_THAN_FORMAT_1 = {name for added in ADDED_SINCE.values() for section in added.values() for name in section}
 # The built-in presets that each revision has retuned, and in which sections. A run that began under an earlier revision
 # keeps these sections if its job repeats the preset. Runs of format 1 began under revision 1.
