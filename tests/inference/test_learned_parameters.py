@@ -122,7 +122,7 @@ def test_a_rank_that_has_finished_sooner_is_in_the_mean(run, caplog):
 
 
 @pytest.mark.parametrize("fate", ["lost", "diverged", "unwritten", "later start", "no metrics", "damaged", "per-rank"])
-def test_policies_of_different_times_have_no_mean(run, fate, caplog):
+def test_policies_of_different_times_have_no_mean(run, fate):
     """As of ranks that write their checkpoints in turn, or of one that was lost an hour ago."""
     go_on_alone(run, int(fate == "later start"), "per-rank" if fate == "per-rank" else "shared")
     with h5py.File(rank_file(run, 0), "r+") as file:
@@ -141,8 +141,8 @@ def test_policies_of_different_times_have_no_mean(run, fate, caplog):
         rank_file(run, 0).unlink()
     elif fate == "damaged":
         rank_file(run, 0).write_bytes(b"half")
-    assert [one.name for one in policies(run, "mean", "members")] == ["rank 1", "rank 0", "rank 1"]
-    assert "rank 0 left out of the mean: other checkpoints are newer by more than 30 s" in caplog.text
+    assert [one.name for one in policies(run, "mean", "members")] == ["mean of 1 rank", "rank 0", "rank 1"]
+    assert alike(*policies(run, "mean", "1"))
 
 
 def test_the_best_is_that_of_the_best_return(run: Path) -> None:
@@ -152,9 +152,11 @@ def test_the_best_is_that_of_the_best_return(run: Path) -> None:
         returns[found.facts.best_return] = rank
     (best,) = policies(run, "best")
     assert best.name == f"best (rank {returns[max(returns)]})"
-    config = TrainConfig()
-    alone = dataclasses.replace(config, exchange=dataclasses.replace(config.exchange, exchange="none"))
-    assert alike(find(run, ["auto"], alone)[0], best)
+    for path in (run / checkpoint.FOLDER).glob("*/*"):
+        apart = read(path, 2**26)
+        apart.facts.config["exchange"]["exchange"] = "none"
+        path.write_bytes(encode(apart.tensors, apart.facts))
+    assert alike(policies(run, "auto")[0], best)
     # The run goes on with another task, in which the other rank alone has a best one.
     other = 1 - returns[max(returns)]
     for path in CheckpointFolder(run, other).path.iterdir():

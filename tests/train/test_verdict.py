@@ -10,9 +10,10 @@ import pytest
 
 from gala_mpi.config import EnvironmentConfig, TrainConfig
 from gala_mpi.envs.environments import Episode
+from gala_mpi.inference.falls import better_than_last
 from gala_mpi.storage.checkpoint import BEST, read_facts
 from gala_mpi.train.evaluation.stages import Stages
-from gala_mpi.train.evaluation.verdict import better_than_last, merged_stages
+from gala_mpi.train.evaluation.verdict import merged_stages
 
 PROGRAM = """
 import gala_mpi
@@ -126,7 +127,7 @@ def run(one_mpi, ranks, program, folder):
 def test_every_algorithm_keeps_the_policy_of_its_peak_from_the_episodes_of_all_ranks(one_mpi, tmp_path):
     said = dict(part.split("\n", 1) for part in run(one_mpi, 2, PROGRAM, tmp_path).split("title: ")[1:])
     for name in ("ppo", "sac", "model-based"):
-        assert re.search(r"^below its best: .* training episodes, .* use --policy best$", said[name], re.M), name
+        assert re.search(r"^below its best: .* training episodes, .* take the best policy$", said[name], re.M), name
         (best,) = (tmp_path / name).rglob(BEST)
         assert 24 <= read_facts(best).agent_steps <= 72
     assert "below its best" not in said["rising"] and not list((tmp_path / "rising").rglob(BEST))

@@ -20,7 +20,7 @@ from gala_mpi.inference.parameters import AUTO, Learned, find
 from gala_mpi.learning.pixels.frames import pixels_of
 from gala_mpi.learning.policies.normalisation import reward_columns
 from gala_mpi.mpi.collective import on_all_ranks
-from gala_mpi.storage.checkpoint import BEST, FOLDER
+from gala_mpi.storage.checkpoint import FOLDER
 from gala_mpi.storage.comparable import TASK
 from gala_mpi.storage.run_folder import trained_config
 from gala_mpi.storage.spaces_file import read_spaces
@@ -90,10 +90,8 @@ def _explores_anew(config: TrainConfig, trained: TrainConfig) -> bool:
 
 def _read(source: Path) -> tuple[TrainConfig, Learned]:
     trained = trained_config(source, SETTING)
-    # Ranks that share nothing have no mean, and after a short run no best one either.
-    undecided = trained.exchange.exchange == "none" and not any(source.glob(f"{FOLDER}/*/{BEST}"))
     try:
-        return trained, find(source, ["0" if undecided else AUTO], trained)[0]
+        return trained, find(source, [AUTO], trained)[0]
     except ConfigError as error:
         raise ConfigError.because(SETTING, str(error).partition(": ")[2]) from error
 

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import numpy as np
 import numpy.typing as npt
@@ -18,34 +17,18 @@ from gala_mpi.config.files import CONFIG_BYTES, read_config
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line, read_file
-from gala_mpi.inference.estimates import student_quantile
+from gala_mpi.inference.choice import choose
+from gala_mpi.inference.falls import LEAST_EPISODES, Sample, better_than_last, is_below
 from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, read_comparisons
+from gala_mpi.storage.fall import FALL_FILE, Ending, write_ending
 from gala_mpi.storage.run_folder import config_file
 from gala_mpi.train.evaluation.stages import Stages
 from gala_mpi.train.rank import STUCK_FILES, Rank
-from gala_mpi.train.result import Score, TrainResult
+from gala_mpi.train.result import TrainResult
 from gala_mpi.units import count_of
 
-# A mean needs so many episodes, and as many as the job has simulators: short episodes end first.
-LEAST_EPISODES = 5
-# The 95 % interval of a difference is widened by this factor, since the best of several means is a lucky one.
-WIDENING = 1.5
-# A fall by less than this share of the span of all means is not worth a line.
-LEAST_SHARE = 0.05
-# Means of equal returns differ by less than this share.
-ROUNDING = 1e-6
 log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True)
-class Sample:
-    """The returns of some `episodes`. `index` is that of their middle stage, or of their evaluation."""
-
-    episodes: int
-    mean: float
-    variance: float
-    index: int
 
 
 def merged_stages(sums: npt.NDArray[np.float64], least: int) -> list[Sample]:
@@ -68,21 +51,6 @@ def merged_stages(sums: npt.NDArray[np.float64], least: int) -> list[Sample]:
     return samples
 
 
-def is_below(low: Sample, high: Sample) -> bool:
-    """Whether the noise of the episodes cannot explain that the mean of `low` is lower."""
-    freedom = max(low.episodes + high.episodes - 2, 1)
-    error = math.sqrt(low.variance / low.episodes + high.variance / high.episodes)
-    return high.mean - low.mean > WIDENING * student_quantile(freedom) * error + ROUNDING * abs(high.mean)
-
-
-def better_than_last(samples: Sequence[Sample]) -> Sample | None:
-    """The best of the `samples`, if the last one is clearly worse."""
-    best = max(samples, key=lambda sample: sample.mean)
-    span = best.mean - min(sample.mean for sample in samples)
-    matters = best.mean - samples[-1].mean > LEAST_SHARE * span
-    return best if matters and is_below(samples[-1], best) else None
-
-
 def conclude(rank: Rank, result: TrainResult, stages: Stages, sums: npt.NDArray[np.float64]) -> list[str]:
     """The lines for the end of a run, from the `sums` of all ranks' stages. For rank 0.
 
@@ -97,7 +65,7 @@ def conclude(rank: Rank, result: TrainResult, stages: Stages, sums: npt.NDArray[
         samples = merged_stages(sums, max(LEAST_EPISODES, simulators))
         kind = "training episode"
     else:
-        samples = [_sample_of(score, index) for index, score in enumerate(result.evaluations)]
+        samples = [Sample.of(score.returns, index) for index, score in enumerate(result.evaluations)]
         kind = "evaluation episode"
     if not samples:
         return []
@@ -108,25 +76,31 @@ def conclude(rank: Rank, result: TrainResult, stages: Stages, sums: npt.NDArray[
     # Without evaluations, an earlier best may be of the conditions that rank 0 has.
     if stages.earlier_best > -math.inf and (config.run.eval_every is not None or sums.shape[1] == 1):
         samples.insert(0, replace(last, mean=stages.earlier_best, index=-1))
-    if best := better_than_last(samples):
-        with rank.limit(STUCK_FILES):
+    best = better_than_last(samples)
+    with rank.limit(STUCK_FILES):
+        _store(rank, Ending(rank.position.update, has_fallen=best is not None, last_return=last.mean))
+        if best:
             when = _keep(rank, result, stages, best)
-        advice = "use --policy best" if rank.checkpointer.best_return > -math.inf else "--eval-every would keep it"
-        lines.append(f"below its best: {ending}, but {best.mean:.4g} {when}; {advice}")
+            is_kept = choose(rank.setup.info.folder).is_best
+            outcome = "eval and export take the best policy" if is_kept else "no better trained policy is stored"
+            lines.append(f"below its best: {ending}, but {best.mean:.4g} {when}; {outcome}")
     with rank.limit(STUCK_FILES):
         baseline = max(_known_baselines(rank), key=lambda one: one.baseline_return, default=None)
     if baseline and not is_like_eval(config):
         reason = "the run's episodes have other starts, conditions or disturbances than those of eval"
         lines.append(f"not compared with the baseline {baseline.baseline}: {reason}; repeat gala-mpi eval")
     elif baseline and is_below(last, replace(last, mean=baseline.baseline_return, episodes=max(baseline.episodes, 1))):
-        advice = f"use {baseline.baseline}, unless gala-mpi eval --greedy finds the policy better"
+        advice = f"use {baseline.baseline}, unless gala-mpi eval finds the policy better"
         lines.append(f"below a baseline: {ending}, but {baseline.baseline_return:.4g} in {COMPARISONS_FILE}; {advice}")
     return lines
 
 
-def _sample_of(score: Score, index: int) -> Sample:
-    variance = float(np.var(score.returns, ddof=1)) if len(score.returns) > 1 else 0.0
-    return Sample(len(score.returns), score.mean_return, variance, index)
+def _store(rank: Rank, ending: Ending) -> None:
+    info = rank.setup.info
+    try:
+        write_ending(info.folder, info.run_id, ending)
+    except OSError as error:
+        log.warning("%s cannot be written (%s); free disk space", info.folder / FALL_FILE, first_line(error))
 
 
 def _keep(rank: Rank, result: TrainResult, stages: Stages, best: Sample) -> str:
