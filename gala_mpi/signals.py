@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import numbers
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 def printable(text: str) -> str:
@@ -38,17 +38,31 @@ class Signal:
     Attributes:
         name: Its name in the plant, such as "drum.p".
         unit: Its unit, such as "bar"; empty if it is not known.
+        whole: Whether the plant takes this continuous action as a whole number. Every form of a policy then rounds it.
+        ramp_from: For a continuous action that the plant approaches linearly during each period, its value before the
+            first action. Exports then ramp as the plant did. None stands for an action that is held.
 
     Raises:
-        ValueError: The name is blank, or either is no string.
+        ValueError: The name is blank, a text is no string, or `ramp_from` is not finite or is given with `whole`.
     """
 
     name: str
     unit: str = ""
+    whole: bool = field(default=False, compare=False, kw_only=True)
+    ramp_from: float | None = field(default=None, compare=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not self.name.strip() or not isinstance(self.unit, str):
             raise ValueError(f"a signal needs a name and a unit as strings, not {self.name!r:.60}, {self.unit!r:.60}")
+        object.__setattr__(self, "whole", bool(self.whole))
+        if self.ramp_from is None:
+            return
+        start: object = self.ramp_from
+        if not isinstance(start, numbers.Real) or not math.isfinite(start):
+            raise ValueError(f"ramp_from must be a finite number, not {start!r:.60}")
+        if self.whole:
+            raise ValueError(f"{self.name!r:.60} cannot both ramp and be a whole number")
+        object.__setattr__(self, "ramp_from", float(start))
 
     @property
     def label(self) -> str:

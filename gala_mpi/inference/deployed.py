@@ -6,13 +6,37 @@ import numpy as np
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.corrected import Correction
+from gala_mpi.envs.disturbances import Disturbance
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.history import History
 from gala_mpi.envs.rate_limit import RateLimit, limited_spaces
 from gala_mpi.envs.spaces import Array
 from gala_mpi.inference.baselines import Baseline, Bools
+from gala_mpi.inference.disturbances import Disturbed
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.player import Player
+
+
+def make_controller(
+    config: EnvironmentConfig,
+    source: Policy | Baseline,
+    simulators: Simulators,
+    *,
+    greedy: bool = True,
+    checked: bool = False,
+    disturbance: Disturbance | None = None,
+    deviations: Array | None = None,
+) -> Baseline:
+    """Make the controller that runs a policy or a baseline on these simulators, in the environment's units."""
+    if isinstance(source, Baseline):
+        controller = under_limit(config, source, simulators)
+    else:
+        player = deployed(config, source, simulators, greedy=greedy, checked=checked)
+        controller = in_own_units(config, player, simulators, greedy=greedy)
+    if disturbance is None:
+        return controller
+    assert deviations is not None
+    return Disturbed(controller, disturbance, simulators.observations, simulators.actions, deviations)
 
 
 def deployed(
