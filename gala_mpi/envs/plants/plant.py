@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from types import MappingProxyType
 from typing import ClassVar, Literal
 
 import numpy as np
@@ -109,6 +110,8 @@ class PlantModel(ABC):
     """Its file or folder."""
     variables: Mapping[str, Variable]
     """All that the task may name."""
+    means: Mapping[str, str] = MappingProxyType({})
+    """For some outputs, the variable that is their mean over the period. All formulas but `observe` read that."""
     one_per_process = False
     """Whether each simulator needs a process of its own."""
     occupies_cores = False
@@ -137,6 +140,13 @@ class PlantModel(ABC):
     @abstractmethod
     def open(self, inputs: Sequence[str], outputs: Sequence[str], timing: Timing, instance: Instance) -> Plant:
         """A simulator that takes these `inputs` and reads these `outputs`. Raises ValueError if none can be made."""
+
+    def verify(self, timing: Timing, instance: Instance) -> list[str]:
+        """Compare a simulator with the user's own plant, if it is an altered copy, and return lines for `check`.
+
+        It works in the folder of `instance`, which no open simulator may have. Raises ValueError if the two differ.
+        """
+        return []
 
     @classmethod
     def averaged_outputs(cls, section: Table) -> list[str]:
