@@ -104,7 +104,6 @@ def make_simulators(
     cleanup = contextlib.ExitStack()
     cleanup.callback(kind.after_close, partial(shutil.rmtree, temporary, ignore_errors=True))
     marking = _reaped(kind, cleanup)
-    supervisor = Supervisor(Restarts(config.max_env_restarts, site), _advice(kind, site), marking, background)
     groups = [Group(numbers, site, threads, rendered, make_on_all_ranks=make) for numbers in config.groups]
     makers = [partial(_vector, kind, group, stream) for group in groups]
     in_this_process = range(0 if config.workers else config.simulators)
@@ -113,6 +112,9 @@ def make_simulators(
         try:
             with marking, kind.starting(map(site.instance, in_this_process)):
                 _make_all(vectors, makers, None if kind.calls_mpi else background)
+            can_rebuild = isinstance(vectors[0], SerialVectorEnv | WorkerVectorEnv)
+            restarts = Restarts(config.max_env_restarts if can_rebuild else 0, site, config.simulators)
+            supervisor = Supervisor(restarts, _advice(kind, restarts, site), marking, background)
             rules = kind.learning_rules(vectors[0])
             simulators = Simulators(*vectors, scale_actions=config.scale_actions, supervisor=supervisor, **rules)
         except (SimulatorError, SpaceError):
@@ -170,11 +172,11 @@ def _make_all(
         one.result()
 
 
-def _advice(kind: Kind, site: Site) -> str:
+def _advice(kind: Kind, restarts: Restarts, site: Site) -> str:
     """What the error of a step says about restarts."""
     if kind.restart_advice is not None:
         return kind.restart_advice
-    return "" if kind.config.max_env_restarts or site.evaluation else RESTART_ADVICE
+    return "" if restarts.limit or site.evaluation else RESTART_ADVICE
 
 
 def _vector(kind: Kind, group: Group, stream: tuple[int, ...]) -> Vector:
@@ -184,7 +186,7 @@ def _vector(kind: Kind, group: Group, stream: tuple[int, ...]) -> Vector:
         return kind.vector(group)
     callables = pack_provided([config.env, *config.wrapper])
     make = partial(_in_worker, kind, callables, stream, group.rendered, group.site)
-    tolerant = config.max_env_restarts > 0
+    tolerant = config.max_env_restarts != 0
     return WorkerVectorEnv(group.numbers, config.workers, make, config.simulator_timeout_s, tolerant=tolerant)
 
 

@@ -1,4 +1,4 @@
-"""Simulators that fail are rebuilt, as often as --max-env-restarts allows on a rank. Local.
+"""Simulators that fail are rebuilt: while failures are rare, or as often as --max-env-restarts allows on a rank.
 
 A vector environment reports its failures. Here they are counted, the simulators are rebuilt, and their rows are
 overwritten with the start of a new episode.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import math
 import threading
 import time
 from collections import Counter
@@ -19,10 +20,17 @@ from gala_mpi.envs.finite import flaws
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.rows import Failure, Info, RowVectorEnv, Stepped
 from gala_mpi.envs.spaces import Array
+from gala_mpi.units import count_of
 from gala_mpi.user_code import SimulatorError, note_progress, one_line
 
 # Before each attempt to rebuild a simulator: a port or a licence may take a moment to come free.
 PAUSES_S = (0, 0, 0.1, 0.2, 0.5, 1, 2, 4, 8, 15)
+# What counts as rare. A rank starts with a few restarts, earns more by sound work, and can save only a few.
+FIRST_RESTARTS = 3
+EPISODES_PER_RESTART = 10
+STEPS_PER_RESTART = 1000
+MOST_SAVED_RESTARTS = 10
+MOST_FAILURES_IN_A_ROW = 10
 log = logging.getLogger(__name__)
 
 
@@ -34,18 +42,71 @@ class Restart:
     reason: str
 
 
-class Restarts:
-    """The restarts of a rank, at most `limit`. `events` has those that have not been taken yet."""
+class Allowance:
+    """The restarts that a rank's simulators may have while their failures are rare.
 
-    def __init__(self, limit: int, site: Site) -> None:
-        self.limit, self._site = limit, site
+    Attributes:
+        steps: The sound steps so far, of all simulators.
+    """
+
+    def __init__(self, simulators: int) -> None:
+        self.steps = 0
+        self._episodes = 0
+        # The first episodes of all simulators are at risk before any of them has earned a restart.
+        self._left = FIRST_RESTARTS + simulators / EPISODES_PER_RESTART
+        # One outage, as of a licence server, may hit them all.
+        self._most = MOST_SAVED_RESTARTS + simulators
+        self._failures_in_a_row: Counter[int] = Counter()
+
+    def earn(self, steps: int, finished: Collection[int]) -> None:
+        """Count sound `steps`, and an episode of each simulator whose number is in `finished`."""
+        self.steps += steps
+        self._episodes += len(finished)
+        earned = steps / STEPS_PER_RESTART + len(finished) / EPISODES_PER_RESTART
+        self._left = min(self._left + earned, self._most)
+        for number in finished:
+            self._failures_in_a_row.pop(number, None)
+
+    def spend(self, number: int, waiting: int) -> str | None:
+        """Take a restart for simulator `number`, or return why there is none. `waiting` others have failed with it."""
+        self._failures_in_a_row[number] += 1
+        if self._failures_in_a_row[number] == MOST_FAILURES_IN_A_ROW:
+            return f"it has failed {MOST_FAILURES_IN_A_ROW} times without finishing an episode"
+        if self._left < 1 + waiting:
+            work = f"{count_of(self.steps, 'step')} and {count_of(self._episodes, 'whole episode')}"
+            return f"the simulators fail too often to be restarted, after {work}"
+        self._left -= 1
+        return None
+
+
+class Restarts:
+    """The restarts of a rank.
+
+    Args:
+        limit: The most restarts, or None for as many as the `Allowance` of the rank's simulators grants.
+        site: Gives a rebuilt simulator its seed.
+        simulators: How many the rank has.
+
+    Attributes:
+        limit: The most restarts; infinite without a fixed number.
+        events: The restarts that have not been taken yet.
+    """
+
+    def __init__(self, limit: int | None, site: Site, simulators: int = 1) -> None:
+        self.limit = math.inf if limit is None else limit
         self.events: list[Restart] = []
-        self._used, self._lock = 0, threading.Lock()
+        self._allowance = Allowance(simulators) if limit is None else None
+        self._site = site
+        self._used = 0
+        self._lock = threading.Lock()
         self._of_simulator: Counter[int] = Counter()
+        self._unlogged: list[str] = []
 
     def after_reset(self, env: RowVectorEnv, first: int, observations: Array, info: Info) -> None:
         """Rebuild the simulators of `env` that could not begin. The rank calls its first one `first`."""
         self._rebuild(env, first, with_flaws(env, first, observations, info), observations, info)
+        with self._lock:
+            self._log()
 
     def after_step(self, env: RowVectorEnv, first: int, stepped: Stepped) -> list[int]:
         """Rebuild the simulators that failed in a step; the indices of those whose step is broken.
@@ -53,15 +114,23 @@ class Restarts:
         If one cannot be rebuilt after an episode's sound last step, the failures stay in the info. Else that raises.
         """
         observations, rewards, terminated, truncated, info = stepped
+        if "failures" in info and not env.tolerant:
+            return []
         wrong = list(flaws("rewards", rewards, env.observations))
         for row, final in enumerate(info.get("final_obs", ())):
             if final is not None and truncated[row] and not terminated[row]:
                 wrong += [(row, text) for _, text in flaws("final observations", final[None], env.observations)]
         failures = with_flaws(env, first, observations, info, wrong)
-        if not failures:
-            return []
         broken = {row // env.agents for row, _ in wrong}
         finished = info.get("ended", {}).keys() - broken
+        if self._allowance:
+            lost = {index for failure in failures for index in failure.indices} - finished
+            with self._lock:
+                self._allowance.earn(env.num_envs // env.agents - len(lost), [first + index for index in finished])
+                if self._unlogged and self._allowance.steps:
+                    self._log()
+        if not failures:
+            return []
         return sorted(broken | (self._rebuild(env, first, failures, observations, info, finished) - finished))
 
     def _rebuild(
@@ -84,7 +153,7 @@ class Restarts:
             failures = [other for other in failures if other.indices.start not in indices]
             try:
                 with self._lock:
-                    self._count(failure, first, attempts[indices.start])
+                    self._count(failure, first, attempts[indices.start], len(failures))
             except Exception:
                 if not any(index in finished for index in indices):
                     raise
@@ -99,8 +168,14 @@ class Restarts:
             failures = self._attempt(env, first, indices, observations, info) + failures
         return failed
 
-    def _count(self, failure: Failure, first: int, attempts: int) -> None:
-        """Raises the failure's error if there is to be no further restart."""
+    def _count(self, failure: Failure, first: int, attempts: int, waiting: int) -> None:
+        """Count a restart, or raise the failure's error if there is to be no further one."""
+        number = first + failure.indices.start
+        # Simulators that have never worked have a mistake, whose error says all. Restarts would only repeat it.
+        has_worked = self._allowance is None or self._allowance.steps > 0
+        if self._allowance and (refusal := self._allowance.spend(number, waiting)):
+            hint = "" if self._site.evaluation else "; fix that, or allow N restarts with --max-env-restarts N"
+            raise advised(failure.error, refusal + hint) if has_worked else failure.error
         if self._used == self.limit:
             raise advised(failure.error, f"this rank has used up --max-env-restarts {self.limit}")
         if attempts == len(PAUSES_S):
@@ -108,8 +183,15 @@ class Restarts:
         self._used += 1
         self._of_simulator.update(first + index for index in failure.indices)
         reason = one_line(failure.error)
-        self.events.append(Restart(first + failure.indices.start, reason))
-        log.warning("simulator restart %d of %d: %s", self._used, self.limit, reason, extra=output.event("env_restart"))
+        self.events.append(Restart(number, reason))
+        of_limit = "" if self._allowance else f" of {self.limit}"
+        self._unlogged.append(f"simulator restart {self._used}{of_limit}: {reason}")
+        if has_worked:
+            self._log()
+
+    def _log(self) -> None:
+        while self._unlogged:
+            log.warning("%s", self._unlogged.pop(0), extra=output.event("env_restart"))
 
     def _pause(self, pause_s: float) -> None:
         for _ in range(round(10 * pause_s)):

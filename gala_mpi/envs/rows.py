@@ -66,6 +66,8 @@ class RowVectorEnv(VectorEnv[Any, Any, Any], ABC):
     observations: Observations
     chain: Chain
     agents = 1
+    tolerant = False
+    """Whether a simulator can be rebuilt after an exception, which is then reported among the failures."""
 
     def arrange(self, space: Space) -> None:
         """Make rows by `space` from now on: its own observation space, with keys in any order."""

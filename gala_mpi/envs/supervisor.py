@@ -28,7 +28,7 @@ class Supervisor:
     """Makes all calls of the vector environments that `Simulators` has.
 
     Attributes:
-        restarts: Rebuilds the simulators that fail. By default none is rebuilt.
+        restarts: Rebuilds the simulators that fail. Unless it is given, none is rebuilt.
         advice: What is added to the error of a step.
         marking: The simulators' code runs within it, so that the programs that it starts end with the rank.
         background: Where the groups may step side by side, if they can.

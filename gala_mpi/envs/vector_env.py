@@ -68,7 +68,7 @@ class SerialVectorEnv(RowVectorEnv):
         restarts: Sequence[int] = (),
     ) -> None:
         self.envs = [CLOSED] * len(makers)
-        self._makers, self._first, self._site, self._tolerant = makers, first, site or Site(), tolerant
+        self._makers, self._first, self._site, self.tolerant = makers, first, site or Site(), tolerant
         self._spaces: Sequence[Any] = []
         self._knows_instance = False
         self.resting: set[int] | None = None
@@ -134,7 +134,7 @@ class SerialVectorEnv(RowVectorEnv):
 
     def _failure(self, index: int, error: Exception, *, after_episode: bool = False) -> Failure:
         """Raises `error` unless it is tolerated. An interruption from outside is no failure of the simulator."""
-        reported = self._tolerant or (after_episode and self.reports_failed_resets)
+        reported = self.tolerant or (after_episode and self.reports_failed_resets)
         if not reported or not isinstance(error.__cause__, Exception | SystemExit | None):
             raise error
         return Failure(range(index, index + 1), error)

@@ -219,7 +219,7 @@ class Kind:
             group.numbers.start,
             site=group.site,
             keys=self.config.log_info,
-            tolerant=self.config.max_env_restarts > 0 and self.can_be_remade,
+            tolerant=self.config.max_env_restarts != 0 and self.can_be_remade,
             restarts=group.restarts,
         )
         vector.reports_failed_resets = True
@@ -288,6 +288,14 @@ class Kind:
     @property
     def evaluation_simulators(self) -> int | None:
         """How many simulators a rank has for evaluations, unless it is as many as for training."""
+        return None
+
+    @property
+    def evaluation_starts(self) -> int | None:
+        """The number of distinct episodes that a controller can meet in an evaluation, if that is known.
+
+        Consecutive seeds must then take these starts in turn, and nothing else may be random.
+        """
         return None
 
     @property

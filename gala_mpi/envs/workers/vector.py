@@ -143,7 +143,7 @@ class WorkerVectorEnv(RowVectorEnv):
     """
 
     def __init__(self, numbers: range, workers: int, make: Maker, timeout_s: float, *, tolerant: bool = False) -> None:
-        self._first, self._timeout_s, self._make, self._tolerant = numbers.start, SHARE * timeout_s, make, tolerant
+        self._first, self._timeout_s, self._make, self.tolerant = numbers.start, SHARE * timeout_s, make, tolerant
         self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
         edges = np.linspace(numbers.start, numbers.stop, min(workers, len(numbers)) + 1).astype(int).tolist()
         self._memory_fd = os.memfd_create("simulators")
@@ -270,7 +270,7 @@ class WorkerVectorEnv(RowVectorEnv):
                     self._join(info, worker, told)
             except SimulatorError as error:
                 failed = self._indices(worker)
-                if self._tolerant:
+                if self.tolerant:
                     worker.abandon()
                 elif ahead is None:
                     raise
@@ -292,7 +292,7 @@ class WorkerVectorEnv(RowVectorEnv):
             info.setdefault("ended", {})[own[index]] = values
         for index, error in told.get("failures", ()):
             info.setdefault("failures", []).append(Failure(own[index : index + 1], _unpacked(error)))
-        if self._tolerant and "ended" in told:
+        if self.tolerant and "ended" in told:
             # Many engines start a program for each episode.
             worker.tree.note()
 
