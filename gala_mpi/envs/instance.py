@@ -39,6 +39,7 @@ class Instance:
         evaluation: Whether it serves evaluation or export, and not training.
         restarts: How often this simulator has been rebuilt since the job began.
         root: The folder of the run, or a temporary one.
+        trained_run: The run whose policy is evaluated, if `root` is not its folder. It is only read.
     """
 
     index: int = 0
@@ -46,6 +47,7 @@ class Instance:
     evaluation: bool = False
     restarts: int = 0
     root: Path = Path()
+    trained_run: Path | None = None
 
     @property
     def folder(self) -> Path:
@@ -67,6 +69,7 @@ class Site:
     seed: int = 0
     root: Path | None = None
     evaluation: bool = False
+    trained_run: Path | None = None
 
     def instance(self, number: int, restarts: int = 0) -> Instance:
         """The rank's simulator of this number, after so many restarts."""
@@ -74,7 +77,8 @@ class Site:
         if restarts:
             # With its old seed it would run into the same failure.
             seed = int.from_bytes(hashlib.blake2b(f"{seed} {restarts}".encode(), digest_size=4).digest())
-        return Instance(self.first + number, seed % 2**31, self.evaluation, restarts, self.root or Path())
+        root = self.root or Path()
+        return Instance(self.first + number, seed % 2**31, self.evaluation, restarts, root, self.trained_run)
 
 
 @dataclass
