@@ -7,6 +7,7 @@ import contextlib
 import json
 import re
 import warnings
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -112,6 +113,11 @@ def keyword(text: str, identity: Identity | None = None) -> tuple[str, Any]:
     except ValueError as error:
         remedy = f"check its brackets and quotes, or pass a string as '{name}=\"...\"'"
         raise ConfigError.because("env_kwargs", f"{name}: {value!r:.80} is {error}; {remedy}") from error
+
+
+def merged_keywords(earlier: Iterable[str], later: Iterable[str]) -> tuple[str, ...]:
+    """Merge two lists of key=value by key. A `later` value replaces an `earlier` one in its place."""
+    return tuple({text.partition("=")[0]: text for text in (*earlier, *later)}.values())
 
 
 def unquoted(text: str) -> str:
