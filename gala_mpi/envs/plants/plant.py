@@ -40,7 +40,8 @@ class Variable:
 
     An `input` can be set at any time, a `parameter` only at an episode's start, and an `output` never. `start` is its
     value unless it is set. `advice` tells a user who tries to set an output what to do instead. One that
-    `is_copy` of another, under a name that a tool has made up, may be used but is never offered as a signal.
+    `is_copy` of another, under a name that a tool has made up, may be used but is never offered as a signal. A
+    further name of another variable is an `alias_of` that one.
     """
 
     role: Literal["input", "parameter", "output"]
@@ -51,6 +52,7 @@ class Variable:
     high: float = math.inf
     advice: str = ""
     is_copy: bool = False
+    alias_of: str = ""
 
 
 @dataclass(frozen=True)
@@ -71,6 +73,21 @@ class Timing:
     def total_s(self) -> float:
         """The time of a whole episode, with its warm-up."""
         return (self.warm_up_periods + self.periods) * self.period_s
+
+
+@dataclass(frozen=True)
+class StepLimits:
+    """What a plant declares about the number of solver steps in a period.
+
+    Attributes:
+        fixed: The only number at which it runs rightly.
+        most: The number of its internal steps, which any other number must divide.
+        preferred: The number that its maker recommends.
+    """
+
+    fixed: int | None = None
+    most: int | None = None
+    preferred: int | None = None
 
 
 class Plant(ABC):
@@ -124,10 +141,20 @@ class PlantModel(ABC):
     """Whether simulators for evaluation have other starts than those for training."""
     step_may_be_coarse = False
     """Whether its accuracy may depend on `Timing.step_s`. A trial with a shorter step then precedes training."""
+    step_limits: StepLimits | None = None
+    """The limits within which a trial chooses the solver step. None if the plant controls its own step."""
 
     @abstractmethod
     def __init__(self, section: Table, timing: Timing) -> None:
         """Read its section. Raises ValueError with the cause and the remedy."""
+
+    @property
+    def evaluation_starts(self) -> int | None:
+        """The number of states that an evaluation starts from, if nothing else in the plant is random.
+
+        Its simulators must then take them in turn, by the seed of the episode.
+        """
+        return None
 
     def files(self) -> list[Path]:
         """The files that describe it."""

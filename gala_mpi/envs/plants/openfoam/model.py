@@ -66,6 +66,11 @@ class FoamModel(PlantModel):
             **{name: entry.variable for name, entry in entries.items()},
         }
 
+    @property
+    def evaluation_starts(self) -> int:
+        """The number of snapshots that an evaluation uses."""
+        return len(self._coupling.evaluation_starts)
+
     def files(self) -> list[Path]:
         """Those of constant, system and the snapshots for training, and those of the top folder that they name."""
         return [*self._files_in_folders(), *self._loose_files]

@@ -60,6 +60,9 @@ class FoamPlant(Plant):
         self._periods = self._uncontrolled_periods + timing.periods
         self._starts = coupling.evaluation_starts if instance.evaluation else coupling.starts
         self._start = self._starts[0]
+        self._is_evaluation = instance.evaluation
+        self._generator: np.random.Generator | None = None
+        self._turn = 0
         self._played = 0
         self._record: Path | None = None
         self._values: dict[str, float] = {}
@@ -85,8 +88,7 @@ class FoamPlant(Plant):
     def start(self, parameters: Mapping[str, Value], inputs: Sequence[float], generator: np.random.Generator) -> None:
         """Start the solver from one of the snapshots, and play a period with these inputs."""
         given = {name: float(value) for name, value in parameters.items()}
-        start = self._starts[generator.integers(len(self._starts))]
-        self._begin(start, given | dict(zip(self._inputs, inputs, strict=True)))
+        self._begin(self._choose_start(generator), given | dict(zip(self._inputs, inputs, strict=True)))
 
     def advance(self, inputs: Sequence[list[float]]) -> bool:
         """Ramp to the last row of `inputs` during one period."""
@@ -108,6 +110,19 @@ class FoamPlant(Plant):
     def close(self) -> None:
         """End the solver, and remove the copy. The log stays."""
         self._cleanup.close()
+
+    def _choose_start(self, generator: np.random.Generator) -> Start:
+        """Draw a snapshot for training. An evaluation takes them in turn, from the one that its seed selects."""
+        if not self._is_evaluation:
+            return self._starts[generator.integers(len(self._starts))]
+        if generator is self._generator:
+            self._turn += 1
+        else:
+            seed_sequence = generator.bit_generator.seed_seq
+            assert isinstance(seed_sequence, np.random.SeedSequence) and isinstance(seed_sequence.entropy, int)
+            self._turn = seed_sequence.entropy
+            self._generator = generator
+        return self._starts[self._turn % len(self._starts)]
 
     def _read_controls(self, timing: Timing) -> Controls:
         """Only OpenFOAM can expand all that a controlDict may include."""
