@@ -39,7 +39,7 @@ class KnownReward:
     Attributes:
         term: None if nothing of use is known.
         obstacle: Why there is a rest, with the remedy. It is empty if there is none.
-        failure_reward: What a step earns instead if the plant fails in it.
+        failure_reward: The most that a step earns instead if the plant fails in it.
     """
 
     term: Term | None

@@ -26,7 +26,7 @@ def known_reward(task: Task, config: EnvironmentConfig) -> KnownReward:
     # Stored rewards can confirm only a whole formula.
     if not is_whole and (config.wrapper or term is None or not leaves(term)):
         term = None
-    return KnownReward(term, obstacle, task.file.failure_reward)
+    return KnownReward(term, obstacle, task.highest_failure_reward)
 
 
 class _Translation:

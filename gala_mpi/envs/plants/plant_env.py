@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import logging
 import math
@@ -27,6 +28,8 @@ Array = npt.NDArray[np.float64]
 LARGEST_SIGNAL = 1e30
 # The key of `info` that is 1 after a failure, and 0 at any other end of an episode.
 FAILED = "failed"
+# Learners value a truncated episode as if it went on, for 1 / (1 - gamma) steps at the default discount.
+HORIZON_PERIODS = 100
 log = logging.getLogger(__name__)
 
 
@@ -38,7 +41,11 @@ class PlantEnv(gymnasium.Env[Array, Array]):
     """One simulator of a task. Raises ConfigError if the plant cannot be opened.
 
     A step holds the action for one period. The observation and the reward are those at the period's end. A failure
-    terminates the episode with `failure_reward`, and repeats the last observation. `substeps` replaces the task's own.
+    repeats the last observation, and terminates the episode at a cost that no way of going on is known to exceed: the
+    worst reward of a step, for each period that is lost and for the learner's horizon beyond them. A seeded reset
+    forgets that worst reward, so that an episode of an evaluation does not depend on earlier ones.
+
+    `substeps` replaces the task's own.
     If it `warns`, the job's first simulator logs its 1st, 10th, 100th, ... failure. For `record`, see `Plant.record`.
     """
 
@@ -76,6 +83,8 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         self._set_points: list[float] = []
         self._observation: list[float] = []
         self._series_start_s = 0.0
+        # It is never above 0: where rewards are positive, losing them is the cost of a failure.
+        self._worst_reward = 0.0
         # The periods since control began, which are negative during the warm-up.
         self._period = 0
         self._warns = warns and instance.index == 0 and not instance.evaluation
@@ -87,6 +96,8 @@ class PlantEnv(gymnasium.Env[Array, Array]):
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Array, dict[str, Any]]:
         """Draw the episode's values, start the plant and warm it up. Raises TaskError if it fails meanwhile."""
         super().reset(seed=seed)
+        if seed is not None:
+            self._worst_reward = 0.0
         file = self.task.file
         drawn = {name: self._draw(name, *file.random[name]) for name in sorted(file.random)}
         set_points = {name: self.np_random.uniform(*file.set_points[name]) for name in sorted(file.set_points)}
@@ -104,12 +115,16 @@ class PlantEnv(gymnasium.Env[Array, Array]):
                     self._values(actions)
                 if self._advance(actions):
                     raise PlantFailedError("the model ended itself during the warm-up")
-            self._observation = self._evaluate(self._values(actions), rewarded=False)[0]
+            values = self._values(actions)
+            self._observation = self._evaluate(values, rewarded=False)[0]
         except PlantFailedError as error:
-            values = "".join(f", with {name} = {value:g}" for name, value in drawn.items())
+            given = "".join(f", with {name} = {value:g}" for name, value in drawn.items())
             raise TaskError(
-                f"the plant failed before the first action{values}: {error}; check [parameters], [random] and warm_up"
+                f"the plant failed before the first action{given}: {error}; check [parameters], [random] and warm_up"
             ) from None
+        # The plant may fail before any step is rewarded. The formula need not be defined yet.
+        with contextlib.suppress(ArithmeticError, ValueError):
+            self._worst_reward = min(self._worst_reward, self._reward(values))
         return np.array(self._observation), {}
 
     def step(self, action: Array) -> tuple[Array, float, bool, bool, dict[str, Any]]:
@@ -120,6 +135,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
             self._observation, reward, ends = self._evaluate(self._values(actions), rewarded=True)
         except PlantFailedError as error:
             return np.array(self._observation), self._failure_reward(error), True, False, {FAILED: 1.0}
+        self._worst_reward = min(self._worst_reward, reward)
         terminated = ended or ends
         truncated = not terminated and self._period >= self._timing.periods
         info = {FAILED: 0.0} if terminated or truncated else {}
@@ -206,5 +222,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         what = f"the plant failed within {self._period * self._timing.period_s:g} s of its episode: {error}"
         self.failures += 1
         if self._warns and math.log10(self.failures).is_integer():
-            log.warning("simulator 0, failure %d: %s. Such episodes end with failure_reward", self.failures, what)
-        return self.task.file.failure_reward
+            log.warning("simulator 0, failure %d: %s", self.failures, what)
+        lost_periods = self._timing.periods - self._period + 1
+        charge = max(self._worst_reward * (lost_periods + HORIZON_PERIODS), -LARGEST_REWARD / 2)
+        return min(charge, self.task.highest_failure_reward)

@@ -22,7 +22,7 @@ def limit_settings(task: Task, config: EnvironmentConfig) -> dict[str, Any]:
     changes = _changes(task, config.max_action_change)
     if not changes:
         return {}
-    initial = tuple(_start(task, name) for name in file.actions)
+    initial = tuple(task.initial_action(name) for name in file.actions)
     with about_task(file.path):
         check_limited(task, changes, initial)
     if config.initial_action not in ((), initial):
@@ -50,11 +50,5 @@ def check_limited(task: Task, changes: tuple[float, ...], initial: tuple[float, 
             continue
         if task.variables[name].type == "integer":
             raise ValueError(f"{name} is rounded to whole numbers, which would break its rate limit; give it none")
-        if name in task.file.random or _start(task, name) != start:
+        if name in task.file.random or task.initial_action(name) != start:
             raise ValueError(f"{name} has a rate limit, so it must always start alike; set it in [parameters] alone")
-
-
-def _start(task: Task, name: str) -> float:
-    """The value of an action until the first step."""
-    low, high = task.file.actions[name]
-    return min(max(float(task.parameters.get(name, task.variables[name].start)), low), high)

@@ -40,7 +40,7 @@ class TaskFile:
     timing: Timing
     observe: tuple[Formula, ...]
     reward: Formula
-    failure_reward: float
+    failure_reward: float | None
     fail_when: Formula | None
     end_when: Formula | None
     actions: dict[str, Range]
@@ -82,7 +82,7 @@ def read_task_file(path: Path, condition: Condition | None = None) -> TaskFile:
         timing=timing,
         observe=_observed(top),
         reward=_formula("reward", top.required("reward", '"-abs(level - 1)"')),
-        failure_reward=as_number("failure_reward", top.required("failure_reward", "-1000")),
+        failure_reward=top.number("failure_reward"),
         fail_when=_formula("fail_when", top.values["fail_when"]) if "fail_when" in top else None,
         end_when=_formula("end_when", top.values["end_when"]) if "end_when" in top else None,
         actions=actions,

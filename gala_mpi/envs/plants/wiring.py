@@ -136,8 +136,21 @@ class Task:
             Signal(str(one.tree), self.unit(one.tree.name)) if isinstance(one.tree, Reference) else Signal(one.text)
             for one in self.file.observe
         )
-        actions = tuple(Signal(name, self.unit(name)) for name in self.file.actions)
+        actions = tuple(self._action_signal(name) for name in self.file.actions)
         return Signals(observations, actions, self.file.timing.period_s)
+
+    @property
+    def highest_failure_reward(self) -> float:
+        """The most that a step earns in which the plant fails."""
+        return min(self.file.failure_reward or 0.0, 0.0)
+
+    def initial_action(self, name: str) -> float:
+        """Return an action's value until the first step. If [random] draws it, this is the middle of its range."""
+        value = float(self.parameters.get(name, self.variables[name].start))
+        if name in self.file.random:
+            value = sum(self.file.random[name]) / 2
+        low, high = self.file.actions[name]
+        return min(max(value, low), high)
 
     def warnings(self) -> Iterator[str]:
         """What is allowed, but probably not meant."""
@@ -174,6 +187,11 @@ class Task:
         if file.series:
             digests["series"] = file.series.digest()
         return digests
+
+    def _action_signal(self, name: str) -> Signal:
+        whole = self.variables[name].type == "integer"
+        ramps = self.file.model.ramps_inputs and not whole
+        return Signal(name, self.unit(name), whole=whole, ramp_from=self.initial_action(name) if ramps else None)
 
     def _role(self, name: str) -> str | None:
         return self.variables[name].role if name in self.variables else None

@@ -67,17 +67,48 @@ def test_whole_inputs_are_rounded(task):
 
 
 def test_failures_cost_their_reward_and_other_ends_do_not(task, caplog):
-    env = PlantEnv(task(failure_reward="-99"), Instance())
+    env = PlantEnv(task(failure_reward="-999"), Instance())
     for _ in range(3):
         env.reset()
         observation, *rest = env.step([-5])
-        assert (observation, *rest) == ([1], -99, True, False, {"failed": 1})
+        assert (observation, *rest) == ([1], -999, True, False, {"failed": 1})
     assert caplog.text.count("the tank is dry") == 1
-    assert play(task(failure_reward="-99", fail_when='"level > 2"'), [[1]])[1] == [(-99, True, False)]
-    assert play(task(failure_reward="-99", parameters="{ gear = 1e40 }"), [[1]])[1] == [(-99, True, False)]
-    assert play(task(failure_reward="-99", reward='"exp(300 * level)"'), [[1]])[1] == [(-99, True, False)]
+    assert play(task(failure_reward="-999", fail_when='"level > 2"'), [[1]])[1] == [(-999, True, False)]
+    assert play(task(failure_reward="-999", parameters="{ gear = 1e40 }"), [[1]])[1] == [(-999, True, False)]
+    assert play(task(failure_reward="-999", reward='"exp(300 * level)"'), [[1]])[1] == [(-999, True, False)]
     assert play(task(end_when='"time >= 6"'), [[0]] * 3)[1][1:] == [(-1, False, False), (-1, True, False)]
     assert play(task(parameters="{ gear = 6 }"), [[5]])[1] == [(-61, True, False)]
+
+
+def returns(env, actions, seed=None, gamma=0.99):
+    """An episode's return, and its value to a learner, for whom a truncated episode goes on as it ended."""
+    env.reset(seed=seed)
+    rewards = []
+    for action in actions:
+        _, reward, terminated, *_ = env.step([action])
+        rewards.append(reward)
+    beyond = 0 if terminated else gamma ** len(rewards) * reward / (1 - gamma)
+    return np.array([sum(rewards), np.polyval(rewards[::-1], gamma) + beyond])
+
+
+@pytest.mark.parametrize("failure_reward", [None, "-1", "500"])
+@pytest.mark.parametrize("reward", ["-level", "level", "level - 8", "-7", "-1000 * (time > 4)"])
+def test_failing_never_pays_and_failing_later_is_better(task, reward, failure_reward):
+    env = PlantEnv(task(reward=f'"{reward}"', failure_reward=failure_reward), Instance())
+    lasting = returns(env, [1, 0, 0])
+    late = returns(env, [1, 0, -5])
+    early = returns(env, [-5])
+    assert all(early <= late) and all(late <= lasting)
+    assert early[1] < late[1] and early[0] <= float(failure_reward or 0)
+
+
+def test_a_seeded_failure_costs_the_same_whatever_was_played_before(task):
+    env = PlantEnv(task(failure_reward=None), Instance())
+    assert returns(env, [1, -5], seed=0)[0] == -3 - 3 * (2 + 100)
+    returns(env, [5, 5, 5], seed=1)
+    assert returns(env, [-5])[0] == -31 * (3 + 100)
+    assert returns(env, [1, -5], seed=0)[0] == -3 - 3 * (2 + 100)
+    assert returns(env, [-5], seed=0)[0] == -1 * (3 + 100)
 
 
 def test_what_the_task_has_no_rule_for_is_an_error(task):

@@ -48,7 +48,7 @@ MISTAKES = [
     ({"observe": '["level(-3)"]'}, r"whole periods back, as in level\(-2\)"),
     ({"reward": '"level +"'}, "reward 'level \\+': expected"),
     ({"reward": '"Füll"', "encoding": "cp1252"}, "UTF-8"),
-    ({"failure_reward": None}, "failure_reward is missing"),
+    ({"failure_reward": '"low"'}, "failure_reward must be a finite number"),
     ({"actions": None}, "no actions"),
     ({"actions": "{ inflow = [1, 0] }"}, "low below high"),
     ({"actions": "{ inflow = [0, inf] }"}, "finite"),
