@@ -5,6 +5,10 @@ observations. `continued` has the checkpoints after four more updates. `source` 
 
 From edaacd01 on, `sac` is a SAC run of 2 ranks with its transitions and a comparison with a baseline. `sac.npz` has the
 greedy actions of its rank 0 for some observations.
+
+From 66b89b68 on, `plant` has a task file with an FMU and a series, and two runs on it: `limited` is model-based, with a
+history, a rate limit, two conditions and a stress test, and `corrected` has a base controller. `plant.npz` has their
+greedy actions along an episode's observations.
 """
 
 import shutil
@@ -25,13 +29,31 @@ TASKS = {
     "--rollout-steps 32 --epochs 1 --minibatches 2",
     "899859e": "--preset ppo --env Pendulum-v1 --simulators 2 --rollout-steps 32 --epochs 2 --minibatches 2",
     "edaacd01": "--preset ppo --env Pendulum-v1 --simulators 2 --rollout-steps 32 --epochs 2 --minibatches 2",
+    "66b89b68": "--preset ppo --env Pendulum-v1 --simulators 2 --rollout-steps 32 --epochs 2 --minibatches 2",
 }
 SAC = "--algorithm sac --env Pendulum-v1 --max-episode-steps 20 --simulators 2 --critic-hidden 6 4 --budget per-rank"
 COMPARISON = "--policy 0 --greedy --baseline zero --episodes 3"
 # What a user of that release has compiled into a solver, and the tests' solver of that time.
 SOLVER = ("gala_mpi/solver", "tests/solver/probe.c")
 # The metrics record the command, which is to have no path of this machine.
-MAIN = "import sys, gala_mpi.cli; sys.argv[0] = 'gala-mpi'; gala_mpi.cli.main()"
+MAIN = (
+    "import sys, importlib.metadata as m; sys.argv[0] = 'gala-mpi'; "
+    "sys.exit(m.entry_points(group='console_scripts')['gala-mpi'].load()())"
+)
+PLANT = """format = 1
+fmu = "tank.fmu"
+period = 0.5
+duration = 10
+observe = ["level", "load(+1)"]
+reward = "-abs(level - 2)"
+failure_reward = -99
+actions = { inflow = [-5, 5] }
+random = { "tank.level_start" = [0.5, 3] }
+series = { file = "load.csv", start = [0, 40] }
+"""
+LIMITED = "--algorithm model-based --max-action-change 2 --condition quick:parameters.lag=1 --total-steps 400"
+CORRECTED = "--algorithm ppo --base-controller fill:proportional --history 2 --rollout-steps 16 --total-steps 256"
+CONTROLLER = "def proportional(observation):\n    return [3 - observation[0]]\n"
 
 
 def launch(folder, options, ranks=2):
@@ -47,7 +69,7 @@ def outputs(commit, run):
         policy, width = MLPPolicy(4, (5, 3), 2, generator), 4
         stored = load_file(max(run.glob("checkpoints/rank-00000/segment-*")))
         policy.load_state_dict({name: stored[f"parameters.{name}"] for name in policy.state_dict()})
-    elif commit in ("899859e", "edaacd01"):
+    elif commit in ("899859e", "edaacd01", "66b89b68"):
         from gala_mpi.inference.parameters import find
         from gala_mpi.inference.policy import make_again, stored_spaces
         from gala_mpi.storage.run_folder import saved_config
@@ -81,6 +103,42 @@ def add_sac(folder, tar):
         tar.add(folder / part, part)
 
 
+def along_episode(policy, observations):
+    state = None
+    actions = []
+    for observation in observations:
+        action, state = policy.predict(observation, state)
+        actions.append(action)
+    return np.array(actions)
+
+
+def add_plant(folder, tar):
+    sys.path += [str(Path(__file__).parents[1] / "envs/plants"), str(plant := folder / "plant")]
+    from tank_fmu import write_fmu
+
+    from gala_mpi import load_policy
+
+    plant.mkdir()
+    write_fmu(plant / "tank.fmu")
+    (plant / "task.toml").write_text(PLANT)
+    (plant / "load.csv").write_text("time,load\n" + "".join(f"{time},{time % 7}\n" for time in range(0, 61, 2)))
+    (plant / "fill.py").write_text(CONTROLLER)
+    launch(plant, f"--env task.toml {LIMITED} {SMALL} --critic-hidden 6 4 --out limited", ranks=1)
+    unseen = "--unseen-condition slow:parameters.lag=2"
+    launch(plant, f"eval limited --env task.toml {COMPARISON} {unseen} --stress", ranks=1)
+    launch(plant, f"--env task.toml {CORRECTED} {SMALL} --simulators 2 --out corrected", ranks=1)
+    observations = 2 + np.random.default_rng(0).normal(0, 0.2, (12, 2)).cumsum(0)
+    policies = {
+        "limited": load_policy(plant / "limited", 0),
+        "corrected": load_policy(plant / "corrected", 0, base_controller="fill:proportional"),
+    }
+    actions = {name: along_episode(policy, observations) for name, policy in policies.items()}
+    np.savez(folder / "plant.npz", observations=observations, **actions)
+    shutil.rmtree(plant / "__pycache__", ignore_errors=True)
+    for part in ("plant", "plant.npz"):
+        tar.add(folder / part, part)
+
+
 def main(commit):
     with (
         tempfile.TemporaryDirectory() as name,
@@ -97,6 +155,8 @@ def main(commit):
             tar.add(folder / part, part)
         if commit == "edaacd01":
             add_sac(folder, tar)
+        if commit == "66b89b68":
+            add_plant(folder, tar)
         if commit in ("899859e", "edaacd01"):
             archive = subprocess.check_output(["git", "archive", "--prefix=source/", commit, *SOLVER])
             subprocess.run(["tar", "x"], input=archive, cwd=folder, check=True)

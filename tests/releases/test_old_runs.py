@@ -34,7 +34,7 @@ from gala_mpi.storage.run_folder import as_toml, saved_config
 from gala_mpi.tools.status import status_of
 from gala_mpi.tools.watch.observer import Observer
 
-FIRST, SECOND, THIRD, FOURTH = "95fbe65", "58a1182", "899859e", "edaacd01"
+FIRST, SECOND, THIRD, FOURTH, FIFTH = "95fbe65", "58a1182", "899859e", "edaacd01", "66b89b68"
 of_format_1 = pytest.mark.parametrize("run", [FIRST, SECOND], indirect=True)
 NEWER = r"written by a newer gala-mpi \(format 99; this version reads up to \d\); upgrade"
 
@@ -47,7 +47,7 @@ def unpack(commit, folder):
     return folder / commit / "run"
 
 
-@pytest.fixture(params=[FIRST, SECOND, THIRD, FOURTH])
+@pytest.fixture(params=[FIRST, SECOND, THIRD, FOURTH, FIFTH])
 def run(request, tmp_path):
     return unpack(request.param, tmp_path)
 
@@ -200,7 +200,7 @@ def test_a_repeated_atari_preset_keeps_the_settings_of_its_release(run):
     assert (config.policy.probability_floor, config.learner.learning_rate_max) == (0, 0.01)
 
 
-@pytest.mark.parametrize("run", [THIRD, FOURTH], indirect=True)
+@pytest.mark.parametrize("run", [THIRD, FOURTH, FIFTH], indirect=True)
 def test_a_run_of_format_2_or_3_keeps_its_settings_as_a_preset_and_when_requeued(run):
     before = saved_config(run)
     assert as_toml(load_preset(str(run / "config.1.toml"))) == as_toml(before)

@@ -1,0 +1,50 @@
+"""The runs on a task file that a release stored (see `make_run.py`) open whole, and their policies act as they did."""
+
+import platform
+
+import numpy as np
+import pytest
+from make_run import along_episode
+from test_old_runs import FIFTH, contents, newest, unpack
+from warm import analyse
+
+import gala_mpi
+
+CODE = {"limited": {}, "corrected": {"base_controller": "fill:proportional"}}
+runs_its_fmu = pytest.mark.skipif(platform.machine() != "x86_64", reason="the stored FMU has a binary for x86-64 only")
+
+
+@pytest.fixture
+def plant(tmp_path, monkeypatch):
+    folder = unpack(FIFTH, tmp_path).with_name("plant")
+    monkeypatch.chdir(folder)
+    monkeypatch.syspath_prepend(folder)
+    return folder
+
+
+@pytest.mark.parametrize("name", CODE)
+def test_the_policy_acts_as_under_its_release(name, plant):
+    policy = gala_mpi.load_policy(name, 0, **CODE[name])
+    with np.load(plant.with_suffix(".npz")) as then:
+        np.testing.assert_allclose(along_episode(policy, then["observations"]), then[name], atol=1e-4)
+
+
+@pytest.mark.extended
+def test_the_report_shows_its_evaluations_and_its_model(plant, tmp_path):
+    before = contents(plant)
+    done = analyse("report", plant / "limited", "--out", tmp_path)
+    assert done.returncode == 0 and "It beats baseline zero" in done.stdout, done
+    page = (tmp_path / "report.html").read_text()
+    assert "actions 2 periods late" in page and "slow" in page and "cannot be read" not in page
+    assert contents(plant) == before
+
+
+@runs_its_fmu
+@pytest.mark.extended
+@pytest.mark.parametrize(("name", "steps"), [("limited", 420), ("corrected", 288)])
+def test_it_resumes_on_its_unchanged_task(name, steps, plant, one_mpi):
+    code = [word for value in CODE[name].values() for word in ("--base-controller", value)]
+    options = ["--resume", name, "--env", "task.toml", "--total-steps", str(steps), *code]
+    done = one_mpi.run(1, "-m", "gala_mpi", "train", *options, cwd=plant)
+    assert done.returncode == 0, done.stderr
+    assert newest(plant / name).facts.agent_steps == steps
