@@ -119,12 +119,14 @@ def _mean(run: Path, members: list[Facts]) -> Learned:
     """The mean of the ranks' newest parameters, in float64 until the end, and their statistics together.
 
     Ranks whose newest checkpoint is older than others' are left out: policies of different times have no centre.
-    A rank that has merely finished sooner stays in: with slow steps, the last rollouts end minutes apart.
+    So are those that have stored no update yet. A rank that has merely finished sooner stays in: with slow steps, the
+    last rollouts end minutes apart.
     """
     newest_s, segment = max(one.time_s for one in members), max(one.segment for one in members)
     together = [
         one for one in members if one.time_s >= newest_s - TOGETHER_S or (one.segment == segment and is_final(run, one))
     ]
+    together = [one for one in together if one.update] or together
     sums: dict[str, npt.NDArray[np.float64]] = {}
     parts: list[Learned] = []
     # One at a time: there may be many.
