@@ -45,9 +45,9 @@ def read(options: type, command: str, args: Sequence[str]) -> dict[str, Any]:
 
 def split(options: type, args: Sequence[str]) -> tuple[dict[str, list[str]], list[str]]:
     """The words that `args` give each setting, and what is wrong with the other arguments. It never raises."""
-    hints, repeated = settings.hints(options), settings.marked(options, REPEATED)
+    hints, repeated = settings.offered(options), settings.marked(options, REPEATED)
     positional = {name: hints.pop(name) for name in settings.marked(options, POSITIONAL)}
-    switches = [name for name, hint in hints.items() if hint is bool]
+    switches = [name for name, hint in hints.items() if settings.is_switch(hint)]
     texts: dict[str, list[str]] = {}
     loose: list[str] = []
     rest, faults, stray = deque(args), [], []

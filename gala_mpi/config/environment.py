@@ -10,7 +10,7 @@ from typing import Any
 from gala_mpi.config.action_changes import checked_changes
 from gala_mpi.config.conditions import parse_conditions
 from gala_mpi.config.keywords import keyword
-from gala_mpi.config.marks import Repeated
+from gala_mpi.config.marks import Repeated, Stored
 from gala_mpi.config.ranges import above_zero, at_least, fraction
 from gala_mpi.errors import ConfigError
 from gala_mpi.legacy.positional import takes_released_orders
@@ -83,14 +83,14 @@ class EnvironmentConfig:
     max_frames: int = 108_000
     """Atari: emulator frames after which an episode is truncated."""
     simulator_timeout_s: float = 600.0
-    """Seconds that one step or reset of one simulator may take. After that the rank exits with an error, unless
-    --max-env-restarts lets it replace a worker."""
-    max_env_restarts: int = 0
+    """Seconds that one step or reset of one simulator may take. After that a worker or a solver is replaced. A
+    simulator within the rank's own process ends the rank with an error."""
+    max_env_restarts: int | None = None
     """Times that each rank may rebuild a simulator after an exception, a value that is not finite, a dead worker or a
-    worker's timeout. The broken step is dropped and its episode not recorded. One more failure ends the run."""
-    action_masks: bool = False
+    worker's timeout. By default there is no fixed number: simulators are rebuilt as long as failures are rare."""
+    action_masks: bool | None = None
     """Never choose an action that the environment forbids. The mask is info["action_mask"], the observation's key
-    action_mask, or the result of the method action_masks()."""
+    action_mask, or the result of the method action_masks(). By default masks are used if the first reset offers one."""
     log_info: Repeated = ()
     """A key of the environment's info, whose last value in each episode is recorded. Repeat the option for each key.
     is_success is recorded without this option."""
@@ -123,6 +123,8 @@ class EnvironmentConfig:
     nominal: the environment as it is. The simulators take the conditions in turn, and eval reports each."""
     unseen_condition: Repeated = field(default=(), kw_only=True)
     """The same for a condition that only eval plays."""
+    float32_history: Stored[bool] = field(default=False, kw_only=True)
+    """Whether a history rounds observations to float32 first, as that of a policy from before format 5 does."""
 
     def __post_init__(self) -> None:
         # The emulators' own spelling: they are imported in any case.

@@ -51,8 +51,8 @@ class RunConfig:
     replay_from: Repeated = ()
     """SAC and model-based: the folder of a run, an evaluation or a Minari dataset, whose transitions are learned from
     too. They must have this environment's spaces and rewards. Repeat the option for each folder."""
-    eval_greedy: bool = False
-    """Evaluations during training take the likeliest actions, as an exported policy does."""
+    eval_greedy: bool = True
+    """Evaluations during training take the likeliest actions, as an exported policy does. Without it they sample."""
     eval_simulators: Literal["auto", "new", "own"] = "auto"
     """Where evaluations during training are played. new: on further simulators. own: on those of training, between
     their episodes; that needs one simulator a rank, and ranks that do not wait for each other. auto: own for a task

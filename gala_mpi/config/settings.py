@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
-from gala_mpi.config.marks import POSITIONAL, REPEATED
+from gala_mpi.config.marks import POSITIONAL, REPEATED, STORED
 from gala_mpi.config.spellings import ALIASES
 
 # Wide enough for most names with their values; longer ones have a line of their own.
@@ -85,6 +85,17 @@ def hints(options: type) -> dict[str, Any]:
     """The annotation of each setting of a command or a section, by the name that a user writes."""
     found = _annotations(options).items()
     return {name: Literal[tuple(mark())] if callable(mark) else hint for name, (hint, mark) in found}
+
+
+def offered(options: type) -> dict[str, Any]:
+    """The `hints` of the settings that have a flag and a keyword."""
+    stored = marked(options, STORED)
+    return {name: hint for name, hint in hints(options).items() if name not in stored}
+
+
+def is_switch(hint: Any) -> bool:
+    """Whether a setting with this annotation is turned on and off, as by --name and --no-name."""
+    return hint in (bool, bool | None)
 
 
 def marked(options: type, mark: str) -> list[str]:
@@ -157,13 +168,15 @@ def _paragraph(setting: Setting, width: int) -> Iterator[str]:
 
 def _settings(kind: type, defaults: Mapping[str, str]) -> Iterator[Setting]:
     for field, (name, hint) in zip(dataclasses.fields(kind), hints(kind).items(), strict=True):
+        if name in marked(kind, STORED):
+            continue
         option, meaning = spelled(kind, name), _meanings(kind)[field.name]
         default = defaults.get(name, as_text(_default(field)))
         if name in ALIASES:
             meaning += f" Alias: {', '.join('--' + alias.replace('_', '-') for alias in ALIASES[name])}."
         if name in marked(kind, POSITIONAL):
             yield Setting(option, "..." if get_origin(hint) is tuple else "", "", meaning)
-        elif hint is bool:
+        elif is_switch(hint):
             yield Setting(f"{option}, --no-{option[2:]}", "", default, meaning)
         else:
             yield Setting(option, _values(str if name in marked(kind, REPEATED) else hint), default, meaning)

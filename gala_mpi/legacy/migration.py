@@ -84,7 +84,7 @@ ADDED_IN_FORMAT_4: dict[str, dict[str, Any]] = {
         "unseen_condition": [],
     },
 }
-ADDED_IN_FORMAT_5: dict[str, dict[str, Any]] = {}
+ADDED_IN_FORMAT_5: dict[str, dict[str, Any]] = {"environment": {"float32_history": True}}
 ADDED_SINCE = {1: ADDED_IN_FORMAT_2, 2: ADDED_IN_FORMAT_3, 3: ADDED_IN_FORMAT_4, 4: ADDED_IN_FORMAT_5}
 NEWER_THAN_FORMAT_1 = {name for added in ADDED_SINCE.values() for section in added.values() for name in section}
 # The built-in presets that each revision has retuned, and in which sections. A run that began under an earlier revision

@@ -260,7 +260,8 @@ def test_every_setting_is_explained_in_the_help() -> None:
     text = help_text(["--help-all"])
     for section in dataclasses.fields(TrainConfig):
         for field in dataclasses.fields(getattr(TrainConfig(), section.name)):
-            assert f"--{field.name.rstrip('_').replace('_', '-')} " in text.replace(",", " "), field.name
+            is_listed = f"--{field.name.rstrip('_').replace('_', '-')} " in text.replace(",", " ")
+            assert is_listed == (field.name != "float32_history"), field.name
 
 
 @pytest.mark.parametrize(

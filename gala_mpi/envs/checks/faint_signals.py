@@ -79,7 +79,7 @@ class ShownSignals(_Ranges):
     """The rows that the policy gets, `normalised` or not.
 
     `rounded_by` names a wrapper that has rounded them to float32. `float32_remedy` is the remedy if the simulator
-    itself may have done so. Either leaves only a constant to see. `windowed` says that --history will round them.
+    itself may have done so. Either leaves only a constant to see.
     """
 
     def __init__(
@@ -89,13 +89,11 @@ class ShownSignals(_Ranges):
         normalised: bool,
         float32_remedy: str = "",
         rounded_by: str = "",
-        windowed: bool = False,
     ) -> None:
         super().__init__(observations)
         self._normalised = normalised
         self._float32_remedy = float32_remedy
         self._rounded_by = rounded_by
-        self._windowed = windowed
 
     def note(self, rows: Array) -> bool:
         """Take in the rows (N, ...) of a step; whether more are wanted."""
@@ -114,8 +112,6 @@ class ShownSignals(_Ranges):
                 for at in np.flatnonzero((offset >= LARGE_CONSTANT) & (span == 0))[:1]:
                     name = self._observations.element(self._columns[at])
                     log.warning("%s stays at %g in float32; if it should vary, %s", name, self._high[at], remedy)
-        elif self._windowed:
-            self._warn("which --history rounds to float32; if it matters, subtract the offset")
         elif self._normalised:
             self._warn("too little for normalisation; if it matters, subtract the offset and scale it up", BELOW_FLOOR)
         else:

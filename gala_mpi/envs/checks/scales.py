@@ -26,13 +26,7 @@ def watch_signals(config: TrainConfig, simulators: Simulators) -> None:
         remedy = kind_of(environment).float32_remedy
         normalised = config.learner.normalise_observations
         rounded_by = simulators.chain.rounding
-        signals = ShownSignals(
-            observations,
-            normalised=normalised,
-            float32_remedy=remedy,
-            rounded_by=rounded_by,
-            windowed=any(environment.history_lengths),
-        )
+        signals = ShownSignals(observations, normalised=normalised, float32_remedy=remedy, rounded_by=rounded_by)
         simulators.checks.watch_signals(signals)
 
 

@@ -224,7 +224,7 @@ class Algorithm(ABC):
                 "an unfinished rollout continues only with the same environment, ranks and batch, "
                 "and if it is not too large"
             )
-        return "they are newer than its checkpoints; a shorter --checkpoint-every-s loses fewer"
+        return "they are newer than its checkpoints"
 
     def review(self, update: int, metrics: Mapping[str, float]) -> None:  # noqa: B027
         """Warn if the metrics, of every --record-every updates, show that learning has stalled."""

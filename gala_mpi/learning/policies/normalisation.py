@@ -254,8 +254,7 @@ class NormalisedSimulators(Simulators):
         self.actions = simulators.actions
         self.agents = simulators.agents
         self.supervisor = simulators.supervisor
-        # Absent agents and broken steps. Other rows that are not valid, as after a lost life, have real rewards.
-        self._has_gaps = self.agents > 1 or self.restarts.limit > 0
+        self._may_restart = self.restarts.limit > 0
 
     def reset(self, seed: int) -> Array:
         """Normalised observations (N, ...)."""
@@ -268,7 +267,9 @@ class NormalisedSimulators(Simulators):
         if step.final_observations is not None:
             step.final_observations = normaliser.normalise(step.final_observations)
         step.observations = normaliser.observe(step.observations, step.present)
-        counted = step.valid if self._has_gaps else None
+        # Absent agents and broken steps. Other rows that are not valid, as after a lost life, have real rewards.
+        has_gaps = self.agents > 1 or (self._may_restart and not step.valid.all())
+        counted = step.valid if has_gaps else None
         step.rewards = normaliser.rewards_of(step, self.rows(group), counted)
         return step
 

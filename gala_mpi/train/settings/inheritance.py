@@ -13,7 +13,7 @@ MEANING = (
 )
 HISTORY = ("history", "action_history")
 LIMIT = ("max_action_change", "initial_action")
-INHERITED = {*MEANING, *HISTORY, *LIMIT, "action_masks", "centre_rewards", *vars(PolicyConfig())}
+INHERITED = {*MEANING, *HISTORY, *LIMIT, "float32_history", "action_masks", "centre_rewards", *vars(PolicyConfig())}
 INHERITED -= {"probability_floor"}
 
 

@@ -71,7 +71,7 @@ class Keywords:
 
     def read(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """The values by the names of their settings. Raises ConfigError for an unknown keyword or a wrong type."""
-        hints = settings.hints(TrainConfig)
+        hints = settings.offered(TrainConfig)
         keys: dict[str, str] = {}
         for key in given:
             if (name := spellings.setting_name(key.rstrip("_"), hints)) is None:
@@ -91,7 +91,7 @@ class Keywords:
     def _words(self, name: str, hint: Any, value: Any) -> list[str]:
         if value is None:
             return ["None"]
-        if hint is bool:
+        if settings.is_switch(hint):
             if value not in (True, False):
                 raise ConfigError(name, value, "True or False")
             return [str(bool(value))]

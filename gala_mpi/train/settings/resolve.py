@@ -67,6 +67,9 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
     else:
         # Before the new algorithm finds fault with settings that were made for the old one.
         check_algorithm(found.saved.learner.algorithm, now.values["algorithm"], given["resume"])
+        now.take(_of(found.saved, ["float32_history"]), RESUMED)
+        if now.values["action_masks"] is None:
+            now.take(_of(found.saved, ["action_masks"]), RESUMED)
         stored = found.saved.environment.env_kwargs
         now.values["env_kwargs"] = migration.repeated_keywords(now.values["env_kwargs"], stored)
         if now.sources["learning_rate"] == RESUMED and "learning_rate" not in found.saved.learner.from_spaces:
