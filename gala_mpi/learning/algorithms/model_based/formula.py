@@ -27,7 +27,7 @@ ROUNDING = 1e-5
 class Formula(NamedTuple):
     """The `program` of the whole reward or of some summands, in the units of one `Experience`.
 
-    The plant has `failed` (n,) in some steps, which earn `failure_reward` instead.
+    The plant has `failed` (n,) in some steps, which earn `failure_reward` on average instead.
     """
 
     program: Program
@@ -74,7 +74,7 @@ class FormulaGuard:
         known = self._known
         if known is None or known.term is None:
             return None
-        failed = rows["terminated"] & (rows["reward"] == known.failure_reward)
+        failed = rows["terminated"] & (rows["reward"] <= known.failure_reward)
         is_testable = ~failed & _has_predecessors(successors, _steps_back(known.term))
         if not is_testable.any():
             return None
@@ -86,7 +86,8 @@ class FormulaGuard:
             )
             return None
         program = compile_term(known.term, self._layout, self._actions, units)
-        return Formula(program, is_whole, torch.from_numpy(failed), known.failure_reward / units.reward)
+        failure_reward = float(rows["reward"][failed].mean()) if failed.any() else 0.0
+        return Formula(program, is_whole, torch.from_numpy(failed), failure_reward / units.reward)
 
     def relabel(self, rows: Array) -> None:
         """Give another run's transitions (n,) a whole formula's rewards. A termination may be a failure, and stays."""
