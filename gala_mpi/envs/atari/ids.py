@@ -12,6 +12,7 @@ import re
 import gymnasium
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import import_named
 
 OLDER = re.compile(r"(?:ale_py:)?(?P<id>(?P<game>[A-Za-z0-9]+?)(?:NoFrameskip|Deterministic)?-v[045])")
@@ -35,7 +36,8 @@ def current_id(env: str) -> str | None:
 def preprocessing_settings(config: EnvironmentConfig, stored: str | None) -> dict[str, object]:
     """Settings that turn an older id into the preprocessed game; `stored` is the id of the run that is resumed.
 
-    There are none if the user prepares the environment. Raises ConfigError if an import fails.
+    There are none if the user prepares the environment or observes its memory. Raises ConfigError if an import fails,
+    or if frames would stay raw.
     """
     if config.wrapper or config.env == stored or not OLDER.fullmatch(config.env):
         return {}
@@ -44,9 +46,11 @@ def preprocessing_settings(config: EnvironmentConfig, stored: str | None) -> dic
         import_named("import", module, module)
     if (env := current_id(config.env)) is None or stored not in (None, env):
         return {}
-    if config.env_kwargs:
-        log.warning("with --env-kwargs, %s gets no Atari preprocessing; use %s, or add a --wrapper", config.env, env)
+    if config.keywords.get("obs_type") == "ram":
         return {}
+    if config.env_kwargs:
+        remedy = f"use {env} with the Atari options, or prepare the frames in a --wrapper"
+        raise ConfigError.because("env_kwargs", f"with them, {config.env} gives raw frames; {remedy}")
     log.warning("%s runs as %s, with the Atari preprocessing; a --wrapper of your own turns that off", config.env, env)
     found: dict[str, object] = {"env": env, "workers": 0}
     if config.max_episode_steps is not None:
