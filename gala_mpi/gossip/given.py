@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import operator
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
@@ -17,7 +18,7 @@ from gala_mpi.self_check import check_kernels
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
-    from torch import nn
+    from torch import Tensor, nn
 
     from gala_mpi.gossip.cuda.driver import Device
 
@@ -29,18 +30,43 @@ ALLOWED = {
 }
 
 
-def share_parameters(flat: Flat, comm: Intracomm) -> None:
-    """Give every rank the parameters of rank 0, those that are not averaged too. Collective."""
+def share_parameters(flat: Flat, comm: Intracomm, model: object = None) -> None:
+    """Give every rank the parameters of rank 0, frozen ones too, and the `model`'s buffers. Collective.
+
+    A buffer that some rank lacks, or has in another shape or type, stays each rank's own.
+    """
     comm.Bcast(flat.host(), root=0)
     flat.store_host()
-    if not flat.given_once:
+    buffers = _dense_buffers(model)
+    layout = {(name, tuple(one.shape), str(one.dtype)) for name, one in buffers.items()}
+    common = comm.allreduce(layout, operator.and_)
+    shared = [*flat.given_once, *(buffers[name] for name, _, _ in sorted(common))]
+    if not shared:
         return
     import torch
 
-    for parameter in flat.given_once:
-        values = parameter.detach().cpu().contiguous()
-        comm.Bcast(values.reshape(-1).view(torch.uint8).numpy(), root=0)
-        parameter.detach().copy_(values)
+    for tensor in shared:
+        # A fresh vector can be viewed as bytes, whatever the tensor's strides.
+        values = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu").copy_(tensor.detach().flatten())
+        own = values.view(torch.uint8).clone()
+        comm.Bcast(values.view(torch.uint8).numpy(), root=0)
+        # An expanded tensor cannot be written to, and is the same on all ranks as a rule.
+        if not own.equal(values.view(torch.uint8)):
+            tensor.detach().copy_(values.view(tensor.shape))
+
+
+def _dense_buffers(model: object) -> dict[str, Tensor]:
+    if not hasattr(model, "named_buffers"):
+        return {}
+    import torch
+
+    return {
+        name: buffer
+        for name, buffer in model.named_buffers()
+        if type(buffer) is torch.Tensor
+        and buffer.layout == torch.strided
+        and not (buffer.is_meta or buffer.is_quantized or buffer.is_nested)
+    }
 
 
 def given_to_gossip(

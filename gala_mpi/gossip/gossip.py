@@ -37,7 +37,6 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi import _native
-from gala_mpi.gossip.buffers import warn_of_unequal_buffers
 from gala_mpi.gossip.connections import Connections
 from gala_mpi.gossip.consensus import (
     DivergedError,
@@ -96,7 +95,7 @@ class Gossip(ClosedTogether):
     - `on_divergence`: what a rank does whose parameters are not finite. adopt: it goes on with a neighbour's. stop: it
       raises DivergedError.
     - `while_waiting`: called again and again while a step waits for messages. It must not wait itself.
-    - `broadcast`: False leaves each rank its own parameters, as after a restart.
+    - `broadcast`: False leaves each rank its own parameters and buffers, as after a restart.
     - `moments`: running statistics that belong to the parameters: an array (3, n) of counts, means and sums of squared
       distances to the mean. It goes where the parameters go, and is merged in place by the same weights (see
       `moments`).
@@ -147,8 +146,7 @@ class Gossip(ClosedTogether):
         self._while_waiting = while_waiting
         self._update = self._agent_steps = 0
         if broadcast:
-            share_parameters(self._flat, self._comm)
-            warn_of_unequal_buffers(model, self._comm)
+            share_parameters(self._flat, self._comm, model)
             self._comm.Bcast(moments, root=0)
         nbytes = self._flat.size * _native.WIRE_ITEMSIZE[wire] + moments.nbytes
         self._connections = made = Connections(

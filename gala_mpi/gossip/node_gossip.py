@@ -17,7 +17,6 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi import _native
-from gala_mpi.gossip.buffers import warn_of_unequal_buffers
 from gala_mpi.gossip.consensus import DivergedError, distance_to_mean, mean_buffers, mean_of_all, store_buffers
 from gala_mpi.gossip.given import flat_of, layout_facts, share_parameters
 from gala_mpi.gossip.gossip import Gossip
@@ -92,8 +91,7 @@ class NodeGossip(ClosedTogether):
         # Parameters, and what the leader tells.
         self._message = np.zeros(self._flat.size + 1, np.float32)
         if broadcast:
-            share_parameters(self._flat, comm)
-            warn_of_unequal_buffers(model, comm)
+            share_parameters(self._flat, comm, model)
         # Of leaders, and of all others.
         peers = cast("Intracomm", comm.Split(int(leads), comm.rank))
         refusal: Exception | None = None

@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
-from unittest import mock
 
 import numpy as np
 import torch
@@ -657,9 +656,9 @@ def parameters_of_other_types_are_averaged_in_their_own() -> None:
 
 def the_mean_of_buffers_is_taken_on_request() -> None:
     model = rank_model()
-    model[1].running_mean.fill_(RANK)
-    model[1].num_batches_tracked.fill_(RANK)
     with gala_mpi.Gossip(model, COMM) as gossip:
+        model[1].running_mean.fill_(RANK)
+        model[1].num_batches_tracked.fill_(RANK)
         gossip.average()
         assert (model[1].running_mean == RANK).all()
         gossip.average(buffers=True)
@@ -675,16 +674,18 @@ def the_mean_of_buffers_is_taken_on_request() -> None:
         gossip.average(buffers=True)
 
 
-def buffers_that_start_unequal_are_named() -> None:
+def buffers_start_as_those_of_rank_0() -> None:
     model = rank_model()
     odd = torch.eye(2).to_sparse(), torch.zeros(0), torch.ones(3, 3).bfloat16()[:1, 0], torch.tensor([1j]).conj()
     for number, buffer in enumerate((*odd, torch.tensor(torch.nan), torch.zeros(2, device="meta"))):
         model.register_buffer(f"odd{number}", buffer)
-    for kind, unequal in (gala_mpi.Gossip, False), (gala_mpi.Gossip, True), (gala_mpi.NodeGossip, True):
-        model[1].running_mean.fill_(unequal and RANK == LAST)
-        with mock.patch("gala_mpi.gossip.buffers.log") as log, kind(model, COMM):
-            named = [call.args[1] for call in log.warning.call_args_list]
-        assert named == ["1.running_mean"] * (unequal and SIZE > 1 and RANK == 0), named
+    model.register_buffer("expanded", torch.ones(1).expand(3))
+    model.register_buffer("own", torch.full((1 + RANK,), RANK))
+    for kind, broadcast in (gala_mpi.Gossip, False), (gala_mpi.Gossip, True), (gala_mpi.NodeGossip, True):
+        model[1].running_mean.fill_(5 + RANK)
+        with kind(model, COMM, broadcast=broadcast):
+            assert (model[1].running_mean == (5 if broadcast else 5 + RANK)).all()
+            assert (model.own == RANK).all()
 
 
 def ranks_of_a_node_go_on_as_one() -> None:
@@ -914,7 +915,7 @@ SCENARIOS: tuple[Callable[[], None], ...] = (
     other_types_have_one_mean_to_the_last_digit_and_are_restored_to_it,
     parameters_of_other_types_are_averaged_in_their_own,
     the_mean_of_buffers_is_taken_on_request,
-    buffers_that_start_unequal_are_named,
+    buffers_start_as_those_of_rank_0,
     ranks_of_a_node_go_on_as_one,
     a_node_that_waits_for_the_mean_holds_no_other_up,
     an_array_is_gossiped_as_it_is,
