@@ -16,11 +16,12 @@ from gala_mpi.config.keywords import filled
 from gala_mpi.user_code import within_user_code
 
 FOLDER = "simulators"
+DEFAULT_DISCOUNT = 0.99
 TEMPORARY = re.compile("gala-mpi-[0-9a-f]{32}")
 
 
 def temporary_root() -> Path:
-    """A new root for folders that end with their simulators. It is not made."""
+    """Name a new root for folders that end with their simulators. `reaper.private_folder` makes and removes one."""
     return Path(tempfile.gettempdir(), f"gala-mpi-{uuid.uuid4().hex}")
 
 
@@ -40,6 +41,7 @@ class Instance:
         restarts: How often this simulator has been rebuilt since the job began.
         root: The folder of the run, or a temporary one.
         trained_run: The run whose policy is evaluated, if `root` is not its folder. It is only read.
+        discount: The discount of the learner that it serves, by which a task file prices a failure.
     """
 
     index: int = 0
@@ -48,6 +50,7 @@ class Instance:
     restarts: int = 0
     root: Path = Path()
     trained_run: Path | None = None
+    discount: float = DEFAULT_DISCOUNT
 
     @property
     def folder(self) -> Path:
@@ -70,6 +73,7 @@ class Site:
     root: Path | None = None
     evaluation: bool = False
     trained_run: Path | None = None
+    discount: float = DEFAULT_DISCOUNT
 
     def instance(self, number: int, restarts: int = 0) -> Instance:
         """The rank's simulator of this number, after so many restarts."""
@@ -77,8 +81,15 @@ class Site:
         if restarts:
             # With its old seed it would run into the same failure.
             seed = int.from_bytes(hashlib.blake2b(f"{seed} {restarts}".encode(), digest_size=4).digest())
-        root = self.root or Path()
-        return Instance(self.first + number, seed % 2**31, self.evaluation, restarts, root, self.trained_run)
+        return Instance(
+            index=self.first + number,
+            seed=seed % 2**31,
+            evaluation=self.evaluation,
+            restarts=restarts,
+            root=self.root or Path(),
+            trained_run=self.trained_run,
+            discount=self.discount,
+        )
 
 
 @dataclass

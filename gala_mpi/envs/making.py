@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import shutil
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -16,7 +15,7 @@ from typing import Any
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.background import Background
 from gala_mpi.envs.environments import Simulators, Step
-from gala_mpi.envs.instance import Site, temporary_root
+from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.kind import Env, Group, Kind, Vector
 from gala_mpi.envs.kinds.kind import MakeEnv as MakeEnv
 from gala_mpi.envs.kinds.registry import kind_of
@@ -26,7 +25,7 @@ from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.envs.spaces import SpaceError
 from gala_mpi.envs.supervisor import Supervisor
 from gala_mpi.envs.vector_env import SerialVectorEnv
-from gala_mpi.envs.workers.reaper import own_reaper
+from gala_mpi.envs.workers.reaper import own_reaper, private_folder
 from gala_mpi.envs.workers.vector import WorkerVectorEnv
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import EndedProgramError, SimulatorError, import_named, pack_provided, unpack_provided
@@ -98,11 +97,11 @@ def make_simulators(
         config = _split(config)
         background = Background(config.simulator_groups)
     kind = kind_of(config)
-    temporary = temporary_root()
+    temporary = contextlib.ExitStack()
     site = site or Site()
-    site = replace(site, root=(site.root or temporary).absolute())
+    site = replace(site, root=(site.root or temporary.enter_context(private_folder())).absolute())
     cleanup = contextlib.ExitStack()
-    cleanup.callback(kind.after_close, partial(shutil.rmtree, temporary, ignore_errors=True))
+    cleanup.callback(kind.after_close, temporary.close)
     marking = _reaped(kind, cleanup)
     groups = [Group(numbers, site, threads, rendered, make_on_all_ranks=make) for numbers in config.groups]
     makers = [partial(_vector, kind, group, stream) for group in groups]
@@ -117,7 +116,7 @@ def make_simulators(
             supervisor = Supervisor(restarts, _advice(kind, restarts, site), marking, background)
             rules = kind.learning_rules(vectors[0])
             simulators = Simulators(*vectors, scale_actions=config.scale_actions, supervisor=supervisor, **rules)
-        except (SimulatorError, SpaceError):
+        except BaseException:
             for vector in vectors:
                 with contextlib.suppress(Exception):
                     vector.close()
@@ -187,7 +186,14 @@ def _vector(kind: Kind, group: Group, stream: tuple[int, ...]) -> Vector:
     callables = pack_provided([config.env, *config.wrapper])
     make = partial(_in_worker, kind, callables, stream, group.rendered, group.site)
     tolerant = config.max_env_restarts != 0
-    return WorkerVectorEnv(group.numbers, config.workers, make, config.simulator_timeout_s, tolerant=tolerant)
+    return WorkerVectorEnv(
+        group.numbers,
+        config.workers,
+        make,
+        config.simulator_timeout_s,
+        tolerant=tolerant,
+        replaces_grown=tolerant and kind.forgets_episodes,
+    )
 
 
 def _in_worker(

@@ -129,7 +129,14 @@ class Restarts:
                 self._allowance.earn(env.num_envs // env.agents - len(lost), [first + index for index in finished])
                 if self._unlogged and self._allowance.steps:
                     self._log()
-        if not failures:
+        if finished and not failures:
+            for indices in env.renewals(finished):
+                # They take new seeds, as after a failure, or would repeat their first episodes.
+                with self._lock:
+                    self._of_simulator.update(first + index for index in indices)
+                broken |= set(indices) - finished
+                failures += self._attempt(env, first, indices, observations, info)
+        if not (failures or broken):
             return []
         return sorted(broken | (self._rebuild(env, first, failures, observations, info, finished) - finished))
 

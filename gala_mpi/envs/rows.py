@@ -85,6 +85,10 @@ class RowVectorEnv(VectorEnv[Any, Any, Any], ABC):
         """Close the simulators of a Failure and make them anew. `restarts` counts those of each of the vector's."""
         raise SimulatorError("its simulators cannot be rebuilt one by one")
 
+    def renewals(self, ended: Collection[int]) -> list[range]:
+        """Give up sound simulators that are better rebuilt now, after a step in which episodes have `ended`."""
+        return []
+
     def begin(self, indices: range, seeds: Sequence[int | None]) -> tuple[Array, Info]:
         """Reset some simulators. Seeds and results are as long as the vector; only theirs count."""
         raise SimulatorError("its simulators cannot be reset one by one")

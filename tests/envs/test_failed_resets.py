@@ -64,7 +64,7 @@ class Brittle(gymnasium.Env):
 @contextlib.contextmanager
 def after_two_steps(root, **settings):
     """Yields three simulators, once it has checked what their second step gave, and the trajectories that it stored."""
-    config = EnvironmentConfig(simulators=3, **settings)
+    config = EnvironmentConfig(simulators=3, **{"max_env_restarts": 0} | settings)
     with contextlib.closing(make_simulators(config, 3, site=Site(root=root))) as simulators:
         simulators.transcriber = Transcriber(transition_type(simulators.observations, simulators.actions), 3)
         simulators.reset(0)

@@ -104,7 +104,7 @@ def test_the_reaper_notes_a_program_that_has_dropped_its_variables():
 
 @pytest.mark.parametrize("kwargs", [SPAWNING["env_kwargs"], ("bare=True",)], ids=["marked", "bare"])
 def test_a_killed_worker_takes_its_programs_along_without_restarts(tmp_path, kwargs):
-    config = EnvironmentConfig(SPAWNING["env"], kwargs, simulators=1, workers=1)
+    config = EnvironmentConfig(SPAWNING["env"], kwargs, simulators=1, workers=1, max_env_restarts=0)
     with contextlib.closing(make_simulators(config, 1, site=Site(root=tmp_path))) as simulators:
         simulators.reset(0)
         os.kill(noted(tmp_path, "host")[0][0], signal.SIGKILL)

@@ -52,7 +52,7 @@ def test_workers_give_what_one_after_the_other_gives() -> None:
     ],
 )
 def test_what_goes_wrong_in_a_worker_names_its_simulator(fault: str, said: str) -> None:
-    simulators = make_simulators(dataclasses.replace(FAULTY, env_kwargs=(f"fault={fault}",)), 1)
+    simulators = make_simulators(dataclasses.replace(FAULTY, env_kwargs=(f"fault={fault}",), max_env_restarts=0), 1)
     env = simulators.groups[0]
     assert isinstance(env, WorkerVectorEnv)
     if fault == "hang":

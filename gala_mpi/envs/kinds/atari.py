@@ -43,7 +43,7 @@ class Atari(Kind):
         "normalise_frames",
     )
     most_simulators = 2**10
-    tuned_presets = ("atari", "gala-atari")
+    tuned_presets = ("atari", "gala-atari", "atari-ppo")
     starts_programs = False
     resets_exactly = True
     may_share_state = False

@@ -45,7 +45,7 @@ class Gymnasium(Kind):
     def tuned_presets(self) -> tuple[str, ...]:
         """The older ids of Atari games get the preset that suits frames with any preprocessing."""
         env = self.config.env
-        return ("gala-atari",) if env.startswith("ale_py:") or "NoFrameskip-" in env else ()
+        return ("gala-atari", "atari-ppo") if env.startswith("ale_py:") or "NoFrameskip-" in env else ()
 
     def check(self, *, dry: bool = False) -> None:
         """Import the module that the name has, and look the environment up."""

@@ -111,7 +111,10 @@ class Kind:
 
     @property
     def tuned_presets(self) -> tuple[str, ...]:
-        """The built-in presets that were tuned for this environment, and that serve it better than a general one."""
+        """The built-in presets that were tuned for this environment.
+
+        An algorithm takes the first that is its own. The very first is the default.
+        """
         return ()
 
     def check(self, *, dry: bool = False) -> None:
@@ -119,6 +122,13 @@ class Kind:
 
         It is called in every process before `make`, perhaps several times. A `dry` run may lack what only a job has.
         """
+
+    def verify(self, instance: Instance) -> list[str]:
+        """Compare a simulator with the user's own plant, if it is an altered copy, and return lines for `check`.
+
+        It works in the folder of `instance`, which no open simulator may have. Raises ConfigError if they differ.
+        """
+        return []
 
     def check_ranks(self) -> None:
         """Raise ConfigError if a simulator cannot run on --ranks-per-simulator ranks."""
@@ -258,6 +268,9 @@ class Kind:
     def can_be_remade(self) -> bool:
         """Whether a simulator can be closed and made again: after a failure, or for the next policy to evaluate."""
         return True
+
+    forgets_episodes: ClassVar[bool] = False
+    """Whether a simulator keeps nothing between episodes, so that a worker whose memory has grown may be replaced."""
 
     @property
     def restart_advice(self) -> str | None:

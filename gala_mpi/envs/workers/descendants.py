@@ -1,4 +1,4 @@
-"""Finds and kills the programs that simulators have started. Local.
+"""Finds and kills the programs that simulators have started, and removes their temporary folders.
 
 Once its parent is dead, nothing in the tree of processes leads to a program, and `mpirun` or `setsid` take it out of
 its process group too. So programs inherit a mark in a variable, and are noted while their parents live: either finds
@@ -13,6 +13,7 @@ import contextlib
 import io
 import os
 import select
+import shutil
 import signal
 import sys
 import time
@@ -23,6 +24,9 @@ OWNERS_VARIABLE = "GALA_MPI_OWNERS"
 # A rank writes its reaper a line for each set of simulators. OPENED is followed by the ids of its earlier children.
 OPENED = b"opened"
 CLOSED = b"closed"
+# It also writes a line when it makes a temporary folder, and when it has removed it. The path follows, in hex.
+MADE = b"made"
+REMOVED = b"removed"
 NOTE_EVERY_S = 0.5
 # Between SIGTERM and SIGKILL, for a launcher to end its ranks on other nodes.
 GRACE_S = 1.0
@@ -49,6 +53,12 @@ def start_time(pid: int) -> int | None:
     """When a process began, in ticks since the boot; None if it has ended."""
     fields = read_proc(pid, "stat").rpartition(b")")[2].split()
     return int(fields[START_TIME]) if fields and fields[STATE] != b"Z" else None
+
+
+def private_bytes(pid: int) -> int:
+    """The anonymous memory of a process; 0 if it has ended."""
+    lines = read_proc(pid, "status").splitlines()
+    return 1024 * sum(int(line.split()[1]) for line in lines if line.startswith((b"RssAnon:", b"VmSwap:")))
 
 
 def numbered(folder: str) -> list[int]:
@@ -114,8 +124,11 @@ def _wait_for(processes: Processes) -> None:
         time.sleep(GRACE_S / 200)
 
 
-def _await_end(rank: int) -> Processes:
-    """Returns once the rank is dead: what it has started while it had simulators, unless it has closed them all."""
+def _await_end(rank: int, folders: set[bytes]) -> Processes:
+    """Returns once the rank is dead: what it has started while it had simulators, unless it has closed them all.
+
+    `folders` then holds the temporary folders that it has left.
+    """
     # Unbuffered, as `select` cannot see into a buffer.
     pipe = io.FileIO(sys.stdin.fileno())
     spared: set[int] = set()
@@ -125,9 +138,12 @@ def _await_end(rank: int) -> Processes:
         if select.select([pipe], [], [], NOTE_EVERY_S)[0]:
             if not (line := pipe.readline()):
                 return noted
-            word, *children = line.split()
+            word, *arguments = line.split()
+            if word in (MADE, REMOVED):
+                (folders.add if word == MADE else folders.discard)(bytes.fromhex(arguments[0].decode()))
+                continue
             if not open_sets:
-                spared = {os.getpid(), *map(int, children)}
+                spared = {os.getpid(), *map(int, arguments)}
             open_sets += 1 if word == OPENED else -1
         # A child of fork may hold the pipe open.
         elif os.getppid() != rank:
@@ -136,11 +152,14 @@ def _await_end(rank: int) -> Processes:
 
 
 def reap(rank: int, mark: str, since: int) -> None:
-    """Wait for the death of the parent `rank`, and end its simulators' programs."""
-    left = send(signal.SIGTERM, mark, since, _await_end(rank))
+    """Wait for the death of the parent `rank`, end its simulators' programs, and remove their temporary folders."""
+    folders: set[bytes] = set()
+    left = send(signal.SIGTERM, mark, since, _await_end(rank, folders))
     if left:
         _wait_for(left)
         kill(mark, since, left)
+    for folder in folders:
+        shutil.rmtree(os.fsdecode(folder), ignore_errors=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The reaper: a small process that outlives a rank, to end the programs that its simulators have started. Local.
+"""The reaper: a small process that outlives a rank, to end its simulators' programs and remove temporary folders.
 
 A process has at most one, in a session of its own, which a launcher's SIGKILL for the rank's group does not reach. It
 acts only when the process has ended, as a later call of `train` may still use a server that a simulator has started.
@@ -11,14 +11,28 @@ import contextlib
 import functools
 import logging
 import os
+import shutil
 import signal
 import subprocess
 import sys
+import threading
 import uuid
 from collections.abc import Iterator
+from pathlib import Path
 
+from gala_mpi.envs.instance import temporary_root
 from gala_mpi.envs.workers import descendants
-from gala_mpi.envs.workers.descendants import CLOSED, OPENED, OWNERS_VARIABLE, Processes, marked, running, start_time
+from gala_mpi.envs.workers.descendants import (
+    CLOSED,
+    MADE,
+    OPENED,
+    OWNERS_VARIABLE,
+    REMOVED,
+    Processes,
+    marked,
+    running,
+    start_time,
+)
 
 # Launchers and terminals send these to all processes: the rank alone ends a run cleanly, and its children with it.
 HEARD = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
@@ -48,6 +62,9 @@ class Reaper:
         self._pipe: int | None = None
         self._process: Processes = {}
         self._open_sets = 0
+        self._folders = 0
+        # Simulators may be made side by side, in threads.
+        self._lock = threading.RLock()
 
     def __enter__(self) -> None:
         os.environ[OWNERS_VARIABLE] = self.owners
@@ -58,19 +75,44 @@ class Reaper:
 
     def open(self) -> None:
         """Call this before a set of simulators is made. It starts the reaper if need be."""
-        self._open_sets += 1
+        with self._lock:
+            self._open_sets += 1
+            self._ensure_started()
+            self._send(OPENED, *(b"%d" % pid for pid in descendants.descendants(self._pid)))
+
+    def close(self) -> None:
+        """Call this after that set has been closed. It ends the reaper if that has nothing left to do."""
+        with self._lock:
+            self._open_sets -= 1
+            self._send(CLOSED)
+            self._end_if_idle()
+
+    @contextlib.contextmanager
+    def removing(self, folder: Path) -> Iterator[None]:
+        """Remove `folder` after the block, or after this process if that dies within it."""
+        path = os.fsencode(folder.absolute())
+        with self._lock:
+            self._folders += 1
+            self._ensure_started()
+            self._send(MADE, path.hex().encode())
+        try:
+            yield
+        finally:
+            shutil.rmtree(os.fsdecode(path), ignore_errors=True)
+            with self._lock:
+                self._folders -= 1
+                self._send(REMOVED, path.hex().encode())
+                self._end_if_idle()
+
+    def _ensure_started(self) -> None:
         try:
             if self._pipe is None:
                 self._pipe = self._start()
         except OSError as error:
             log.warning("programs that simulators start may outlive this rank: no process can be started (%s)", error)
-        self._send(OPENED, *(b"%d" % pid for pid in descendants.descendants(self._pid)))
 
-    def close(self) -> None:
-        """Call this after that set has been closed. It ends the reaper if that has nothing left to do."""
-        self._open_sets -= 1
-        self._send(CLOSED)
-        if self._open_sets or os.getpid() != self._pid:
+    def _end_if_idle(self) -> None:
+        if self._open_sets or self._folders or os.getpid() != self._pid:
             return
         if self._pipe is not None and not marked(self._mark, self._since):
             for pid in running(self._process):
@@ -121,3 +163,12 @@ _reaper_of = functools.cache(Reaper)
 def own_reaper() -> Reaper:
     """The reaper of this process."""
     return _reaper_of(os.getpid())
+
+
+@contextlib.contextmanager
+def private_folder() -> Iterator[Path]:
+    """Make a temporary folder that only this user can enter. It is removed after the block, also after SIGKILL."""
+    folder = temporary_root()
+    with own_reaper().removing(folder):
+        folder.mkdir(mode=0o700)
+        yield folder

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import logging
 import mmap
 import os
 import pickle
@@ -27,11 +28,12 @@ from typing import Any
 import numpy as np
 from gymnasium.vector import AutoresetMode
 
-from gala_mpi import _native
+from gala_mpi import _native, output
 from gala_mpi.envs.rows import Failure, Info, RowVectorEnv, Stepped, successors
 from gala_mpi.envs.spaces import Array, Space
 from gala_mpi.envs.workers.child_process import start_python
-from gala_mpi.envs.workers.worker import BeforeReset, Made, Maker, Packed, Progress, row_of
+from gala_mpi.envs.workers.descendants import private_bytes
+from gala_mpi.envs.workers.worker import BeforeReset, Logged, Made, Maker, Packed, Progress, row_of
 from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER
 from gala_mpi.user_code import SimulatorError, note_progress
 
@@ -43,6 +45,13 @@ CLOSE_WITHIN_S = 5.0
 STACK_WITHIN_S = 0.1
 # At the process that is waited for.
 LOOK_EVERY_S = 1.0
+# A worker has grown once its memory has doubled since its first episode, and by at least this much.
+GROWTH_BYTES = 256e6
+log = logging.getLogger(__name__)
+
+
+class LostWorkerError(SimulatorError):
+    """A worker has ended, or has not answered in time."""
 
 
 class WorkerError(Exception):
@@ -63,6 +72,7 @@ class Worker:
     def __init__(self, make: Maker, numbers: range, memory_fd: int, restarts: Sequence[int] = ()) -> None:
         self.numbers = numbers
         self.lost = False
+        self._first_bytes = 0
         self._pipe, theirs = Pipe()
         progress_fd = os.memfd_create("progress")
         self._progress = Progress.of(progress_fd)
@@ -91,10 +101,17 @@ class Worker:
 
         Each call of a simulator may take `timeout_s`. Time for which the job was stopped does not count.
         """
-        calls, deadline_s = self._progress.calls, _native.running_s() + timeout_s
         note_progress()
+        calls = self._progress.calls
+        deadline_s = _native.running_s() + timeout_s
         try:
-            while not self._pipe.poll(min(timeout_s / 10, LOOK_EVERY_S)):
+            while True:
+                if self._pipe.poll(min(timeout_s / 10, LOOK_EVERY_S)):
+                    found, error = pickle.loads(self._pipe.recv_bytes())
+                    if not isinstance(found, Logged):
+                        break
+                    extra = output.event(found.event) if found.event else None
+                    logging.getLogger(found.logger).log(found.level, "%s", found.text, extra=extra)
                 note_progress()
                 if calls != (calls := self._progress.calls):
                     deadline_s = _native.running_s() + timeout_s
@@ -105,21 +122,26 @@ class Worker:
                 if _native.running_s() >= deadline_s:
                     # It prints its stack.
                     self._process.send_signal(signal.SIGRTMAX)
-                    raise SimulatorError(f"{self.name}: no answer in time (--simulator-timeout-s)")
-            found, error = pickle.loads(self._pipe.recv_bytes())
+                    raise LostWorkerError(f"{self.name}: no answer in time (--simulator-timeout-s)")
         except (EOFError, ConnectionResetError) as end:
             code = self._process.wait(CLOSE_WITHIN_S)
             how = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
-            raise SimulatorError(f"{self.name}: the worker has ended {how}") from end
+            raise LostWorkerError(f"{self.name}: the worker has ended {how}") from end
         if error is not None:
             raise _unpacked(error)
         return found
 
-    def abandon(self) -> None:
-        """End it now, with the programs that it has started."""
+    def growth(self) -> float:
+        """Its memory's growth since the first call, as a multiple of the growth that is worth a new worker."""
+        now_bytes = private_bytes(self._process.pid)
+        self._first_bytes = self._first_bytes or now_bytes
+        return (now_bytes - self._first_bytes) / max(self._first_bytes, GROWTH_BYTES)
+
+    def abandon(self, within_s: float = STACK_WITHIN_S) -> None:
+        """End it, with the programs that it has started. It has `within_s` to close its simulators."""
         self.lost = True
         self.close()
-        self.end(STACK_WITHIN_S)
+        self.end(within_s)
 
     def close(self) -> None:
         """Let the process end."""
@@ -139,11 +161,21 @@ class WorkerVectorEnv(RowVectorEnv):
     It gives what a SerialVectorEnv of them all would give, to the bit. Raises SimulatorError as that does, and if a
     worker ends, or is late where a call may take `timeout_s`; SpaceError if there are no rows for what is shown.
     Once it is made, a `tolerant` one reports these failures instead. So does any, once the worker has
-    finished an episode in that step.
+    finished an episode in that step. If it `replaces_grown`, it offers workers whose memory has grown for renewal.
     """
 
-    def __init__(self, numbers: range, workers: int, make: Maker, timeout_s: float, *, tolerant: bool = False) -> None:
+    def __init__(
+        self,
+        numbers: range,
+        workers: int,
+        make: Maker,
+        timeout_s: float,
+        *,
+        tolerant: bool = False,
+        replaces_grown: bool = False,
+    ) -> None:
         self._first, self._timeout_s, self._make, self.tolerant = numbers.start, SHARE * timeout_s, make, tolerant
+        self._replaces_grown = replaces_grown
         self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
         edges = np.linspace(numbers.start, numbers.stop, min(workers, len(numbers)) + 1).astype(int).tolist()
         self._memory_fd = os.memfd_create("simulators")
@@ -152,7 +184,7 @@ class WorkerVectorEnv(RowVectorEnv):
         try:
             for first, following in itertools.pairwise(edges):
                 self._workers.append(Worker(make, range(first, following), self._memory_fd))
-            self._take_spaces(self._answers())
+            self._take_spaces([self._started(place) for place in range(len(self._workers))])
             self.num_envs = len(numbers) * self.agents
             row, own = row_of(self.observations), self.rows_of(numbers)
             # Workers find a row by its simulator's number.
@@ -164,6 +196,22 @@ class WorkerVectorEnv(RowVectorEnv):
         except BaseException:
             self.close_extras()
             raise
+
+    def _started(self, place: int) -> Made:
+        """Wait until a worker has made its simulators. One that is lost meanwhile gets a second try."""
+        worker = self._workers[place]
+        made: Made
+        try:
+            made = worker.answer(self._timeout_s)
+        except LostWorkerError as error:
+            if not self.tolerant:
+                raise
+            worker.abandon()
+            restarts = [0] * len(worker.numbers)
+            worker = self._workers[place] = Worker(self._make, worker.numbers, self._memory_fd, restarts)
+            made = worker.answer(self._timeout_s)
+            log.warning("simulator restart at the start: %s", error, extra=output.event("env_restart"))
+        return made
 
     def _take_spaces(self, made: list[Made]) -> None:
         self.single_observation_space, self.single_action_space, self.agents, self.chain = made[0]
@@ -190,6 +238,8 @@ class WorkerVectorEnv(RowVectorEnv):
 
     def rest(self, indices: Collection[int]) -> None:
         """See `RowVectorEnv`."""
+        # An evaluation chooses the seeds of its episodes, and is short.
+        self._replaces_grown = False
         for worker in self._workers:
             worker.ask("rest", [place for place, index in enumerate(self._indices(worker)) if index in indices])
 
@@ -232,6 +282,16 @@ class WorkerVectorEnv(RowVectorEnv):
             self._workers[place].abandon()
             return [Failure(indices, error)]
         return []
+
+    def renewals(self, ended: Collection[int]) -> list[range]:
+        """End each grown worker whose episodes have all just ended. At twice the growth, cut off the others."""
+        renewed = []
+        for worker in self._workers if self._replaces_grown else ():
+            have_ended = [index in ended for index in self._indices(worker)]
+            if any(have_ended) and worker.growth() >= (1 if all(have_ended) else 2):
+                worker.abandon(CLOSE_WITHIN_S)
+                renewed.append(self._indices(worker))
+        return renewed
 
     def step(self, actions: Array) -> Stepped:
         """Take `actions` (N, ...), and begin a new episode where one ends."""

@@ -9,11 +9,13 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import faulthandler
+import logging
 import mmap
 import os
 import pickle
 import signal
 import sys
+import threading
 import traceback
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
@@ -21,7 +23,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gala_mpi import user_code
+from gala_mpi import output, user_code
 from gala_mpi.envs.rows import Info, Stepped
 from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.envs.spaces import Array, Observations, Space
@@ -54,6 +56,44 @@ class BeforeReset(NamedTuple):
     info: Info
 
 
+class Logged(NamedTuple):
+    """A log record of the worker, which the rank logs in its place. `event` is that of `output.event`, if any."""
+
+    logger: str
+    level: int
+    text: str
+    event: str | None
+
+
+class Channel(logging.Handler):
+    """Sends the worker's answers and log records to the rank. Any thread may log, so one lock guards both."""
+
+    def __init__(self, pipe: Connection) -> None:
+        super().__init__()
+        self._pipe = pipe
+        self._pid = os.getpid()
+        self._sending = threading.RLock()
+
+    def send(self, answer: object, error: Packed | None = None) -> None:
+        """Send a message. Raises ConnectionError if the rank has closed the pipe."""
+        message = pickle.dumps((answer, error))
+        with self._sending:
+            self._pipe.send_bytes(message)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Send a record, or print it once the rank listens no more, or in a child of fork."""
+        try:
+            text = self.format(record).rstrip()
+        except Exception:
+            self.handleError(record)
+            return
+        if os.getpid() == self._pid:
+            with contextlib.suppress(OSError):
+                self.send(Logged(record.name, record.levelno, text, getattr(record, "event", None)))
+                return
+        output.complain(f"{record.levelname}: {text}")
+
+
 def row_of(observations: Observations) -> np.dtype[Any]:
     """What a simulator gives in one step; `final` is the last observation of an episode that has ended."""
     shown = (observations.dtype, observations.shape)
@@ -68,7 +108,10 @@ def serve() -> None:
         return
     faulthandler.register(signal.SIGRTMAX)
     pipe = Connection(pipe_fd)
-    requests = Requests(memory_fd, pipe)
+    channel = Channel(pipe)
+    logging.getLogger().addHandler(channel)
+    logging.captureWarnings(True)
+    requests = Requests(memory_fd, channel)
     user_code.PROGRESS = Progress.of(progress_fd)
     with contextlib.suppress(EOFError, BrokenPipeError, ConnectionResetError):
         while True:
@@ -76,7 +119,7 @@ def serve() -> None:
             if method == "rest":
                 requests.rest(*arguments)
                 continue
-            pipe.send_bytes(pickle.dumps(_answer(getattr(requests, method), arguments)))
+            channel.send(*_answer(getattr(requests, method), arguments))
     requests.close()
 
 
@@ -98,9 +141,9 @@ def _packed(error: Exception) -> Packed:
 class Requests:
     """What a rank may ask of its worker. What simulators give goes into their rows of the memory that both share."""
 
-    def __init__(self, memory_fd: int, pipe: Connection) -> None:
+    def __init__(self, memory_fd: int, channel: Channel) -> None:
         self._memory_fd = memory_fd
-        self._pipe = pipe
+        self._channel = channel
         # In the step under way, the rows before this one are written.
         self._first_unwritten = 0
         self._env: SerialVectorEnv | None = None
@@ -162,7 +205,7 @@ class Requests:
         self._first_unwritten = own.start
         # The rank's end shows when the answer is sent, and is no failure of the simulator.
         with contextlib.suppress(ConnectionError):
-            self._pipe.send_bytes(pickle.dumps((BeforeReset(index, info), None)))
+            self._channel.send(BeforeReset(index, info))
 
     def _write(self, stepped: Stepped, stop: int) -> Info:
         """Write the rows of a step up to `stop`; returns its info for the pipe."""

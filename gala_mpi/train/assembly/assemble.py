@@ -141,7 +141,7 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
 def _simulators(config: TrainConfig, setup: Setup, threads: int, undo: ExitStack) -> Simulators:
     environment, rank, segment = config.environment, setup.comm.rank, setup.info.segment
     seed = seeds_of([config.run.seed, rank, *([segment] if segment else [])])[0]
-    site = Site(rank * environment.simulators, seed, setup.info.folder)
+    site = Site(rank * environment.simulators, seed, setup.info.folder, discount=config.learner.gamma)
     # By the rank's number in the whole job, as the launch has seeded it.
     stream = config.run.seed, rank * environment.ranks_per_simulator
     kind = kind_of(environment)

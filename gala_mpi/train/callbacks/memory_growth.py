@@ -17,7 +17,7 @@ import numpy as np
 
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.envs.workers.descendants import descendants, read_proc
+from gala_mpi.envs.workers.descendants import descendants, private_bytes
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.rank import Rank
@@ -39,12 +39,6 @@ LIMIT_SHARE = 0.1
 # The ranks of a node leak alike, so each gets its part of that share, but no less than this.
 LEAST_PART_BYTES = 100e6
 log = logging.getLogger(__name__)
-
-
-def private_bytes(pid: int) -> int:
-    """The anonymous memory of a process; 0 if it has ended."""
-    lines = read_proc(pid, "status").splitlines()
-    return 1024 * sum(int(line.split()[1]) for line in lines if line.startswith((b"RssAnon:", b"VmSwap:")))
 
 
 def notable_growth_bytes(limit_bytes: int, ranks: int) -> float:
