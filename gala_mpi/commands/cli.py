@@ -94,7 +94,7 @@ def train(args: list[str]) -> int:
 
     # Before all that takes long: a job may be preempted while it loads its libraries, and others wait in MPI's start
     # for a rank that an exception ends there.
-    with heard_by(stop):
+    with heard_by(stop, speaks=speaks_for_launcher()):
         return _beside_solvers("train", args, run, at_end)
 
 

@@ -6,8 +6,8 @@ statistics of whole episodes. The learner sees rows that are valid or not, termi
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 from gymnasium.vector import AutoresetMode, VectorEnv
@@ -19,8 +19,8 @@ from gala_mpi.envs.finite import LARGEST_REWARD, flaws, surely_fit
 from gala_mpi.envs.lives import Lives
 from gala_mpi.envs.named_spaces import named
 from gala_mpi.envs.restarts import Restart, Restarts, advised
-from gala_mpi.envs.rows import RowVectorEnv, Stepped
-from gala_mpi.envs.seeding import seed_globals
+from gala_mpi.envs.rows import Info, RowVectorEnv, Stepped
+from gala_mpi.envs.seeding import keeping_globals, save_globals, seed_globals
 from gala_mpi.envs.spaces import Actions, Array, Observations, SpaceError, arranged, part_names
 from gala_mpi.envs.steps import Bools, Episode, Step, Totals
 from gala_mpi.envs.supervisor import Supervisor
@@ -29,6 +29,14 @@ from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER, Chain
 from gala_mpi.user_code import SimulatorError, note_progress
 
 __all__ = ["Episode", "Simulators", "Step"]
+
+
+class _EarlyReset(NamedTuple):
+    """A reset that was made before it was asked for: its seed, what each group gave, and the generators after it."""
+
+    seed: int
+    begun: list[tuple[Array, Info]]
+    restore_generators: Callable[[], None]
 
 
 class Simulators:
@@ -45,6 +53,7 @@ class Simulators:
         first: The observations of the last reset.
         checks: The warnings of the first steps.
         supervisor: Calls, restarts and closes the vector environments.
+        isolated: Whether each was given a process of its own, because they share state within one.
         transcriber: Makes raw transitions, if the caller sets one before the first reset.
     """
 
@@ -70,6 +79,8 @@ class Simulators:
         self.checks = FirstStepChecks(len(groups), self.agents)
         self.transcriber: Transcriber | None = None
         self.supervisor = supervisor or Supervisor()
+        self.isolated = False
+        self._early_reset: _EarlyReset | None = None
         self._lives = Lives(self.count, episodic=episodic_life, fires=fire_after_life)
         self._totals = Totals(self.count, self.agents)
         self._clip_rewards = clip_rewards
@@ -124,6 +135,8 @@ class Simulators:
     def arrange(self, names: Sequence[str]) -> None:
         """Put the parts of observations into the order of `names`, a permutation of their own. Call it before reset."""
         if len(names) > 1:
+            if list(names) != list(part_names(self.observations.space)):
+                self._early_reset = None
             self.observations = Observations.of(arranged(self.observations.space, names))
             for env in self.groups:
                 assert isinstance(env, RowVectorEnv)
@@ -141,22 +154,36 @@ class Simulators:
         if isinstance(vector, RowVectorEnv):
             vector.rest(np.flatnonzero(resting).tolist())
         self._resting = resting.repeat(self.agents)
+        self._early_reset = None
 
     def take_restarts(self) -> list[Restart]:
         """The restarts since the last call."""
         events, self.restarts.events = self.restarts.events, []
         return events
 
+    def offer_masks(self, seed: int) -> bool:
+        """Tell whether a reset gives action masks. If the next `reset` has this seed, it takes over this one."""
+        with keeping_globals():
+            seed_globals(seed)
+            begun = self.supervisor.reset(self.groups, self._firsts, seed)
+            self._early_reset = _EarlyReset(seed, begun, save_globals())
+        return any(info.get("masks") for _, info in begun)
+
     def reset(self, seed: int) -> Array:
         """Seed the global generators and start an episode in every simulator; returns the observations (N, ...)."""
         self.supervisor.failed_resets.raise_error()
         seed_globals(seed)
-        begun = self.supervisor.reset(self.groups, self._firsts, seed)
+        early = self._early_reset
+        self._early_reset = None
+        if early is not None and early.seed == seed:
+            early.restore_generators()
+            begun = early.begun
+        else:
+            begun = self.supervisor.reset(self.groups, self._firsts, seed)
         observations = np.concatenate([shown for shown, _ in begun])
         self.first = observations
         self._require_finite("observations", observations, self._numbers)
-        offers_masks = bool(self.actions.choices) and any(info.get("masks") for _, info in begun)
-        self.checks.after_reset(self.observations, observations, self._numbers, offers_masks=offers_masks)
+        self.checks.after_reset(self.observations, observations, self._numbers)
         for group, (_, info) in enumerate(begun):
             rows = self.rows(group)
             self._totals.clear(rows)

@@ -55,13 +55,18 @@ class Instance:
     @property
     def folder(self) -> Path:
         """A working folder of its own, as an absolute path. It is made at first use, and kept over restarts."""
-        path = self.root.absolute() / FOLDER / f"{'eval-' * self.evaluation}{self.index:05d}"
+        path = folder_path(self)
         path.mkdir(parents=True, exist_ok=True)
         return path
 
     def fill(self, text: str) -> str:
         """`text` with {index}, {seed} and {folder} replaced. {index+5000} adds a number; {{index}} stays {index}."""
         return filled(text, self)
+
+
+def folder_path(instance: Instance) -> Path:
+    """Return where an instance has its working folder, without making it."""
+    return instance.root.absolute() / FOLDER / f"{'eval-' * instance.evaluation}{instance.index:05d}"
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import shutil
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -15,20 +16,22 @@ from typing import Any
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.background import Background
 from gala_mpi.envs.environments import Simulators, Step
-from gala_mpi.envs.instance import Site
+from gala_mpi.envs.instance import Site, folder_path
 from gala_mpi.envs.kinds.kind import Env, Group, Kind, Vector
 from gala_mpi.envs.kinds.kind import MakeEnv as MakeEnv
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.kinds.wrapping import find_wrapper
 from gala_mpi.envs.restarts import Restarts
+from gala_mpi.envs.rows import RowVectorEnv, SharedStateError
 from gala_mpi.envs.seeding import seed_at_start
+from gala_mpi.envs.shared_state import disturb_each_other
 from gala_mpi.envs.spaces import SpaceError
 from gala_mpi.envs.supervisor import Supervisor
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.envs.workers.reaper import own_reaper, private_folder
 from gala_mpi.envs.workers.vector import WorkerVectorEnv
 from gala_mpi.errors import ConfigError
-from gala_mpi.user_code import EndedProgramError, SimulatorError, import_named, pack_provided, unpack_provided
+from gala_mpi.user_code import EndedProgramError, SimulatorError, import_named, one_line, pack_provided, unpack_provided
 
 RESTART_ADVICE = "to rebuild simulators that fail now and then, pass --max-env-restarts N"
 log = logging.getLogger(__name__)
@@ -77,13 +80,24 @@ def make_simulators(
     rendered: bool = False,
     site: Site | None = None,
     apart: bool = False,
+    isolated: bool | None = None,
+    find_masks: bool = False,
 ) -> Simulators:
-    """The simulators of one rank; by `make`, if several ranks share each.
+    """Make the simulators of one rank. If they disturb each other within a process, each gets a worker.
 
-    `stream` seeds the global generators for imports and constructors. If `rendered`, the first simulator can render.
-    `site` says which instances of the job they are. With `apart`, those that compute in other processes get a
-    `background`. Raises ConfigError if the name is not known, if they cannot be made, or have spaces that cannot be
-    served.
+    Args:
+        config: The environment, and the numbers of simulators and workers.
+        threads: The cores that the rank may use.
+        make: Makes a simulator that several ranks share.
+        stream: Seeds the global generators for imports and constructors.
+        rendered: Whether the first simulator must be able to render.
+        site: Which instances of the job they are. Without a root, their folders are temporary.
+        apart: Whether those that compute in other processes get a `background`.
+        isolated: `Simulators.isolated` of earlier ones of this environment, which spares the trial for shared state.
+        find_masks: If `config` leaves action masks open, use them if the first reset offers any.
+
+    Raises:
+        ConfigError: The name is not known, they cannot be made or kept apart, or their spaces cannot be served.
     """
     seed_at_start(*stream)
     check_environment(config)
@@ -91,37 +105,102 @@ def make_simulators(
         log.warning(
             "--workers %d, but this rank has %d of its node's cores: give each rank more", config.workers, threads
         )
-    config = _with_enough_workers(config)
+    site = site or Site()
+    kind = kind_of(config)
+    build = partial(_build, threads=threads, make=make, stream=stream, rendered=rendered, site=site, apart=apart)
+    with refused(config.env):
+        simulators = _kept_apart(config, build, isolated)
+        if find_masks and config.action_masks is None and _offer_masks(kind, simulators, site.seed):
+            simulators = _kept_apart(replace(config, action_masks=True), build, simulators.isolated)
+    return simulators
+
+
+def _kept_apart(config: EnvironmentConfig, build: Callable[..., Simulators], isolated: bool | None) -> Simulators:
+    """Build the simulators as the settings say, or each in a worker if they are or must be `isolated`."""
+    kind = kind_of(config)
+    if not isolated:
+        # Without workers, such a simulator steps through MPI or in a vector of its own.
+        can_try = kind.may_share_state and (config.workers > 0 or not kind.obstacle_to_workers)
+        with contextlib.suppress(SharedStateError):
+            return build(_with_enough_workers(config), tries=isolated is None and can_try)
+    config = replace(config, workers=len(config.groups[0]))
+    try:
+        simulators = build(config, tries=False, verifies=isolated is None)
+    except SharedStateError:
+        fault = "its instances disturb each other even in processes of their own, as through a file or a server"
+        remedy = "give each its own, by {folder} or {index} in --env-kwargs"
+        raise ConfigError.because("env", f"{config.env}: {fault}; {remedy}") from None
+    except (SimulatorError, ConfigError) as error:
+        reason = one_line(error) if isinstance(error, SimulatorError) else str(error).removeprefix("--env: ")
+        fault = f"its instances share state, such as global variables, but cannot have a process each ({reason})"
+        remedy = "define it in a module, or give --simulators 1"
+        raise ConfigError.because("env", f"{config.env}: {fault}; {remedy}") from error
+    simulators.isolated = True
+    return simulators
+
+
+def _offer_masks(kind: Kind, simulators: Simulators, seed: int) -> bool:
+    """Tell whether the simulators offer action masks. If they do, or if their reset raises, they are closed."""
+    if not (simulators.actions.choices and kind.can_be_remade and isinstance(simulators.groups[0], RowVectorEnv)):
+        return False
+    with contextlib.ExitStack() as opened:
+        opened.callback(simulators.close)
+        if simulators.offer_masks(seed):
+            return True
+        opened.pop_all()
+    return False
+
+
+def _build(
+    config: EnvironmentConfig,
+    *,
+    threads: int,
+    make: MakeEnv,
+    stream: tuple[int, ...],
+    rendered: bool,
+    site: Site,
+    apart: bool,
+    tries: bool,
+    verifies: bool = False,
+) -> Simulators:
+    """Make the vectors and what supervises them. Most arguments are those of `make_simulators`.
+
+    If it `tries`, each process that is to hold several simulators first tries whether two disturb each other. If it
+    `verifies`, two in workers of their own are tried. Either raises SharedStateError.
+    """
     background: Background[Step] | None = None
     if apart and (config.workers or kind_of(config).computes_elsewhere):
         config = _split(config)
         background = Background(config.simulator_groups)
     kind = kind_of(config)
     temporary = contextlib.ExitStack()
-    site = site or Site()
     site = replace(site, root=(site.root or temporary.enter_context(private_folder())).absolute())
     cleanup = contextlib.ExitStack()
     cleanup.callback(kind.after_close, temporary.close)
     marking = _reaped(kind, cleanup)
     groups = [Group(numbers, site, threads, rendered, make_on_all_ranks=make) for numbers in config.groups]
-    makers = [partial(_vector, kind, group, stream) for group in groups]
+    makers = [partial(_vector, kind, group, stream, tries) for group in groups]
     in_this_process = range(0 if config.workers else config.simulators)
     vectors: list[Vector] = []
-    with refused(config.env):
-        try:
-            with marking, kind.starting(map(site.instance, in_this_process)):
+    try:
+        if verifies:
+            _try_two(lambda group: _vector(kind, group, stream, False), site, range(config.simulators))
+        with marking:
+            if tries:
+                _try_two(kind.serial_vector, site, in_this_process)
+            with kind.starting(map(site.instance, in_this_process)):
                 _make_all(vectors, makers, None if kind.calls_mpi else background)
-            can_rebuild = isinstance(vectors[0], SerialVectorEnv | WorkerVectorEnv)
-            restarts = Restarts(config.max_env_restarts if can_rebuild else 0, site, config.simulators)
-            supervisor = Supervisor(restarts, _advice(kind, restarts, site), marking, background)
-            rules = kind.learning_rules(vectors[0])
-            simulators = Simulators(*vectors, scale_actions=config.scale_actions, supervisor=supervisor, **rules)
-        except BaseException:
-            for vector in vectors:
-                with contextlib.suppress(Exception):
-                    vector.close()
-            cleanup.close()
-            raise
+        can_rebuild = isinstance(vectors[0], SerialVectorEnv | WorkerVectorEnv)
+        restarts = Restarts(config.max_env_restarts if can_rebuild else 0, site, config.simulators)
+        supervisor = Supervisor(restarts, _advice(kind, restarts, site), marking, background)
+        rules = kind.learning_rules(vectors[0])
+        simulators = Simulators(*vectors, scale_actions=config.scale_actions, supervisor=supervisor, **rules)
+    except BaseException:
+        for vector in vectors:
+            with contextlib.suppress(Exception):
+                vector.close()
+        cleanup.close()
+        raise
     # Simulators that nobody closes are cleaned up too.
     supervisor.clean_up = weakref.finalize(simulators, cleanup.close)
     if not site.first:
@@ -129,6 +208,19 @@ def make_simulators(
         if not site.evaluation:
             simulators.checks.watch_flags()
     return simulators
+
+
+def _try_two(make: Callable[[Group], Vector], site: Site, numbers: range) -> None:
+    """Raise SharedStateError if the first two of these simulators disturb each other. Their new folders are removed."""
+    if len(numbers) < 2:
+        return
+    folders = [folder_path(site.instance(number)) for number in numbers[:2]]
+    new_folders = [folder for folder in folders if not folder.exists()]
+    is_shared = disturb_each_other(lambda place: make(Group(numbers[place : place + 1], site)))
+    for folder in new_folders:
+        shutil.rmtree(folder, ignore_errors=True)
+    if is_shared:
+        raise SharedStateError
 
 
 def _with_enough_workers(config: EnvironmentConfig) -> EnvironmentConfig:
@@ -178,13 +270,13 @@ def _advice(kind: Kind, restarts: Restarts, site: Site) -> str:
     return "" if restarts.limit or site.evaluation else RESTART_ADVICE
 
 
-def _vector(kind: Kind, group: Group, stream: tuple[int, ...]) -> Vector:
+def _vector(kind: Kind, group: Group, stream: tuple[int, ...], tries: bool) -> Vector:
     config = kind.config
     if not config.workers:
         # MPI forbids forking after its start, and processes for light environments cost more than they give.
         return kind.vector(group)
     callables = pack_provided([config.env, *config.wrapper])
-    make = partial(_in_worker, kind, callables, stream, group.rendered, group.site)
+    make = partial(_in_worker, kind, callables, stream, group.rendered, group.site, tries)
     tolerant = config.max_env_restarts != 0
     return WorkerVectorEnv(
         group.numbers,
@@ -202,6 +294,7 @@ def _in_worker(
     stream: tuple[int, ...],
     rendered: bool,
     site: Site,
+    tries: bool,
     numbers: range,
     restarts: Sequence[int],
 ) -> SerialVectorEnv:
@@ -213,5 +306,7 @@ def _in_worker(
     kind.check()
     # The user's modules may have loaded torch.
     seed_at_start(*own_stream)
+    if tries and not restarts:
+        _try_two(kind.serial_vector, site, numbers)
     with kind.starting(map(site.instance, numbers, restarts or [0] * len(numbers))):
         return kind.serial_vector(Group(numbers, site, rendered=rendered, restarts=restarts))

@@ -1,6 +1,6 @@
 """Action masks: where an environment gives them, and how they reach the policy. Local.
 
-Under --action-masks an observation is the pair (observation, mask), and its row ends with the mask, one number for each
+With action masks an observation is the pair (observation, mask), and its row ends with the mask, one number for each
 logit. So workers, rollouts and minibatches carry masks without knowing of them. The policy splits the row again.
 """
 
@@ -34,7 +34,7 @@ class Masked(spaces.Tuple):  # type: ignore[type-arg]
         if mask is None:
             raise ValueError(
                 f"without an action mask; --action-masks requires info[{KEY!r}], an observation key {KEY!r}, or a "
-                f"method {METHOD}() of a Gymnasium environment"
+                f"method {METHOD}() of a Gymnasium environment, in every step (--no-action-masks uses none)"
             )
         values = self._flat(mask)
         if values is None:

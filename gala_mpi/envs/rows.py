@@ -30,6 +30,10 @@ class MisfitError(SimulatorError):
     """What a simulator gave is not what it should; the text begins with the verb, and lacks whose it is."""
 
 
+class SharedStateError(SimulatorError):
+    """Two simulators in one process have disturbed each other."""
+
+
 class Playing(UserCode):
     """Run code of the simulator `name()`: what it gives wrongly is told with its name."""
 

@@ -78,7 +78,7 @@ def train(
         if not is_intracomm(comm):
             raise UsageError(f"comm: invalid value {comm!r}; expected an mpi4py intracommunicator that has this rank")
         stop = StopRequest()
-        stack.enter_context(heard_by(stop, interactive=world().size == 1))
+        stack.enter_context(heard_by(stop, interactive=world().size == 1, speaks=world().rank == 0))
         stack.enter_context(borrowed_process())
         stack.enter_context(output.logging_as(comm.rank, comm.size))
         watchdog = stack.enter_context(closing(Watchdog(f"[{comm.rank}/{comm.size}]")))

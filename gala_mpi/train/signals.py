@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import logging
 import os
+import select
 import signal
 import threading
 import time
@@ -17,10 +18,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from gala_mpi import _native
+from gala_mpi import _native, output
 
 # Launchers may send the same signal twice.
 TWICE_WITHIN_S = 1.0
+# Whoever has pressed Ctrl-C learns after so long that it was heard.
+ACKNOWLEDGE_AFTER_S = 3.0
+ACKNOWLEDGEMENT = (
+    "gala-mpi: stopping after the start or the step under way; press Ctrl-C again to quit at once"
+)
 # More than any C library's struct sigaction.
 SIGACTION_BYTES = 512
 log = logging.getLogger(__name__)
@@ -37,11 +43,12 @@ class StopRequest:
 
 
 @contextlib.contextmanager
-def heard_by(stop: StopRequest, *, interactive: bool = False) -> Iterator[None]:
+def heard_by(stop: StopRequest, *, interactive: bool = False, speaks: bool = True) -> Iterator[None]:
     """SIGINT, SIGTERM, SIGHUP and SIGUSR1 ask for the end; another one ends the process, whose files are whole.
 
     SIGHUP and SIGUSR1 do so unless they are ignored. If `interactive`, a second SIGINT raises KeyboardInterrupt
-    instead. Only the main thread can hear signals: in another, this does nothing.
+    instead. If the process `speaks` for its job, it says so when the end after a SIGINT is slow to come. Only the main
+    thread can hear signals: in another, this does nothing.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -69,6 +76,8 @@ def heard_by(stop: StopRequest, *, interactive: bool = False) -> Iterator[None]:
                 with contextlib.suppress(BlockingIOError):
                     os.read(heard, 4096)
                 os.set_blocking(heard, True)
+                if speaks and signal.SIGINT in numbers_found and not _is_readable(heard, ACKNOWLEDGE_AFTER_S):
+                    output.complain(ACKNOWLEDGEMENT)
         os.close(heard)
 
     heard_at_s: list[float] = []
@@ -102,6 +111,12 @@ def heard_by(stop: StopRequest, *, interactive: bool = False) -> Iterator[None]:
         signal.set_wakeup_fd(fd_before)
         os.close(told)
         listener.join(0.05)
+
+
+def _is_readable(fd: int, within_s: float) -> bool:
+    poll = select.poll()
+    poll.register(fd, select.POLLIN)
+    return bool(poll.poll(1000 * within_s))
 
 
 def settle() -> None:

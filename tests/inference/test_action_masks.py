@@ -16,7 +16,6 @@ from several import train_all
 from gala_mpi.commands.eval import command
 from gala_mpi.commands.export.command import report as export
 from gala_mpi.config import EnvironmentConfig, PolicyConfig
-from gala_mpi.envs.checks.first_steps import UNUSED_MASKS
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.masks import Masked
 from gala_mpi.errors import ConfigError
@@ -34,7 +33,8 @@ RUNS = {
     "ppo": f"{MASKED} --no-interleave --env-kwargs source=method --env-kwargs image=true --workers 1",
     "interleaved": f"{MASKED} --env-kwargs choices=[3,4] --core gru --core-size 8 --normalise-observations",
     "team": f"--env {TEAM} --action-masks --core lstm --core-size 8",
-    "ignored": f"--env {STRICT} --env-kwargs choices=[2]",
+    "offered": f"--env {STRICT}",
+    "ignored": f"--env {STRICT} --env-kwargs choices=[2] --no-action-masks",
 }
 
 
@@ -42,8 +42,7 @@ RUNS = {
 def runs(once):
     def make(folder):
         first = f"import sys; sys.path.insert(0, {str(Path(__file__).parent)!r})"
-        done = train_all(either(), 2, {k: f"{SHORT} {v}".split() for k, v in RUNS.items()}, folder, first=first)
-        (folder / "said.txt").write_text(done.stdout + done.stderr)
+        train_all(either(), 2, {k: f"{SHORT} {v}".split() for k, v in RUNS.items()}, folder, first=first)
 
     return once("masks", make)
 
@@ -52,13 +51,14 @@ def simulators_of(*arguments, env=STRICT):
     return make_simulators(EnvironmentConfig(env=env, env_kwargs=arguments, simulators=2, action_masks=True), 1)
 
 
-@pytest.mark.parametrize("name", ["a2c", "ppo", "interleaved"])
+@pytest.mark.parametrize("name", ["a2c", "ppo", "interleaved", "offered"])
 def test_an_environment_that_raises_on_forbidden_actions_is_trained_and_evaluated(runs, name):
     assert [one.length for one in evaluate(runs / name, Strict, episodes=3).episodes] == [5] * 3
 
 
-def test_an_ignored_mask_gets_one_hint(runs):
-    assert (runs / "said.txt").read_text().count(UNUSED_MASKS) == 1
+@pytest.mark.parametrize(("name", "stored"), [("offered", "true"), ("ignored", "false")])
+def test_a_run_stores_whether_it_uses_masks(runs, name, stored):
+    assert f"action_masks = {stored}" in (runs / name / "config.toml").read_text()
 
 
 @pytest.mark.parametrize(("core", "several"), [("none", False), ("none", True), ("lstm", True)])

@@ -130,8 +130,6 @@ def _play(args: list[str], watchdog: Watchdog, clock: Callable[[], float]) -> tu
         stack.enter_context(watchdog.limit(timeout_s, complaint, renewed=True))
         return stack
 
-    if not config.action_masks:
-        simulators.checks.watch_masks()
     limit = RateLimit.of(config, simulators.observations, simulators.actions)
     trials = Trials(Player(simulators, clock, around_call, limit), options.seed)
     try:

@@ -9,7 +9,6 @@ from typing import Any
 from gala_mpi.envs.checks.faint_signals import ShownSignals
 from gala_mpi.envs.spaces import Array, Observations
 
-UNUSED_MASKS = "the environment gives action masks, which are ignored; pass --action-masks to use them"
 BOTH_FLAGS = (
     "the environment sets both terminated and truncated, which counts as terminated: no value is bootstrapped. At a "
     "time limit set only truncated, unless the episode really ends there"
@@ -35,7 +34,6 @@ class FirstStepChecks:
         # The first step of each group is compared with the space.
         self._comparisons_left = groups
         self._signals: ShownSignals | None = None
-        self._watches_masks = False
         self._watches_flags = False
         self._rows_with_both_flags = 0
         self._awaited_keys: Sequence[str] = ()
@@ -43,10 +41,6 @@ class FirstStepChecks:
     def skip_bounds(self) -> None:
         """Do not compare observations with their space, as other simulators warn of that."""
         self._comparisons_left = 0
-
-    def watch_masks(self) -> None:
-        """Warn if a reset offers action masks. Call it if they are not used."""
-        self._watches_masks = True
 
     def watch_flags(self) -> None:
         """Warn if the first truncations all terminate too."""
@@ -61,13 +55,10 @@ class FirstStepChecks:
         """Warn of those keys of --log-info that the first whole episode does not give."""
         self._awaited_keys = keys
 
-    def after_reset(self, space: Observations, observations: Array, numbers: Array, *, offers_masks: bool) -> None:
+    def after_reset(self, space: Observations, observations: Array, numbers: Array) -> None:
         """Look at the first `observations` (N, ...). Row i is of simulator `numbers[i]`."""
         if self._comparisons_left:
             self.outside_space = _outside(space, observations, numbers)
-        if self._watches_masks and offers_masks:
-            self._watches_masks = False
-            log.warning(UNUSED_MASKS)
 
     def after_step(self, space: Observations, observations: Array, numbers: Array, group: int) -> None:
         """Look at the `observations` (n, ...) of a group. Row i is of simulator `numbers[i]`."""

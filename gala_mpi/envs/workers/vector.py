@@ -204,7 +204,8 @@ class WorkerVectorEnv(RowVectorEnv):
         try:
             made = worker.answer(self._timeout_s)
         except LostWorkerError as error:
-            if not self.tolerant:
+            # One with several simulators may have been lost in its trial for shared state, which it now leaves out.
+            if not self.tolerant and len(worker.numbers) == 1:
                 raise
             worker.abandon()
             restarts = [0] * len(worker.numbers)

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gala_mpi import output, user_code
-from gala_mpi.envs.rows import Info, Stepped
+from gala_mpi.envs.rows import Info, SharedStateError, Stepped
 from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.envs.spaces import Array, Observations, Space
 from gala_mpi.envs.vector_env import SerialVectorEnv
@@ -132,7 +132,7 @@ def _answer(method: Callable[..., Any], arguments: list[Any]) -> tuple[Any, Any]
 
 
 def _packed(error: Exception) -> Packed:
-    kind = EndedProgramError if isinstance(error, EndedProgramError) else SimulatorError
+    kind = type(error) if isinstance(error, EndedProgramError | SharedStateError) else SimulatorError
     # As in the rank, an error of ours that has no cause is told by its text alone.
     shown = error.__cause__ or (None if isinstance(error, SimulatorError) else error)
     return kind, one_line(error), "".join(traceback.format_exception(shown)) if shown else ""

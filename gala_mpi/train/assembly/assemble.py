@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
@@ -23,7 +24,7 @@ from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.policy_view import policy_view
 from gala_mpi.envs.rate_limit import limit_lines
 from gala_mpi.envs.seeding import seeds_of
-from gala_mpi.errors import UsageError
+from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.inference.episodes import longest_episode
 from gala_mpi.learning.algorithms.base import Context, Controls
@@ -83,6 +84,7 @@ if TYPE_CHECKING:
 OWN_EVALUATIONS = (
     "evaluations: on the simulators of training, between their episodes; these steps are beyond the budget"
 )
+ISOLATED = "simulators: they share state within a process, so each has a worker of its own"
 log = logging.getLogger(__name__)
 
 
@@ -100,6 +102,7 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
     on_all_ranks(comm, lambda: compare_spaces(config, setup.make) if comm.rank == 0 else None)
     with ExitStack() as undo:
         simulators = on_all_ranks(comm, lambda: _simulators(config, setup, threads, undo))
+        config = _with_masks_settled(config, setup, simulators)
         adopt_layout(config, setup, simulators)
         match_simulators(config, comm, setup.info, simulators)
         check_signals(config, comm, setup.info, simulators)
@@ -148,9 +151,25 @@ def _simulators(config: TrainConfig, setup: Setup, threads: int, undo: ExitStack
     may_use_threads = may_call_from_threads() or not kind.calls_mpi
     apart = spec_for(config.learner.algorithm).asynchronous_simulators and may_use_threads
     kind.reserve_for_evaluation(evaluating_ranks(config, setup.comm.size))
-    simulators = make_simulators(environment, threads, setup.make, stream=stream, site=site, apart=apart)
+    simulators = make_simulators(
+        environment, threads, setup.make, stream=stream, site=site, apart=apart, find_masks=True
+    )
     undo.callback(simulators.close)
     return simulators
+
+
+def _with_masks_settled(config: TrainConfig, setup: Setup, simulators: Simulators) -> TrainConfig:
+    """Store whether the simulators use action masks, if the settings have left that open. Collective."""
+    if config.environment.action_masks is not None:
+        return config
+    comm = setup.comm
+    masked = comm.allgather(simulators.observations.inner is not None)
+    if any(masked) != all(masked):
+        remedy = "let every reset give a mask, or ignore them with --no-action-masks"
+        raise ConfigError.because("env", f"only the simulators of some ranks offer action masks; {remedy}")
+    settled = replace(config, environment=replace(config.environment, action_masks=masked[0]))
+    on_all_ranks(comm, lambda: complete_config(settled, setup.info) if comm.rank == 0 else None)
+    return settled
 
 
 def _warn_of_spaces(config: TrainConfig, comm: Intracomm, simulators: Simulators) -> None:
@@ -254,6 +273,7 @@ def _around(
         *condition_lines(config.environment, comm.size),
         *disturbance_lines(config, simulators),
         *limit_lines(simulators),
+        *([ISOLATED] if simulators.isolated else []),
         *([OWN_EVALUATIONS] if own else []),
         *describe(config, comm.size, counted, simulators.agents, group_size),
         *precision,

@@ -38,9 +38,6 @@ def match_simulators(config: TrainConfig, comm: Intracomm, info: RunInfo, simula
     stored = on_all_ranks(comm, lambda: read_spaces(info.folder) if comm.rank == 0 and info.segment else None)
     layout, whose = comm.bcast((stored, "the run") if stored else (layout_of(simulators, config.environment), "rank 0"))
 
-    if comm.rank == 0 and not config.environment.action_masks:
-        simulators.checks.watch_masks()
-
     def match() -> list[str]:
         chain = simulators.chain
         if chain.normalising and not info.segment:
