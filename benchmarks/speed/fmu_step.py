@@ -26,12 +26,14 @@ from fmpy.fmi2 import FMU2Slave
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from harness.host import machine
 
+from gala_mpi.config.conditions import Condition
 from gala_mpi.envs.instance import Instance
 from gala_mpi.envs.plants.plant_env import PlantEnv
 from gala_mpi.envs.plants.wiring import Task, load_task
 
 Array = npt.NDArray[np.float64]
 OUTPUTS = ("T_tap", "T_tank")
+IN_STEPS_OF_1_S = Condition("timed", ("solver_step=1",))
 
 
 def task_episode(env: PlantEnv, seed: int, actions: Array) -> tuple[float, Array]:
@@ -81,7 +83,7 @@ def main() -> int:
     parser.add_argument("--limit", type=float, default=1.2)
     parser.add_argument("--out", type=Path, help="a JSON file for the results")
     args = parser.parse_args()
-    task = load_task(args.folder / "task.toml")
+    task = load_task(args.folder / "task.toml", IN_STEPS_OF_1_S)
     periods = task.file.timing.periods
     pairs_s = []
     with tempfile.TemporaryDirectory() as folder, PlantEnv(task, Instance(root=Path(folder))) as env:

@@ -39,7 +39,6 @@ def test_the_page_leads_from_a_modelica_model_to_a_controller(one_mpi, tmp_path)
             arguments = [*words[words.index(found[2]) :], *SMALL.get(found[2], [])]
             done = one_mpi.run(int(found[1] or 1), "-m", "gala_mpi", *arguments, cwd=folder, timeout_s=300)
             assert done.returncode == 0, (line, done.stderr)
-            assert "too coarse" not in done.stderr
             said[found[2]] = done.stdout
         else:
             subprocess.run(
@@ -47,6 +46,7 @@ def test_the_page_leads_from_a_modelica_model_to_a_controller(one_mpi, tmp_path)
             )
 
     assert "power = [0, 30]  # [kW]" in said["inspect"]
+    assert "solver step: 0.15625 s" in said["train"]
     assert "T_tap [degC]" in said["check"] and "warning:" not in said["check"]
     (baseline,) = re.findall(r"^baseline thermostat:PI +(\S+) \(", said["eval"], flags=re.M)
     assert f"| {baseline} " in PAGE

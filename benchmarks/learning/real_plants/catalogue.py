@@ -27,6 +27,8 @@ Controller = Callable[[Array], Any]
 EXAMPLES = ROOT / "examples"
 BUILD_COMMANDS = {"cylinder": ["./Allrun"], "water_heater": ["omc", "build.mos"]}
 BUILD_WITHIN_S = 900
+# The peers play no trial of the solver step, so all learners get the one of the stored results.
+ADDED_KEYS = {"water_heater": "solver_step = 1\n"}
 
 
 @dataclass(frozen=True)
@@ -48,6 +50,8 @@ class Tutorial(Task):
             return
         shutil.rmtree(folder, ignore_errors=True)
         shutil.copytree(EXAMPLES / self.env, folder)
+        task = folder / self.file
+        task.write_text(ADDED_KEYS.get(self.env, "") + task.read_text())
         command = BUILD_COMMANDS[self.env]
         try:
             subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL, timeout=BUILD_WITHIN_S)

@@ -18,14 +18,17 @@ from gala_mpi.envs.kinds.kind import Kind
 from gala_mpi.envs.plants.known_reward import known_reward
 from gala_mpi.envs.plants.plant_env import FAILED, PlantEnv
 from gala_mpi.envs.plants.rates import check_limited, limit_settings
-from gala_mpi.envs.plants.step_trial import coarse_step_warning
+from gala_mpi.envs.plants.stored_step import settle_substeps, stored_substeps
 from gala_mpi.envs.plants.stored_task import changed_parts, sampling_notes, store_task, stored_conditions
+from gala_mpi.envs.plants.task_file import about_task
 from gala_mpi.envs.plants.wiring import Task, load_task
 from gala_mpi.envs.reward_terms import KnownReward
 from gala_mpi.errors import ConfigError, at_home
 
 DURATION = "duration"
 RECORD = "record"
+# Of --simulator-timeout-s. A trial of the solver step then explains itself before its worker counts as hung.
+TRIAL_SHARE = 0.8
 log = logging.getLogger(__name__)
 
 
@@ -35,6 +38,7 @@ class TaskFileKind(Kind):
     starts_anywhere = False
     chooses_algorithm = True
     evaluates_on_own = True
+    forgets_episodes = True
     recording_keywords = (RECORD,)
     # A condition can change neither `observe` nor [actions].
     knows_spaces = True
@@ -165,23 +169,50 @@ class TaskFileKind(Kind):
             log.warning("--env-kwargs: %s exists, so no episode is recorded; name a new folder", folder)
 
     def make(self, options: dict[str, Any]) -> PlantEnv:
-        """Open the plant. Each condition's first simulator tries whether the solver's step is short enough."""
+        """Open the plant, with the run's solver step or else with one that a trial finds."""
         if options.get("render_mode"):
             raise ConfigError.because("video", "a task file's plant has no pictures; draw its signals with --plot")
-        if not log.hasHandlers():
-            # In a worker nothing has set up logging, and a warning would not say that it is one.
-            logging.basicConfig(format="%(levelname)s: %(message)s")
         instance = current_instance()
         condition = self.condition_of(instance)
         task = self._task_in(condition)
         made_later = instance.restarts or instance.evaluation
         if made_later and (changed := self._changed_parts(instance.root, [condition])):
             raise ConfigError.because("env", f"{changed} changed during the run; undo that, and resume it")
-        is_first = instance.index < len(self.training_conditions())
-        tries_step = task.file.model.step_may_be_coarse and is_first and not made_later
-        if tries_step and (warning := coarse_step_warning(task, instance)):
-            log.warning("%s", warning)
-        return PlantEnv(self._as_played(task), instance, record=_record_folder(options))
+        with about_task(task.file.path):
+            substeps = settle_substeps(task, instance, TRIAL_SHARE * self.config.simulator_timeout_s)
+        return PlantEnv(self._as_played(task), instance, substeps, record=_record_folder(options))
+
+    def verify(self, instance: Instance) -> list[str]:
+        """Compare each distinct plant of the conditions with the user's own."""
+        tasks = {task.digests["plant"]: task for task in self._tasks_in(self.conditions()).values()}
+        lines = []
+        for task in tasks.values():
+            with about_task(task.file.path):
+                lines += task.file.model.verify(task.file.timing, instance)
+        return lines
+
+    def first_lines(self, run: Path, ranks: int, evaluators: int) -> list[str]:
+        """Name the solver steps that the run has stored."""
+        steps = {
+            name: f"{task.file.timing.period_s / substeps:g} s"
+            for name, task in self._tasks_in(self.training_conditions()).items()
+            if (substeps := _stored_substeps(run, task))
+        }
+        if len(set(steps.values())) > 1:
+            return [f"solver step: {', '.join(f'{step} in {name}' for name, step in steps.items())}"]
+        return [f"solver step: {step}" for step in set(steps.values())]
+
+    @property
+    def may_share_state(self) -> bool:
+        """A plant that runs as a program of its own shares nothing with the others."""
+        return not self._task.file.model.occupies_cores
+
+    @property
+    def evaluation_starts(self) -> int | None:
+        """The plant's own starts, unless the task draws values."""
+        task = self._task
+        ranges = [*task.file.random.values(), *task.file.set_points.values(), task.series_starts(evaluation=True)]
+        return task.file.model.evaluation_starts if all(low == high for low, high in ranges) else None
 
     @property
     def most_per_process(self) -> int | None:
@@ -219,6 +250,10 @@ class TaskFileKind(Kind):
         changed = self._changed_parts(run, trained)
         if not changed and (before := stored_conditions(run)) and before.keys() != {one.name for one in trained}:
             changed = f"the conditions of training ({', '.join(before)})"
+        for task in self._tasks_in(trained).values():
+            limits = task.file.model.step_limits
+            if not changed and limits and limits.fixed and _stored_substeps(run, task) not in (None, limits.fixed):
+                changed = "the solver step"
         if changed:
             remedy = f"undo that, or start a new run from its policy with --init-from {shlex.quote(str(run))}"
             raise ConfigError.because("resume", f"{changed} changed since the run began; {remedy}")
@@ -240,6 +275,11 @@ class TaskFileKind(Kind):
     def changed_files(self, run: Path) -> bool:
         """Whether the task file, its plant or its series differ from the run's."""
         return bool(self._changed_parts(run, self.conditions()))
+
+
+def _stored_substeps(run: Path, task: Task) -> int | None:
+    with about_task(task.file.path):
+        return stored_substeps(run, task)
 
 
 def _record_folder(options: dict[str, Any]) -> Path | None:

@@ -41,7 +41,7 @@ KEYS = {
 
 
 @functools.cache
-def library():
+def library(source="tank.c", *options):
     """The bytes of the shared library. FMPy wants every function of the standard, so weak ones fill the gaps."""
     classes = (fmi2.FMU2Slave, fmi2.FMU2Model, fmi3.FMU3Slave, fmi3.FMU3Model)
     names = {name for one in classes for name in dir(one) if name.startswith("fmi")}
@@ -49,7 +49,7 @@ def library():
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "stubs.c").write_text(f"static int absent(void) {{ return 4; }}\n{stubs}")
         headers = Path(fmpy.__file__).with_name("c-code")
-        sources = [Path(__file__).with_name("tank.c"), "stubs.c"]
+        sources = [Path(__file__).with_name(source), "stubs.c", *options]
         subprocess.run(["cc", "-shared", "-fPIC", "-I", headers, *sources, "-o", "tank.so"], cwd=folder, check=True)
         return Path(folder, "tank.so").read_bytes()
 

@@ -16,7 +16,6 @@ from gala_mpi.commands import inspect
 from gala_mpi.envs.instance import Instance, temporary_root
 from gala_mpi.envs.plants.fmu import messages
 from gala_mpi.envs.plants.plant_env import PlantEnv
-from gala_mpi.envs.plants.step_trial import coarse_step_warning
 from gala_mpi.envs.plants.wiring import load_task
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.user_code import SimulatorError
@@ -80,9 +79,9 @@ def test_model_exchange_does_not_fail_beyond_the_period():
 @versions
 @interfaces
 def test_a_failure_is_penalised_and_quoted_and_the_models_own_end_is_not(version, section, caplog, capfd):
-    with PlantEnv(tank(version, section, failure_reward="-99", parameters="{ gear = 2 }"), Instance()) as env:
+    with PlantEnv(tank(version, section, failure_reward="-999", parameters="{ gear = 2 }"), Instance()) as env:
         env.reset()
-        assert env.step([-50])[1:] == (-99, True, False, {"failed": 1})
+        assert env.step([-50])[1:] == (-999, True, False, {"failed": 1})
         assert env.reset()[0] == [1]
         observation, reward, *rest = env.step([100])
         assert (reward, *rest) == (2 - observation[0], True, False, {"failed": 0})
@@ -114,24 +113,15 @@ def test_the_log_is_bounded(monkeypatch):
     assert 0 < (Instance().folder / "fmu.log").stat().st_size < 200
 
 
-@pytest.mark.parametrize(("section", "made"), [("", [1, 2, 3, 4]), ('new_episode = "reset"', [1, 1, 2, 2])])
-def test_an_episode_has_a_new_instance_or_a_reset_one_and_simulators_share_no_globals(section, made):
+@pytest.mark.parametrize("section", ["", 'new_episode = "reset"'])
+def test_an_episode_has_a_new_instance_and_simulators_share_no_globals(section):
     task = tank(section=section, observe='["made", "alive"]', failure_reward="-1")
     seen = []
     with PlantEnv(task, Instance(0)), PlantEnv(task, Instance(1)) as env:
         for action in 0, -50, 0, 0:
             seen.append(env.reset()[0].tolist())
             env.step([action])
-    assert seen == [[count, 1] for count in made]
-
-
-def test_a_coarse_step_is_noticed():
-    keys = {"actions": "{ inflow = [1, 5] }", "duration": "10"}
-    assert re.search("level .m. differs|reward differs", coarse_step_warning(tank(**keys), Instance()))
-    assert "not with shorter ones" in coarse_step_warning(tank(parameters="{ lag = 0.15 }", **keys), Instance())
-    assert coarse_step_warning(tank(solver_step="0.05", **keys), Instance()) is None
-    assert tank().file.model.step_may_be_coarse
-    assert not tank(section=EXCHANGE).file.model.step_may_be_coarse
+    assert seen == [[count, 1] for count in (1, 2, 3, 4)]
 
 
 def test_what_cannot_be_set_is_refused():

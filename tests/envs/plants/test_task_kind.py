@@ -73,11 +73,11 @@ def test_every_algorithm_trains_resumes_and_evaluates_over_a_base_controller(one
     done = one_mpi.run(1, "-c", PROGRAM, cwd=tmp_path, timeout_s=300)
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("not the task that the run was trained on") == 1
-    assert "too coarse" not in done.stderr
     comparisons = json.loads(Path("sac/baselines.json").read_text())["comparisons"]
     assert [one["changes"] for one in comparisons] == ["", "--env task.toml (changed since training)"]
     signals = json.loads(Path("sac/signals.json").read_text())
-    assert (signals["actions"], signals["period_s"]) == ([{"name": "inflow", "unit": "m/s"}], 0.5)
+    (action,) = signals["actions"]
+    assert (action["name"], action["unit"], signals["period_s"]) == ("inflow", "m/s", 0.5)
 
 
 def test_a_worker_is_the_default_so_that_the_rank_can_learn_meanwhile():
@@ -131,7 +131,7 @@ def test_wrong_settings_are_refused():
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_tasks_fault_keeps_its_remedy_and_has_no_traceback(workers, tmp_path):
     write_task(Path(), **TASK | {"reward": '"sqrt(-level)"'})
-    config = EnvironmentConfig("task.toml", simulators=1, workers=workers)
+    config = EnvironmentConfig("task.toml", simulators=1, workers=workers, max_env_restarts=0)
     with closing(make_simulators(config, 1, site=Site(root=tmp_path))) as simulators:
         simulators.reset(0)
         with pytest.raises(SimulatorError, match=r"^the formula .* guard it with") as raised:
@@ -143,15 +143,13 @@ def test_a_tasks_fault_keeps_its_remedy_and_has_no_traceback(workers, tmp_path):
         simulators.reset(0)
 
 
-def test_an_fmu_that_allows_one_instance_gets_a_process_for_each(tmp_path, capfd):
+def test_an_fmu_that_allows_one_instance_gets_a_process_for_each(tmp_path):
     write_fmu("tank.fmu", flags='canBeInstantiatedOnlyOncePerProcess="true"')
-    write_task(Path(), **TASK | {"solver_step": "0.5"})
     config = EnvironmentConfig("task.toml", simulators=2)
     with closing(make_simulators(config, 2, site=Site(root=tmp_path), apart=True)) as simulators:
         assert simulators.background is not None and len(simulators.groups) == 2
         assert simulators.reset(0).tolist() == [[1, 0]] * 2
         assert str(tmp_path) not in Path(f"/proc/{os.getpid()}/maps").read_text()
-    assert capfd.readouterr().err.count("WARNING: solver steps of 0.5 s are too coarse") == 1
 
 
 def test_a_changed_plant_is_noticed_by_a_resume_and_by_a_simulator_that_is_made_later(tmp_path):

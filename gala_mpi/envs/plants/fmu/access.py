@@ -10,6 +10,7 @@ from gala_mpi.envs.plants.fmu.archive import REAL_TYPES, Archive, Place
 
 # The worst status of FMI after which a simulation continues.
 WARNING = 1
+DISCARD = 2
 
 
 class _OfOneType:

@@ -9,12 +9,13 @@ import math
 import re
 import zipfile
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
 from gala_mpi.envs.plants.plant import Variable
 from gala_mpi.files import first_line, regular_file
+from gala_mpi.text_files import excerpt
 
 CO_SIMULATION = "co-simulation"
 MODEL_EXCHANGE = "model-exchange"
@@ -54,13 +55,23 @@ class Archive:
         self.interfaces = {name: interface for name, interface in offered.items() if interface}
         if not self.interfaces:
             raise ValueError(f"{path.name} offers neither co-simulation nor model exchange; export it for either")
+        if clocks := [one.name for one in self.description.modelVariables if one.type == "Clock"]:
+            raise ValueError(
+                f"{path.name} has clocks, such as {excerpt(clocks[0])}, which gala-mpi does not tick; export it "
+                "without clocks, or for FMI 2"
+            )
         self.variables: dict[str, Variable] = {}
         self.places: dict[str, Place] = {}
         self.declarations: dict[str, Any] = {}
         """FMPy's description of the variable to which each name belongs."""
+        first_names: dict[tuple[str, int, int, str], str] = {}
         for declared in self.description.modelVariables:
             for name, variable, place in _elements(declared, self.version):
-                self.variables[name] = variable
+                # Aliases share a value reference. Under FMI 2, some of them may only be read.
+                use = declared.causality if variable.role == "output" else "set"
+                key = place.type, place.reference, place.index, use
+                first = name if variable.is_copy else first_names.setdefault(key, name)
+                self.variables[name] = variable if first == name else replace(variable, alias_of=first)
                 self.places[name] = place
                 self.declarations[name] = declared
 
@@ -68,6 +79,21 @@ class Archive:
         """An attribute of the default experiment, such as startTime, if the FMU has it."""
         text = getattr(self.description.defaultExperiment, name, None)
         return None if text is None else float(text)
+
+    def fixed_step_s(self) -> float | None:
+        """Return the step of co-simulation, if the FMU names one and cannot vary it."""
+        interface = self.description.coSimulation
+        if interface is None or interface.canHandleVariableCommunicationStepSize:
+            return None
+        return self.preferred_step_s() or self.internal_step_s()
+
+    def internal_step_s(self) -> float | None:
+        """Return the step of the FMU's own solver, if it declares one. Only FMI 3 can."""
+        return _positive(getattr(self.description.coSimulation, "fixedInternalStepSize", None))
+
+    def preferred_step_s(self) -> float | None:
+        """Return the step of the default experiment. Some tools write their interval of output there."""
+        return _positive(getattr(self.description.defaultExperiment, "stepSize", None))
 
     def digest(self) -> str:
         """A hash of the file."""
@@ -127,7 +153,7 @@ def _elements(declared: Any, version: int) -> Iterator[tuple[str, Variable, Plac
     shape = declared.shape or ()
     size = math.prod(shape)
     is_text = declared.type == "String"
-    if declared.type in ("Binary", "Clock") or declared.clocks or size > LARGEST_ARRAY or (is_text and shape):
+    if declared.type == "Binary" or size > LARGEST_ARRAY or (is_text and shape):
         return
     given = [] if is_text else [_number(word, 0.0) for word in (declared.start or "").split()]
     starts = tuple(given) if len(given) == size else (given[0] if given else 0.0,) * size
@@ -176,6 +202,11 @@ def _limits_of(fmi_type: str) -> tuple[float, float]:
 def _attribute(declared: Any, name: str) -> str | None:
     """An attribute of a variable, or else of its declared type."""
     return getattr(declared, name) or getattr(declared.declaredType, name, None)
+
+
+def _positive(text: str | None) -> float | None:
+    number = _number(text, 0.0)
+    return number if 0 < number < math.inf else None
 
 
 def _number(text: str | None, default: float) -> float:

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from gala_mpi.envs.plants.drafts import as_key, joined, quoted
 from gala_mpi.envs.plants.fmu.archive import CO_SIMULATION, MODEL_EXCHANGE, OUTPUT_ALIAS, Archive
 from gala_mpi.envs.plants.formula import as_written
+from gala_mpi.envs.plants.plant import Variable
 from gala_mpi.envs.plants.task_file import TASK_FORMAT
 from gala_mpi.text_files import excerpt
 
@@ -34,16 +35,22 @@ def _head(archive: Archive) -> Iterator[str]:
     yield f"format = {TASK_FORMAT}"
     length_s = (archive.experiment("stopTime") or 0.0) - (archive.experiment("startTime") or 0.0)
     period_s = length_s / PERIODS if length_s > 0 else 1.0
-    if internal_s := float(getattr(description.coSimulation, "fixedInternalStepSize", None) or 0):
-        period_s = max(round(period_s / internal_s), 1) * internal_s
+    step_s = archive.fixed_step_s() or archive.internal_step_s()
+    if step_s:
+        period_s = max(round(period_s / step_s), 1) * step_s
+        yield f"# The FMU takes steps of {step_s:.12g} s, so the period must be a multiple of that."
     yield f"period = {period_s:.12g}  # TODO: seconds from one action to the next"
     yield f"duration = {PERIODS * period_s:.12g}  # TODO: seconds of an episode"
-    yield f"# solver_step = {internal_s or period_s / 10:.12g}  # shorter steps within a period"
+
+
+def _distinct(archive: Archive) -> list[tuple[str, Variable]]:
+    """List the variables, each under its first name alone."""
+    return [(name, variable) for name, variable in archive.variables.items() if not variable.alias_of]
 
 
 def _observed(archive: Archive) -> list[str]:
     """The outputs. An FMU without any shows its states, or else its other variables."""
-    offered = [name for name, one in archive.variables.items() if one.type != "text" and not one.is_copy]
+    offered = [name for name, one in _distinct(archive) if one.type != "text" and not one.is_copy]
     numbers = {name: archive.declarations[name] for name in offered}
     states = {one.derivative.name for one in numbers.values() if one.derivative}
     return (
@@ -66,12 +73,11 @@ def _observations(archive: Archive) -> Iterator[str]:
 def _reward(archive: Archive) -> Iterator[str]:
     signal = as_written(next(iter(_observed(archive)), "signal"))
     yield f"# reward = {quoted(f'-abs({signal} - 1)')}  # TODO: a formula, evaluated at the end of each period"
-    yield "# failure_reward = -1000  # TODO: the reward if the FMU fails; keep it below any episode's return"
 
 
 def _actions(archive: Archive) -> Iterator[str]:
     yield "[actions]  # TODO: [low, high] for each input that the policy sets"
-    names = [name for name, one in archive.variables.items() if one.role == "input" and one.type != "text"]
+    names = [name for name, one in _distinct(archive) if one.role == "input" and one.type != "text"]
     if not names:
         yield "# This FMU has no inputs. Declare some in the model, and export it again."
     for name in names[:MOST_LISTED]:
@@ -88,7 +94,7 @@ def _actions(archive: Archive) -> Iterator[str]:
 
 def _parameters(archive: Archive) -> Iterator[str]:
     yield "[parameters]  # in place of the FMU's own values; a range under [random] is drawn for each episode"
-    names = [name for name, variable in archive.variables.items() if variable.role == "parameter"]
+    names = [name for name, variable in _distinct(archive) if variable.role == "parameter"]
     # Those of the top level come first: a large model has thousands within its components.
     for name in sorted(names, key=lambda name: name.count("."))[:MOST_LISTED]:
         variable = archive.variables[name]
@@ -105,6 +111,8 @@ def _optional(archive: Archive) -> Iterator[str]:
     yield ""
     yield "[fmu]"
     yield f"file = {quoted(str(archive.path))}"
+    if (step_s := archive.preferred_step_s()) and not archive.fixed_step_s():
+        yield f"# fixed_step = {step_s:.12g}  # the FMU's preferred step, in place of the one that a trial finds"
     if {CO_SIMULATION, MODEL_EXCHANGE} <= archive.interfaces.keys():
         yield f'# interface = "{MODEL_EXCHANGE}"  # integrates with error control, in place of the FMU\'s own solver'
 

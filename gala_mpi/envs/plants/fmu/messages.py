@@ -22,6 +22,7 @@ from gala_mpi.user_code import SimulatorError
 LARGEST_BYTES = 2**20
 QUOTED_BYTES = 2000
 QUOTED_CHARACTERS = 200
+OK = 0
 FATAL = 4
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _LIBC.fopen.restype = ctypes.c_void_p
@@ -30,8 +31,11 @@ _ASSIGNABLE_STDOUT = _C_STDOUT if hasattr(_LIBC, "gnu_get_libc_version") else ct
 
 
 def log_message(*arguments: Any) -> None:
-    """The logger for FMI 2 and 3, whose last argument is the message."""
-    _LIBC.fputs((arguments[-1] or b"") + b"\n", _C_STDOUT)
+    """Log a complaint of FMI 2 or 3, whose last arguments are the status, the category and the message."""
+    status, _, message = arguments[-3:]
+    # An FMU without categories of errors logs everything, often each call.
+    if status != OK:
+        _LIBC.fputs((message or b"") + b"\n", _C_STDOUT)
 
 
 @functools.cache

@@ -1,46 +1,39 @@
-"""One simulator of an FMU: its unpacked copy, its library, and an instance for each episode. Local."""
+"""One simulator of an FMU: its library, and an instance for each episode. Local."""
 
 from __future__ import annotations
 
 import contextlib
 import math
 import re
-import shutil
-import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
 
 import numpy as np
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.envs.plants.fmu.access import Access
 from gala_mpi.envs.plants.fmu.archive import CO_SIMULATION, Archive
+from gala_mpi.envs.plants.fmu.library import Library
 from gala_mpi.envs.plants.fmu.messages import Messages, fmi2_callbacks, log_message
 from gala_mpi.envs.plants.fmu.stepping import CoSimulation, ModelExchange
 from gala_mpi.envs.plants.plant import Plant, PlantFailedError, Timing, Value
-from gala_mpi.errors import abridged
 from gala_mpi.user_code import SimulatorError
 
 LOG_FILE = "fmu.log"
-UNPACKED = "fmu-unpacked-"
+# The standard has logStatusError and its like, but tools may choose other names.
+COMPLAINT_CATEGORY = re.compile("warning|discard|error|fatal", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
 class Options:
-    """The section [fmu]. With `resets`, an instance is reset for the next episode, and not made anew."""
+    """The section [fmu]."""
 
     interface: str
-    resets: bool
     tolerance: float | None
 
 
 class FmuPlant(Plant):
-    """Raises ValueError if the FMU cannot be loaded or instantiated.
-
-    Each simulator loads a copy of its own, so that global variables of the FMU's library are not shared.
-    """
+    """Raises ValueError if the FMU cannot be loaded or instantiated."""
 
     def __init__(
         self,
@@ -54,35 +47,29 @@ class FmuPlant(Plant):
         self._archive = archive
         self._options = options
         self._input_names = inputs
+        self._output_names = outputs
         self._step_s = timing.step_s
         self._start_s = archive.experiment("startTime") or 0.0
+        self._episode_steps = (timing.warm_up_periods + timing.periods) * timing.substeps
+        # Rounding must not take the last step beyond the stop time.
+        last_end_s = self._start_s + (self._episode_steps - 1) * self._step_s + self._step_s
+        self._stop_s = max(self._start_s + timing.total_s, last_end_s)
         self._steps = 0
         self._last_inputs: list[float] = []
         self._initialised = False
         with contextlib.ExitStack() as cleanup:
             self._messages = Messages(instance.folder / LOG_FILE)
             cleanup.callback(self._messages.close)
-            folder = _new_folder(instance.folder)
-            cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
-            archive.unpack(folder)
-            self._fmu = _load(archive, options.interface, folder)
-            cleanup.callback(self._fmu.freeLibrary)
-            with self._messages:
-                self._instantiate()
+            self._library = Library(archive, options.interface, instance.folder)
+            cleanup.callback(self._library.close)
+            self._instantiate()
             cleanup.callback(self._free)
-            self._inputs = Access(self._fmu, archive, inputs)
-            self._outputs = Access(self._fmu, archive, outputs)
-            self._stepper: CoSimulation | ModelExchange
-            if options.interface == CO_SIMULATION:
-                self._stepper = CoSimulation(self._fmu, archive, timing.step_s)
-            else:
-                self._stepper = ModelExchange(self._fmu, archive, timing.step_s, options.tolerance)
             self._cleanup = cleanup.pop_all()
 
     def start(self, parameters: Mapping[str, Value], inputs: Sequence[float], generator: np.random.Generator) -> None:
         """Initialise a fresh instance. Raises SimulatorError if the FMU ignores one of the `parameters`."""
         self._renew()
-        fmu = self._fmu
+        fmu = self._library.fmu
         variables = self._archive.variables
         numbers = {name: value for name, value in parameters.items() if not isinstance(value, str)}
         held = {name: value for name, value in parameters.items() if variables[name].role == "input"}
@@ -93,10 +80,10 @@ class FmuPlant(Plant):
         with self._messages:
             self._set({name: value for name, value in parameters.items() if name not in held})
             if self._archive.version == 2:
-                fmu.setupExperiment(self._options.tolerance, self._start_s)
+                fmu.setupExperiment(self._options.tolerance, self._start_s, self._stop_s)
                 fmu.enterInitializationMode()
             else:
-                fmu.enterInitializationMode(self._options.tolerance, self._start_s)
+                fmu.enterInitializationMode(self._options.tolerance, self._start_s, self._stop_s)
             self._set(held)
             self._inputs.write(inputs)
             fmu.exitInitializationMode()
@@ -116,9 +103,11 @@ class FmuPlant(Plant):
                 if row != self._last_inputs:
                     self._last_inputs = row
                     stepper.set_inputs(self._inputs, row)
-                if stepper.advance(self._start_s + self._steps * self._step_s):
-                    return True
+                ended = stepper.advance(self._start_s + self._steps * self._step_s)
                 self._steps += 1
+                if ended:
+                    # Many FMUs end themselves at the stop time, which is only the episode's time limit.
+                    return self._steps < self._episode_steps
         return False
 
     def read(self) -> list[float]:
@@ -132,9 +121,10 @@ class FmuPlant(Plant):
 
     def _set(self, values: Mapping[str, Value]) -> None:
         numbers = {name: value for name, value in values.items() if not isinstance(value, str)}
-        Access(self._fmu, self._archive, list(numbers)).write(list(numbers.values()))
+        fmu = self._library.fmu
+        Access(fmu, self._archive, list(numbers)).write(list(numbers.values()))
         for name in values.keys() - numbers.keys():
-            self._fmu.setString([self._archive.places[name].reference], [values[name]])
+            fmu.setString([self._archive.places[name].reference], [values[name]])
 
     def _renew(self) -> None:
         """Bring the FMU into the state before initialisation."""
@@ -142,31 +132,51 @@ class FmuPlant(Plant):
             raise RuntimeError("the FMU has reported a fatal error, and cannot be used again")
         if not self._initialised:
             return
-        reusable = self._options.resets and not self._messages.failed
-        if not reusable:
-            self._free()
+        self._free()
         self._messages.begin_episode()
-        with self._messages:
-            if reusable:
-                self._fmu.reset()
-            else:
-                self._instantiate()
+        # FMI's reset is no alternative: many FMUs lack it, or keep memory or state over it.
+        if self._archive.interfaces[self._options.interface].canBeInstantiatedOnlyOncePerProcess:
+            self._library.reload()
+        self._instantiate()
 
     def _instantiate(self) -> None:
-        try:
-            if self._archive.version == 2:
-                self._fmu.instantiate(callbacks=fmi2_callbacks())
-            else:
-                self._fmu.instantiate(logMessage=log_message)
-        except Exception as error:
-            raise ValueError(
-                f"{self._archive.path.name} refused to be instantiated{self._messages.last_words()}; if it needs its "
-                "tool's licence, make that available here, or export it for use without one"
-            ) from error
+        fmu = self._library.fmu
+        archive = self._archive
+        with self._messages:
+            try:
+                # Without logging, FMI lets an FMU give no reason for a failure.
+                if archive.version == 2:
+                    fmu.instantiate(callbacks=fmi2_callbacks(), loggingOn=True)
+                else:
+                    fmu.instantiate(logMessage=log_message, loggingOn=True)
+            except Exception as error:
+                raise ValueError(
+                    f"{archive.path.name} refused to be instantiated{self._messages.last_words()}; if it needs its "
+                    "tool's licence, make that available here, or export it for use without one"
+                ) from error
+            self._log_only_complaints()
+        self._outputs = Access(fmu, archive, self._output_names)
+        self._stepper: CoSimulation | ModelExchange
+        if self._options.interface == CO_SIMULATION:
+            self._stepper = CoSimulation(fmu, archive, self._step_s)
+        else:
+            self._stepper = ModelExchange(fmu, archive, self._step_s, self._options.tolerance)
+
+    def _log_only_complaints(self) -> None:
+        """Switch the FMU's other categories off, since a message for each call would slow it."""
+        from fmpy.fmi1 import FMICallException
+
+        declared = [category.name for category in self._archive.description.logCategories]
+        if complaints := list(filter(COMPLAINT_CATEGORY.search, declared)):
+            # An FMU that cannot choose its categories still simulates.
+            with contextlib.suppress(FMICallException):
+                self._library.fmu.setDebugLogging(False, [])
+                self._library.fmu.setDebugLogging(True, complaints)
 
     def _free(self) -> None:
-        fmu = self._fmu
-        if not fmu.component or self._messages.fatal:
+        self._stepper.close()
+        fmu = self._library.fmu
+        if fmu is None or not fmu.component or self._messages.fatal:
             return
         if self._initialised and not self._messages.failed:
             # The episode is over, so a complaint about its end changes nothing. It is in the log.
@@ -177,33 +187,3 @@ class FmuPlant(Plant):
             getattr(fmu, f"fmi{self._archive.version}FreeInstance")(fmu.component)
         fmu.component = None
         self._initialised = False
-
-
-def _new_folder(parent: Path) -> Path:
-    """An empty folder with a new name: unpacking over a library that is loaded would crash the process."""
-    # A killed job has left these.
-    for stale in parent.glob(f"{UNPACKED}*"):
-        shutil.rmtree(stale, ignore_errors=True)
-    return Path(tempfile.mkdtemp(prefix=UNPACKED, dir=parent))
-
-
-def _load(archive: Archive, interface: str, folder: Path) -> Any:
-    """FMPy's object for the library in `folder`."""
-    from fmpy import fmi2, fmi3
-
-    classes = (fmi2.FMU2Slave, fmi3.FMU3Slave) if interface == CO_SIMULATION else (fmi2.FMU2Model, fmi3.FMU3Model)
-    try:
-        # FMPy changes the working directory, and does not return if it fails.
-        with contextlib.chdir("."):
-            return classes[archive.version - 2](
-                guid=archive.description.guid,
-                modelIdentifier=archive.interfaces[interface].modelIdentifier,
-                unzipDirectory=str(folder),
-            )
-    except Exception as error:
-        name = archive.path.name
-        if missing := re.search(r"(\S+): cannot open shared object file", str(error)):
-            remedy = "install it on every node, or add its folder to LD_LIBRARY_PATH"
-            raise ValueError(f"{name} needs the library {missing[1]}; {remedy}") from error
-        reason = abridged(str(error.__context__ or error).replace(f"{folder}/", ""))
-        raise ValueError(f"{name} cannot be loaded ({reason}); export or compile it on a system like this") from error

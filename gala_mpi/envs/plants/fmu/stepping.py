@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import ctypes
 import math
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
-from gala_mpi.envs.plants.fmu.access import WARNING, Access, call_failure
+from gala_mpi.envs.plants.fmu.access import DISCARD, WARNING, Access, call_failure
 from gala_mpi.envs.plants.fmu.archive import Archive
 from gala_mpi.envs.plants.fmu.messages import IntegrationError
 
-DISCARD = 2
+if TYPE_CHECKING:
+    from gala_mpi.envs.plants.fmu.cvode import Integrator
+
 TERMINATED = 3
 TOLERANCE = 1e-6
 # Within one solver step. They bound the time that a chattering or stiff model can take.
@@ -50,6 +52,9 @@ class CoSimulation:
             return True
         raise call_failure(self._do_step, status)
 
+    def close(self) -> None:
+        """Free what the episode has needed."""
+
 
 class ModelExchange:
     """Integrates FMPy's `fmu` with the CVode that FMPy brings, and handles its events. It has the same methods.
@@ -59,12 +64,11 @@ class ModelExchange:
 
     def __init__(self, fmu: Any, archive: Archive, step_s: float, tolerance: float | None) -> None:
         self._fmu = fmu
-        self._description = archive.description
+        self._archive = archive
         self._step_s = step_s
         self._tolerance = tolerance or TOLERANCE
         self._update = fmu.newDiscreteStates if archive.version == 2 else fmu.updateDiscreteStates
-        self._derivatives = fmu.getDerivatives if archive.version == 2 else fmu.getContinuousStateDerivatives
-        self._solver: Any = None
+        self._integrator: Integrator | None = None
         self._time_s = 0.0
         self._next_event_s = math.inf
         self._ended = False
@@ -72,7 +76,6 @@ class ModelExchange:
     def begin(self, time_s: float) -> None:
         """Settle the events of the start."""
         self._time_s = time_s
-        self._ended = False
         self._finish_event()
 
     def set_inputs(self, access: Access, values: Sequence[float]) -> None:
@@ -86,20 +89,33 @@ class ModelExchange:
         """Integrate over one step from this time, and return whether the model has ended itself."""
         end_s = time_s + self._step_s
         slack_s = SAME_TIME * max(abs(end_s), self._step_s)
-        for _ in range(MOST_EVENTS):
+        events = 0
+        for _ in range(MOST_CVODE_STEPS):
             if self._ended or self._time_s >= end_s - slack_s:
                 return self._ended
             until_s = self._next_event_s if self._next_event_s <= end_s + slack_s else end_s
             state_event = False
             if until_s > self._time_s + slack_s:
-                state_event, until_s = self._solver.integrate(self._time_s, until_s)
-            self._time_s = max(until_s, self._time_s)
-            self._fmu.setTime(self._time_s)
+                assert self._integrator is not None
+                state_event, self._time_s = self._integrator.take_step(until_s)
+            else:
+                self._time_s = max(until_s, self._time_s)
+                self._fmu.setTime(self._time_s)
+            # FMI asks for this after every step of the integrator. A model fills the buffers of its delays in it.
             step_event, self._ended = self._fmu.completedIntegratorStep()
             if not self._ended and (state_event or step_event or self._time_s >= self._next_event_s):
+                events += 1
+                if events > MOST_EVENTS:
+                    raise IntegrationError(f"the model has more than {MOST_EVENTS:,} events in one solver step")
                 self._fmu.enterEventMode()
                 self._finish_event()
-        raise IntegrationError(f"the model has more than {MOST_EVENTS:,} events in one solver step")
+        raise IntegrationError(f"CVode needs more than {MOST_CVODE_STEPS:,} steps for one solver step")
+
+    def close(self) -> None:
+        """Free the integrator."""
+        if self._integrator is not None:
+            self._integrator.close()
+            self._integrator = None
 
     def _finish_event(self) -> None:
         """Iterate until the discrete states are settled, and restart the integrator."""
@@ -113,72 +129,9 @@ class ModelExchange:
             raise IntegrationError("the model's events do not settle")
         self._next_event_s = next_event_s if has_next_event else math.inf
         self._fmu.enterContinuousTimeMode()
-        # FMPy does not free all of a solver, so one serves all episodes.
-        self._solver = self._solver or self._new_solver()
-        self._solver.reset(self._time_s)
+        if self._integrator is None:
+            from gala_mpi.envs.plants.fmu.cvode import Integrator
 
-    def _new_solver(self) -> Any:
-        fmu = self._fmu
-        return cvode_class()(
-            nx=self._description.numberOfContinuousStates,
-            nz=self._description.numberOfEventIndicators,
-            get_x=fmu.getContinuousStates,
-            set_x=fmu.setContinuousStates,
-            get_dx=self._derivatives,
-            get_z=fmu.getEventIndicators,
-            get_nominals=fmu.getNominalsOfContinuousStates,
-            set_time=fmu.setTime,
-            input=_HeldInputs(),
-            startTime=self._time_s,
-            maxStep=self._step_s,
-            relativeTolerance=self._tolerance,
-            maxNumSteps=MOST_CVODE_STEPS,
-        )
-
-
-class _HeldInputs:
-    """Stands in for FMPy's table of inputs."""
-
-    def apply(self, time_s: float) -> None:
-        """Inputs are constant within a step."""
-
-
-def cvode_class() -> Any:
-    """FMPy's solver, made to notice failed calls. Raises OSError where FMPy has no SUNDIALS for the machine."""
-    from fmpy.fmi1 import FMICallException
-    from fmpy.sundials import CVodeSolver
-    from fmpy.sundials.libraries import sundials_cvode
-
-    class CVode(CVodeSolver):  # type: ignore[misc]
-        """ctypes drops an exception in a callback, and CVode would continue with stale derivatives."""
-
-        failure: Exception | None = None
-
-        def f(self, *arguments: Any) -> int:
-            return self._guarded(super().f, arguments)
-
-        def g(self, *arguments: Any) -> int:
-            return self._guarded(super().g, arguments)
-
-        def _guarded(self, callback: Callable[..., int], arguments: tuple[Any, ...]) -> int:
-            try:
-                return callback(*arguments)
-            except FMICallException as error:
-                # After a positive code CVode tries a shorter step, which is what FMI's discard asks for.
-                if error.status == DISCARD:
-                    return 1
-                self.failure = error
-                return -1
-
-        def integrate(self, time_s: float, until_s: float) -> tuple[bool, float]:
-            """Whether a state event has stopped the integration, and the time that it has reached."""
-            self.failure = None
-            # Beyond that time the inputs will differ, so the model must not be evaluated, or fail, there.
-            sundials_cvode.CVodeSetStopTime(ctypes.c_void_p(self.cvode_mem), ctypes.c_double(until_s))
-            try:
-                _, roots, reached_s = self.step(time_s, until_s)
-            except (RuntimeError, FMICallException) as error:
-                raise self.failure or IntegrationError(str(error)) from None
-            return bool(roots.any()), reached_s
-
-    return CVode
+            self._integrator = Integrator(self._fmu, self._archive, self._time_s, self._step_s, self._tolerance)
+        else:
+            self._integrator.reset(self._time_s)
