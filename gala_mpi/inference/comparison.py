@@ -24,35 +24,40 @@ from gala_mpi.user_code import is_nameless
 log = logging.getLogger(__name__)
 
 
-def store_comparison(job: Job, found: Evaluation, *, borrowed: bool = False) -> None:
-    """Store how the run's policy did against its baselines, if there are both. A failure is only a warning.
+def store_comparison(job: Job, results: Sequence[Evaluation], *, borrowed: bool = False) -> None:
+    """Store how the run's policies did against the baselines, if there are both. A failure is only a warning.
 
     `borrowed`: the caller made the environment, so nothing is known of its settings.
     """
     options = job.options
-    if options.run is None or found.update is None or not found.baselines:
+    if options.run is None or not results[0].baselines:
         return
     try:
         trained = trained_config(options.run, RUN).environment
-        changes = "an environment object from Python" if borrowed else " ".join(_changes(job, trained, found))
+        changes = "an environment object from Python" if borrowed else " ".join(_changes(job, trained, results))
         if not changes and (unknown := next(filter(is_nameless, (trained.env, *trained.wrapper)), None)):
             log.warning("%s is known only by that name; the report assumes that it is the one of training", unknown)
         comparisons = [
             Comparison(
                 baseline=name,
-                policy=found.policy,
-                update=int(found.update),
+                policy=one.policy,
+                update=int(one.update),
                 greedy=bool(options.greedy),
-                episodes=len(found.episodes),
+                episodes=len(one.episodes),
                 seed=int(options.seed),
-                policy_return=found.mean_return,
+                policy_return=one.mean_return,
                 baseline_return=baseline.mean_return,
-                low=found.differences[name].low,
-                high=found.differences[name].high,
+                low=one.differences[name].low,
+                high=one.differences[name].high,
                 checkpoints=job.checkpoints,
-                changes=changes or _unfair_starts(found, baseline),
+                changes=changes or _unfair_starts(one, baseline),
+                policy_failures=one.failures,
+                baseline_failures=baseline.failures,
             )
-            for name, baseline in found.baselines.items()
+            # If the file cannot hold all, it keeps the last ones.
+            for one in reversed(results)
+            if one.update is not None
+            for name, baseline in one.baselines.items()
         ]
         add_comparisons(options.run, run_id_of(options.run, RUN), comparisons)
     except (OSError, ValueError, UsageError) as error:
@@ -60,13 +65,13 @@ def store_comparison(job: Job, found: Evaluation, *, borrowed: bool = False) -> 
         log.warning("%s cannot be written (%s), so the report will lack this comparison", path, first_line(error))
 
 
-def store_stress_test(job: Job, found: Evaluation, test: StressTest) -> None:
-    """Store a test of the policy whose plain episodes are `found`. A failure is only a warning."""
+def store_stress_test(job: Job, plain: Sequence[Evaluation], test: StressTest) -> None:
+    """Store a test of the players whose `plain` episodes are given. A failure is only a warning."""
     run = job.options.run
     if run is None:
         return
     try:
-        changes = " ".join(_changes(job, trained_config(run, RUN).environment, found))
+        changes = " ".join(_changes(job, trained_config(run, RUN).environment, plain))
         write_stress_test(run, run_id_of(run, RUN), replace(test, checkpoints=job.checkpoints, changes=changes))
     except (OSError, ValueError, UsageError) as error:
         log.warning("%s cannot be written (%s), so the report will lack this test", run / test.file, first_line(error))
@@ -74,12 +79,16 @@ def store_stress_test(job: Job, found: Evaluation, test: StressTest) -> None:
 
 def _unfair_starts(found: Evaluation, baseline: Evaluation) -> str:
     """Empty unless each played a few starts of its own, again and again. The interval allows for independent ones."""
-    own, other = ([episode.start for episode in one.episodes] for one in (found, baseline))
+    pairs = [
+        pair for pair in zip(found.episodes, baseline.episodes, strict=True) if not any(one.crashes for one in pair)
+    ]
+    own = [first.start for first, _ in pairs]
+    other = [second.start for _, second in pairs]
     return "other starts for the baseline, despite equal seeds" if own != other and len(set(own)) < len(own) else ""
 
 
-def _changes(job: Job, trained: EnvironmentConfig, found: Evaluation) -> Iterator[str]:
-    """The options by which the episodes were played otherwise than in training."""
+def _changes(job: Job, trained: EnvironmentConfig, results: Sequence[Evaluation]) -> Iterator[str]:
+    """The options by which the episodes were played otherwise than in training. Of --env-kwargs only the keys."""
     # It imports Gymnasium, which takes a while.
     from gala_mpi.envs.kinds.registry import kind_of
 
@@ -89,13 +98,15 @@ def _changes(job: Job, trained: EnvironmentConfig, found: Evaluation) -> Iterato
         yield f"--env {shlex.quote(played.env)} (changed since training)"
     for name in ATARI_TASK:
         ours, theirs = (_meaning(config, name, kind.recording_keywords) for config in (played, trained))
-        if ours != theirs and (value := getattr(played, name)) is not None:
+        if name == "env_kwargs":
+            changed = [key for key in ours | theirs if key not in ours or key not in theirs or ours[key] != theirs[key]]
+            yield from (f"--env-kwargs {shlex.quote(key)}" for key in changed)
+        elif ours != theirs and (value := getattr(played, name)) is not None:
             for one in value if isinstance(value, tuple) else [value]:
                 yield f"--{name.replace('_', '-')} {shlex.quote(str(one))}"
     for text in job.options.condition:
         yield f"--condition {shlex.quote(text)}"
-    everyone: Sequence[Evaluation] = [found, *found.baselines.values()]
-    if job.options.max_episode_steps and any(episode.cut for one in everyone for episode in one.episodes):
+    if job.options.max_episode_steps and any(episode.cut for one in results for episode in one.episodes):
         yield f"--max-episode-steps {job.options.max_episode_steps}"
 
 

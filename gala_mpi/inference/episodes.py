@@ -1,4 +1,4 @@
-"""Whole episodes of a policy, so that the result depends neither on how long they take nor on who plays them. Local.
+"""The loop that plays whole episodes, and the seeds that make them the same for every controller.
 
 Episodes come in blocks of BLOCK_SIZE. A block has a seed, from which each of its episodes has its own. They are played
 side by side, in several rounds if there are fewer simulators. A round ends with its last episode, so short episodes
@@ -23,47 +23,42 @@ from gala_mpi.episode_means import SUCCESS, info_means
 from gala_mpi.inference.actuation import Actuation, Odometer
 from gala_mpi.inference.baselines import Baseline
 from gala_mpi.inference.trajectory import Trajectory
-from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.policies.player import BLOCK_SIZE, Player
+from gala_mpi.learning.policies.player import BLOCK_SIZE
 
 # Agent steps of an episode without a known limit: half an hour of an Atari game.
 LONGEST_EPISODE = 27_000
-AroundStep = Callable[[int], AbstractContextManager[object]]
-Show = Callable[[], None]
+AroundCall = Callable[[int], AbstractContextManager[object]]
 
 
 @dataclass(frozen=True)
 class PlayedEpisode:
-    """An episode: its number among those of a policy, the sum of its unclipped rewards, and its length in agent steps.
+    """One episode of a controller.
 
-    `cut`: it was ended after the most steps that were allowed, and counts as it stood. `trace` is a digest of
-    its actions and rewards under --greedy: episodes that repeat each other have the same. `values` are those of the
-    logged info keys. Only the first episode has a `trajectory`, and only if the rules ask for it. `start` is a digest
-    of its first observation, and `course` one of all its observations, actions and rewards. `actuation` is None for
-    discrete actions.
+    Attributes:
+        number: Its place among the controller's episodes, which decides its seed.
+        episode_return: The sum of its unclipped rewards.
+        length: Its agent steps.
+        cut: Whether it was ended after the most steps that were allowed, and counts as it stood.
+        values: Those of the logged info keys.
+        crashes: How often the simulator crashed in it, and was restarted.
+        failed: Whether a failure of the plant ended it, or the simulator crashed again when it was repeated.
+        trajectory: Its steps, if they were recorded.
+        start: A digest of its first observation.
+        digest: A digest of all its observations, actions and rewards.
+        actuation: The use of its actuators; None for discrete actions.
     """
 
     number: int
     episode_return: float
     length: int
     cut: bool
-    trace: bytes = field(default=b"", compare=False, repr=False)
     values: Mapping[str, float] = field(default_factory=dict, hash=False)
+    crashes: int = 0
+    failed: bool = False
     trajectory: Trajectory | None = field(default=None, compare=False, repr=False)
     start: bytes = field(default=b"", compare=False, repr=False)
-    course: bytes = field(default=b"", compare=False, repr=False)
+    digest: bytes = field(default=b"", compare=False, repr=False)
     actuation: Actuation | None = field(default=None, compare=False, repr=False)
-
-
-@dataclass(frozen=True)
-class Rules:
-    """How all episodes are played."""
-
-    seed: int
-    greedy: bool
-    max_steps: int
-    records: bool = False
-    """Whether the first episode keeps its trajectory."""
 
 
 def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None = None) -> EnvironmentConfig:
@@ -75,7 +70,7 @@ def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None =
 
 
 def longest_episode(config: EnvironmentConfig, simulators: Simulators) -> int:
-    """The default of `Rules.max_steps`: it cuts no episode short of a limit of the run or of its environment."""
+    """The default limit of steps, which cuts no episode short of a limit of the run or of its environment."""
     return max(LONGEST_EPISODE, kind_of(config).longest_episode(), int(simulators.chain.step_limit))
 
 
@@ -90,19 +85,11 @@ def shortfalls(episodes: Sequence[PlayedEpisode]) -> Iterator[tuple[str, str]]:
             yield key, f"the mean of info[{key!r}] covers the {covered} that gave it"
 
 
-def blocks(episodes: int) -> list[int]:
-    """The number of episodes in each block."""
-    return [min(episodes - first, BLOCK_SIZE) for first in range(0, episodes, BLOCK_SIZE)]
-
-
-def rounds(episodes: int, simulators: int) -> list[tuple[int, range]]:
-    """The block of each round that so many simulators need, and the places of its episodes in that block."""
-    return [(block, places) for block, size in enumerate(blocks(episodes)) for places in _split(0, size, simulators)]
-
-
-def _split(start: int, stop: int, simulators: int) -> list[range]:
-    """These places of a block, as one range for each round."""
-    return [range(first, min(first + simulators, stop)) for first in range(start, stop, simulators)]
+def rounds(episodes: int, simulators: int) -> list[range]:
+    """Divide the numbers of the episodes into rounds, each of which lies within one block and fits the simulators."""
+    numbers = range(episodes)
+    blocks = [numbers[first : first + BLOCK_SIZE] for first in range(0, episodes, BLOCK_SIZE)]
+    return [block[first : first + simulators] for block in blocks for first in range(0, len(block), simulators)]
 
 
 def seeds(seed: int, block: int) -> tuple[int, int]:
@@ -112,124 +99,145 @@ def seeds(seed: int, block: int) -> tuple[int, int]:
     return int(simulators) >> 2, int(noise)
 
 
-def play(
-    policy: Policy | Baseline,
-    simulators: Simulators,
-    rules: Rules,
-    block: int,
-    episodes: int,
-    around_step: AroundStep = nullcontext,
-    show: Show | None = None,
-    start: int = 0,
-    on_step: Callable[[Step], None] | None = None,
-) -> list[PlayedEpisode]:
-    """So many of the first `episodes` of a block, without those before place `start`.
+class Round:
+    """One episode on each of the first simulators, side by side. Begin it with `reset` or `join`.
 
-    Each reset and step is taken within `around_step(steps until then)`. `show` is called before each step of the
-    block's first episode. `on_step` gets every step. Raises ConfigError if a baseline's controller fails.
+    A simulator that crashes and is restarted plays a new episode in the place of the broken one.
+
+    Args:
+        controller: Chooses the actions, in the environment's units.
+        simulators: One group, with at least one simulator for each episode.
+        max_steps: The steps after which an episode is cut.
+        around_call: Each reset and step of the simulators runs within `around_call(steps so far)`.
+        numbers: The numbers of the episodes, all of one block.
+        records: Whether the first episode keeps its trajectory.
     """
-    found: list[PlayedEpisode] = []
-    for places in _split(start, episodes, simulators.count // simulators.agents):
-        shown = None if places.start else show
-        found += _Round(policy, simulators, rules, block, places).play(around_step, shown, on_step)
-    return found
-
-
-class _Round:
-    """The episodes at some places of a block, side by side. A simulator rests unless it is playing one of them."""
 
     def __init__(
-        self, policy: Policy | Baseline, simulators: Simulators, rules: Rules, block: int, places: range
+        self,
+        controller: Baseline,
+        simulators: Simulators,
+        *,
+        max_steps: int,
+        around_call: AroundCall = nullcontext,
+        numbers: range = range(1),
+        records: bool = False,
     ) -> None:
-        self._simulators, self._rules, self._agents = simulators, rules, simulators.agents
-        self._numbers = [block * BLOCK_SIZE + place for place in places]
-        simulator_seed, noise_seed = seeds(rules.seed, block)
-        self._seed, count = simulator_seed + places.start, simulators.count // self._agents
-        self._player: Player | Baseline
-        if isinstance(policy, Baseline):
-            self._player, first = policy, places.start * self._agents
-            policy.begin(noise_seed, range(first, first + simulators.count))
-        else:
-            self._player = Player(
-                policy, count, noise_seed, greedy=rules.greedy, first=places.start, agents=self._agents
-            )
-        self._traces = [hashlib.blake2b(digest_size=8) for _ in places]
-        self._courses = [hashlib.blake2b(digest_size=8) for _ in places]
-        self._trajectory = Trajectory.of(simulators) if rules.records and self._numbers[0] == 0 else None
+        self.simulators = simulators
+        self.numbers = numbers
+        self._controller = controller
+        self._max_steps = max_steps
+        self._around_call = around_call
+        self._agents = simulators.agents
+        self._steps = 0
+        self._pauses = False
+        self._finished = np.arange(simulators.count // self._agents) >= len(numbers)
+        self._crashes = np.zeros(len(self._finished), np.int64)
+        self._digests = [hashlib.blake2b(digest_size=8) for _ in numbers]
+        self._trajectory = Trajectory.of(simulators) if records else None
         actions = simulators.actions
         self._odometer = None if actions.choices else Odometer(actions, simulators.count, self._agents)
-        self._starts: list[bytes] = []
-        self._found: dict[int, PlayedEpisode] = {}
-        self._resting = np.arange(count) >= len(places)
+        self._episodes: dict[int, PlayedEpisode] = {}
 
-    def play(
-        self, around_step: AroundStep, show: Show | None, on_step: Callable[[Step], None] | None
-    ) -> list[PlayedEpisode]:
-        simulators, longest = self._simulators, self._rules.max_steps
-        self._simulators.rest(self._resting)
-        with around_step(0):
-            observations, steps = simulators.reset(self._seed), 0
-        each = np.split(observations, len(self._resting))
+    @property
+    def episodes(self) -> list[PlayedEpisode]:
+        """Those that have ended, in the order of their numbers."""
+        return [self._episodes[index] for index in sorted(self._episodes)]
+
+    @property
+    def is_over(self) -> bool:
+        """Whether all episodes have ended."""
+        return bool(self._finished.all())
+
+    def reset(self, seed: int, noise_seed: int = 0) -> Array:
+        """Start new episodes with consecutive seeds, and return their observations (N, ...).
+
+        A simulator without an episode pauses, so that no step and no reset is computed in vain.
+        """
+        self._pauses = True
+        self.simulators.rest(self._finished)
+        with self._around_call(0):
+            observations = self.simulators.reset(seed)
+        self.join(observations, noise_seed)
+        return observations
+
+    def join(self, observations: Array, noise_seed: int) -> None:
+        """Take over episodes that have just begun with `observations` (N, ...). Others begin as soon as they end."""
+        first_row = self.numbers.start % BLOCK_SIZE * self._agents
+        self._controller.begin(noise_seed, range(first_row, first_row + self.simulators.count))
+        self._observations = observations
+        each = np.split(observations, len(self._finished))
         self._starts = [hashlib.blake2b(rows.tobytes(), digest_size=8).digest() for rows in each]
-        while not self._resting.all():
-            if show is not None and not self._resting[0]:
-                show()
-            with around_step(steps):
-                step = self._step(observations)
-            observations, steps = step.observations, steps + 1
-            if on_step is not None:
-                on_step(step)
-            # An episode that a failure broke off has no return: the rebuilt simulator plays another in its place.
-            for episode in step.episodes:
-                if not episode.broken:
-                    self._note(episode, cut=False)
-                elif self._odometer:
-                    self._odometer.finish(episode.env_index)
-            for episode in simulators.under_way if steps >= longest else ():
-                if episode.length >= longest:
-                    self._note(episode, cut=True)
-            if step.episodes or steps >= longest:
-                self._simulators.rest(self._resting)
-        return [self._found[index] for index in range(len(self._numbers))]
 
-    def _step(self, observations: Array) -> Step:
-        simulators, player = self._simulators, self._player
-        acting = ~self._resting.repeat(self._agents)
+    def steps(self) -> Iterator[Step]:
+        """Take steps until all episodes have ended. Raises what the simulators and the controller raise."""
+        while not self.is_over:
+            yield self.step()
+
+    def step(self) -> Step:
+        """Ask the controller, and advance all simulators once."""
+        simulators = self.simulators
+        observations = self._observations
+        acting = ~self._finished.repeat(self._agents)
         if (present := simulators.present) is not None:
             acting &= present
-        self._note_course(observations)
-        if isinstance(player, Baseline):
-            step = simulators.take(actions := player.act(observations, acting))
-        else:
-            step = simulators.step(actions := player.act(observations))
-        for index, trace in enumerate(self._traces if self._rules.greedy else ()):
-            rows = slice(index * self._agents, (index + 1) * self._agents)
-            trace.update(actions[rows].tobytes() + step.rewards[rows].tobytes())
-        self._note_course(actions)
-        self._note_course(step.rewards)
-        player.forget(step.over)
+        self._digest(observations)
+        actions = self._controller.act(observations, acting)
+        self._digest(actions)
+        with self._around_call(self._steps):
+            step = simulators.take(actions)
+        self._steps += 1
+        self._observations = step.observations
+        self._controller.forget(step.over)
+
+        self._digest(step.rewards)
         if self._odometer and step.taken is not None:
             self._odometer.note(step.taken, step.valid, step.over)
-        if self._trajectory and not self._resting[0]:
+        if self._trajectory and not self._finished[0]:
             self._trajectory.note(observations, acting, step)
+        self._finish_episodes(step)
         return step
 
-    def _note_course(self, values: Array) -> None:
-        for index, course in enumerate(self._courses):
-            if not self._resting[index]:
-                course.update(values[index * self._agents : (index + 1) * self._agents].tobytes())
+    def _digest(self, values: Array) -> None:
+        for index, digest in enumerate(self._digests):
+            if not self._finished[index]:
+                digest.update(values[index * self._agents : (index + 1) * self._agents].tobytes())
 
-    def _note(self, episode: Episode, *, cut: bool) -> None:
-        # A vector that cannot rest plays on, and nobody looks.
-        if not self._resting[index := episode.env_index]:
-            self._resting[index], trajectory = True, None if index else self._trajectory
-            if trajectory:
-                # Earlier steps are those of episodes that a failure broke off.
-                del trajectory.steps[: -episode.length]
-            totals = episode.episode_return, episode.length, cut
-            trace, start = self._traces[index].digest(), self._starts[index]
-            course = self._courses[index].digest()
-            actuation = self._odometer.finish(index) if self._odometer else None
-            self._found[index] = PlayedEpisode(
-                self._numbers[index], *totals, trace, dict(episode.values), trajectory, start, course, actuation
-            )
+    def _finish_episodes(self, step: Step) -> None:
+        for episode in step.episodes:
+            if not episode.broken:
+                self._finish(episode, cut=False)
+            elif self._odometer:
+                self._odometer.finish(episode.env_index)
+        # A crash in an episode's first step leaves no episode, but it shows in the flags.
+        has_crashed = (step.truncated & ~step.valid).reshape(-1, self._agents).any(1)
+        self._crashes += has_crashed & ~self._finished
+        may_be_cut = self._steps >= self._max_steps
+        for episode in self.simulators.under_way if may_be_cut else ():
+            if episode.length >= self._max_steps:
+                self._finish(episode, cut=True)
+        if self._pauses and (step.episodes or may_be_cut):
+            self.simulators.rest(self._finished)
+
+    def _finish(self, episode: Episode, *, cut: bool) -> None:
+        index = episode.env_index
+        # A vector that cannot pause plays on.
+        if self._finished[index]:
+            return
+        self._finished[index] = True
+        trajectory = self._trajectory if index == 0 else None
+        if trajectory:
+            # Earlier steps are those of episodes that a crash broke off.
+            del trajectory.steps[: -episode.length]
+        self._episodes[index] = PlayedEpisode(
+            number=self.numbers[index],
+            episode_return=episode.episode_return,
+            length=episode.length,
+            cut=cut,
+            values=dict(episode.values),
+            crashes=int(self._crashes[index]),
+            trajectory=trajectory,
+            start=self._starts[index],
+            digest=self._digests[index].digest(),
+            actuation=self._odometer.finish(index) if self._odometer else None,
+        )

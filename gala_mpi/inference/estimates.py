@@ -43,14 +43,17 @@ class Estimate:
     high: float | None
 
 
-def estimate(returns: Sequence[float], seed: int) -> dict[str, Estimate]:
-    """All ESTIMATES of some returns, by percentiles over episodes that are drawn again with replacement."""
+def estimate(returns: Sequence[float], seed: int, distinct: int | None = None) -> dict[str, Estimate]:
+    """All ESTIMATES of some returns, by percentiles over episodes that are drawn again with replacement.
+
+    If only some of the episodes are `distinct`, each sample has that many: a repetition is no further evidence.
+    """
     values = np.asarray(returns, np.float64)
     points = {name: float(measure(values[None])[0]) for name, measure in ESTIMATES.items()}
     if len(values) < 2:
         return {name: Estimate(point, None, None) for name, point in points.items()}
     generator = np.random.default_rng(seed)
-    drawn = generator.choice(values, (RESAMPLES, len(values)))
+    drawn = generator.choice(values, (RESAMPLES, distinct or len(values)))
     found = {}
     for name, measure in ESTIMATES.items():
         low, high = np.percentile(measure(drawn), PERCENTILES)
@@ -58,19 +61,21 @@ def estimate(returns: Sequence[float], seed: int) -> dict[str, Estimate]:
     return found
 
 
-def difference(returns: Sequence[float], others: Sequence[float]) -> Estimate:
+def difference(returns: Sequence[float], others: Sequence[float], distinct: int | None = None) -> Estimate:
     """The mean of `returns` minus `others`, which are of the same seeds, with the paired t interval.
 
     It decides which of two is better, often from a few costly episodes. A bootstrap's would be too narrow then.
+    If only some of the pairs are `distinct`, the interval is that of a sample of their number.
     """
     gains = np.asarray(returns, np.float64) - np.asarray(others, np.float64)
-    mean, count = float(gains.mean()), len(gains)
-    if count < 2:
+    mean = float(gains.mean())
+    if len(gains) < 2:
         return Estimate(mean, None, None)
     if (gains == gains[0]).all():
         # Without the rounding errors of a mean, so that equal ends tell of it.
         return Estimate(float(gains[0]), float(gains[0]), float(gains[0]))
-    half = student_quantile(count - 1) * float(gains.std(ddof=1)) / math.sqrt(count)
+    freedom = (distinct or len(gains)) - 1
+    half = student_quantile(freedom) * float(gains.std()) / math.sqrt(freedom)
     return Estimate(mean, mean - half, mean + half)
 
 

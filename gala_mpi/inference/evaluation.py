@@ -6,7 +6,6 @@ import contextlib
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -17,12 +16,11 @@ from gala_mpi.datasets.recording import check_unused, record_evaluation
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.calls import Code, Codes, baseline_name, call_from_python, one_policy, several
 from gala_mpi.inference.comparison import store_comparison
-from gala_mpi.inference.episodes import LONGEST_EPISODE, PlayedEpisode, Rules, laid_out, longest_episode, rounds
-from gala_mpi.inference.fresh_simulators import FreshSimulators
+from gala_mpi.inference.episodes import LONGEST_EPISODE
+from gala_mpi.inference.evaluator import Monitor
 from gala_mpi.inference.options import RUN
 from gala_mpi.inference.parameters import AUTO
-from gala_mpi.inference.players import make_players, needs_own_process, refusing_first_reset
-from gala_mpi.inference.policy import site_of
+from gala_mpi.inference.players import make_players, open_evaluator
 from gala_mpi.inference.protocol import Job, PlayOptions, prepare
 from gala_mpi.inference.results import Evaluation, caveats, summarise
 from gala_mpi.inference.trained import TrainedPolicy
@@ -46,7 +44,7 @@ def evaluate(
     policy: str | int = AUTO,
     baseline: Any = (),
     episodes: int = PlayOptions.episodes,
-    greedy: bool = False,
+    greedy: bool = PlayOptions.greedy,
     seed: int = PlayOptions.seed,
     network: Code | None = None,
     base_controller: Code | None = None,
@@ -73,8 +71,8 @@ def evaluate(
         policy: As for `load_policy`.
         baseline: One, or a list of them, to compare with on the same episodes: "random", "zero", a constant action as
             a number or an array, a controller, or its name as "module:name". A run keeps the result for its report.
-        episodes: The number of episodes.
-        greedy: Take the most likely actions instead of sampling.
+        episodes: The number of episodes. An OpenFOAM case plays each of its snapshots only once.
+        greedy: Take the most likely actions, as an exported policy does. False samples them, as in training.
         seed: The same seed gives the same episodes.
         network: As for `load_policy`.
         base_controller: Likewise. Give it as a `baseline` too, to see what the correction gains.
@@ -124,42 +122,25 @@ def evaluate(
         bare = options.run if borrowed and not wrapper else None
         if bare and (trained := trained_config(bare, RUN).environment.wrapper):
             log.warning("env is played as it is; make sure that it has the run's wrappers: %s", ", ".join(trained))
-        return _play(job, borrowed=borrowed)
+        return _evaluate(job, borrowed=borrowed)
 
 
-def _play(job: Job, *, borrowed: bool) -> Evaluation:
-    """All episodes of the job's players. A `borrowed` environment is a single one, in this process."""
-    options, config = job.options, job.config
-    by_player: list[list[PlayedEpisode]] = [[] for _ in job.players]
-    played = laid_out(config.environment, options.episodes, options.simulators)
-    if borrowed:
-        played = replace(played, simulators=1, workers=0, max_env_restarts=0)
-    simulators = FreshSimulators(
-        played,
-        len(os.sched_getaffinity(0)),
-        stream=(config.run.seed, 0),
-        site=site_of(options.run, config, options.seed),
-        kept=borrowed,
-        own_process=needs_own_process(job),
-    )
-    with contextlib.closing(simulators), contextlib.ExitStack() as files:
-        first = simulators.current
-        rules = Rules(options.seed, options.greedy, options.max_episode_steps or longest_episode(played, first))
-        players, around_step = make_players(job, first, log.warning), refusing_first_reset(played.env)
-        if options.record_transitions:
-            file = record_evaluation(config, first, options.record_transitions, 0)
+def _evaluate(job: Job, *, borrowed: bool) -> Evaluation:
+    """Play the job's plain case. A `borrowed` environment is a single one, in this process."""
+    folder = job.options.record_transitions
+    evaluator, case = open_evaluator(job, Monitor(), borrowed=borrowed)
+    with contextlib.closing(evaluator), contextlib.ExitStack() as files:
+        controllers = make_players(job, evaluator.simulators.current, log.warning)
+        if folder:
+            file = record_evaluation(job.config, evaluator.simulators.current, folder, 0)
             files.callback(file.close)
-        for player, own in zip(players, by_player, strict=True):
-            simulators.renew()
-            for block, places in rounds(options.episodes, played.simulators):
-                own.extend(simulators.play(player, rules, block, places, around_step))
-        if len(players) > 1 and simulators.can_replay:
-            simulators.renew()
-            simulators.check_replay()
-    if options.record_transitions and not file.close():
+        (played,) = evaluator.evaluate(controllers, [case]).values()
+        if len(controllers) > 1:
+            evaluator.check_replay()
+    if folder and not file.close():
         raise ConfigError.because("record_transitions", "some could not be written; free disk space")
-    found = summarise(job, by_player)
-    for warning in (text for one in found for text in caveats(job, one)):
+    results = summarise(job, [played])
+    for warning in (text for one in results for text in caveats(job, one)):
         log.warning("%s", warning)
-    store_comparison(job, found[0], borrowed=borrowed)
-    return found[0]
+    store_comparison(job, results, borrowed=borrowed)
+    return results[0]

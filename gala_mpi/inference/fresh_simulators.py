@@ -8,32 +8,16 @@ The old ones close first: a process never holds more instances than it was told 
 from __future__ import annotations
 
 import gc
-import logging
-import math
-from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import replace
 
-import numpy as np
-
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import adopt, check_same_spaces, layout_of, spaces_of
 from gala_mpi.envs.making import MakeEnv, check_environment, make_one, make_simulators
 from gala_mpi.envs.seeding import save_globals, seed_at_start
-from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import UsageError
-from gala_mpi.inference.baselines import Baseline, Bools
-from gala_mpi.inference.episodes import AroundStep, PlayedEpisode, Rules, Show, play
-from gala_mpi.learning.policies.networks import Policy
-
-OPENING_STEPS = 3
-# Sums in another order, as of a parallel solver, do not make another episode.
-RELATIVE_TOLERANCE = 1e-6
-ABSOLUTE_TOLERANCE = 1e-9
-log = logging.getLogger(__name__)
 
 
 class FreshSimulators:
@@ -71,8 +55,6 @@ class FreshSimulators:
         self.kept = kept or self._kind.resets_exactly or not self._kind.can_be_remade
         self._used = False
         self.has_failed = False
-        self._opening = _Recording(math.inf if self.kept else OPENING_STEPS)
-        self._first_round: tuple[Rules, int, range] | None = None
         seed_at_start(*stream)
         check_environment(config)
         # A module that seeds or draws does so only at its first import.
@@ -104,14 +86,16 @@ class FreshSimulators:
                 self._config = config
         return self._make()
 
-    def renew(self, config: EnvironmentConfig | None = None) -> None:
-        """Replace simulators that have played by new ones, unless they are `kept`. Raises ConfigError.
+    def renew(self, config: EnvironmentConfig) -> Simulators:
+        """Return simulators that no controller has used, unless they are `kept`. Raises ConfigError.
 
-        With a `config` of other settings they are replaced in any case. It must give the same spaces.
+        For a `config` of other settings they are replaced in any case. It must give the same spaces.
         """
-        wanted = replace(config or self._config, workers=self._config.workers)
+        wanted = replace(config, workers=self._config.workers)
         if self.has_failed or (self._used and not self.kept) or wanted != self._config:
             self._remake(wanted)
+        self._used = True
+        return self.current
 
     def _remake(self, config: EnvironmentConfig) -> None:
         has_other_settings = config != self._config
@@ -124,100 +108,17 @@ class FreshSimulators:
         # The first ones have given the warnings on cores and spaces.
         self._threads = max(self._threads, self._config.workers)
         self.current = self._make()
+        own_restarts = self.current.restarts
         self.current.succeed(old)
+        if config.max_env_restarts is None:
+            # One controller's crashes must neither use up the next one's restarts, nor change their seeds.
+            self.current.supervisor.restarts = own_restarts
         adopt(self.current, self._config, layout, "its first instance")
         if has_other_settings:
             check_same_spaces(self.current, spaces_of(old), "the first condition")
-        self._used = False
         self.has_failed = False
 
-    def play(
-        self,
-        player: Policy | Baseline,
-        rules: Rules,
-        block: int,
-        places: range,
-        around_step: AroundStep = nullcontext,
-        show: Show | None = None,
-        on_step: Callable[[Step], None] | None = None,
-    ) -> list[PlayedEpisode]:
-        """The episodes of one of `episodes.rounds`. The other arguments and the errors are those of `episodes.play`."""
-        self._used = True
-        observers = [on_step] if on_step else []
-        if self._first_round is None and not self._kind.resets_exactly:
-            self._first_round = rules, block, places
-            observers.append(self._opening.note)
-
-        def observe(step: Step) -> None:
-            for observer in observers:
-                observer(step)
-
-        return play(player, self.current, rules, block, places.stop, around_step, show, places.start, observe)
-
-    @property
-    def can_replay(self) -> bool:
-        """Whether `check_replay` would tell something. A restart changes the seeds, and exact resets need no check."""
-        return bool(self._opening.actions) and not self.current.restarts.events
-
-    def check_replay(self, around_step: AroundStep = nullcontext) -> None:
-        """Take the first steps again, with the same seeds and actions, and warn if they go another way.
-
-        Call it if `can_replay`, after `renew`: the steps then meet what a further player would. Simulators that are
-        `kept` repeat their whole first episode, since nothing else guards their players.
-        """
-        assert self._first_round is not None
-        rules, block, places = self._first_round
-        rules = replace(rules, max_steps=min(rules.max_steps, len(self._opening.actions)), records=False)
-        again = _Recording(rules.max_steps)
-        self._used = True
-        self.current.transcriber = None
-        player = _Replay(self._opening.actions)
-        play(player, self.current, rules, block, places.stop, around_step, None, places.start, again.note)
-        if self.current.restarts.events or again.is_like(self._opening):
-            return
-        state = "that its reset does not restore" if self.kept else "outside its instance"
-        log.warning(
-            "the episodes that are compared were not the same: equal seeds and actions gave other results later on. "
-            "The simulator keeps state %s, such as its time, or draws numbers that no seed fixes; "
-            "let reset restore all state and use its seed",
-            state,
-        )
-
     def close(self) -> None:
-        """Free the simulators."""
-        self.current.close()
-
-
-class _Recording:
-    """The actions and rewards of up to `most` steps, and the observations of the first few, of the rows that play."""
-
-    def __init__(self, most: float) -> None:
-        self._most = most
-        self.actions: list[Array] = []
-        self.results: list[Array] = []
-
-    def note(self, step: Step) -> None:
-        if len(self.actions) >= self._most:
-            return
-        assert step.taken is not None
-        self.actions.append(step.taken.copy())
-        self.results.append(step.rewards[step.valid])
-        if len(self.actions) <= OPENING_STEPS:
-            self.results.append(step.observations[step.valid & ~step.over])
-
-    def is_like(self, other: _Recording) -> bool:
-        return len(self.results) == len(other.results) and all(
-            own.shape == theirs.shape and np.allclose(own, theirs, RELATIVE_TOLERANCE, ABSOLUTE_TOLERANCE)
-            for own, theirs in zip(self.results, other.results, strict=True)
-        )
-
-
-class _Replay(Baseline):
-    """Takes the actions of some steps again. It keeps to the last, should a restart prolong the episode."""
-
-    def __init__(self, actions: list[Array]) -> None:
-        self._actions = iter(actions)
-        self._last = actions[-1]
-
-    def act(self, observations: Array, where: Bools) -> Array:
-        return next(self._actions, self._last)
+        """Free the simulators, unless that is done."""
+        if self.current.groups:
+            self.current.close()

@@ -1,31 +1,81 @@
-"""The policies and baselines of an evaluation, made for its simulators. Local."""
+"""The evaluator, the plain case and the controllers that the options of `eval` or `evaluate` ask for."""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator
+import os
+from collections.abc import Callable
+from dataclasses import replace
 
 import numpy as np
 import torch
 
+from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.making import refused
 from gala_mpi.envs.policy_view import policy_spaces
 from gala_mpi.errors import ConfigError
+from gala_mpi.inference.baseline_names import RANDOM
 from gala_mpi.inference.baselines import Baseline, make_baseline
 from gala_mpi.inference.controller_digests import check_unedited
-from gala_mpi.inference.deployed import deployed, under_limit
-from gala_mpi.inference.episodes import AroundStep
-from gala_mpi.inference.policy import as_trained, make_again
+from gala_mpi.inference.episodes import laid_out, longest_episode
+from gala_mpi.inference.evaluator import Case, Evaluator, Monitor, count_episodes
+from gala_mpi.inference.fresh_simulators import FreshSimulators
+from gala_mpi.inference.policy import as_trained, make_again, site_of
 from gala_mpi.inference.protocol import Job
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.storage.signals import compare_signals
 from gala_mpi.user_code import kind_and_text
 
 
-def needs_own_process(job: Job, *, is_repeated: bool = False) -> bool:
-    """Whether several players, or one repeatedly, are to use a model of which each process holds just one instance."""
-    return (len(job.players) > 1 or is_repeated) and (job.options.simulators or job.config.environment.simulators) == 1
+def episodes_in(job: Job, environment: EnvironmentConfig) -> int:
+    """Return the number of episodes that each of the job's controllers plays in an environment."""
+    options = job.options
+    acts_randomly = RANDOM in options.baseline or bool(job.policies and not options.greedy)
+    return count_episodes(environment, options.episodes, acts_randomly=acts_randomly)
+
+
+def open_evaluator(
+    job: Job,
+    monitor: Monitor,
+    *,
+    rank: int = 0,
+    ranks: int = 1,
+    rendered: bool = False,
+    borrowed: bool = False,
+    has_further_cases: bool = False,
+) -> tuple[Evaluator, Case]:
+    """Make a rank's simulators, and return their evaluator and the job's plain case. Raises ConfigError.
+
+    Args:
+        job: What is to be played.
+        monitor: Follows the evaluation.
+        rank: This rank's number.
+        ranks: The number of ranks, which share the cores.
+        rendered: Whether the first simulator must give pictures.
+        borrowed: Whether the environment is the caller's single instance, which stays in this process.
+        has_further_cases: Whether the simulators will be made again even for a single controller.
+    """
+    options = job.options
+    episodes = episodes_in(job, job.config.environment)
+    environment = laid_out(job.config.environment, episodes, options.simulators)
+    if borrowed:
+        environment = replace(environment, simulators=1, workers=0, max_env_restarts=0)
+    is_remade = len(job.players) > 1 or has_further_cases
+    site = site_of(options.run, job.config, options.seed, rank * environment.simulators)
+    with monitor.around_start():
+        simulators = FreshSimulators(
+            environment,
+            len(os.sched_getaffinity(0)) if ranks == 1 else 1,
+            # Constructors draw what they drew on rank 0 in training, whichever rank plays.
+            stream=(job.config.run.seed, 0),
+            site=replace(site, trained_run=options.run),
+            rendered=rendered,
+            kept=borrowed,
+            # A model that is used one at a time may allow no second instance in its process.
+            own_process=is_remade and (options.simulators or job.config.environment.simulators) == 1,
+        )
+    max_steps = options.max_episode_steps or longest_episode(environment, simulators.current)
+    evaluator = Evaluator(simulators, options.seed, monitor, greedy=options.greedy, is_untried=True)
+    return evaluator, Case(environment, episodes, max_steps=max_steps)
 
 
 def make_players(job: Job, simulators: Simulators, warn: Callable[[str], None]) -> list[Policy | Baseline]:
@@ -50,20 +100,4 @@ def make_players(job: Job, simulators: Simulators, warn: Callable[[str], None]) 
     except (ValueError, RuntimeError, IndexError) as error:
         reason = f"it fails on a batch of {count} ({kind_and_text(error)}); change --episodes or --simulators"
         raise ConfigError.because("network", reason) from error
-    players = [
-        deployed(environment, policy, simulators, greedy=job.options.greedy, checked=True) for policy in policies
-    ]
-    baselines = [make_baseline(name, seen, actions, count) for name in job.options.baseline]
-    return [*players, *(under_limit(environment, baseline, simulators) for baseline in baselines)]
-
-
-def refusing_first_reset(env: str, around_step: AroundStep = contextlib.nullcontext) -> AroundStep:
-    """`around_step`, under which an environment that cannot even begin raises ConfigError."""
-    first = [refused(env)]
-
-    @contextlib.contextmanager
-    def around(steps: int) -> Iterator[None]:
-        with first.pop() if first else contextlib.nullcontext(), around_step(steps):
-            yield
-
-    return around
+    return [*policies, *(make_baseline(name, seen, actions, count) for name in job.options.baseline)]

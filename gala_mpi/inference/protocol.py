@@ -25,16 +25,16 @@ class PlayOptions(RunOptions):
     """Folder of the run. It may still be training. Without one, the baselines play on --env or --env-command."""
     policy: tuple[str, ...] = ("auto",)
     """mean: the mean of all ranks' newest policies; best: the best by mean return in training; members: each rank's; or
-    ranks by their numbers. Several are compared, on the same episodes. auto: mean, or best under --exchange
-    none."""
+    ranks by their numbers. Several are compared, on the same episodes. auto: the run's policy, which is the
+    mean, or the best checkpoint if the evidence favours it."""
     baseline: Repeated = ()
     """What to compare the policy with, on the same episodes: random, zero, a constant action in the environment's units
     such as 50 or 0.5,-1, or a controller as module:function. Repeat the option for each. The run's report shows the
     result."""
     episodes: int = 30
-    """Episodes for each policy."""
-    greedy: bool = False
-    """Take the likeliest action each time, rather than a sampled one as in training."""
+    """Episodes for each policy. An OpenFOAM case plays each of its snapshots only once."""
+    greedy: bool = True
+    """Take the likeliest action each time, as an exported policy does. --no-greedy samples it, as in training."""
     seed: int = 1
     """The same seed gives the same episodes, on any number of ranks."""
     max_episode_steps: int | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from gala_mpi.envs.kinds.registry import kind_of
@@ -10,7 +10,9 @@ from gala_mpi.episode_means import info_means
 from gala_mpi.inference.actuation import Actuator, actuators_of
 from gala_mpi.inference.episodes import PlayedEpisode, shortfalls
 from gala_mpi.inference.estimates import Estimate, difference, estimate
+from gala_mpi.inference.evaluator import CaseResult
 from gala_mpi.inference.protocol import Job
+from gala_mpi.storage.comparisons import outcome
 from gala_mpi.units import count_of
 
 
@@ -22,9 +24,10 @@ class Evaluation:
         policy: Which of the run's policies played, such as "mean of 4 ranks"; or "baseline zero".
         update: The latest update in it; None for a baseline.
         episodes: In the order of their seeds, each with `episode_return`, `length`, `values` (of the logged info
-            keys) and `cut` (whether `max_episode_steps` ended it).
+            keys), `cut` (whether `max_episode_steps` ended it), `failed` and `crashes`.
         estimates: The "mean", "median" and "interquartile_mean" of the returns, each with `value` and the 95 %
-            confidence interval from `low` to `high` (None for one episode).
+            confidence interval from `low` to `high` (None for one episode). Episodes that repeat each other
+            exactly count once for an interval.
         baselines: The evaluation of each baseline that it is compared with, by name. They played the same seeds.
         differences: By the same names, this mean return minus the baseline's, with its 95 % confidence interval.
     """
@@ -47,10 +50,32 @@ class Evaluation:
         return self.estimates["mean"].value
 
     @property
+    def failures(self) -> int:
+        """The episodes in which the plant failed, or the simulator crashed twice with the same seed."""
+        return sum(episode.failed for episode in self.episodes)
+
+    @property
+    def crashes(self) -> int:
+        """How often a simulator crashed in an episode, and was restarted."""
+        return sum(episode.crashes for episode in self.episodes)
+
+    @property
+    def outcomes(self) -> dict[str, str]:
+        """By the baselines' names: "better", "worse", "fails more often", "equal" or "undecided"."""
+        return {
+            name: outcome(gain.low, gain.high, self.failures - self.baselines[name].failures)
+            for name, gain in self.differences.items()
+        }
+
+    @property
+    def distinct_episodes(self) -> int:
+        """The number of episodes that differ from each other in some observation, action or reward."""
+        return count_distinct(self.episodes)
+
+    @property
     def deterministic(self) -> bool:
         """Whether there are several episodes, and all had the same observations, actions and rewards."""
-        outcomes = {(episode.course, episode.episode_return) for episode in self.episodes}
-        return len(self.episodes) > 1 and len(outcomes) == 1
+        return len(self.episodes) > 1 and self.distinct_episodes == 1
 
     @property
     def actuators(self) -> list[Actuator]:
@@ -68,54 +93,63 @@ class Evaluation:
         return {key: mean.episodes for key, mean in info_means([episode.values for episode in self.episodes]).items()}
 
 
-def summarise(job: Job, by_player: Sequence[Iterable[PlayedEpisode]]) -> list[Evaluation]:
-    """The evaluations of the job's `players`, from the episodes of each in any order.
+def count_distinct(*by_controller: Sequence[PlayedEpisode]) -> int:
+    """Count the seeds, but only once those on which every controller had exactly the same episode.
+
+    Only whole episodes can tell: a simulator may hide its start, or be random after it.
+    """
+    contents = ([(episode.digest, episode.episode_return) for episode in episodes] for episodes in by_controller)
+    return len(set(zip(*contents, strict=True)))
+
+
+def summarise(job: Job, parts: Sequence[CaseResult]) -> list[Evaluation]:
+    """Return the evaluations of the job's `players`, from the `parts` of one case that the ranks have played.
 
     Each policy is compared with all baselines. Without a policy, the first baseline is compared with the others.
     """
-    found, names = [], job.options.baseline
+    names = job.options.baseline
     updates = [*(one.update for one in job.policies), *(None for _ in names)]
-    for name, update, own in zip(job.players, updates, by_player, strict=True):
-        episodes = sorted(own, key=lambda episode: episode.number)
-        estimates = estimate([episode.episode_return for episode in episodes], job.options.seed)
-        found.append(Evaluation(name, update, episodes, estimates))
+    results = []
+    for number, (name, update) in enumerate(zip(job.players, updates, strict=True)):
+        episodes = sorted((one for part in parts for one in part.episodes.get(number, ())), key=lambda one: one.number)
+        estimates = estimate([one.episode_return for one in episodes], job.options.seed, count_distinct(episodes))
+        results.append(Evaluation(name, update, episodes, estimates))
     compared = len(job.policies) or 1
-    baselines = dict(zip(names if job.policies else names[1:], found[compared:], strict=True))
-    for number, one in enumerate(found[:compared]):
-        differences = {name: difference(one.returns, other.returns) for name, other in baselines.items()}
-        found[number] = replace(one, baselines=baselines, differences=differences)
-    return found
+    baselines = dict(zip(names if job.policies else names[1:], results[compared:], strict=True))
+    for number, one in enumerate(results[:compared]):
+        differences = {
+            name: difference(one.returns, other.returns, count_distinct(one.episodes, other.episodes))
+            for name, other in baselines.items()
+        }
+        results[number] = replace(one, baselines=baselines, differences=differences)
+    return results
 
 
-def _ignored_seeds(one: Evaluation, ranks: int) -> Iterator[str]:
-    """Signs that the start of an episode depends on the instance that plays it, and not on its seed."""
-    starts, remedy = [episode.start for episode in one.episodes], "make the simulator use the seed of reset"
+def _unequal_starts(one: Evaluation) -> Iterator[str]:
+    """Name each baseline whose episodes began otherwise, although they had the same seeds."""
     for other in one.baselines.values():
-        if starts != [episode.start for episode in other.episodes]:
-            fault = "began differently with the same seeds, so their difference may be that of the starts"
-            yield f"{one.policy} and {other.policy} {fault}; {remedy}"
-    if ranks > 1 and 2 * (distinct := len(set(starts))) <= len(starts):
-        fault = f"only {distinct:,} of {len(starts):,} first observations differ"
-        yield f"{one.policy}: {fault}; if more should, the ranks repeat each other: {remedy}"
+        pairs = zip(one.episodes, other.episodes, strict=True)
+        # After a crash, another episode may stand in for that of the seed.
+        if any(own.start != theirs.start and not (own.crashes or theirs.crashes) for own, theirs in pairs):
+            cause = "began differently with the same seeds, so their difference may be that of the starts"
+            yield f"{one.policy} and {other.policy} {cause}; make the simulator use the seed of reset"
 
 
-def plant_failures(job: Job, one: Evaluation) -> Iterator[str]:
+def plant_failures(one: Evaluation) -> Iterator[str]:
     """A warning, if the plant has failed in some of the episodes."""
-    kind = kind_of(job.config.environment)
-    if failed := sum(kind.has_failed(episode.values) for episode in one.episodes):
-        share = f"{failed:,} of {count_of(len(one.episodes), 'episode')}"
-        yield f"{one.policy}: the plant failed in {share}; a failure ends an episode with failure_reward"
+    if one.failures:
+        yield f"{one.policy}: the plant failed in {one.failures:,} of {count_of(len(one.episodes), 'episode')}"
 
 
-def caveats(job: Job, one: Evaluation, ranks: int = 1) -> Iterator[str]:
-    """What makes the result, which so many `ranks` have played, say less than it seems to."""
+def caveats(job: Job, one: Evaluation) -> Iterator[str]:
+    """What makes the result say less than it seems to."""
     kind = kind_of(job.config.environment)
     # A simulator may use its seed though its first observations do not show that.
     if not kind.resets_exactly:
-        yield from _ignored_seeds(one, ranks)
-    if one.update == 0 and job.config.run.init_from is None:
-        yield f"{one.policy}: the checkpoint is of update 0, so this policy is untrained"
-    yield from plant_failures(job, one)
+        yield from _unequal_starts(one)
+    if any(learned.name == one.policy and not learned.is_trained for learned in job.policies):
+        yield f"{one.policy}: the checkpoint is from before any learning, so this policy is untrained"
+    yield from plant_failures(one)
     unasked = kind.default_settings().get("log_info", ())
     for key in job.config.environment.log_info:
         if key not in one.info and key not in unasked:
@@ -123,11 +157,3 @@ def caveats(job: Job, one: Evaluation, ranks: int = 1) -> Iterator[str]:
     for subject, text in shortfalls(one.episodes):
         if subject != "--max-episode-steps" or job.options.max_episode_steps is None:
             yield f"{one.policy}: {text}"
-    distinct = len({episode.trace for episode in one.episodes})
-    if job.options.greedy and one.update is not None and distinct < len(one.episodes):
-        other_remedy = f", or {kind.variety_hint}" if kind.variety_hint else ""
-        remedy = "the simulator is deterministic, so let reset vary it" if one.deterministic else "leave out --greedy"
-        yield (
-            f"{one.policy}: episodes repeat: only {distinct:,} of {len(one.episodes):,} differ in actions or rewards, "
-            f"so the intervals cover few situations; {remedy}{other_remedy}"
-        )

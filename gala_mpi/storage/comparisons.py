@@ -8,8 +8,9 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import re
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
@@ -18,21 +19,38 @@ from gala_mpi.formats import NewerFormatError, check_format
 from gala_mpi.storage.checkpoint import CheckpointError, CheckpointFolder, ranks_with_checkpoints
 
 COMPARISONS_FILE = "baselines.json"
-FORMAT = 1
+# Format 1 lacks the failures, and has the values of --env-kwargs.
+FORMAT = 2
 LARGEST_BYTES = 2**24
 # The oldest give way.
 MOST = 50
 BETTER, WORSE, UNDECIDED = "better", "worse", "undecided"
 EQUAL = "equal"
+FAILS_MORE = "fails more often"
+# The argument of --env-kwargs as `shlex.quote` writes it. The group is its key.
+KEYWORD = re.compile(r"""--env-kwargs (?='?([^=\s']+)=)(?:'[^']*'|"'"|[^\s'"])+""")
 
 
-def outcome(low: float | None, high: float | None) -> str:
-    """What the confidence interval of a difference of returns says of the first of the two."""
-    if low == high == 0:
-        return EQUAL
-    if low is None or high is None or low <= 0 <= high:
-        return UNDECIDED
-    return BETTER if low > 0 else WORSE
+def outcome(low: float | None, high: float | None, more_failures: int = 0) -> str:
+    """Judge the first of two controllers. Whichever fails more often is never the better one.
+
+    Args:
+        low: The lower end of the confidence interval of its mean return minus the other's, if there is one.
+        high: The upper end.
+        more_failures: Its failed episodes minus the other's.
+    """
+    if high is not None and high < 0:
+        return WORSE if more_failures >= 0 else UNDECIDED
+    if more_failures > 0:
+        return FAILS_MORE
+    if low is not None and low > 0:
+        return BETTER
+    return EQUAL if low == high == 0 and not more_failures else UNDECIDED
+
+
+def without_values(changes: str) -> str:
+    """Remove the values of --env-kwargs, which may be secret, from the `changes` that format 1 has stored."""
+    return KEYWORD.sub(r"--env-kwargs \1", changes)
 
 
 @dataclass(frozen=True)
@@ -41,7 +59,7 @@ class Comparison:
 
     `low` and `high` bound their difference with 95 % confidence; one episode has no such interval, and they are equal
     if every episode gave the same difference. `checkpoints` is the run's `checkpoints_mark` at the time. `changes`
-    names what made the environment another than the run's.
+    names what made the environment another than the run's. The failures are numbers of episodes.
     """
 
     baseline: str
@@ -56,6 +74,13 @@ class Comparison:
     high: float | None
     checkpoints: str
     changes: str
+    policy_failures: int = 0
+    baseline_failures: int = 0
+
+    @property
+    def outcome(self) -> str:
+        """What the returns and the failures say of the policy."""
+        return outcome(self.low, self.high, self.policy_failures - self.baseline_failures)
 
 
 def checkpoints_mark(run: Path) -> str:
@@ -80,7 +105,15 @@ def read_comparisons(run: Path, run_id: str) -> list[Comparison]:
     check_format(found.get("format") if isinstance(found, dict) else None, FORMAT)
     if not isinstance(found.get("comparisons"), list):
         raise ValueError("it has no list of comparisons")
-    return [_checked(one) for one in found["comparisons"][-MOST:]] if found.get("run_id") == run_id else []
+    if found.get("run_id") != run_id:
+        return []
+    stored = found["comparisons"][-MOST:]
+    return [_upgraded(one) if found["format"] == 1 else _checked(one) for one in stored]
+
+
+def _upgraded(given: Any) -> Comparison:
+    one = _checked(given | {"policy_failures": 0, "baseline_failures": 0} if isinstance(given, dict) else given)
+    return replace(one, changes=without_values(one.changes))
 
 
 def _checked(given: Any) -> Comparison:
@@ -93,7 +126,7 @@ def _checked(given: Any) -> Comparison:
 
 
 def add_comparisons(run: Path, run_id: str, new: Sequence[Comparison]) -> None:
-    """Store them, each in place of the one with the same baseline, kind of actions and environment.
+    """Store them, each in place of those that it outdates.
 
     A damaged file is replaced. Raises OSError, and NewerFormatError if a later version wrote the file.
     """
@@ -103,9 +136,12 @@ def add_comparisons(run: Path, run_id: str, new: Sequence[Comparison]) -> None:
         raise
     except ValueError:
         earlier = []
-    kept: dict[tuple[str, bool, str], Comparison] = {}
-    for one in (*earlier, *new):
-        kept.pop(key := (one.baseline, one.greedy, one.changes), None)
-        kept[key] = one
-    content = {"format": FORMAT, "run_id": run_id, "comparisons": [asdict(one) for one in kept.values()][-MOST:]}
+    kept = [old for old in earlier if not any(_outdates(one, old) for one in new)]
+    content = {"format": FORMAT, "run_id": run_id, "comparisons": [asdict(one) for one in (*kept, *new)][-MOST:]}
     write_file(run / COMPARISONS_FILE, json.dumps(content, indent=1).encode())
+
+
+def _outdates(new: Comparison, old: Comparison) -> bool:
+    """Whether both have the same baseline, actions and environment, and `old` is of the same or an earlier policy."""
+    is_same_trial = (new.baseline, new.greedy, new.changes) == (old.baseline, old.greedy, old.changes)
+    return is_same_trial and (new.policy == old.policy or new.checkpoints != old.checkpoints)

@@ -8,8 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from gala_mpi.storage.comparisons import WORSE
-from gala_mpi.storage.stress_tests import Row, StressTest, listed
+from gala_mpi.storage.stress_tests import DEFEATS, Row, StressTest, listed
 from gala_mpi.units import rounded
 
 TRAINED = "trained"
@@ -60,6 +59,6 @@ class ConditionTest(StressTest):
         """For each baseline that the first player falls behind: the conditions in which it does."""
         defeats: dict[str, list[str]] = {}
         for row in self.conditions:
-            for name in self.baselines_with(row, WORSE):
+            for name in self.baselines_with(row, *DEFEATS):
                 defeats.setdefault(name, []).append(self.title(row))
         return [f"It is behind {name} in {listed(titles)}." for name, titles in defeats.items()]

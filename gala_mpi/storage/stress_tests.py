@@ -14,11 +14,20 @@ from typing import Any, ClassVar, TypeVar
 
 from gala_mpi.files import read_file, write_file
 from gala_mpi.formats import NewerFormatError, check_format
-from gala_mpi.storage.comparisons import BETTER, EQUAL, UNDECIDED, WORSE
+from gala_mpi.storage.comparisons import BETTER, EQUAL, FAILS_MORE, UNDECIDED, WORSE, without_values
 
-FORMAT = 1
+# Format 1 lacks the outcome FAILS_MORE, and has the values of --env-kwargs.
+FORMAT = 2
 LARGEST_BYTES = 2**22
 UNDISTURBED = "none"
+# The gravest comes first.
+VERDICTS = {
+    WORSE: "behind",
+    FAILS_MORE: "failing more often than",
+    UNDECIDED: "undecided against",
+    EQUAL: "equal to",
+}
+DEFEATS = (WORSE, FAILS_MORE)
 
 
 def listed(names: Sequence[str]) -> str:
@@ -32,9 +41,9 @@ class Row:
     """The mean return of each player under one disturbance, and the first player's `outcomes` against its baselines.
 
     Both are empty if it was `skipped`, which says why. Those of a `family` follow each other, the mildest first.
-    `failure` names the players that met an error, and the first error. Both are empty then too, unless restarted
-    simulators have played other episodes instead. `steps` is the duration of an operating condition's episodes, or 0
-    if that is not known. A `note` is what its label leaves unsaid.
+    `failure` names the players that met an error, and the first error. Both are empty then too, except in
+    format 1. `steps` is the duration of an operating condition's episodes, or 0 if that is not known. A `note` is what
+    its label leaves unsaid.
     """
 
     family: str
@@ -70,10 +79,10 @@ class StressTest:
         """What a table calls the row."""
         return row.label
 
-    def baselines_with(self, condition: Row, outcome: str) -> list[str]:
-        """The baselines against which the first player has this outcome."""
+    def baselines_with(self, condition: Row, *outcomes: str) -> list[str]:
+        """The baselines against which the first player has one of these outcomes."""
         baselines = self.players[len(self.players) - len(condition.outcomes) :]
-        return [name for name, own in zip(baselines, condition.outcomes, strict=True) if own == outcome]
+        return [name for name, own in zip(baselines, condition.outcomes, strict=True) if own in outcomes]
 
     def verdict(self, condition: Row) -> str:
         """The gravest outcome of a condition, in words."""
@@ -81,7 +90,7 @@ class StressTest:
             return f"not played: {condition.skipped}"
         if condition.failure:
             return "unknown: an episode failed"
-        for outcome, words in ((WORSE, "behind"), (UNDECIDED, "undecided against"), (EQUAL, "equal to")):
+        for outcome, words in VERDICTS.items():
             if names := self.baselines_with(condition, outcome):
                 return f"{words} {listed(names)}"
         return "ahead" if condition.outcomes else ""
@@ -98,12 +107,12 @@ class StressTest:
         """For each baseline that the first player falls behind: the mildest disturbance of each family that does it."""
         undisturbed, *others = self.conditions
         lines = []
-        for name in dict.fromkeys(name for one in self.conditions for name in self.baselines_with(one, WORSE)):
+        for name in dict.fromkeys(name for one in self.conditions for name in self.baselines_with(one, *DEFEATS)):
             mildest: dict[str, str] = {}
             for condition in others:
-                if name in self.baselines_with(condition, WORSE):
+                if name in self.baselines_with(condition, *DEFEATS):
                     mildest.setdefault(condition.family, condition.label)
-            if name in self.baselines_with(undisturbed, WORSE):
+            if name in self.baselines_with(undisturbed, *DEFEATS):
                 lines.append(f"It is behind {name} even without a disturbance.")
             else:
                 lines.append(f"It first falls behind {name} with {', or with '.join(mildest.values())}.")
@@ -135,7 +144,7 @@ def read_test(kind: type[T], run: Path, run_id: str) -> T | None:
         conditions = tuple(_condition(one, len(players)) for one in found["conditions"])
         if not conditions[0].returns:
             raise ValueError("its first row has no returns")
-        about = str(found["checkpoints"]), str(found["changes"])
+        about = str(found["checkpoints"]), without_values(str(found["changes"]))
         return kind(players, conditions, bool(found["greedy"]), int(found["episodes"]), *about)
     except FileNotFoundError:
         return None
@@ -150,7 +159,7 @@ def _condition(given: Any, players: int) -> Row:
     failure = str(given.get("failure", ""))
     counts = (0, players) if failure else (0 if skipped else players,)
     is_whole = len(returns) in counts and all(map(math.isfinite, returns))
-    if not is_whole or len(outcomes) >= players or set(outcomes) - {BETTER, WORSE, UNDECIDED, EQUAL}:
+    if not is_whole or len(outcomes) >= players or set(outcomes) - {BETTER, *VERDICTS}:
         raise ValueError("a condition's results do not fit the players")
     steps = int(given.get("steps", 0))
     note = str(given.get("note", ""))

@@ -12,13 +12,14 @@ from typing import Any
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.series import numbers
 from gala_analysis.report.wording import Verdict
-from gala_mpi.storage.comparisons import BETTER, EQUAL, UNDECIDED, WORSE, Comparison, outcome
+from gala_mpi.storage.comparisons import BETTER, EQUAL, FAILS_MORE, UNDECIDED, WORSE, Comparison
 from gala_mpi.units import rounded
 
 AGAIN = "Run gala-mpi eval with --baseline"
 # The gravest outcome gives the verdict.
 HEADS = {
     WORSE: ("bad", "It is worse than"),
+    FAILS_MORE: ("bad", "It fails more often than"),
     UNDECIDED: ("look", "It cannot be told apart from"),
     EQUAL: ("look", "It earns exactly as much as"),
     BETTER: ("good", "It beats"),
@@ -43,13 +44,18 @@ def beats(found: Findings) -> Verdict:
     if not (valid := current(found)):
         why = f"The last one does not count: {flaw(found, found.comparisons[-1])}. " if found.comparisons else ""
         return Verdict("unknown", "There is no current comparison", f"{why}{AGAIN}.")
-    judged = {kind: [one for one in valid if outcome(one.low, one.high) == kind] for kind in HEADS}
+    judged = {kind: [one for one in valid if one.outcome == kind] for kind in HEADS}
     kind = next(kind for kind in HEADS if judged[kind])
     (tone, head), hardest = HEADS[kind], max(judged[kind], key=lambda one: one.baseline_return)
     more = (
         f"With {_kind(hardest)} actions it gets {rounded(hardest.policy_return)} against "
         f"{rounded(hardest.baseline_return)} for {hardest.baseline}, a difference of {_difference(hardest)}."
     )
+    if hardest.policy_failures or hardest.baseline_failures:
+        more += (
+            f" It fails in {hardest.policy_failures:,} of {hardest.episodes:,} episodes, "
+            f"and the baseline in {hardest.baseline_failures:,}."
+        )
     if _is_exact(hardest):
         more += " The simulator is deterministic, or its randomness did not affect the difference."
     if kind != BETTER and judged[BETTER]:
@@ -67,14 +73,14 @@ def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[F
 
 def table(found: Findings) -> Iterator[tuple[str, ...]]:
     """A row for each stored comparison: baseline, its return, policy, its return, episodes, difference and outcome."""
-    words = {BETTER: "the policy is better", WORSE: "the policy is worse", EQUAL: "equal", UNDECIDED: "undecided"}
+    words = {BETTER: "the policy is better", WORSE: "the policy is worse", FAILS_MORE: "the policy fails more often"}
     for one in sorted(found.comparisons, key=lambda one: bool(flaw(found, one))):
         why = flaw(found, one)
         yield (
             *(one.baseline, rounded(one.baseline_return)),
             *(f"{one.policy}, update {one.update:,}, {_kind(one)}", rounded(one.policy_return)),
             *(f"{one.episodes:,}", _difference(one)),
-            f"does not count: {why}" if why else words[outcome(one.low, one.high)],
+            f"does not count: {why}" if why else words.get(one.outcome, one.outcome),
         )
 
 

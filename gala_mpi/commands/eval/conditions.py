@@ -5,29 +5,37 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from gala_mpi.commands.eval.variants import Share, Variant, as_row, gathered
+from gala_mpi.commands.eval.cases import ByRank, as_row, gathered
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.config.conditions import Condition
 from gala_mpi.envs.conditions import in_condition
 from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.inference.evaluator import Case
+from gala_mpi.inference.players import episodes_in
 from gala_mpi.inference.protocol import Job
 from gala_mpi.inference.results import Evaluation
 from gala_mpi.storage.condition_tests import TRAINED, UNSEEN, ConditionTest
 from gala_mpi.storage.stress_tests import Row
 
 
-def variants_of(job: Job, environment: EnvironmentConfig) -> list[Variant]:
-    """One for each condition but the first. `environment` has the layout of a rank's simulators."""
-    max_steps = job.options.max_episode_steps
-    return [Variant(_label(one), in_condition(environment, one), max_steps) for one in job.conditions[1:]]
+def make_cases(job: Job, plain: EnvironmentConfig) -> list[Case]:
+    """Make a case of each condition but the first, with the layout of the `plain` simulators."""
+    cases = []
+    for condition in job.conditions[1:]:
+        environment = in_condition(plain, condition)
+        episodes = episodes_in(job, environment)
+        cases.append(
+            Case(environment, episodes, _label(condition), job.options.max_episode_steps, survives_errors=True)
+        )
+    return cases
 
 
-def as_test(job: Job, plain: Sequence[Evaluation], shares: Sequence[Share]) -> ConditionTest:
+def as_test(job: Job, plain: Sequence[Evaluation], by_rank: ByRank) -> ConditionTest:
     """The results of all ranks together."""
     first, *others = job.conditions
     rows = [_row(job, first, plain)]
-    rows += [_row(job, one, *gathered(job, _label(one), shares)) for one in others]
-    return ConditionTest(tuple(job.players), tuple(rows), job.options.greedy, job.options.episodes)
+    rows += [_row(job, one, *gathered(job, _label(one), by_rank)) for one in others]
+    return ConditionTest(tuple(job.players), tuple(rows), job.options.greedy, len(plain[0].episodes))
 
 
 def _row(job: Job, condition: Condition, results: Sequence[Evaluation], failure: str = "") -> Row:

@@ -19,14 +19,14 @@ from gala_mpi.inference.episodes import PlayedEpisode
 from gala_mpi.inference.estimates import Estimate
 from gala_mpi.inference.protocol import Job
 from gala_mpi.inference.results import Evaluation
-from gala_mpi.storage.comparisons import UNDECIDED, outcome
+from gala_mpi.storage.comparisons import UNDECIDED
 from gala_mpi.storage.condition_tests import ConditionTest
 from gala_mpi.storage.spreadsheets import as_cell
-from gala_mpi.storage.stress_tests import StressTest
+from gala_mpi.storage.stress_tests import StressTest, listed
+from gala_mpi.units import count_of
 
 COLUMNS = ("policy", "game", "return", "length", "cut")
 MOST_ACTUATORS = 8
-GREEDY_HINT = "These actions are sampled, noise included. Add --greedy for the score of the policy that export writes."
 
 
 def protocol(job: Job) -> dict[str, Any]:
@@ -39,10 +39,11 @@ def protocol(job: Job) -> dict[str, Any]:
     }
     if not job.policies:
         del found["actions"]
-    # What makes another environment of it.
-    for name in ("env_kwargs", "wrapper"):
-        if given := getattr(environment, name):
-            found[name] = list(given)
+    # What makes another environment of it. The values of its arguments may be secret.
+    if environment.env_kwargs:
+        found["env_kwargs"] = list(environment.keywords)
+    if environment.wrapper:
+        found["wrapper"] = list(environment.wrapper)
     if len(job.conditions) > 1 or environment.condition:
         found["condition"] = list(job.conditions[0].texts)
     if environment.env_command:
@@ -84,6 +85,9 @@ def as_json(
             "update": one.update,
             "episodes": len(one.episodes),
             "cut": sum(episode.cut for episode in one.episodes),
+            "distinct_episodes": one.distinct_episodes,
+            "failures": one.failures,
+            "crashes": one.crashes,
             "deterministic": one.deterministic,
             **{name: asdict(value) for name, value in one.estimates.items()},
             **({"info": one.info, "info_episodes": one.info_episodes} if one.info else {}),
@@ -97,13 +101,14 @@ def as_json(
         about["baselines"] = players[count:]
         about["differences"] = [
             {
-                "policy": policy,
-                "baseline": baseline,
-                **asdict(gain),
-                "outcome": outcome(gain.low, gain.high),
-                "deterministic": deterministic,
+                "policy": one.policy,
+                "baseline": label(name),
+                **asdict(one.differences[name]),
+                "outcome": one.outcomes[name],
+                "deterministic": one.deterministic and baseline.deterministic,
             }
-            for policy, baseline, gain, deterministic in _differences(found)
+            for one in found
+            for name, baseline in one.baselines.items()
         ]
     if condition_test:
         about["conditions"] = {
@@ -116,25 +121,35 @@ def as_json(
     return json.dumps(about, indent=1)
 
 
-def _differences(found: Sequence[Evaluation]) -> Iterator[tuple[str, str, Estimate, bool]]:
-    """Of each comparison: the two names, the difference, and whether both players were deterministic."""
-    for one in found:
-        for name, gain in one.differences.items():
-            yield one.policy, label(name), gain, one.deterministic and one.baselines[name].deterministic
+def _verdict(one: Evaluation, name: str) -> str:
+    """The outcome against the baseline of this name, with what decides it besides the interval."""
+    baseline = one.baselines[name]
+    notes = []
+    if one.failures != baseline.failures:
+        notes.append(f"{count_of(one.failures, 'failure')} against {baseline.failures:,}")
+    if one.deterministic and baseline.deterministic:
+        notes.append("deterministic")
+    return f"{one.outcomes[name]} ({'; '.join(notes)})" if notes else one.outcomes[name]
 
 
-def _verdict(gain: Estimate, deterministic: bool) -> str:
-    word = outcome(gain.low, gain.high)
-    return f"{word} (deterministic)" if deterministic else word
+def _on_crashes(found: Sequence[Evaluation]) -> Iterator[str]:
+    if counts := [f"{count_of(one.crashes, 'time')} under {one.policy}" for one in found if one.crashes]:
+        yield (
+            f"The simulator crashed {listed(counts)}. Each such episode was repeated. "
+            "One that crashed again counts as a failure, with the return of another start."
+        )
 
 
-def _on_determinism(found: Sequence[Evaluation], compares: bool) -> Iterator[str]:
+def _on_repetitions(found: Sequence[Evaluation], compares: bool) -> Iterator[str]:
+    episodes = len(found[0].episodes)
+    if few := [f"{one.distinct_episodes:,} of {one.policy}" for one in found if 1 < one.distinct_episodes < episodes]:
+        yield f"Episodes that repeat each other count once for an interval. The distinct ones are {listed(few)}."
     if repeating := [one.policy for one in found if one.deterministic]:
         yield (
             f"The simulator is deterministic, or ignores the seed of reset: all episodes of "
             f"{' and of '.join(repeating)} are the same, so they show just one situation."
         )
-    elif compares and len(found[0].episodes) == 1:
+    elif compares and episodes == 1:
         yield "One episode gives no interval. If the simulator is deterministic, --episodes 2 shows that and decides."
 
 
@@ -152,15 +167,13 @@ def _on_actuators(found: Sequence[Evaluation]) -> list[str]:
     return _table([["actuator", "moved by", "travel per episode", "largest change", at_bound], *rows]) if rows else []
 
 
-def as_text(
-    job: Job, found: Sequence[Evaluation], shown: PlayedEpisode | None, video: Path | None, *, continuous: bool = False
-) -> str:
-    """The table, with the protocol above it and the comparison with baselines below. `continuous` is of the actions."""
+def as_text(job: Job, found: Sequence[Evaluation], shown: PlayedEpisode | None, video: Path | None) -> str:
+    """The table, with the protocol above it and the comparison with baselines below."""
     # A limit that has ended no episode is told with none; below, with those that it has.
     told = {name: value for name, value in protocol(job).items() if name != "max_episode_steps"}
     rules = ", ".join(f"{name.replace('_', ' ')} {_words(value)}" for name, value in told.items())
     cut = sum(episode.cut for one in found for episode in one.episodes)
-    played = _episodes(job.options.episodes, "" if cut else "whole ")
+    played = _episodes(len(found[0].episodes), "" if cut else "whole ")
     lines = [f"{job.config.environment.env}: {played}, unclipped returns; {rules}", ""]
     rows = [["policy", *(name.replace("_", " ") for name in found[0].estimates), "longest episode", "update"]]
     keys = _info_keys(found)
@@ -175,8 +188,9 @@ def as_text(
         ]
     lines += _table(rows)
     gains = [
-        [policy, baseline, _with_interval(gain), _verdict(gain, deterministic)]
-        for policy, baseline, gain, deterministic in _differences(found)
+        [one.policy, label(name), _with_interval(gain), _verdict(one, name)]
+        for one in found
+        for name, gain in one.differences.items()
     ]
     if gains:
         lines += _table([["policy", "compared with", "difference of means", "outcome"], *gains])
@@ -184,9 +198,11 @@ def as_text(
     if len(found[0].episodes) > 1:
         paired = "; of a difference, Student's t over pairs with the same seed" if gains else ""
         lines.append(f"In brackets: 95 % confidence interval, by bootstrap over episodes{paired}.")
-    lines += _on_determinism(found, bool(gains))
-    if continuous and job.policies and not job.options.greedy:
-        lines.append(GREEDY_HINT)
+    lines += [f"The run's policy is {one.name}, because {one.reason}." for one in job.policies if one.reason]
+    if len(found[0].episodes) < job.options.episodes:
+        lines.append(f"The plant has {count_of(len(found[0].episodes), 'start')}, and each is played once.")
+    lines += _on_repetitions(found, bool(gains))
+    lines += _on_crashes(found)
     if cut:
         limit = job.options.max_episode_steps
         lines.append(f"The limit of {limit:,} steps truncated {_episodes(cut)}; the return so far counts.")

@@ -6,20 +6,39 @@ import logging
 
 from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.eval.screens import Screen, Video, Window
+from gala_mpi.envs.environments import Step
 from gala_mpi.envs.pictures import Shown, resized
 from gala_mpi.errors import ConfigError
+from gala_mpi.inference.episodes import PlayedEpisode, Round
 from gala_mpi.user_code import EndedProgramError, SimulatorError
 
 log = logging.getLogger(__name__)
 
 
 class Showing:
-    """The screens for the first of the simulators. They open with its first picture, which needs a reset."""
+    """The screens for the first of the simulators. They open with its first picture, which needs a reset.
+
+    Attributes:
+        episode: The first episode, once it has been shown whole.
+    """
 
     def __init__(self, options: EvalOptions, env: str, shown: Shown) -> None:
         self._options, self._env, self._shown, self._black = options, env, shown, True
         self._screens: list[Screen] = []
         self._size: tuple[int, ...] = ()
+        self._is_closed = False
+        self.episode: PlayedEpisode | None = None
+
+    def observe(self, round_: Round, _step: Step | None) -> None:
+        """Show the first episode of the first round before each of its steps, and close the screens at its end."""
+        if self._is_closed:
+            return
+        first = next((one for one in round_.episodes if one.number == round_.numbers.start), None)
+        if first is None:
+            self.show()
+        else:
+            self.close(whole=True)
+            self.episode = None if self.broken else first
 
     def _open(self) -> None:
         options, env, shown = self._options, self._env, self._shown
@@ -54,7 +73,10 @@ class Showing:
             screen.show(picture)
 
     def close(self, *, whole: bool) -> None:
-        """Close the screens; `whole`: the episode was played to its end."""
+        """Close the screens, unless that is done; `whole`: the episode was played to its end."""
+        if self._is_closed:
+            return
+        self._is_closed = True
         for screen in self._screens:
             screen.close(whole=whole)
         self._shown.stop()

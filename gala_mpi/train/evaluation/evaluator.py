@@ -21,8 +21,8 @@ from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.inference.episodes import PlayedEpisode
 from gala_mpi.learning.policies.player import BLOCK_SIZE
 from gala_mpi.storage.checkpoint import Tensors
-from gala_mpi.train.evaluation.arena import Arena
 from gala_mpi.train.evaluation.process import ChildEvaluator
+from gala_mpi.train.evaluation.snapshots import SnapshotEvaluator
 from gala_mpi.train.process_state import kept_generators, take_process_back
 from gala_mpi.train.rank import Setup
 from gala_mpi.train.settings.own_simulators import evaluates_on_own
@@ -83,8 +83,8 @@ class InlineEvaluator:
         self._limit = setup.watchdog.limit(timeout_s, complaint, renewed=True)
         self._tensors: Tensors = {}
         with kept_generators():
-            self._arena = Arena(config, site, layout, setup.make)
-        if reason := self._arena.simulators.no_worker:
+            self._evaluator = SnapshotEvaluator(config, site, layout, setup.make)
+        if reason := self._evaluator.simulators.no_worker:
             log.warning(
                 "--eval-every puts a second simulator into this process, as a worker cannot hold it (%s); if the "
                 "model allows only one instance, move an environment that your script defines into a module, or "
@@ -105,7 +105,7 @@ class InlineEvaluator:
 
         try:
             with self._limit, kept_generators():
-                return self._arena.play(self._tensors, before_step)
+                return self._evaluator.play(self._tensors, before_step)
         except _CancelledError:
             return None
         finally:
@@ -114,4 +114,4 @@ class InlineEvaluator:
     def close(self) -> None:
         """Free the simulators."""
         with self._limit:
-            self._arena.close()
+            self._evaluator.close()

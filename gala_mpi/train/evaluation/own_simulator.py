@@ -12,13 +12,11 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-import numpy as np
-
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.layer import Layer
 from gala_mpi.envs.spaces import Array
 from gala_mpi.inference.baselines import Baseline
-from gala_mpi.inference.episodes import PlayedEpisode
+from gala_mpi.inference.episodes import PlayedEpisode, Round
 from gala_mpi.train.coordination.handover import RolloutAbandonedError
 
 
@@ -117,25 +115,16 @@ class OwnSimulator(Layer):
         return observations
 
     def _play(self, order: Order, observations: Array) -> Array | None:
-        """Play one episode. If a restart breaks it off, the order stays."""
-        raw = self._inner
-        order.player.begin(order.seed, range(raw.count))
+        """Play one episode. Returns the first observations of the next, or None if it was given up."""
+        round_ = Round(order.player, self._inner, max_steps=self._max_steps)
+        round_.join(observations, order.seed)
         while self.goes_on():
             try:
-                acting = np.ones(raw.count, np.bool_) if raw.present is None else raw.present
-                step = raw.take(order.player.act(observations, acting))
-                order.player.forget(step.over)
-                observations = step.observations.copy()
-                is_cut = raw.oldest_episode >= self._max_steps
-                for one in raw.under_way if is_cut else step.episodes:
-                    if not one.broken:
-                        episode = PlayedEpisode(0, one.episode_return, one.length, is_cut, values=dict(one.values))
-                        self.played.append((self.orders.popleft().evaluation, episode))
-                if is_cut:
-                    return raw.reset(order.seed)
+                step = round_.step()
+                for episode in round_.episodes:
+                    self.played.append((self.orders.popleft().evaluation, episode))
+                    return self._inner.reset(order.seed) if episode.cut else step.observations.copy()
             except Exception as error:
                 self.error = error
                 return None
-            if self._begins_episode(step):
-                return observations
         return None

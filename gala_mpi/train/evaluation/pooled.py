@@ -15,18 +15,17 @@ from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.envs.spaces import Array
-from gala_mpi.inference.deployed import deployed, in_own_units
-from gala_mpi.inference.policy import make_again
+from gala_mpi.inference.deployed import make_controller
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.storage.checkpoint import Checkpoint
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.control.mixing import STUCK, Mixer
 from gala_mpi.train.control.stopping import Stopping
-from gala_mpi.train.evaluation.arena import learned_in
 from gala_mpi.train.evaluation.own_simulator import Order, OwnSimulator
 from gala_mpi.train.evaluation.pool import Pool
 from gala_mpi.train.evaluation.scorer import Scorer
+from gala_mpi.train.evaluation.snapshots import make_policy
 from gala_mpi.train.process_state import kept_generators, take_process_back
 from gala_mpi.train.rank import Rank
 
@@ -139,11 +138,9 @@ class PooledEvaluation(Callback):
         if not (episodes := self._pool.share(evaluation, self._member)):
             return
         raw = cast(Simulators, self._simulator)
-        greedy = config.run.eval_greedy
         with kept_generators():
-            policy = make_again(config, raw.observations, raw.actions, learned_in(snapshot.tensors))
-            whole = deployed(config.environment, policy, raw, greedy=greedy)
-        player = in_own_units(config.environment, whole, raw, greedy=greedy)
+            policy = make_policy(config, snapshot.tensors, raw)
+            player = make_controller(config.environment, policy, raw, greedy=config.run.eval_greedy)
         for episode in range(episodes):
             seed = seeds_of([config.run.seed, state.rank, STREAM, evaluation, episode])[0]
             self._simulator.orders.append(Order(evaluation, player, seed))

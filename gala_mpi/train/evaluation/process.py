@@ -32,7 +32,7 @@ from gala_mpi.inference.episodes import PlayedEpisode
 from gala_mpi.learning.policies.player import BLOCK_SIZE
 from gala_mpi.output import event
 from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Tensors
-from gala_mpi.train.evaluation.arena import Arena
+from gala_mpi.train.evaluation.snapshots import SnapshotEvaluator
 from gala_mpi.user_code import PROGRESS, PROVIDED, SimulatorError, one_line
 
 PROGRAM = "import sys; sys.path[:] = sys.argv[3:]; from gala_mpi.train.evaluation.process import serve; serve()"
@@ -43,12 +43,12 @@ log = logging.getLogger(__name__)
 
 
 class ChildEvaluator:
-    """An `Arena` in a child process. Raises what pickling the user's callables raises, or SimulatorError."""
+    """A `SnapshotEvaluator` in a child process. Raises what pickling the user's callables raises, or SimulatorError."""
 
     def __init__(self, config: TrainConfig, site: Site, layout: Layout) -> None:
         # The script may have registered the id.
         specs = {name: spec for name, spec in gymnasium.registry.items() if name == config.environment.env}
-        request = cloudpickle.dumps((PROVIDED, specs, partial(Arena, config, site, layout)))
+        request = cloudpickle.dumps((PROVIDED, specs, partial(SnapshotEvaluator, config, site, layout)))
         self._timeout_s = BLOCK_SIZE * config.environment.simulator_timeout_s + 1
         self._pipe, theirs = Pipe()
         with theirs:
@@ -139,7 +139,7 @@ def serve() -> None:
 
 
 def _answer(pipe: Connection) -> None:
-    provided, specs, make_arena = pickle.loads(pipe.recv_bytes())
+    provided, specs, make_evaluator = pickle.loads(pipe.recv_bytes())
     PROVIDED.update(provided)
     gymnasium.registry.update(specs)
     next_s = 0.0
@@ -150,7 +150,7 @@ def _answer(pipe: Connection) -> None:
             next_s = time.monotonic() + 1
             pipe.send(None)
 
-    with contextlib.closing(make_arena()) as arena:
+    with contextlib.closing(make_evaluator()) as evaluator:
         pipe.send([])
         while True:
-            pipe.send(arena.play(pipe.recv(), sign_of_life))
+            pipe.send(evaluator.play(pipe.recv(), sign_of_life))

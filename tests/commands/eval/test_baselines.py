@@ -5,7 +5,6 @@ import json
 import shutil
 import subprocess
 from collections import Counter
-from contextlib import closing
 from pathlib import Path
 
 import gymnasium
@@ -14,21 +13,22 @@ import numpy as np
 import pytest
 from conftest import ROOT
 from learned import Alone, Patient, learned_run
+from played_by_ranks import played_by_ranks
 from scipy import stats
 
 import gala_mpi
 from gala_mpi.commands import cli
 from gala_mpi.commands.eval import command
 from gala_mpi.commands.eval.options import EvalOptions
-from gala_mpi.commands.eval.rank_evaluation import RankEvaluation
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.transitions import Transcriber, transition_type
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import make_baseline
 from gala_mpi.inference.comparison import store_comparison
-from gala_mpi.inference.episodes import PlayedEpisode, Rules, play, seeds
+from gala_mpi.inference.episodes import PlayedEpisode, Round, rounds, seeds
 from gala_mpi.inference.estimates import difference
+from gala_mpi.inference.evaluator import CaseResult
 from gala_mpi.inference.protocol import prepare
 from gala_mpi.inference.results import caveats, summarise
 from gala_mpi.storage import comparisons
@@ -44,6 +44,13 @@ def rows_of(name):
 
 def stored(run):
     return comparisons.read_comparisons(run, run_id_of(run))
+
+
+def play(controller, simulators, numbers, records=False):
+    round_ = Round(controller, simulators, max_steps=99, numbers=numbers, records=records)
+    round_.reset(seeds(1, 0)[0] + numbers.start)
+    list(round_.steps())
+    return round_.episodes
 
 
 def tanks(episodes, seed=1):
@@ -131,7 +138,7 @@ def test_simulators_in_workers_rest_too_and_record_only_their_episodes(tmp_path)
     simulators.transcriber = Transcriber(transition_type(*spaces), 4)
     simulators.transcriber.keep = kept.extend
     try:
-        games = play(make_baseline("1", *spaces, 4), simulators, Rules(1, False, 99), 0, 5)
+        games = [one for numbers in rounds(5, 4) for one in play(make_baseline("1", *spaces, 4), simulators, numbers)]
     finally:
         simulators.close()
     lengths, prices = tanks(5)
@@ -145,13 +152,14 @@ def test_a_restart_begins_the_controller_and_the_trajectory_anew(tmp_path, monke
     simulators = make_simulators(EnvironmentConfig("ledgers:Leaky", simulators=3, max_env_restarts=1), 1)
     counter = make_baseline("ledgers:Counter", simulators.observations, simulators.actions, 3)
     try:
-        first, second = play(counter, simulators, Rules(1, False, 99, records=True), 0, 2)
+        first, second = play(counter, simulators, range(2), records=True)
     finally:
         simulators.close()
     assert [restart.env_index for restart in simulators.take_restarts()] == [0]
     *_, valves, rewards = np.array(first.trajectory.steps)[:, 0].T
     assert list(valves) == list(range(1, first.length + 1)) and rewards.sum() == first.episode_return
     assert second.length == tanks(2)[0][1]
+    assert (first.crashes, second.crashes) == (1, 0)
 
 
 def test_the_list_of_commands_leads_to_baselines_and_the_analysis():
@@ -159,7 +167,7 @@ def test_the_list_of_commands_leads_to_baselines_and_the_analysis():
 
 
 def test_a_run_keeps_its_comparison_and_its_own_episodes(evaluate, run):
-    few = "--episodes", 4, "--greedy", "--csv", "all.csv"
+    few = "--episodes", 4, "--csv", "all.csv"
     evaluate(run, *few)
     alone = rows_of("all.csv")
     assert not (run / comparisons.COMPARISONS_FILE).exists()
@@ -263,24 +271,18 @@ def test_the_report_is_told_of_a_comparison_between_two_starts(own, other, flawe
     games = [
         [PlayedEpisode(n, n, 1, False, start=one.encode()) for n, one in enumerate(starts)] for starts in (own, other)
     ]
-    store_comparison(job, summarise(job, games)[0])
+    store_comparison(job, summarise(job, [CaseResult(dict(enumerate(games)))]))
     assert [bool(one.changes) for one in stored(run)] == [flawed]
-
-
-def played_by_ranks(job, size):
-    for rank in range(size):
-        with closing(RankEvaluation(job.options, job, rank, size, Patient())) as evaluation:
-            yield evaluation.play()
 
 
 @pytest.mark.parametrize("env", ["Tank", "Pair", "Stubborn"])
 @pytest.mark.parametrize("size", [1, 3, 6])
-def test_a_simulator_that_ignores_its_seeds_is_paired_and_its_repeats_are_warned_of(env, size):
+def test_a_simulator_that_ignores_its_seeds_is_paired_and_its_repeats_count_once(env, size):
     job = prepare(EvalOptions(env=f"ledgers:{env}", episodes=6, simulators=2, baseline=("1", "2")))
-    played = [one for share in played_by_ranks(job, size) for one in share]
-    first, second = summarise(job, [[game for own, game in played if own == player] for player in range(2)])
+    first, second = summarise(job, played_by_ranks(job, size))
     assert [2 * value for value in first.returns] == second.returns
-    assert sum("seed" in text for text in caveats(job, first, size)) == (env == "Stubborn" and size > 1)
+    assert not list(caveats(job, first))
+    assert env != "Stubborn" or first.distinct_episodes == (3 if size == 1 else 1)
 
 
 def test_a_callers_instance_that_ignores_its_seeds_is_warned_of(caplog):
@@ -293,7 +295,7 @@ def test_ranks_with_few_simulators_share_the_same_episodes_evenly(simulators, si
     def shares(simulators, size):
         options = EvalOptions(run, episodes=10, simulators=simulators, baseline=("random",), max_episode_steps=30)
         for share in played_by_ranks(prepare(options), size):
-            yield [(player, game.number, game.episode_return) for player, game in share]
+            yield [(player, game.number, game.episode_return) for player, own in share.episodes.items() for game in own]
 
     (alone,), shared = shares(8, 1), list(shares(simulators, size))
     assert sorted(game for share in shared for game in share) == sorted(alone)

@@ -22,7 +22,7 @@ from gala_mpi.errors import UsageError
 from gala_mpi.storage.transitions import examine, transition_files
 
 GAUGE = ["--env", "gauges:Gauge"]
-PLAY = [*GAUGE, "--episodes", "2", "--simulators", "2", "--greedy", "--baseline", "-50"]
+PLAY = [*GAUGE, "--episodes", "2", "--simulators", "2", "--baseline", "-50"]
 NAMED = ["--condition", "rich:bonus=10", "--condition", "poor:bonus=-10", "--unseen-condition", "dire:bonus=-30"]
 
 
@@ -34,7 +34,7 @@ def rows(printed):
 def run(once, tmp_path):
     options = "--simulators 1 --total-steps 64 --hidden 8 --record-transitions --eval-every 64 --eval-episodes 2"
     first = f"import sys; sys.path.insert(0, {str(Path(gauges.__file__).parent)!r})\n"
-    runs = {"run": [*GAUGE, *NAMED, *options.split(), "--eval-greedy", "--budget", "per-rank"]}
+    runs = {"run": [*GAUGE, *NAMED, *options.split(), "--budget", "per-rank"]}
     made = once("conditions", lambda folder: train_all(either(), 2, runs, folder, first=first))
     return shutil.copytree(made / "run", tmp_path / "run")
 

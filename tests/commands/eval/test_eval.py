@@ -17,7 +17,6 @@ import pytest
 import torch
 from conftest import Mpi, Once
 from learned import Alone, Patient, learned_run
-from policies import policy_for
 
 from gala_mpi.commands.eval import command
 from gala_mpi.commands.eval.screens import Video, Window
@@ -28,7 +27,8 @@ from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import check_environment, make_simulators
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import UsageError
-from gala_mpi.inference.episodes import Rules, play, seeds
+from gala_mpi.inference.baselines import make_baseline
+from gala_mpi.inference.episodes import Round, seeds
 from gala_mpi.inference.estimates import estimate
 
 
@@ -57,7 +57,7 @@ def evaluate(run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monk
 def test_the_summary_is_that_of_the_games(evaluate: Any) -> None:
     printed, rows = evaluate("--episodes", "10", "--policy", "mean", "members", "--json")
     found = json.loads(printed)
-    assert found["env"] == "CartPole-v1" and found["protocol"]["actions"] == "sampled"
+    assert found["env"] == "CartPole-v1" and found["protocol"]["actions"] == "greedy"
     assert found["protocol"]["truncated_after"] == 500
     assert [one["policy"] for one in found["policies"]] == ["mean of 2 ranks", "rank 0", "rank 1"]
     for one in found["policies"]:
@@ -71,9 +71,9 @@ def test_the_summary_is_that_of_the_games(evaluate: Any) -> None:
 
 
 def test_more_games_begin_with_the_same_ones_and_the_first_is_filmed(evaluate: Any, tmp_path: Path) -> None:
-    _, few = evaluate("--episodes", "8", "--greedy")
+    _, few = evaluate("--episodes", "8")
     film = tmp_path / "game.gif"
-    printed, more = evaluate("--episodes", "11", "--greedy", "--video", str(film))
+    printed, more = evaluate("--episodes", "11", "--video", str(film))
     assert more[:8] == few and len(more) == 11
     length = int(more[0]["length"])
     assert f"Shown in {film}: an episode of {length:,} steps with a return of {length}." in printed
@@ -86,9 +86,9 @@ def test_more_games_begin_with_the_same_ones_and_the_first_is_filmed(evaluate: A
 
 @pytest.mark.check
 def test_any_number_of_ranks_plays_the_same_games(one_mpi: Mpi, evaluate: Any, run: Path, tmp_path: Path) -> None:
-    _, alone = evaluate("--episodes", "18")
+    _, alone = evaluate("--episodes", "18", "--no-greedy")
     args = ("-m", "gala_mpi", "eval", str(run), "--episodes", "18", "--csv", "shared.csv", "--video", "game.mp4")
-    done = one_mpi.run(2, *args, cwd=tmp_path)
+    done = one_mpi.run(2, *args, "--no-greedy", cwd=tmp_path)
     assert done.returncode == 0 and done.stdout.count("CartPole-v1: 18 whole episodes") == 1, done.stderr
     assert rows_of(tmp_path / "shared.csv") == alone
     import imageio_ffmpeg
@@ -139,11 +139,14 @@ class Lasting(gymnasium.Env[Any, Any]):
 
 def test_each_simulator_plays_one_game_however_long() -> None:
     simulators = Simulators(SerialVectorEnv([Lasting] * 8))
-    policy = policy_for(Lasting.observation_space, Lasting.action_space, torch.Generator())
+    controller = make_baseline("random", simulators.observations, simulators.actions, 8)
     for block in range(3):
         first, _ = seeds(7, block)
         lengths = [(first + index) % 50 + 1 for index in range(6)]
-        games = play(policy, simulators, Rules(7, greedy=False, max_steps=30), block, 6)
+        round_ = Round(controller, simulators, max_steps=30, numbers=range(8 * block, 8 * block + 6))
+        round_.reset(first)
+        assert len(list(round_.steps())) == min(max(lengths), 30)
+        games = round_.episodes
         assert [game.number for game in games] == list(range(8 * block, 8 * block + 6))
         assert [game.length for game in games] == [min(length, 30) for length in lengths]
         assert [game.cut for game in games] == [length > 30 for length in lengths]

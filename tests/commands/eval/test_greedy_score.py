@@ -1,4 +1,4 @@
-"""The greedy score, that of an exported policy, can decide training; eval and the report say which they show."""
+"""The greedy score, that of an exported policy, is the default; eval and the report say which they show."""
 
 import json
 
@@ -25,12 +25,12 @@ TRAINING = """
 import json, gala_mpi
 given = dict(max_episode_steps=10, simulators=2, batch_steps=64, total_steps=192, eval_every=64, eval_episodes=4)
 runs = {
-    "greedy": gala_mpi.train("calm:Calm", **given, stop_at_return=-0.5, eval_greedy=True, out="greedy"),
-    "sampled": gala_mpi.train("calm:Calm", **given, stop_at_return=-0.5, out="sampled"),
-    "whole": gala_mpi.train("calm:Calm", **given, eval_greedy=True, out="whole"),
+    "greedy": gala_mpi.train("calm:Calm", **given, stop_at_return=-0.5, out="greedy"),
+    "sampled": gala_mpi.train("calm:Calm", **given, stop_at_return=-0.5, eval_greedy=False, out="sampled"),
+    "whole": gala_mpi.train("calm:Calm", **given, out="whole"),
 }
 found = {name: [score.mean_return for score in one.evaluations] for name, one in runs.items()}
-best = gala_mpi.evaluate("whole", "calm:Calm", policy="best", episodes=4, greedy=True).mean_return
+best = gala_mpi.evaluate("whole", "calm:Calm", policy="best", episodes=4).mean_return
 print(json.dumps(found | {"best": best, "steps": [one.total_steps for one in runs.values()]}))
 """
 
@@ -45,10 +45,14 @@ def test_the_greedy_score_decides_and_is_named(one_mpi, tmp_path, capsys, monkey
 
     monkeypatch.setattr(command, "Watchdog", lambda name: Patient())
     monkeypatch.syspath_prepend(tmp_path)
-    for kind, flags, tone in (("greedy", ["--greedy"], "good"), ("sampled", [], "bad")):
+    for kind, flags, tone in (
+        ("greedy", [], "good"),
+        ("greedy", ["--greedy"], "good"),
+        ("sampled", ["--no-greedy"], "bad"),
+    ):
         args = [str(tmp_path / kind), "--env", "calm:Calm", "--baseline", "0.3", *flags]
         assert command.run(args, Alone()) == 0
-        assert ("--greedy" in capsys.readouterr().out) == (kind == "sampled")
+        assert f"actions {kind}" in capsys.readouterr().out
         report = find(read_run(tmp_path / kind), kind)
         assert baselines.beats(report).tone == tone and f"{kind} actions" in baselines.beats(report).more
         assert f"{kind} actions" in verdicts.learned(report).more

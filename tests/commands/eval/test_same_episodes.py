@@ -4,7 +4,6 @@ import json
 import shutil
 import subprocess
 import threading
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,12 +12,11 @@ import numpy as np
 import pytest
 from conftest import ROOT
 from learned import Alone, Patient
+from played_by_ranks import played_by_ranks
 
 import gala_mpi
 from gala_mpi.commands.eval import command
 from gala_mpi.commands.eval.options import EvalOptions
-from gala_mpi.commands.eval.rank_evaluation import RankEvaluation
-from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.inference.estimates import Estimate
 from gala_mpi.inference.protocol import prepare
 from gala_mpi.inference.results import summarise
@@ -33,13 +31,7 @@ UNEQUAL = "were not the same"
 def difference(env, size=1, workers=0, **given):
     job = prepare(EvalOptions(env=env, baseline=SAME, episodes=11, **given))
     job = replace(job, config=replace(job.config, environment=replace(job.config.environment, workers=workers)))
-    played = []
-    for rank in range(size):
-        # Each rank is a new process, whatever was seeded here before.
-        seed_globals(0)
-        with closing(RankEvaluation(job.options, job, rank, size, Patient())) as evaluation:
-            played += evaluation.play()
-    first, second = summarise(job, [[game for own, game in played if own == player] for player in range(2)])
+    first, second = summarise(job, played_by_ranks(job, size))
     assert len(first.returns) == len(second.returns) == 11 and len(set(first.returns)) > 1
     return first.differences["0.0"]
 
@@ -66,8 +58,7 @@ def test_a_constant_equals_itself(env, given, caplog):
 @pytest.mark.parametrize(("start", "players"), [("3", [1]), ("{index}", [])])
 def test_players_spread_over_ranks_unless_simulators_know_their_index(start, players):
     job = prepare(EvalOptions(env="clocks:Anonymous", env_kwargs=(f"start={start}",), baseline=SAME, episodes=1))
-    with closing(RankEvaluation(job.options, job, 1, 2, Patient())) as evaluation:
-        assert [player for player, _ in evaluation.play()] == players
+    assert list(played_by_ranks(job, 2)[1].episodes) == players
 
 
 def test_so_it_does_on_a_solver(tmp_path, caplog):

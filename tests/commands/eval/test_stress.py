@@ -25,7 +25,7 @@ from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import UsageError
 from gala_mpi.inference.baselines import Baseline
 from gala_mpi.inference.disturbances import Disturbed
-from gala_mpi.storage.stress_tests import StressTest, read_test, write_stress_test
+from gala_mpi.inference.episodes import seeds
 
 RAMP = ["--env", "Ramp-v0", "--import", "ramps", "--episodes", "3", "--stress"]
 # Several simulators need no worker, which takes a second to start.
@@ -64,7 +64,7 @@ def test_each_disturbance_gives_its_known_return(evaluate):
         "actuators at 150 %": [1.5 * 9 + 10 + 10, 30],
         "episodes twice as long": [25 + 5 * 10, 40],
     }
-    assert "9 variants, about 300 more steps" in said.err
+    assert "9 further evaluation cases: about 300 more steps" in said.err
 
 
 def test_the_table_names_the_mildest_disturbance_that_puts_it_behind(evaluate):
@@ -153,7 +153,7 @@ def test_ranks_share_the_conditions_and_find_the_same(evaluate, one_mpi):
 
 def test_the_report_shows_a_runs_test_until_it_is_outdated_or_damaged(evaluate, once, tmp_path):
     run = shutil.copytree(learned_run(once), tmp_path / "run")
-    options = [run, "--greedy", "--episodes", "3", "--baseline", "random", "--stress", "--json"]
+    options = [run, "--episodes", "3", "--baseline", "random", "--stress", "--json"]
     found = conditions(evaluate(*options).out)
     assert found["actuators at 80 %"] == "the actions are discrete"
     findings = find(read_run(run), "run")
@@ -167,7 +167,7 @@ def test_the_report_shows_a_runs_test_until_it_is_outdated_or_damaged(evaluate, 
     assert "a pipe burst" in page([find(read_run(run), "run")])
     for change, words in [
         ({"checkpoints": "other"}, "has trained on"),
-        ({"format": 2}, "stress.json"),
+        ({"format": 99}, "stress.json"),
         ({"conditions": []}, "stress.json"),
         ({"players": ["one"]}, "stress.json"),
     ]:
@@ -208,7 +208,7 @@ def test_all_ranks_hear_of_a_refusal_on_rank_0(evaluate, monkeypatch, failing):
 
 
 def test_no_step_is_spent_on_longer_episodes_unless_a_limit_has_ended_one(evaluate):
-    assert "8 variants" in evaluate(*QUICK, "--stress", "--env-kwargs", "ends_after=3").err
+    assert "8 further evaluation cases" in evaluate(*QUICK, "--stress", "--env-kwargs", "ends_after=3").err
     cut = evaluate(*QUICK, "--stress", "--json", "--max-episode-steps", "2").out
     assert conditions(cut)["episodes twice as long"] == [16]
 
@@ -228,27 +228,19 @@ def test_a_failure_under_one_disturbance_is_told_and_the_others_are_played(evalu
     assert "Under no disturbance" not in said
 
 
-def test_a_restart_does_not_hide_a_failure(evaluate, monkeypatch, tmp_path):
-    def with_restarts(options):
-        job = prepare(options)
-        return replace(job, config=replace(job.config, environment=replace(job.config.environment, max_env_restarts=9)))
-
-    def bursts_once(self, action):
-        if action[0] == 6 and next(bursts, False):
+@pytest.mark.parametrize(("bursts", "outcome"), [(1, "better"), (2, "fails more often")])
+def test_a_restart_does_not_hide_a_failure(evaluate, monkeypatch, bursts, outcome):
+    def bursting(self, action):
+        if action[0] == 6 and self.np_random_seed == seeds(1, 0)[0] and next(left, False):
             raise OverflowError("the pipe has burst")
         return step(self, action)
 
-    prepare = command.prepare
     step = ramps.Ramp.step
-    bursts = iter([True])
-    tests = []
-    monkeypatch.setattr(command, "prepare", with_restarts)
-    monkeypatch.setattr(ramps.Ramp, "step", bursts_once)
-    monkeypatch.setattr("gala_mpi.inference.comparison.store_stress_test", lambda job, found, test: tests.append(test))
-    assert "With actuators at 150 %, an episode failed" in evaluate(*QUICK, "--stress").out
-    write_stress_test(tmp_path, "id", *tests)
-    (failed,) = (one for one in read_test(StressTest, tmp_path, "id").conditions if one.failure)
-    assert failed.returns == (30,)
+    left = iter([True] * bursts)
+    monkeypatch.setattr(ramps.Ramp, "step", bursting)
+    rows = json.loads(evaluate(*QUICK, "--baseline", "1", "--stress", "--json").out)["stress"]["conditions"]
+    (strongest,) = (row for row in rows if row["label"] == "actuators at 150 %")
+    assert (strongest["returns"], strongest["outcomes"]) == ([30, 7.5], [outcome])
 
 
 def test_a_sensor_too_large_for_fractions_is_not_taken_for_a_counter():
@@ -265,7 +257,7 @@ def test_a_sensor_that_is_steady_within_an_episode_gets_noise_by_all_episodes(ev
 
     def plan(*args):
         plans.append(make_plan(*args))
-        return replace(plans[0], variants=plans[0].variants[:1])
+        return replace(plans[0], cases=plans[0].cases[:1])
 
     step = ramps.Ramp.step
     make_plan = stress_command.make_plan
@@ -274,7 +266,7 @@ def test_a_sensor_that_is_steady_within_an_episode_gets_noise_by_all_episodes(ev
     monkeypatch.setattr(ramps.Ramp, "step", steady)
     monkeypatch.setattr(stress_command, "make_plan", plan)
     evaluate(*RAMP, "--baseline", "4", "--simulators", "2")
-    assert plans[0].variants[0].deviations == pytest.approx([0, np.std(shown[:15])])
+    assert plans[0].cases[0].deviations == pytest.approx([0, np.std(shown[:15])])
 
 
 def test_progress_does_not_count_the_episodes_of_baselines_as_those_of_a_policy(evaluate, monkeypatch):
