@@ -27,9 +27,12 @@ from gala_mpi.episode_means import WINDOW
 from gala_mpi.files import first_line, read_file, regular_file, sync_folder, write_file
 from gala_mpi.formats import NewerFormatError, check_format
 from gala_mpi.legacy.migration import CHECKPOINT_FORMAT, upgrade_settings, upgrade_tensors
+from gala_mpi.storage.comparable import task_of
 
 FOLDER = "checkpoints"
 BEST = "best.safetensors"
+# The best of a task that a resume has replaced by another, by the segment that wrote it.
+FORMER_BEST = "best-segment-{}.safetensors"
 # What the names of the policy's tensors begin with.
 PARAMETERS = "parameters."
 # Statistics that go with them.
@@ -228,7 +231,7 @@ def _unusable(path: Path, error: Exception) -> CheckpointError:
 
 
 class CheckpointFolder:
-    """The checkpoints of one rank: the last `keep` of them, and the best.
+    """The checkpoints of one rank: the last `keep` of them, and the best of each task that the run has had.
 
     Raises CheckpointError if its folder, or the one above, is a link: what is written here stays in the run's folder.
     """
@@ -264,13 +267,26 @@ class CheckpointFolder:
         write_file(mine, data)
         self._remove(path for path in self.newest_first()[self._keep :] if path != mine)
         if best and not superseded:
-            write_file(self.path / BEST, data)
+            self._replace_best(data, facts)
         return mine
 
     def save_best(self, tensors: Tensors, facts: Facts) -> None:
         """Write a checkpoint as the best one only. Raises OSError."""
         if not self._superseded(facts, self.path.iterdir()):
-            write_file(self.path / BEST, encode(tensors, facts))
+            self._replace_best(encode(tensors, facts), facts)
+
+    def _replace_best(self, data: bytes, facts: Facts) -> None:
+        """Write the best checkpoint. One of another task has not been beaten, so it is kept under another name."""
+        path = self.path / BEST
+        with contextlib.suppress(CheckpointError):
+            former = read_facts(path)
+            if task_of(former.config) != task_of(facts.config):
+                path.replace(self.path / FORMER_BEST.format(former.segment))
+        write_file(path, data)
+
+    def best_files(self) -> list[Path]:
+        """List the best checkpoints: the latest, and those of the tasks that the run had before a resume."""
+        return [*self.path.glob(BEST), *sorted(self.path.glob(FORMER_BEST.format("*")))]
 
     @staticmethod
     def _superseded(facts: Facts, here: Iterable[Path]) -> bool:
@@ -285,13 +301,13 @@ class CheckpointFolder:
 
     def best_return(self, largest_bytes: int, check: Callable[[Checkpoint], None]) -> float:
         """That of the best one; minus infinity if there is none that can be used. `check` raises CheckpointError."""
-        try:
-            checkpoint = read(self.path / BEST, largest_bytes)
-            check(checkpoint)
-        except CheckpointError:
-            return -math.inf
-        found = checkpoint.facts.best_return
-        return found if math.isfinite(found) else -math.inf
+        returns = []
+        for path in self.best_files():
+            with contextlib.suppress(CheckpointError):
+                checkpoint = read(path, largest_bytes)
+                check(checkpoint)
+                returns.append(checkpoint.facts.best_return)
+        return max(filter(math.isfinite, returns), default=-math.inf)
 
 
 def newest_first(paths: Iterable[Path]) -> list[Path]:

@@ -22,6 +22,7 @@ from gala_mpi.storage.checkpoint import (
 )
 from gala_mpi.storage.lease import End
 from gala_mpi.storage.run_folder import ranks_with_metrics, stored_rank_file
+from gala_mpi.storage.turns import LONGEST_INTERVAL_S
 
 ENDED = "ended, by a version that did not note how"
 # Each rank records the steps of all. So many are asked, as some may be lost.
@@ -72,20 +73,21 @@ def _resumed_steps(folder: Path, last: list[Facts]) -> int:
     newest = max(last, key=lambda facts: facts.update)
     if was_synchronous(newest):
         return newest.agent_steps * newest.size
-    oldest_s = max(facts.time_s for facts in last) - _outdated_s(newest)
+    oldest_s = max(facts.time_s for facts in last) - outdated_s(newest)
     own = {facts.rank: facts.agent_steps for facts in last if facts.time_s >= oldest_s or is_final(folder, facts)}
     return steps_of_checkpoints(own, max(facts.total_steps for facts in last), newest.size)
 
 
-def outdated_after_s(checkpoint_every_s: float) -> float:
+def outdated_after_s(checkpoint_every_s: float | None) -> float:
     """The training time by which a gossiping rank's checkpoint may lag the newest, and still be resumed."""
-    return max(OUTDATED_S, 2 * checkpoint_every_s)
+    return max(OUTDATED_S, 2 * (checkpoint_every_s or LONGEST_INTERVAL_S))
 
 
-def _outdated_s(facts: Facts) -> float:
-    with contextlib.suppress(KeyError, TypeError, ValueError):
+def outdated_s(facts: Facts) -> float:
+    """Return the training time by which other ranks' checkpoints may lag this one, and still count."""
+    with contextlib.suppress(KeyError, TypeError, AttributeError):
         if facts.config["exchange"]["exchange"] != "none":
-            return outdated_after_s(float(facts.config["record"]["checkpoint_every_s"]))
+            return outdated_after_s(facts.config["record"].get("checkpoint_every_s"))
     return math.inf
 
 

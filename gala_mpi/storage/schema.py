@@ -104,7 +104,7 @@ LEARNED = tuple(column.name for column in _OF_ALGORITHM)
 
 EVENTS = {
     "resumed": "this rank goes on with a run",
-    "checkpoint": "it has written one",
+    "checkpoint": "it has written one; of those at the default interval, one in 300 s is noted",
     "lost": "a rank has not been heard of for --neighbour-timeout-s",
     "back": "that rank is heard again",
     "env_restart": "a simulator has failed and is rebuilt (--max-env-restarts)",
@@ -334,7 +334,7 @@ READING = {
     ),
     "status_s": "a small part of an update. Bad: a tenth and more",
     "record_s": "a small part of an update. Bad: it jumps: the folder of the run is slow",
-    "checkpoint_s": "a small jump for each checkpoint. Bad: seconds for each: `--checkpoint-every-s` may be longer",
+    "checkpoint_s": "grows by up to 1 % of the time. Bad: much more, as on a slow file system",
     "length": "as the task has it. Bad: 1, or always the task's limit, for long",
     "resident_bytes": "levels off within minutes. Bad: it grows all the time",
     "shared_bytes": "levels off within minutes. Bad: it nears the size of `/dev/shm`",

@@ -10,6 +10,8 @@ import dataclasses
 import errno
 import logging
 import math
+import statistics
+from collections import deque
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -40,7 +42,7 @@ from gala_mpi.storage.checkpoint import (
 from gala_mpi.storage.comparable import environment_of, evaluates, task_of
 from gala_mpi.storage.resume import Resumption
 from gala_mpi.storage.run_folder import run_id_of
-from gala_mpi.storage.turns import next_turn_s, turn_s
+from gala_mpi.storage.turns import LONGEST_INTERVAL_S, checkpoint_interval_s, next_turn_s, turn_s
 
 if TYPE_CHECKING:
     from gala_mpi.gossip.exchange import Exchange
@@ -48,6 +50,8 @@ if TYPE_CHECKING:
     from gala_mpi.gossip.stream import Stream
     from gala_mpi.train.coordination.run_table import RunTable
 
+# The interval follows the median cost of this many checkpoints, which one stall of the disk does not move.
+TIMED_CHECKPOINTS = 5
 log = logging.getLogger(__name__)
 
 
@@ -86,13 +90,18 @@ class Identity:
 
 
 class Checkpointer:
-    """Writes this rank's checkpoints every `every_s` seconds; ranks do so one after the other, not all at once."""
+    """Writes this rank's checkpoints every `every_s` seconds, or with None as often as their cost allows.
+
+    Milestones are the first and the last checkpoint, and one every `every_s` or LONGEST_INTERVAL_S seconds. Only they
+    compete for the best: the maximum of a noisy mean over many more would flatter, and depend on the disk's speed.
+    """
 
     def __init__(
-        self, folder: CheckpointFolder, parts: Parts, identity: Identity, every_s: float, simulators: int = 1
+        self, folder: CheckpointFolder, parts: Parts, identity: Identity, every_s: float | None, simulators: int = 1
     ) -> None:
         self._folder, self._parts, self._identity, self._every_s = folder, parts, identity, every_s
-        self._next_s = -math.inf
+        self._next_s = self._next_milestone_s = -math.inf
+        self._costs_s: deque[float] = deque(maxlen=TIMED_CHECKPOINTS)
         self._best_return = -math.inf
         self._recent = RecentEpisodes(simulators)
         self._episodes = self._judged = 0
@@ -125,10 +134,30 @@ class Checkpointer:
         """Whether the interval has passed."""
         return time_s >= self._next_s
 
+    def milestone_due(self, time_s: float) -> bool:
+        """Whether a checkpoint at this time is a milestone by the clock."""
+        return time_s >= self._next_milestone_s
+
+    def schedule(self, time_s: float, cost_s: float) -> None:
+        """Choose the time of the next checkpoint, after one at `time_s` that has held up the rank for `cost_s`."""
+        if self._every_s is not None:
+            return
+        self._costs_s.append(cost_s)
+        interval_s = checkpoint_interval_s(statistics.median_low(self._costs_s), self._identity.size, self._nbytes())
+        # A rank's turn moves with the interval, and might otherwise come again at once.
+        self._next_s = min(self._next_turn_s(time_s + interval_s / 2, interval_s), self._next_milestone_s)
+
+    def _next_turn_s(self, time_s: float, interval_s: float) -> float:
+        # Ranks in step would each wait for all the others' checkpoints: there all write at once.
+        phase = 0.0 if self._parts.exchange.synchronous else self._identity.rank / self._identity.size
+        return next_turn_s(time_s, interval_s, phase)
+
+    def _nbytes(self) -> int:
+        return sum(values.nbytes for values in named_tensors(self._parts.flat, self._parts.algorithm).values())
+
     def turn_s(self, longest_s: float) -> float:
         """Seconds to this rank's turn at the start and at the end of a run, which are the same instant on all ranks."""
-        nbytes = sum(values.nbytes for values in named_tensors(self._parts.flat, self._parts.algorithm).values())
-        return turn_s(self._identity.rank, self._identity.size, nbytes, longest_s)
+        return turn_s(self._identity.rank, self._identity.size, self._nbytes(), longest_s)
 
     @property
     def finite(self) -> bool:
@@ -138,7 +167,9 @@ class Checkpointer:
         """
         return bool(self._parts.flat.data.isfinite().all())
 
-    def save(self, update: int, agent_steps: int, time_s: float, noise: torch.Tensor | None = None) -> Path | None:
+    def save(
+        self, update: int, agent_steps: int, time_s: float, noise: torch.Tensor | None = None, *, milestone: bool = True
+    ) -> Path | None:
         """Write a checkpoint, without the `noise` that is in the parameters; its path, if it is there.
 
         What cannot be written is a warning, tried again after the interval.
@@ -146,12 +177,11 @@ class Checkpointer:
         if not self.finite:
             return None
         identity = self._identity
-        # Ranks in step would each wait for all the others' checkpoints: there all write at once.
-        phase = 0.0 if self._parts.exchange.synchronous else identity.rank / identity.size
-        self._next_s = next_turn_s(time_s, self._every_s, phase)
+        if milestone:
+            self._next_s = self._next_milestone_s = self._next_turn_s(time_s, self._every_s or LONGEST_INTERVAL_S)
         mean, _, averaged = self._recent.means()[0]
         news = self._episodes > self._judged and averaged >= ENOUGH_EPISODES and not self._recent.provisional
-        best = news and mean > self._best_return and not evaluates(identity.config)
+        best = milestone and news and mean > self._best_return and not evaluates(identity.config)
         facts = self._facts(update, agent_steps, time_s, mean if best else self._best_return)
         try:
             self._check_whose_folder()
@@ -159,11 +189,10 @@ class Checkpointer:
         except OSError as error:
             if not self.failing:
                 log.warning(
-                    "%s: no checkpoint can be written (%s); retrying every %g s and at exit: free disk space, or "
+                    "%s: no checkpoint can be written (%s); it is tried again, also at exit: free disk space, or "
                     "restore the folder",
                     self._folder.path,
                     first_line(error),
-                    self._every_s,
                 )
             self.failing = True
             return None

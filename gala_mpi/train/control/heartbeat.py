@@ -24,7 +24,7 @@ from gala_mpi.train.coordination.handover import LOOK_EVERY_S
 from gala_mpi.train.rank import Rank
 from gala_mpi.user_code import PROGRESS
 
-# For so long an update is not checkpointed by the clock, nor abandoned by an algorithm that cannot keep its steps.
+# For this long an update is not abandoned by an algorithm that cannot keep its steps, nor checkpointed half learned.
 FINISH_WITHIN_S = 10.0
 LONG_UPDATE_S = 0.5
 
@@ -108,10 +108,10 @@ class Heartbeat:
         if is_long and may_save:
             # The scheduler may kill this rank before its step ends.
             urgent, self._saved_for_stop = stops and not self._saved_for_stop, stops
-            overdue = age_s >= FINISH_WITHIN_S and self._rank.checkpointer.due(now_s)
-            if self._saver.behind and (urgent or overdue or self._handover.blocked_s):
-                self._handover.blocked_s = 0.0
-                self._saver.save()
+            ends_soon = self._rank.position.learning and age_s < FINISH_WITHIN_S
+            due = self._rank.checkpointer.due(now_s) and not ends_soon
+            if self._saver.behind and (urgent or due):
+                self._saver.save(periodic=not urgent)
             # A rank that waits for others is between two steps of its update, or before its mix.
             if not self._rank.position.learning:
                 self._saver.sketch_if_due()

@@ -27,6 +27,7 @@ class Saver:
         self._saved_update = self._saved_absences = -1
         self._unrecorded: tuple[float, int, int, Mapping[str, SupportsFloat]] | None = None
         self._unannounced: Path | None = None
+        self._callbacks_s = 0.0
 
     def row_due(self) -> bool:
         """Whether the next update gets a row, asked before it begins. After a long one it will be long too."""
@@ -53,8 +54,8 @@ class Saver:
         self.sketch_if_due()
         self.flush_if_due()
         rank.parts.stopwatch.lap("record")
-        if rank.checkpointer.due(now_s) or rank.handover.blocked_s:
-            self.save()
+        if rank.checkpointer.due(now_s):
+            self.save(periodic=True)
             rank.parts.stopwatch.lap("checkpoint")
         self.announce()
 
@@ -80,21 +81,30 @@ class Saver:
         stepped = self._rank.handover.absences > self._saved_absences
         return self._position.update > self._saved_update or (self._steps_count and stepped)
 
-    def save(self) -> None:
-        """Write a checkpoint of the run as it is now."""
+    def save(self, *, periodic: bool = False) -> None:
+        """Write a checkpoint of the run as it is now. `periodic`: for no other reason than that it is due."""
         rank, position = self._rank, self._position
+        began_s = position.now_s()
+        milestone = not periodic or rank.checkpointer.milestone_due(began_s)
         with rank.limit(STUCK_FILES):
             # A run that goes on from a checkpoint then misses no row before it.
             self._tally.record()
             rank.journal.write(position.update)
             for file in rank.files:
                 file.flush()
-            if path := rank.checkpointer.save(position.update, position.agent_steps, position.now_s(), position.noise):
+            now_s = position.now_s()
+            path = rank.checkpointer.save(
+                position.update, position.agent_steps, now_s, position.noise, milestone=milestone
+            )
+            if path:
                 self._saved_update, self._saved_absences = position.update, rank.handover.absences
                 self._unannounced = path
-                rank.journal.log("checkpoint", f"of update {position.update}")
+                if milestone:
+                    rank.journal.log("checkpoint", f"of update {position.update}")
                 if rank.setup.comm.rank == 0 and (prediction := rank.parts.algorithm.prediction):
                     keep_prediction(rank.setup.info, prediction)
+        # A callback may copy each checkpoint elsewhere, which is a part of its cost.
+        rank.checkpointer.schedule(began_s, position.now_s() - began_s + self._callbacks_s)
 
     def save_in_turn(self) -> None:
         """The same where all ranks do so at once: one after the other, as nearly as they can without a message."""
@@ -109,4 +119,6 @@ class Saver:
         """Tell the callbacks of the newest checkpoint, once."""
         path, self._unannounced = self._unannounced, None
         if path is not None:
+            began_s = self._position.now_s()
             self._events.emit("on_checkpoint", path)
+            self._callbacks_s = self._position.now_s() - began_s
