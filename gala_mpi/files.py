@@ -9,6 +9,7 @@ import os
 import stat
 import uuid
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
@@ -38,14 +39,17 @@ def read_file(path: Path, largest_bytes: int) -> bytes:
         return file.read(os.fstat(file.fileno()).st_size)
 
 
-def write_file(path: Path, data: bytes) -> None:
-    """Give `path` its content at once: it is on the disk before it has the name. Raises OSError."""
-    _write(path, data, lambda scratch: scratch.replace(path))
+def write_file(path: Path, data: bytes, *, private: bool = False) -> None:
+    """Give `path` its content at once: it is on the disk before it has the name. Raises OSError.
+
+    Only its owner may read a `private` file.
+    """
+    _write(path, data, lambda scratch: scratch.replace(path), private)
 
 
-def write_new_file(path: Path, data: bytes) -> None:
+def write_new_file(path: Path, data: bytes, *, private: bool = False) -> None:
     """The same, of a file that must not be there yet, else FileExistsError."""
-    _write(path, data, lambda scratch: give_new_name(scratch, path))
+    _write(path, data, lambda scratch: give_new_name(scratch, path), private)
 
 
 def give_new_name(scratch: Path, path: Path) -> None:
@@ -63,11 +67,11 @@ def give_new_name(scratch: Path, path: Path) -> None:
         scratch.unlink()
 
 
-def _write(path: Path, data: bytes, name: Callable[[Path], object]) -> None:
+def _write(path: Path, data: bytes, name: Callable[[Path], object], private: bool) -> None:
     # A name of its own: what a killed writer left, or another that writes the same just now, is nobody's obstacle.
     scratch = path.with_name(f"{path.name}.{uuid.uuid4().hex[:12]}.tmp")
     try:
-        with scratch.open("xb") as file:
+        with open(scratch, "xb", opener=partial(os.open, mode=0o600 if private else 0o666)) as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())

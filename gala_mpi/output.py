@@ -20,6 +20,8 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any, TextIO
 
+from gala_mpi.warning_log import Listener, note_printed
+
 # A reader that is there but does not read (a pager, a terminal that is held) is waited for so long, once.
 PATIENCE_S = 10.0
 PIECE_BYTES = 4096
@@ -51,7 +53,10 @@ def log_as(rank: int, size: int) -> None:
     if _guests:
         _guests[-1].setFormatter(logging.Formatter(layout))
     else:
+        listeners = [handler for handler in logging.root.handlers if isinstance(handler, Listener)]
         logging.basicConfig(format=layout, stream=stderr(), force=True)
+        for listener in listeners:
+            logging.root.addHandler(listener)
 
 
 @contextlib.contextmanager
@@ -75,12 +80,14 @@ def event(kind: str, ranks: Sequence[int] | None = None) -> dict[str, Any]:
 
 def say(text: str) -> None:
     """Print to standard output, at once."""
+    note_printed(text)
     with contextlib.suppress(OSError, ValueError):
         print(f"{text}\n", end="", file=stdout(), flush=True)
 
 
 def complain(text: str) -> None:
     """Print to standard error, at once."""
+    note_printed(text)
     # With its end in one piece: launchers join the lines of several ranks.
     with contextlib.suppress(OSError, ValueError):
         print(f"{text}\n", end="", file=stderr(), flush=True)

@@ -9,8 +9,10 @@ from collections.abc import Iterable, Iterator
 import numpy as np
 import pandas as pd
 
+from gala_analysis.progress import warn
 from gala_analysis.runs import Run
 from gala_mpi.storage.growing_file import left_open
+from gala_mpi.storage.late_warnings import read_late_warnings
 from gala_mpi.units import count_of
 
 COLUMNS = ["begin_s", "end_s", "rank", "kind", "what"]
@@ -70,6 +72,7 @@ def events(run: Run) -> tuple[pd.DataFrame, pd.DataFrame]:
     losses = list(lost(run, apart_s))
     losses += list(lost_within_updates(run, notes, losses))
     found += [*starts(run), *silent(run, alive, notes), *losses, *of_hosts(run, apart_s), *noted(notes)]
+    found += late_warnings(run, notes)
     table = pd.DataFrame(found, columns=COLUMNS).sort_values(["begin_s", "rank"], kind="stable", ignore_index=True)
     return table, alive
 
@@ -234,6 +237,14 @@ def of_hosts(run: Run, apart_s: float) -> Iterator[Event]:
             found = stretches(holds.to_numpy(), np.arange(len(rows)), time_s, time_s, holds)
             for _, _, begin_s, end_s, _ in joined(found, apart_s):
                 yield begin_s, end_s, rank, kind, f"{what} on its host {node}".rstrip()
+
+
+def late_warnings(run: Run, notes: pd.DataFrame) -> Iterator[Event]:
+    """Yield the warnings that are stored beside the metrics, at the time of the last event of their segment."""
+    ends_s = notes.groupby("segment")["time_s"].max()
+    for segment, rank, text in read_late_warnings(run.folder, warn):
+        time_s = float(ends_s.get(segment, 0.0))
+        yield time_s, time_s, rank, "warning", text
 
 
 def noted(notes: pd.DataFrame) -> Iterator[Event]:

@@ -11,7 +11,7 @@ import json
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -20,10 +20,12 @@ import h5py
 import numpy as np
 import pandas as pd
 
+from gala_analysis.private_values import without_values
 from gala_analysis.progress import Progress, warn
 from gala_analysis.rank_file import piece_of
 from gala_mpi.legacy.metrics_names import OLD_METRICS, old_metrics_name
 from gala_mpi.legacy.migration import upgrade_settings
+from gala_mpi.storage.private_values import Redactor
 from gala_mpi.storage.reader import TYPES, DamagedError, RunError, lengths_of, read_file
 from gala_mpi.storage.segments import NAMED, Segment, segments_of
 
@@ -36,10 +38,11 @@ WRITERS = {"neighbours": "receiver", "events": "writer"}
 
 @dataclass(frozen=True)
 class Run:
-    """A run: what its files share, and its segments in order."""
+    """A run: what its files share, and its segments in order. `redact` removes its private values from a text."""
 
     folder: Path
     segments: list[Segment]
+    redact: Redactor = field(default_factory=Redactor, repr=False, compare=False)
 
     @property
     def run_id(self) -> str:
@@ -178,6 +181,8 @@ class Run:
                     warn(str(error))
                     return
                 progress.read(len(frame))
+                if "text" in frame and len(frame):
+                    frame["text"] = frame["text"].map(self.redact)
                 if filters:
                     stays = self.stays(rank, index, frame)
                     # One from within a rollout has the number of the update before, but its instant comes again.
@@ -209,14 +214,14 @@ class Run:
 
         It is that of the last segment, or of the one of this number. The preset is the last that a start has named.
         """
-        field = name.lstrip("-").replace("-", "_")
-        if field == "preset" and segment is None:
+        key = name.lstrip("-").replace("-", "_")
+        if key == "preset" and segment is None:
             named = (self.setting(name, one.number) for one in reversed(self.segments))
             return next((preset for preset in named if preset != "None"), "None")
         config = next((one.config for one in self.segments if one.number == segment), self.config)
         for section in _sections(config):
-            if isinstance(section, dict) and field in section:
-                return str(section[field])
+            if isinstance(section, dict) and key in section:
+                return str(section[key])
         raise RunError(f"{self.folder}: has no setting {name!r}; expected one such as exchange or learning-rate")
 
     def number(self, name: str, segment: int | None = None) -> float:
@@ -265,7 +270,7 @@ def _sections(config: dict[str, Any]) -> Iterator[Any]:
 def read_run(folder: Path | str) -> Run:
     """The run in `folder`. Raises RunError if there is none, or one that cannot be read."""
     folder = Path(folder)
-    run = Run(folder, segments_of(folder, warn))
+    run = Run(folder, *without_values(folder, segments_of(folder, warn)))
     if names := list(itertools.islice(run.missing, NAMED + 1)):
         more = " and others" if len(names) > NAMED else ""
         warn(f"{folder}: no file {', '.join(names[:NAMED])}{more}")

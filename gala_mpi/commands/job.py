@@ -20,6 +20,7 @@ from gala_mpi.errors import UsageError
 from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_ERROR
 from gala_mpi.mpi.collective import RankFailureError
 from gala_mpi.user_code import let_go, log_error
+from gala_mpi.warning_log import keep_for_next_log
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -123,6 +124,7 @@ def _look_ahead(command: str) -> None:
     for warning in filter(None, (small, barred)):
         if libraries.rank_here(launched, os.environ) == 0:
             output.complain(f"gala-mpi {command}: warning: {warning}")
+            keep_for_next_log(warning)
 
 
 @contextlib.contextmanager

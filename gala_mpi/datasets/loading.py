@@ -17,6 +17,7 @@ from gala_mpi.datasets.windows import episode_with_windows, file_with_windows, h
 from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.files import first_line
+from gala_mpi.storage.private_values import read_key
 from gala_mpi.storage.reader import UNREADABLE
 from gala_mpi.storage.transitions import FOLDER, Stored, examine, transition_files
 
@@ -106,7 +107,8 @@ def load(source: Path, spaces: Spaces, most: int, environment: EnvironmentConfig
 
 
 def _warn_of_origins(source: Path, origins: Iterable[Origin | None], own: Origin) -> None:
-    differences = (difference for origin in origins if origin for difference in own.differences(origin))
+    key = read_key(run_of(source))
+    differences = (difference for origin in origins if origin for difference in own.differences(origin, key))
     if named := "; ".join(dict.fromkeys(differences)):
         found = f"{source} has transitions from other settings of the environment ({named})"
         log.warning("--replay-from: %s; if its dynamics or rewards differ, leave it out", found)

@@ -28,10 +28,11 @@ from gala_mpi.datasets.minari_reader import (
     MAX_ACTION_CHANGE,
     without_file_locks,
 )
-from gala_mpi.datasets.origin import Origin
+from gala_mpi.datasets.origin import Origin, without_values
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.datasets.windows import episode_starts
 from gala_mpi.envs.spaces import Array, Observations, Space
+from gala_mpi.storage.private_values import new_key, read_key
 from gala_mpi.storage.transitions import Stored, examine, transition_files
 
 AUTHOR = "gala-mpi"
@@ -52,7 +53,8 @@ def write_dataset(run: Path, folder: Path) -> tuple[int, int]:
         raise ValueError(f"{folder} holds another dataset; choose another --out")
     own = Spaces.read(files[-1].about).plain
     observed = with_stored_keys(own.observations.space)
-    environments = list(dict.fromkeys(file.about.get("environment") for file in files))
+    key = read_key(run) or new_key()
+    environments = list(dict.fromkeys(without_values(file.about.get("environment"), key) for file in files))
     metadata = {
         "dataset_id": _dataset_id(folder),
         "minari_version": minari.__version__,

@@ -10,10 +10,11 @@ from typing import Any
 import gymnasium
 
 from gala_mpi.config import EnvironmentConfig
-from gala_mpi.config.keywords import has_placeholder, keyword
+from gala_mpi.config.keywords import keyword
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
 from gala_mpi.storage.comparable import TASK, VARIATIONS
+from gala_mpi.storage.private_values import conceal, digest, is_digest, new_key, parse_value
 
 # These arguments change neither dynamics nor rewards.
 HARMLESS = ("render_mode", "max_episode_steps")
@@ -22,7 +23,11 @@ DAMAGED = (ValueError, TypeError, LookupError, AttributeError, ConfigError)
 
 @dataclass(frozen=True)
 class Origin:
-    """The settings that made some transitions. `entry_point` is another name of `env`, where a dataset gives one."""
+    """The settings that made some transitions. `entry_point` is another name of `env`, where a dataset gives one.
+
+    The values of `keywords` and `conditions` are digests, unless they are of a configuration, of a foreign dataset, or
+    of transitions before format 2.
+    """
 
     env: str
     keywords: dict[str, Any] = field(default_factory=dict)
@@ -40,7 +45,7 @@ class Origin:
 
     @classmethod
     def read(cls, environment: Any) -> Origin | None:
-        """Read what `environment_of` gave for a file of transitions. Returns None if that is missing or damaged."""
+        """Read what `describe_environment` gave for a file of transitions; None if that is missing or damaged."""
         try:
             values = json.loads(environment)
             variations = values[-1] if isinstance(values[-1], dict) else {}
@@ -50,11 +55,7 @@ class Origin:
 
     @classmethod
     def _of_settings(cls, settings: dict[str, Any]) -> Origin:
-        # A placeholder differs by simulator, so it stays text.
-        keywords = {
-            keyword(text)[0]: text.partition("=")[2] if has_placeholder(text) else keyword(text)[1]
-            for text in settings["env_kwargs"]
-        }
+        keywords = {keyword(text)[0]: parse_value(text.partition("=")[2]) for text in settings["env_kwargs"]}
         wrappers = tuple(map(str, settings["wrapper"]))
         return cls(
             str(settings["env"]),
@@ -76,8 +77,11 @@ class Origin:
         except DAMAGED:
             return None
 
-    def differences(self, other: Origin) -> Iterator[str]:
-        """Yield a phrase for each setting that may give `other` different dynamics or rewards."""
+    def differences(self, other: Origin, key: bytes | None = None) -> Iterator[str]:
+        """Yield a phrase for each setting that may give `other` different dynamics or rewards.
+
+        Without the `key` of its digests, a digest cannot be told from a value. No phrase shows a value.
+        """
         if not _same_name(self.env, other.env) and self.env != other.entry_point:
             yield f"--env is {other.env} there, but {self.env} here"
             return
@@ -86,17 +90,23 @@ class Origin:
         own = defaults | self.keywords
         theirs = defaults | other.keywords
         for name in theirs | own:
-            here, there = (_as_json(one[name]) if name in one else "not given" for one in (own, theirs))
-            if name not in HARMLESS and here != there and own.get(name, here) != theirs.get(name, there):
-                yield f"--env-kwargs {name} is {there:.80} there, but {here:.80} here"
+            if name in HARMLESS:
+                continue
+            if (name in own) != (name in theirs):
+                yield f"--env-kwargs {name} is given only {'here' if name in own else 'there'}"
+            elif _differ(name, own[name], theirs[name], key):
+                yield f"--env-kwargs {name} differs"
         if len(self.wrappers) != len(other.wrappers) or not all(map(_same_name, self.wrappers, other.wrappers)):
             here, there = (", ".join(one.wrappers) or "not given" for one in (self, other))
             yield f"--wrapper is {there} there, but {here} here"
         if self.command != other.command:
             yield f"--env-command is {other.command!r} there, but {self.command!r} here"
-        if set(self.conditions) != set(other.conditions):
-            here, there = (" ".join(one.conditions) or "not given" for one in (self, other))
-            yield f"--condition is {there:.80} there, but {here:.80} here"
+        own, theirs = (_by_name(one.conditions) for one in (self, other))
+        for name in theirs | own:
+            if (name in own) != (name in theirs):
+                yield f"--condition {name} is given only {'here' if name in own else 'there'}"
+            elif _differ(name, own[name], theirs[name], key):
+                yield f"--condition {name} differs"
         if self.disturb != other.disturb:
             yield f"--disturb is given only {'here' if self.disturb else 'there'}"
 
@@ -108,11 +118,11 @@ class Origin:
             raise ValueError("it has a --wrapper")
         if self.disturb or self.conditions:
             raise ValueError("it was recorded under --disturb or --condition")
-        if any(isinstance(value, str) and has_placeholder(value) for value in self.keywords.values()):
-            raise ValueError("its --env-kwargs differ by simulator")
+        if self.keywords:
+            raise ValueError("it would show the values of --env-kwargs")
         limit: dict[str, Any] = {"max_episode_steps": self.max_episode_steps} if self.max_episode_steps else {}
         try:
-            return gymnasium.make(self.env, **self.keywords | limit)
+            return gymnasium.make(self.env, **limit)
         except Exception as error:
             raise ValueError(f"{self.env} cannot be made here ({first_line(error)})") from error
 
@@ -122,9 +132,26 @@ def _same_name(one: str, other: str) -> bool:
     return one in (other, other.rpartition(":")[2]) or other == one.rpartition(":")[2]
 
 
-def _as_json(value: Any) -> str:
-    """Return the value as an EnvSpec stores it, in which tuples are lists."""
+def _by_name(conditions: tuple[str, ...]) -> dict[str, Any]:
+    return {name: parse_value(text) for name, _, text in (one.partition("=") for one in conditions)}
+
+
+def _differ(name: str, one: Any, other: Any, key: bytes | None) -> bool:
+    """Whether two values, each of which may be a digest, are known to differ."""
+    if key is None and is_digest(one) != is_digest(other):
+        return False
+    key = key or new_key()
+    return digest(name, one, key) != digest(name, other, key)
+
+
+def without_values(environment: Any, key: bytes) -> str | None:
+    """Put digests into what `describe_environment` gave for transitions before format 2. None if that is damaged."""
     try:
-        return json.dumps(value)
-    except TypeError:
-        return repr(value)
+        values = json.loads(environment)
+        place = TASK.index("env_kwargs")
+        values[place] = [conceal(text, key) for text in values[place]]
+        if isinstance(variations := values[-1], dict) and "condition" in variations:
+            variations["condition"] = [conceal(text, key) for text in variations["condition"]]
+    except DAMAGED:
+        return None
+    return json.dumps(values)

@@ -12,7 +12,8 @@ from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.transitions import Transcriber
 from gala_mpi.errors import ConfigError, UsageError, reaching
 from gala_mpi.files import first_line
-from gala_mpi.storage.comparable import environment_of
+from gala_mpi.storage.comparable import describe_environment
+from gala_mpi.storage.private_values import concealed, key_for
 from gala_mpi.storage.run_folder import holds_a_run
 from gala_mpi.storage.transitions import FOLDER, Rows, TransitionFile
 
@@ -35,8 +36,11 @@ def record(config: TrainConfig, simulators: Simulators, folder: Path, segment: i
     """A new file in `folder` that gets those transitions. The caller flushes and closes it. Raises UsageError."""
     assert simulators.transcriber is not None
     spaces = Spaces.of(simulators)
-    about = spaces.described | {"environment": environment_of(config.as_played().as_dict())}
+    settings = config.as_played().as_dict()
     try:
+        folder.mkdir(parents=True, exist_ok=True)
+        environment = concealed(settings, key_for(folder, settings))["environment"]
+        about = spaces.described | {"environment": describe_environment(environment)}
         file = TransitionFile(folder, segment, rank, spaces.row, about, config.record.flush_every_s)
     except OSError as error:
         remedy = "free disk space, or choose another folder"

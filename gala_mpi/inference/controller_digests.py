@@ -23,11 +23,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from gala_mpi.envs.closures import closure_of
 from gala_mpi.envs.controllers import Controller, find_controller, instantiate
 from gala_mpi.envs.corrected import SETTING
 from gala_mpi.envs.seeding import save_globals, seed_globals
-from gala_mpi.storage.controller_file import read_digests
+from gala_mpi.errors import ConfigError
+from gala_mpi.storage.controller_file import CONTROLLER_FILE, read_digests
 
 # They end cycles, and bound the work for an object that holds a whole model.
 DEEPEST = 12
@@ -36,7 +36,6 @@ MOST_VALUES = 100_000
 DIGITS = 10
 MOST_NAMED = 3
 INSTALLED = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
-log = logging.getLogger(__name__)
 
 
 def digests_of(name: str) -> dict[str, str]:
@@ -56,18 +55,19 @@ def edited_parts(stored: dict[str, str], now: dict[str, str]) -> list[str]:
     return [part for part, digest in now.items() if stored.get(part, digest) != digest]
 
 
-def check_unedited(run: Path, name: str, warn: Callable[[str], None] = log.warning) -> dict[str, str]:
-    """Warn if the base controller is not the one that the run has trained with; returns its digests.
+def check_unedited(run: Path, name: str, warn: Callable[[str], None] | None = None) -> dict[str, str]:
+    """Return the digests of the base controller, if it is the one that the run has trained with.
 
-    Raises ConfigError if it cannot be made, and UsageError if the run's record cannot be read.
+    Raises ConfigError if it is not or cannot be made, and UsageError if the run's record cannot be read.
     """
     stored = read_digests(run)
     now = digests_of(name)
     if edited := edited_parts(stored, now):
         parts = ", ".join(edited[:MOST_NAMED]) + (", ..." if len(edited) > MOST_NAMED else "")
-        warn(
-            f"--base-controller {name} has changed since the run last trained ({parts}), but the policy has learned "
-            "to correct the old one; restore it, or train again"
+        raise ConfigError.because(
+            SETTING,
+            f"{name} has changed since the run last trained ({parts}), but the policy has learned to correct the old "
+            f"one; restore it, or train a new run; if it acts exactly as before, delete {run / CONTROLLER_FILE}",
         )
     return now
 
@@ -155,12 +155,21 @@ class _Parts:
         self._add(f"the defaults of {function.__name__}()", [function.__defaults__, function.__kwdefaults__])
         names = sorted(set(_names(function.__code__)))
         used = {name: function.__globals__[name] for name in names if name in function.__globals__}
-        for name, value in (used | closure_of(function)).items():
+        for name, value in (used | _closure_variables(function)).items():
             if isinstance(value, ModuleType) and self._is_own(value):
                 for attribute in filter(vars(value).__contains__, names):
                     self._add(f"{name}.{attribute}", vars(value)[attribute])
             elif not name.startswith("__"):
                 self._add(name, value)
+
+
+def _closure_variables(function: FunctionType) -> dict[str, Any]:
+    variables = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        # A cell is empty until its variable is assigned.
+        with contextlib.suppress(ValueError):
+            variables[name] = cell.cell_contents
+    return variables
 
 
 def _attributes(value: Any) -> Mapping[str, Any]:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from gala_mpi.config import EnvironmentConfig, Repeated, TrainConfig
 from gala_mpi.config.action_changes import changes_in_words, same_changes
+from gala_mpi.config.keywords import merged_keywords
 from gala_mpi.config.marks import Positional
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.storage.run_folder import trained_config
@@ -146,14 +147,13 @@ def _environment(options: RunOptions, trained: EnvironmentConfig) -> Environment
         env = _kind_of(trained).canonical_name(env)
     same = _stands_for(env, trained.env)
     if not same and provided(env) and trained.env_kwargs and not options.env_kwargs:
-        log.warning("%s is not the run's %s, so it does not get %s", env, trained.env, " ".join(trained.env_kwargs))
-    arguments = (*(trained.env_kwargs if same else ()), *options.env_kwargs)
+        log.warning("%s is not the run's %s, so it does not get %s", env, trained.env, ", ".join(trained.keywords))
     # A task file's path has other spellings in other folders.
     keeps_conditions = same or (trained.is_task_file and Path(env).name == Path(trained.env).name)
     return replace(
         trained,
         env=env,
-        env_kwargs=tuple({text.partition("=")[0]: text for text in arguments}.values()),
+        env_kwargs=merged_keywords(trained.env_kwargs if same else (), options.env_kwargs),
         condition=trained.condition if keeps_conditions else (),
         unseen_condition=trained.unseen_condition if keeps_conditions else (),
         import_=options.import_ or trained.import_,

@@ -28,6 +28,7 @@ from gala_mpi.files import first_line, read_file, regular_file, sync_folder, wri
 from gala_mpi.formats import NewerFormatError, check_format
 from gala_mpi.legacy.migration import CHECKPOINT_FORMAT, upgrade_settings, upgrade_tensors
 from gala_mpi.storage.comparable import task_of
+from gala_mpi.storage.private_values import concealed, plain_arguments, read_key
 
 FOLDER = "checkpoints"
 BEST = "best.safetensors"
@@ -209,7 +210,7 @@ def read(path: Path, largest_bytes: int) -> Checkpoint:
         facts, tensors = decode(read_file(path, largest_bytes))
     except (OSError, ValueError) as error:
         raise _unusable(path, error) from error
-    return Checkpoint(facts, tensors, path)
+    return Checkpoint(_with_digests(facts, path), tensors, path)
 
 
 def read_facts(path: Path) -> Facts:
@@ -220,9 +221,16 @@ def read_facts(path: Path) -> Facts:
             length = int.from_bytes(file.read(8), "little")
             if length > LARGEST_HEADER_BYTES:
                 raise ValueError(NO_CHECKPOINT)
-            return Facts.from_json(_metadata(file.read(length))["facts"])
+            return _with_digests(Facts.from_json(_metadata(file.read(length))["facts"]), path)
     except (OSError, KeyError, TypeError, ValueError, RecursionError) as error:
         raise _unusable(path, error) from error
+
+
+def _with_digests(facts: Facts, path: Path) -> Facts:
+    """Make the settings of a checkpoint from before format 5 comparable with those of a later resume of its run."""
+    if plain_arguments(facts.config) and (key := read_key(path.parent.parent.parent)) is not None:
+        return dataclasses.replace(facts, config=concealed(facts.config, key))
+    return facts
 
 
 def _unusable(path: Path, error: Exception) -> CheckpointError:

@@ -40,10 +40,20 @@ def task_of(config: dict[str, Any]) -> str:
 
 
 def environment_of(config: dict[str, Any]) -> str:
-    """The settings that returns depend on: those of one task cannot be compared with those of another."""
+    """What must be equal for the returns of two starts of one run to be comparable."""
     environment = config.get("environment")
     if not isinstance(environment, dict):
         return "[]"
+    # A resume may name a task file by another path, and has compared its content.
+    if str(environment.get("env")).lower().endswith(".toml"):
+        environment = environment | {"env": "a task file"}
+    if isinstance(arguments := environment.get("env_kwargs"), list | tuple):
+        environment = environment | {"env_kwargs": sorted(arguments, key=lambda text: str(text).partition("=")[0])}
+    return describe_environment(environment)
+
+
+def describe_environment(environment: dict[str, Any]) -> str:
+    """Return the settings that returns depend on, of the section [environment], as transitions store them."""
     # The metrics of the first release lack these.
     environment = {"env_kwargs": [], "wrapper": []} | environment
     values: list[object] = [environment.get(name) for name in task_settings(str(environment.get("env")))]

@@ -73,7 +73,7 @@ def _resumed_steps(folder: Path, last: list[Facts]) -> int:
     newest = max(last, key=lambda facts: facts.update)
     if was_synchronous(newest):
         return newest.agent_steps * newest.size
-    oldest_s = max(facts.time_s for facts in last) - outdated_s(newest)
+    oldest_s = max(facts.time_s for facts in last) - _outdated_s(newest)
     own = {facts.rank: facts.agent_steps for facts in last if facts.time_s >= oldest_s or is_final(folder, facts)}
     return steps_of_checkpoints(own, max(facts.total_steps for facts in last), newest.size)
 
@@ -83,8 +83,7 @@ def outdated_after_s(checkpoint_every_s: float | None) -> float:
     return max(OUTDATED_S, 2 * (checkpoint_every_s or LONGEST_INTERVAL_S))
 
 
-def outdated_s(facts: Facts) -> float:
-    """Return the training time by which other ranks' checkpoints may lag this one, and still count."""
+def _outdated_s(facts: Facts) -> float:
     with contextlib.suppress(KeyError, TypeError, AttributeError):
         if facts.config["exchange"]["exchange"] != "none":
             return outdated_after_s(facts.config["record"].get("checkpoint_every_s"))

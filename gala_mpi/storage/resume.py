@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.mpi.collective import on_all_ranks
@@ -35,6 +34,7 @@ from gala_mpi.storage.checkpoint import (
 )
 from gala_mpi.storage.comparable import task_of
 from gala_mpi.storage.outcome import is_final, shares_budget, steps_of_checkpoints, was_synchronous
+from gala_mpi.storage.private_values import SETTINGS, concealed, new_key
 from gala_mpi.storage.run_folder import LEFT_OUT
 
 if TYPE_CHECKING:
@@ -295,23 +295,35 @@ def _fixed(name: str, before: object, now: object, run: Path) -> ConfigError:
 
 
 def check_algorithm(before: str, now: str, run: Path) -> None:
-    """Raise ConfigError if the run's networks are of no use to the algorithm that would resume it."""
-    if spec_for(before).family != spec_for(now).family:
+    """Raise ConfigError if another algorithm would resume the run, whose settings were not made for it."""
+    if before != now:
         raise _fixed("algorithm", before, now, run)
 
 
 def check_changes(before: TrainConfig, now: TrainConfig, run: Path) -> list[str]:
     """A line for each setting that is no longer as it was in the run. Raises ConfigError for one that must be."""
     lines = []
-    for section, old in before.as_dict().items():
-        new = _as_chosen(now.as_dict()[section])
+    key = new_key()
+    earlier = concealed(before.as_dict(), key)
+    present = concealed(now.as_dict(), key)
+    # A task file may be named by another path. Its kind compares the content.
+    is_task_file = before.environment.is_task_file and now.environment.is_task_file
+    for section, old in earlier.items():
+        new = _as_chosen(present[section])
         for name, value in _as_chosen(old).items():
-            if name in LEFT_OUT or new[name] == value:
+            if name in LEFT_OUT or new[name] == value or (name == "env" and is_task_file):
                 continue
             if name in FIXED:
                 raise _fixed(name, value, new[name], run)
             meaning = MEANING.get(name, OTHER_TASK if section == "environment" else "applies from now on")
-            lines.append(f"changed: --{name.replace('_', '-')} from {value} to {new[name]}: {meaning}")
-    if task_of(before.as_dict()) != task_of(now.as_dict()) and lines:
-        lines.append("returns are now scored differently, so the best checkpoint is chosen anew and will be replaced")
+            how = _changed_keys(value, new[name]) if name in SETTINGS else f"from {value} to {new[name]}"
+            if how:
+                lines.append(f"changed: --{name.replace('_', '-')} {how}: {meaning}")
+    if task_of(earlier) != task_of(present) and lines:
+        lines.append("returns are now scored differently, so a new best checkpoint is chosen; the old one is kept")
     return lines
+
+
+def _changed_keys(before: Sequence[str], now: Sequence[str]) -> str:
+    """Name the arguments that were added, dropped or changed, without their private values."""
+    return ", ".join(sorted({text.partition("=")[0] for text in set(before) ^ set(now)}))

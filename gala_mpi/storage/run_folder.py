@@ -2,10 +2,14 @@
 
     run.json                its id, and the format of the folder
     config.toml             the effective configuration; config.1.toml and so on of each later start, a segment
+    digest.key              keys the digests of --env-kwargs, if there are any (see `private_values`)
     spaces.json             the environment's spaces and their layout (see `spaces_file`)
     signals.json            names, units and the control period, if the environment declares any (see `signals`)
     controller.json         digests of the base controller, if there is one (see `controller_file`)
     prediction.json         real steps and what a model had predicted, if the learner has one (see `prediction`)
+    fall.json               whether its returns fell at the end (see `fall`)
+    solver-steps/           the steps at which an FMU has converged
+    warnings/               those that came after a rank had closed its metrics (see `late_warnings`)
     .warned-of-*            empty; made by the first rank of a start that gives some warning
     lease.json              whether it goes on (see `lease`)
     rank-00000.h5           metrics of rank 0; segment-1/rank-00000.h5 and so on of each later segment
@@ -23,7 +27,7 @@ import re
 import tomllib
 import uuid
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -44,6 +48,7 @@ from gala_mpi.legacy.migration import (
 )
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.lease import LEASE_FILE, End, HeldError, LeaseError, check_free, write_lease
+from gala_mpi.storage.private_values import KEY_FILE, key_for, new_key, plain_arguments
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -58,7 +63,9 @@ SEGMENT_OF = re.compile(
     r"segment-(?P<folder>\d{1,9})(?:-update-\d{1,18}\.safetensors|-rank-\d{5,9}\.h5)?"
 )
 LAST_SEGMENT = 10**9 - 1
-SCRATCH = re.compile(r"(?:(?:config(?:\.\d{1,9})?\.toml|lease\.json|run\.json)\.[0-9a-f]{12}|rank-\d{5,9}\.h5)\.tmp")
+SCRATCH = re.compile(
+    r"(?:(?:config(?:\.\d{1,9})?\.toml|lease\.json|run\.json|digest\.key)\.[0-9a-f]{12}|rank-\d{5,9}\.h5)\.tmp"
+)
 A_RUN = "the folder of a run"
 
 
@@ -74,6 +81,8 @@ class RunInfo:
     segment: int
     before: End
     """How the segment before, if any, has ended."""
+    key: bytes = field(default_factory=new_key, repr=False)
+    """Keys the digests that stand for private values in the run's files."""
 
 
 def config_file(folder: Path, segment: int) -> Path:
@@ -135,9 +144,14 @@ def reopen_run(config: TrainConfig, comm: Intracomm) -> RunInfo:
 def complete_config(config: TrainConfig, info: RunInfo) -> None:
     """Replace this start's configuration by one with what the spaces have chosen. Local. Raises ConfigError."""
     try:
-        write_file(config_file(info.folder, info.segment), as_toml(config).encode())
+        write_file(config_file(info.folder, info.segment), as_toml(config).encode(), private=_is_private(config))
     except OSError as error:
         raise _not_written(info.folder, error) from error
+
+
+def _is_private(config: TrainConfig) -> bool:
+    """Whether only its owner may read the configuration. Without private values, colleagues can evaluate the run."""
+    return bool(plain_arguments(config.as_dict()))
 
 
 def _shared(comm: Intracomm, make: object) -> RunInfo:
@@ -160,7 +174,7 @@ def discard_run(info: RunInfo) -> None:
     if info.segment:
         _remove([metrics])
     else:
-        for name in (RUN_FILE, LEASE_FILE):
+        for name in (RUN_FILE, LEASE_FILE, KEY_FILE):
             with contextlib.suppress(OSError):
                 (info.folder / name).unlink()
     _remove(info.made)
@@ -200,11 +214,12 @@ def _create(config: TrainConfig) -> RunInfo:
         raise _not_written(config.record.out or out, error) from error
     try:
         write_lease(out, info.run_id, 0)
-        write_new_file(config_file(out, 0), as_toml(config).encode())
+        key = key_for(out, config.as_dict())
+        write_new_file(config_file(out, 0), as_toml(config).encode(), private=_is_private(config))
     except OSError as error:
         discard_run(info)
         raise _not_written(config.record.out or out, error) from error
-    return replace(info, folder=out.resolve())
+    return replace(info, folder=out.resolve(), key=key)
 
 
 def _not_written(out: Path, error: OSError) -> ConfigError:
@@ -222,7 +237,8 @@ def _reopen(config: TrainConfig) -> RunInfo:
         raise ConfigError("resume", str(folder), f"a run whose files have segments below {LAST_SEGMENT}")
     try:
         before = check_free(folder, last)
-        write_new_file(config_file(folder, segment), as_toml(config).encode())
+        key = key_for(folder, config.as_dict())
+        write_new_file(config_file(folder, segment), as_toml(config).encode(), private=_is_private(config))
         try:
             write_lease(folder, run_id, segment)
         except OSError:
@@ -237,7 +253,7 @@ def _reopen(config: TrainConfig) -> RunInfo:
     except OSError as error:
         raise ConfigError("resume", str(folder), f"a folder that can be written ({error.strerror})") from error
     _tidy_up(folder, last)
-    return RunInfo(folder.resolve(), [], run_id, _now(), segment, before)
+    return RunInfo(folder.resolve(), [], run_id, _now(), segment, before, key)
 
 
 def _held(folder: Path, reason: str) -> ConfigError:

@@ -11,7 +11,7 @@ To add a column, raise SCHEMA_VERSION once per release, and supply its value und
     elsewhere in the loop    `train.records.metrics`
     outside the loop         `Journal.add`
 
-Start a new table with `_WHEN`, so that it can be joined. Logged warnings become rows of `events`; for a kind of their
+Start a new table with `_WHEN`, so that it can be joined. Warnings become rows of `events`; for a kind of their
 own, pass `extra=event("kind")` and extend EVENTS.
 """
 
@@ -27,8 +27,9 @@ import numpy as np
 from gala_mpi.stopwatch import LEARN, PARTS, ROLLOUT
 
 # Readers refuse a newer one. 2 adds the tables episode_info, scalars, evaluations and evaluation_info. 3 adds progress,
-# and dates an episode by its last step: its `update` is the one under way then.
-SCHEMA_VERSION = 3
+# and dates an episode by its last step: its `update` is the one under way then. 4 has digests in place of the
+# values of --env-kwargs and of conditions.
+SCHEMA_VERSION = 4
 # A file takes room by chunks, and each table that has a row has one.
 CHUNK_BYTES, SMALL_CHUNK_BYTES = 64 * 1024, 16 * 1024
 TEXT_BYTES, NAME_BYTES = 512, 64
@@ -112,7 +113,7 @@ EVENTS = {
     "failed": "an error ends this rank",
     "signal": "a signal, or another start of the run, asks for the end",
     "stopped": "a callback or --stop-at-return ends the run before its budget is spent",
-    "warning": "anything else that was said to standard error",
+    "warning": "any other warning that was logged or printed",
     "ended": "the file is closed; with the exit code, as far as this rank knows it by then",
 }
 """The kinds of the table `events`."""

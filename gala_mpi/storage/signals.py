@@ -19,7 +19,8 @@ from gala_mpi.signals import Signal, Signals
 __all__ = ["SIGNALS_FILE", "Signal", "Signals", "compare_signals", "read_signals", "write_signals"]
 
 SIGNALS_FILE = "signals.json"
-FORMAT = 1
+# 2 adds `whole` and `ramp_from` to the actions.
+FORMAT = 2
 LARGEST_BYTES = 2**28
 
 
@@ -30,7 +31,10 @@ def read_signals(run: Path) -> Signals:
         found = json.loads(read_file(path, LARGEST_BYTES))
         check_format(found.get("format") if isinstance(found, dict) else None, FORMAT)
         observations = tuple(Signal(one["name"], one["unit"]) for one in found["observations"])
-        actions = tuple(Signal(one["name"], one["unit"]) for one in found["actions"])
+        actions = tuple(
+            Signal(one["name"], one["unit"], whole=one.get("whole", False), ramp_from=one.get("ramp_from"))
+            for one in found["actions"]
+        )
         return Signals(observations, actions, found["period_s"])
     except FileNotFoundError:
         return Signals()

@@ -23,7 +23,8 @@ from gala_mpi.storage.growing_file import growing_file
 from gala_mpi.storage.reader import UNREADABLE
 from gala_mpi.storage.recorder import TableFile
 
-FORMAT = 1
+# 2 has digests in place of the values of --env-kwargs and of conditions.
+FORMAT = 2
 FOLDER = TABLE = TRANSITIONS
 SKIPPED = "skipped"
 FILE_NAME = re.compile(r"segment-(\d{1,9})-rank-(\d{5,9})\.h5")

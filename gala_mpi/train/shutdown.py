@@ -160,7 +160,6 @@ class Shutdown:
         self._summed[0, 2:] = self._trainer.stages.sums.ravel()
         reason = self._trainer.stopping.reason() if self.error is None else None
         rank.journal.log("ended", f"exit code {self._exit_code(self._run_table.lost)}{f': {reason}' if reason else ''}")
-        rank.journal.write(rank.position.update)
         rank.journal.close()
         with rank.limit(STUCK_FILES):
             self._all_written = all([file.close() for file in rank.files])

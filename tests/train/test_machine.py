@@ -14,6 +14,7 @@ import pytest
 import torch
 
 from gala_mpi.config import EnvironmentConfig, RecordConfig, TrainConfig
+from gala_mpi.storage.private_values import Redactor
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.train.records.announcements import cost
 from gala_mpi.train.records.gauges import Gauges, gpus, processors
@@ -32,12 +33,12 @@ def test_a_file_names_the_job_and_the_gpu_but_no_secret(monkeypatch: pytest.Monk
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: f"Some GPU {device.index}")
     job = {"SLURM_JOB_ID": "17", "SLURM_JOB_NODELIST": "node-[01-02]", "SLURM_ARRAY_TASK_ID": "3"}
     task = {"SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "0"}
-    found = host(torch.device("cuda", 1), {**job, **task, "SLURM_JWT": "secret", "API_KEY": "secret"})
+    found = host(torch.device("cuda", 1), {**job, **task, "SLURM_JWT": "secret", "API_KEY": "secret"}, Redactor())
     assert {name: value for name, value in found.items() if name.startswith("slurm")} == {
         name.lower(): value for name, value in job.items()
     }
     assert (found["gpu"], found["launcher"]) == ("Some GPU 1", "srun") and "secret" not in found.values()
-    assert host(torch.device("cpu"), {}).keys().isdisjoint({"gpu", "launcher", "slurm_job_id"})
+    assert host(torch.device("cpu"), {}, Redactor()).keys().isdisjoint({"gpu", "launcher", "slurm_job_id"})
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,9 @@ from gala_analysis import consensus, efficiency, gradients, health, learning_cur
 from gala_analysis.runs import Run
 from gala_analysis.user_metrics import by_metric
 from gala_mpi.episode_means import WINDOW
+from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line
+from gala_mpi.inference.choice import Choice, choose
 from gala_mpi.storage.comparable import OF_ATARI
 from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, checkpoints_mark, read_comparisons
 from gala_mpi.storage.condition_tests import ConditionTest
@@ -107,13 +109,17 @@ class Findings:
     """The last that a learner's model has made of unseen steps."""
     prediction_fault: str = ""
     """Why that cannot be read, if so."""
+    choice: Choice | None = None
+    """The run's policy, which `eval`, `export` and `load_policy` use; None without a checkpoint."""
 
-    def flaw_of(self, changes: str, checkpoints: str) -> str:
+    def flaw_of(self, changes: str, checkpoints: str, policy: str | None = None) -> str:
         """Why an evaluation that stored these does not describe the run as it is now; empty if it does."""
         if changes:
             return f"played on another environment ({changes})"
         if self.end["goes_on"] or checkpoints != self.checkpoints:
             return "the run has trained on, or its checkpoints have changed"
+        if policy and self.choice and not self.choice.is_named(policy):
+            return "it is of another policy than the run's"
         return ""
 
     @property
@@ -217,7 +223,16 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         condition_fault=condition_fault,
         prediction=prediction,
         prediction_fault=prediction_fault,
+        choice=_choice(run),
     )
+
+
+def _choice(run: Run) -> Choice | None:
+    try:
+        return choose(run.folder)
+    except (UsageError, OSError):
+        # Metrics are often copied without their checkpoints.
+        return None
 
 
 def _stored_test(kind: type[T], run: Run) -> tuple[T | None, str]:

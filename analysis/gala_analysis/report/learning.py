@@ -24,6 +24,16 @@ NOT_LEARNED = "It has not learned"
 
 
 def learned(found: Findings) -> Verdict:
+    """Whether the run has learned, and which policy it gives if that is not its newest."""
+    verdict = _by_returns(found)
+    if found.choice and found.choice.is_best:
+        return replace(
+            verdict, more=f"{verdict.more} The run's policy is its best checkpoint, since {found.choice.reason}."
+        )
+    return verdict
+
+
+def _by_returns(found: Findings) -> Verdict:
     """Whether the return improved, and whether its mean reached the environment's reward threshold."""
     verdict, curve, threshold = _improved(found), found.curve, found.threshold
     if verdict.head == TOO_EARLY:

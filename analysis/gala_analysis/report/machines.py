@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shlex
 from collections.abc import Iterator
 from pathlib import PurePath
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from gala_analysis.runs import Run
+from gala_mpi.storage.private_values import Redactor
 from gala_mpi.storage.reader import DamagedError, read_file
 
 # What says nothing of a machine, or is told elsewhere.
@@ -25,7 +27,7 @@ def attributes(run: Run) -> dict[int, dict[str, str]]:
     found = {}
     for rank, path in sorted(run.segments[-1].files.items()):
         try:
-            found[rank] = dict(_flat(read_file(path, lambda file: dict(file.attrs))))
+            found[rank] = dict(_flat(read_file(path, lambda file: dict(file.attrs)), run.redact))
         except DamagedError:
             continue
     return found
@@ -57,16 +59,14 @@ def spans(ranks: list[int]) -> str:
     return ", ".join("\N{EN DASH}".join(map(str, part)) for part in parts)
 
 
-def _flat(attributes: dict[str, Any]) -> Iterator[tuple[str, str]]:
+def _flat(attributes: dict[str, Any], redact: Redactor) -> Iterator[tuple[str, str]]:
     """Names and texts; an attribute with parts, in JSON, gives one for each."""
     for name, value in attributes.items():
         if name in ELSEWHERE:
             continue
         text = value.decode("utf-8", "replace") if isinstance(value, bytes) else value
         if name == "command":
-            # Where the program lies says nothing.
-            program, space, rest = str(text).partition(" ")
-            text = PurePath(program).name + space + rest
+            text = _command(str(text), redact)
         parts = None
         if isinstance(text, str) and text.startswith("{"):
             with contextlib.suppress(ValueError):
@@ -79,6 +79,15 @@ def _flat(attributes: dict[str, Any]) -> Iterator[tuple[str, str]]:
             yield name, _short(spans(sorted(text.ravel().tolist())))
         else:
             yield name, _short(str(text))
+
+
+def _command(line: str, redact: Redactor) -> str:
+    """Return a command without private values, which files before schema 4 have, and without the program's folder."""
+    try:
+        words = shlex.split(line)
+    except ValueError:
+        words = line.split()
+    return redact.command([PurePath(word).name if place == 0 else word for place, word in enumerate(words)])
 
 
 def _short(text: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -13,11 +14,13 @@ from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.gossip.exchange import Exchange
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.collective import on_all_ranks
+from gala_mpi.storage.late_warnings import write_late_warnings
+from gala_mpi.storage.private_values import Redactor
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.resume import Resumption
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.train.checkpoints.checkpointer import Parts
-from gala_mpi.train.checkpoints.origin import WARNING, Origin
+from gala_mpi.train.checkpoints.origin import Origin
 from gala_mpi.train.rank import Position, Setup
 from gala_mpi.train.records.gauges import Device, Gauges, gpus, processors, uuid_of
 from gala_mpi.train.records.host import host
@@ -38,16 +41,15 @@ def open_records(
     comm.Barrier()
     zero_s = time.monotonic() - origin.time_s
     about = _about(comm, info, parts.exchange, resumption, origin, comm.bcast(time.time()) - origin.time_s)
-    about |= host(parts.flat.data.device, os.environ) | {"precision": str(dtype).removeprefix("torch.")}
+    redact = Redactor.of(config.as_dict())
+    about |= host(parts.flat.data.device, os.environ, redact) | {"precision": str(dtype).removeprefix("torch.")}
     if (threshold := kind_of(config.environment).reward_threshold()) is not None:
         about["reward_threshold"] = threshold
     recorder = on_all_ranks(comm, lambda: open_recorder(config, info, about))
-    journal = Journal(recorder, comm.rank, zero_s, origin.update)
+    store_late = partial(write_late_warnings, info.folder, info.segment, comm.rank)
+    journal = Journal(recorder, comm.rank, zero_s, origin.update, redact=redact, store_late=store_late)
     if info.segment:
         journal.log("resumed", "; ".join(origin.lines) or "starts from scratch: there was no checkpoint")
-    for line in origin.lines if comm.rank == 0 else ():
-        if line.startswith(WARNING):
-            journal.log("warning", line.removeprefix(WARNING))
     return recorder, journal, Position(origin.update, origin.agent_steps, zero_s, origin.time_s, origin.under_way)
 
 

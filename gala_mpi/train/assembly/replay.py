@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import shlex
 import shutil
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -14,13 +16,14 @@ import numpy as np
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.datasets.loading import has_spaces, joined, load, newest
+from gala_mpi.datasets.origin import Origin
 from gala_mpi.datasets.recording import AGENT_BITS
 from gala_mpi.datasets.spaces import Spaces
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Earlier
 from gala_mpi.mpi.collective import on_all_ranks
-from gala_mpi.storage.comparable import environment_of
 from gala_mpi.storage.resume import Resumption
 from gala_mpi.storage.stored_steps import Listing, RankProgress, stored_progress
 from gala_mpi.storage.transitions import CHECKSUM, Stored, examine
@@ -47,6 +50,8 @@ class _Own(NamedTuple):
     steps: int = 0
     valid: int = 0
     """The rows of the whole job, less those found damaged."""
+    set_aside: int = 0
+    """The rows of the whole job that are of other settings of the environment."""
 
 
 class StoredTransitions:
@@ -98,6 +103,11 @@ class StoredTransitions:
         if unsaved > 0:
             line += f", with {count_of(unsaved, 'step')} newer than the checkpoints"
         self.lines.append(line)
+        if own.set_aside:
+            self.lines.append(
+                f"replay: {own.set_aside:,} transitions of other settings of the environment are set aside; if its "
+                f"dynamics and rewards are the same, add --replay-from {shlex.quote(str(self._setup.info.folder))}"
+            )
         if unsaved < 0 and self._setup.info.before.unwritten and self._setup.comm.rank == 0:
             log.warning("the replay lacks the transitions of %s steps that count: %s", f"{-unsaved:,}", NOT_WRITTEN)
 
@@ -144,6 +154,9 @@ def _own(
     wanted = sorted(mine | (_lineage(listing.sizes, comm.rank) & paths.keys()) if exchange == "none" else mine)
     found = on_all_ranks(comm, lambda: {key: file for key in wanted if (file := examine_file(paths[key]))})
     files = on_all_ranks(comm, lambda: {key: file for key, file in found.items() if has_spaces(file)})
+    outdated = [key for key, file in files.items() if _is_of_other_settings(file, config, setup.info.key)]
+    set_aside = comm.allreduce(sum(files[key].count for key in outdated if key in mine))
+    files = {key: file for key, file in files.items() if key not in outdated}
     counts = np.zeros(setup.info.segment, np.int64)
     for (segment, _), file in files.items():
         counts[segment] += file.count
@@ -151,10 +164,6 @@ def _own(
         counts = comm.allreduce(counts)
     # Of each segment, what the later ones leave room for.
     shares = np.clip((room - (counts.sum() - counts.cumsum())) / np.maximum(counts, 1), 0, 1)
-    environment = environment_of(config.as_played().as_dict())
-    if comm.rank == 0 and any(file.about.get("environment") != environment for file in files.values()):
-        remedy = "if its dynamics or rewards have changed, start a new run with --init-from instead"
-        log.warning("the replay keeps transitions from other settings of the environment; %s", remedy)
     read = on_all_ranks(comm, lambda: {key: _read(file, shares[key[0]], spaces) for key, file in files.items()})
     steps = sum(count + files[key].skipped for key, (_, count) in read.items())
     valid = comm.allreduce(sum(count for key, (_, count) in read.items() if key in mine))
@@ -166,7 +175,22 @@ def _own(
         steps = 0
     if exchange == "allreduce":
         rows = rows[(rows["trajectory"] + rows["step"] // STRETCH) % comm.size == comm.rank]
-    return _Own(rows[np.lexsort((rows["step"], rows["trajectory"] >> AGENT_BITS))], steps, valid)
+    return _Own(rows[np.lexsort((rows["step"], rows["trajectory"] >> AGENT_BITS))], steps, valid, set_aside)
+
+
+def _is_of_other_settings(file: Stored, config: TrainConfig, key: bytes) -> bool:
+    """Whether a file of this run may have other dynamics or rewards than the environment has now."""
+    if (stored := Origin.read(file.about.get("environment"))) is None:
+        return False
+    environment = config.as_played().environment
+    recording = kind_of(environment).recording_keywords
+
+    def comparable(origin: Origin) -> Origin:
+        keywords = {name: value for name, value in origin.keywords.items() if name not in recording}
+        # A resume cannot change the environment's name, only the path of a task file.
+        return replace(origin, env=environment.env, keywords=keywords)
+
+    return any(comparable(Origin.of(environment)).differences(comparable(stored), key))
 
 
 def _lineage(sizes: dict[int, int], rank: int) -> set[tuple[int, int]]:

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from gala_mpi.gossip.exchange import Exchange
 
-WARNING = "warning: "
 NOT_WRITTEN = "the last start could not write to the run's folder; check that its disk or quota is no longer full"
 log = logging.getLogger(__name__)
 
@@ -101,7 +100,7 @@ def resume(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer:
     paid = comm.bcast((info.before.steps or recorded_steps(info.folder, info.segment - 1)) if comm.rank == 0 else 0)
     # Fewer may come from dealing the steps out to the ranks.
     if (lost := paid - run_table.total_steps) >= comm.size:
-        lines += [f"{WARNING}{lost:,} steps of the last start are lost: {_why_lost(info.before, parts.algorithm)}"]
+        lines += [f"warning: {lost:,} steps of the last start are lost: {_why_lost(info.before, parts.algorithm)}"]
     if anew := [rank for rank, whether in enumerate(continuing) if not whether]:
         which = "all ranks" if len(anew) == comm.size else spans(anew)
         lines += [f"simulators and their wrappers are reset on {which}"]

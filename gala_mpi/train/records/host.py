@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import platform
-import shlex
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -19,6 +18,7 @@ import torch
 
 import gala_mpi
 from gala_mpi.machine.libraries import launch
+from gala_mpi.storage.private_values import Redactor
 
 SLURM = (
     *("SLURM_JOB_ID", "SLURM_JOB_NAME", "SLURM_JOB_PARTITION", "SLURM_JOB_NUM_NODES", "SLURM_JOB_NODELIST"),
@@ -27,15 +27,15 @@ SLURM = (
 CGROUPS = Path("/sys/fs/cgroup")
 
 
-def host(device: torch.device, environ: Mapping[str, str]) -> dict[str, Any]:
-    """The attributes of a rank whose policy lives on `device`."""
+def host(device: torch.device, environ: Mapping[str, str], redact: Redactor) -> dict[str, Any]:
+    """The attributes of a rank whose policy lives on `device`. `redact` removes private values from the command."""
     found = {
         "cpu": _cpu(Path("/proc/cpuinfo")),
         "gpu": torch.cuda.get_device_name(device) if device.type == "cuda" else None,
         "cores": sorted(os.sched_getaffinity(0)),
         "memory_limit_bytes": memory_limit(Path("/proc/self/cgroup"), CGROUPS),
         "launcher": launch(environ).launcher or None,
-        "command": shlex.join(sys.argv),
+        "command": redact.command(sys.argv),
         "commit": commit(Path(gala_mpi.__file__).parent.parent),
         **{name.lower(): environ.get(name) for name in SLURM},
     }

@@ -17,6 +17,7 @@ from gala_mpi import __version__, _native
 from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.stopwatch import LEARN, PARTS, ROLLOUT, Stopwatch
+from gala_mpi.storage.private_values import concealed
 from gala_mpi.storage.recorder import Recorder
 from gala_mpi.storage.run_folder import RunInfo, rank_file
 from gala_mpi.storage.schema import LEARNED, stored_name
@@ -54,7 +55,7 @@ def open_recorder(config: TrainConfig, info: RunInfo, about: Mapping[str, Any]) 
         "started": info.started,
         "node": platform.node(),
         "env_id": config.environment.env,
-        "config": config.as_dict(),
+        "config": concealed(config.as_dict(), info.key),
         "mpi_library": library_version(),
         "versions": {
             "gala-mpi": __version__,
