@@ -61,6 +61,6 @@ def test_an_mpi_library_alone_trains(mpi, tmp_path):
 
 def test_what_no_extra_asks_for_is_absent(tmp_path):
     python = lone_install.install(tmp_path, ["watch"], [FIRST_ENV])
-    names = "textual", "numpy", "PIL", "pandas", "google"
+    names = "textual", "numpy", "PIL", "matplotlib", "google"
     code = f"from importlib.util import find_spec; print(*filter(find_spec, {names}))"
     assert subprocess.check_output([python, "-I", "-c", code], text=True).split() == ["textual", "numpy"]

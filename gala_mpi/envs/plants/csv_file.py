@@ -1,187 +1,158 @@
-"""CSV files of time series, as spreadsheets, loggers and people save them. Errors are ValueError. Local.
-
-Nothing is guessed where a wrong guess would give other numbers: ambiguous decimal marks and dates are refused.
-"""
+"""The table in a CSV file, between its titles and its notes. pandas splits it into cells. Errors are ValueError."""
 
 from __future__ import annotations
 
 import csv
+import io
 import itertools
 import math
 import re
-from collections.abc import Iterator, Sequence
-from datetime import datetime
+from collections.abc import Collection
+from dataclasses import dataclass
 from pathlib import Path
 
-from gala_mpi.envs.plants.tables import NUMBER, SECONDS
-from gala_mpi.text_files import excerpt, read_lines
+import pandas as pd
 
-LARGEST_BYTES = 2**25
-# The header must be among so many lines.
-HEAD_LINES = 100
-LONGEST_WITH_UNIT = 300
-DELIMITERS = ("\t", ";", ",", "|", " ")
-TIME_NAME = re.compile(rf"(?:time|t|timestamp|date|date[ _]?time)(?:[ _/]+({'|'.join(SECONDS)}))?", re.IGNORECASE)
-TIME_UNITS = SECONDS | {"": 1.0, "utc": 1.0, "seconds": 1.0, "minutes": 60.0, "hours": 3600.0, "days": 86400.0}
+from gala_mpi.envs.plants.tables import SECONDS
+from gala_mpi.text_files import excerpt, read_text
+
+LARGEST_BYTES = 2**27
+HEAD_LINES = 200
+TIME_NAME = re.compile(rf"(?:time|timestamp|date|date[ _]?time|(?-i:t)(?=.))(?:[ _/]+({'|'.join(SECONDS)}))?", re.I)
+TIME_UNITS = SECONDS | {"us": 1e-6, "ns": 1e-9, "seconds": 1.0, "minutes": 60.0, "hours": 3600.0, "days": 86400.0}
 # Brackets with only digits, directly after a name, are an array's index.
-WITH_UNIT = re.compile(r"(?!der\([^()]*\)$)(.+?)(?: ?\[(?![0-9,]+\])([^\[\]]*)\]| \[(1)\]| ?\((.*)\))")
-# 1,234 and 1.234 are each a thousand in some countries, and a little over one in others.
-AMBIGUOUS = re.compile(r"[-+]?[1-9][0-9]{0,2}([.,])[0-9]{3}")
+WITH_UNIT = re.compile(r"(?!der\([^()]*\)$)(.{1,200}?)(?: ?\[(?![0-9,]+\])([^\[\]]*)\]| \[(1)\]| ?\((.*)\))")
+# A number, a date or a clock, which is no name.
+VALUE = re.compile(r"[-+.,]?\d[^a-df-su-z]*")
+# A row has a digit that is no part of a unit such as m2 or 1/s.
+ROW = re.compile(r"\d\d|^\W*\d|(?<![\w^-])[02-9]")
+# A spreadsheet's errors, such as #N/A and #DIV/0!, are missing values.
+COMMENT = re.compile(r"#(?!N/A|NV\b|[A-Z/0]+[!?]|#+[,;\t])")
 GROUPED = re.compile(r"[-+]?[1-9][0-9]{0,2}(?:[,' \u00a0\u202f\u2019][0-9]{3})+(?:\.[0-9]*)?")
-PLAIN = re.compile(NUMBER)
 SWAP_MARKS = str.maketrans(".,", ",.")
-TRUTH = {"true": 1.0, "false": 0.0}
+
+
+@dataclass(eq=False)
+class Column:
+    """A column as text. Its unit is empty unless the header, or the row below it, gives one."""
+
+    name: str
+    unit: str
+    cells: list[str]
 
 
 class CsvFile:
-    """A header that names a column of times, and rows below it. Only the columns that are asked for must be numbers.
+    """The `columns` below the line that has one of the `wanted` names, and the number of each row's line in `lines`."""
 
-    `decimal` is the decimal mark, or None if the numbers are to show it. Raises OSError too.
-    """
-
-    def __init__(self, path: Path, decimal: str | None = None) -> None:
-        lines = list(read_lines(path, LARGEST_BYTES))
-        header_line, self._delimiter, header = _find_header(lines)
-        self._header = [_name_and_unit(cell) for cell in header]
-        self._time_column = _time_column([name for name, _ in self._header])
-        self._rows = list(self._read_rows(lines, header_line))
-        if len(self._rows) < 2:
-            raise ValueError("it needs at least two rows below its header")
-        self._decimal = decimal or self._decimal_mark()
-        self.units = {name: unit for at, (name, unit) in enumerate(self._header) if name and at != self._time_column}
-        """The unit of each column beside the time, by name. It is empty unless the header gives it in brackets."""
-
-    def column(self, name: str) -> list[float]:
-        """The numbers of a column."""
-        positions = [position for position, (other, _) in enumerate(self._header) if other == name]
-        if len(positions) > 1:
-            raise ValueError(f"it has {len(positions)} columns named {name}; rename all but one")
-        return [self._number(line, name, cells[positions[0]]) for line, cells in self._rows]
-
-    def times_s(self) -> list[float]:
-        """The times in seconds, which never decrease. Dates count from the first row."""
-        name, unit = self._header[self._time_column]
-        if re.match("[0-9]+[-/:][0-9]|[0-9]+[.][0-9]+[.][0-9]{4}", self._rows[0][1][self._time_column]):
-            times = self._dates_s()
-        else:
-            named = TIME_NAME.fullmatch(name)
-            unit = (unit or (named and named[1]) or "").lower()
-            if not unit and name.lower() not in ("t", "time"):
-                # Spreadsheets count dates in days, and loggers in seconds or milliseconds.
-                raise ValueError(f"{name} must hold dates like 2024-01-31 13:00, or name its unit, as in {name} [d]")
-            if unit not in TIME_UNITS:
-                raise ValueError(f"the time's unit is {excerpt(unit)!r}; expected one of {', '.join(SECONDS)}")
-            times = [time * TIME_UNITS[unit] for time in self.column(name)]
-        for (line, cells), (earlier, later) in zip(self._rows[1:], itertools.pairwise(times), strict=True):
-            if later < earlier:
-                raise ValueError(f"line {line}: the time {cells[self._time_column]} goes back; sort the rows by time")
-        return times
-
-    def _dates_s(self) -> list[float]:
-        times = []
-        first = None
-        for line, cells in self._rows:
-            try:
-                moment = _parse_date(cells[self._time_column])
-                first = first or moment
-                times.append((moment - first).total_seconds())
-            except (ValueError, TypeError) as error:
-                text = excerpt(cells[self._time_column])
-                raise ValueError(
-                    f"line {line}: cannot read the time {text!r}; write all as seconds, or all like 2024-01-31 13:00"
-                ) from error
-        return times
-
-    def _read_rows(self, lines: Sequence[str], header_line: int) -> Iterator[tuple[int, list[str]]]:
-        """The rows with their line numbers. Empty ones and comments are left out."""
-        width = len(self._header)
-        body = ("\n" if line.lstrip().startswith("#") else f"{line.strip(' ')}\n" for line in lines[header_line:])
-        reader = csv.reader(body, delimiter=self._delimiter, skipinitialspace=True, strict=True)
+    def __init__(self, path: Path, wanted: Collection[str], decimal: str | None) -> None:
+        lines = read_text(path, LARGEST_BYTES).split("\n")
+        start, delimiter, header = _find_header(lines, wanted)
+        lines = [line.strip(" ").rstrip(f"{delimiter} ") for line in lines]
+        rows = [at for at in range(start + 1, len(lines)) if lines[at] and not COMMENT.match(lines[at])]
+        rows = list(itertools.dropwhile(lambda at: not ROW.search(lines[at]), rows))
+        # Notes and totals follow the last row.
+        while rows and re.match('"?[A-Za-z]', lines[rows[-1]]) and not re.match('"?[A-Za-z]', lines[rows[0]]):
+            rows.pop()
+        if len(rows) < 2:
+            raise ValueError("it needs a header such as time,demand, and at least two rows below that")
+        units = next(filter(None, (_units(line, delimiter) for line in lines[start + 1 : rows[0]])), [])
+        # Lines that are no rows stay as empty ones, so that pandas counts as an editor does.
+        body = [delimiter.join("x" * len(header))] + [""] * rows[-1]
+        for at in rows:
+            body[at] = lines[at]
         try:
-            for row in reader:
-                cells = [cell.strip() for cell in row]
-                line = header_line + reader.line_num
-                if any(cells[width:]) or (any(cells) and len(cells) < width):
-                    raise ValueError(
-                        f"line {line} has {len(cells)} values, but the header has {width} names; "
-                        "fill or delete the row, and put values that contain the separator in quotes"
-                    )
-                if any(cells):
-                    yield line, cells
-        except csv.Error as error:
-            raise ValueError(f"line {header_line + reader.line_num}: {error}; check its quotes") from error
+            options = {"dtype": object, "na_filter": False, "skipinitialspace": True, "header": None}
+            table = pd.read_csv(io.StringIO("\n".join(body)), sep=delimiter, **options)[1:]
+        except pd.errors.ParserError as error:
+            raise ValueError(f"{str(error).partition('C error: ')[2]}; check the separators and quotes") from error
+        self.lines = [at + 1 for at in rows[: len(table)]]
+        self.columns = [
+            Column(name, unit or below.strip("[]()"), table[at].tolist())
+            for at, ((name, unit), below) in enumerate(zip(header, units + [""] * len(header), strict=False))
+        ]
+        if delimiter == " " and "" in (last := self.columns[-1].cells):
+            raise ValueError(f"line {self.lines[last.index('')]} has fewer values than the header has names")
+        self._delimiter = delimiter
+        self._marks = decimal or ".,"
 
-    def _decimal_mark(self) -> str:
-        """The mark that the first unambiguous number has."""
-        doubtful = None
-        for line, cells in self._rows:
-            for cell in cells:
-                if ambiguous := AMBIGUOUS.fullmatch(cell):
-                    if ambiguous[1] == "," or self._delimiter == ";":
-                        doubtful = doubtful or f"line {line}: {cell}"
-                elif "." in cell or "," in cell:
-                    marks = [mark for mark in ".," if _parse_number(cell, mark) is not None]
-                    if len(marks) == 1:
-                        return marks[0]
-        if doubtful:
-            raise ValueError(f'{doubtful} is ambiguous; set decimal = "." or decimal = "," in [series]')
-        return "."
+    def column(self, name: str) -> Column:
+        """Find the only column of this name."""
+        found = [column for column in self.columns if column.name == name]
+        if len(found) != 1:
+            names = excerpt(", ".join(column.name for column in self.columns))
+            raise ValueError(f"it has {len(found)} columns named {excerpt(name)}, and needs one; its header is {names}")
+        return found[0]
 
-    def _number(self, line: int, name: str, cell: str) -> float:
-        number = _parse_number(cell, self._decimal)
-        if number is None:
-            found = f"is {excerpt(cell)!r}" if cell else "is empty"
-            raise ValueError(f"line {line}: {name} {found}; expected a finite number such as 1{self._decimal}5")
-        return number
-
-
-def _parse_number(cell: str, decimal: str) -> float | None:
-    text = cell.replace("\u2212", "-")
-    if decimal == ",":
-        text = text.translate(SWAP_MARKS)
-    if not PLAIN.fullmatch(text):
-        if not GROUPED.fullmatch(text):
-            return TRUTH.get(text.lower())
-        text = re.sub("[^-0-9.]", "", text)
-    number = float(text)
-    return number if math.isfinite(number) else None
+    def numbers(self, column: Column) -> list[float]:
+        """Read a column with each decimal mark. If both give numbers, but not the same, other columns must decide."""
+        marks = self._marks if re.search("[.,]", "".join(column.cells)) else "."
+        readings = _complete_readings(column, marks)
+        if not readings:
+            row = max(len(_read(column, mark)) for mark in marks)
+            found = repr(excerpt(column.cells[row])) if column.cells[row] else "empty"
+            raise ValueError(f"line {self.lines[row]}: {column.name} is {found}; write a number, or delete the row")
+        if len(readings) == 1:
+            return readings.popitem()[1]
+        row, cell = next((row, cell) for row, cell in enumerate(column.cells) if re.search("[.,]", cell))
+        if "." in cell and self._delimiter in ", ":
+            return readings["."]
+        # A constant may be a version or an address.
+        others = (_complete_readings(other, ".,") for other in self.columns if len(set(other.cells)) > 1)
+        if len(evident := {mark for other in others if len(other) == 1 for mark in other}) == 1:
+            return readings[evident.pop()]
+        raise ValueError(f'line {self.lines[row]}: {cell} is ambiguous; set decimal = "." or decimal = ","')
 
 
-def _parse_date(cell: str) -> datetime:
-    """ISO 8601, or the forms 2024/01/31 and 31.01.2024, whose order is as certain."""
-    text = re.sub(r"^([0-9]{4})/([0-9]{2})/", r"\1-\2-", cell)
-    return datetime.fromisoformat(re.sub(r"^([0-9]{2})\.([0-9]{2})\.([0-9]{4})", r"\3-\2-\1", text))
+def _complete_readings(column: Column, marks: str) -> dict[str, list[float]]:
+    return {mark: numbers for mark in marks if len(numbers := _read(column, mark)) == len(column.cells)}
+
+
+def _read(column: Column, decimal: str) -> list[float]:
+    """Return the numbers up to the first cell that is none."""
+    return list(itertools.takewhile(math.isfinite, (_number(cell, decimal) for cell in column.cells)))
+
+
+def _number(cell: str, decimal: str) -> float:
+    # pandas drops a thousands separator wherever it stands, and would read 1,5 as 15.
+    text = cell.translate(SWAP_MARKS) if decimal == "," else cell
+    try:
+        return float(text)
+    except ValueError:
+        text = text.strip().lower()
+    if "\u2212" in text:
+        return _number(text.replace("\u2212", "-"), ".")
+    if GROUPED.fullmatch(text):
+        return float(re.sub("[^-0-9.]", "", text))
+    return {"true": 1.0, "false": 0.0}.get(text, math.nan)
+
+
+def _split(line: str, delimiter: str) -> list[str]:
+    line = line[: csv.field_size_limit()].lstrip("# ").rstrip(f"{delimiter} ")
+    return [" ".join(cell.split()) for cell in next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))]
+
+
+def _units(line: str, delimiter: str) -> list[str]:
+    """Return the units in a line below the header. A comment has none, unless it names the time's."""
+    cells = _split(line, delimiter)
+    return cells if not line.startswith("#") or (len(cells) > 1 and TIME_UNITS.keys() & cells[:1]) else []
 
 
 def _name_and_unit(cell: str) -> tuple[str, str]:
-    # Bytes that are not UTF-8 come from Windows, as in a degree sign.
-    if re.search("[\udc80-\udcff]", cell):
-        cell = cell.encode(errors="surrogateescape").decode("cp1252", "replace")
-    cell = " ".join(cell.split())
-    # The pattern takes time of the square of a cell's length.
-    found = WITH_UNIT.fullmatch(cell) if len(cell) <= LONGEST_WITH_UNIT else None
+    found = WITH_UNIT.fullmatch(cell)
     return (found[1], found[2] or found[3] or found[4] or "") if found else (cell, "")
 
 
-def _time_column(names: Sequence[str]) -> int:
-    """The column of times. One named t or T gives way to any other, since it may be a temperature."""
-    positions = [position for position, name in enumerate(names) if TIME_NAME.fullmatch(name)]
-    clear = [position for position in positions if names[position].lower() != "t"]
-    if len(clear) > 1:
-        raise ValueError(f"both {names[clear[0]]} and {names[clear[1]]} may be the time; join them, or rename one")
-    return (clear or positions)[0]
-
-
-def _find_header(lines: Sequence[str]) -> tuple[int, str, list[str]]:
-    """The line number, the delimiter and the cells of the first line that names a time and something else."""
-    # A title such as "Time series" splits at its spaces like a header, so that delimiter comes last.
-    for delimiters in (DELIMITERS[:-1], DELIMITERS[-1:]):
-        for (number, line), delimiter in itertools.product(enumerate(lines[:HEAD_LINES], start=1), delimiters):
-            cells = next(csv.reader([line.strip(" ").lstrip("# ")], delimiter=delimiter, skipinitialspace=True), [])
-            while cells and not cells[-1].strip():
-                cells.pop()
-            names = [_name_and_unit(cell)[0] for cell in cells if cell.strip()]
-            has_values = any(re.match("[-+]?[0-9]", name) and not re.search("[a-df-z]", name) for name in names)
-            if len(names) > 1 and not has_values and any(TIME_NAME.fullmatch(name) for name in names):
-                return number, delimiter, cells
-    raise ValueError("it has no header with a column named time; begin it with a line such as time,demand")
+def _find_header(lines: list[str], wanted: Collection[str]) -> tuple[int, str, list[tuple[str, str]]]:
+    """Return the index, the delimiter, and the names and units of the first line that is most like a header."""
+    candidates = []
+    for (at, line), delimiter in itertools.product(enumerate(lines[:HEAD_LINES]), "\t;,| "):
+        header = [_name_and_unit(cell) for cell in _split(line, delimiter)]
+        names = [name for name, _ in header]
+        if len(names) > 1 and not any(map(VALUE.fullmatch, names)):
+            # A title such as "Time series" splits at its spaces like a header.
+            is_wanted = any(name in wanted for name in names)
+            likeness = is_wanted, delimiter != " ", any(map(TIME_NAME.fullmatch, names)), not line.startswith("#")
+            candidates.append((likeness, (at, delimiter, header)))
+    if not candidates:
+        raise ValueError("it has no header; begin it with a line such as time,demand")
+    return max(candidates, key=lambda candidate: candidate[0])[1]

@@ -28,8 +28,8 @@ Array = npt.NDArray[np.float64]
 LARGEST_SIGNAL = 1e30
 # The key of `info` that is 1 after a failure, and 0 at any other end of an episode.
 FAILED = "failed"
-# Learners value a truncated episode as if it went on, for 1 / (1 - gamma) steps at the default discount.
-HORIZON_PERIODS = 100
+# Learners value a truncated episode as if it went on for 1 / (1 - gamma) steps, which this keeps finite.
+LARGEST_DISCOUNT = 0.9999
 log = logging.getLogger(__name__)
 
 
@@ -74,10 +74,9 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         self._reward = file.reward.evaluator(task.positions)
         self._fail_when = file.fail_when.evaluator(task.positions) if file.fail_when else None
         self._end_when = file.end_when.evaluator(task.positions) if file.end_when else None
-        series = file.series
-        self._drivers = [series.reader(name) for name in task.driven] if series else []
-        self._forecasts = [(series.reader(one.name), one.shift_s) for one in task.from_series] if series else []
-        self._starts = task.series_starts(evaluation=instance.evaluation)
+        self._drivers = [task.column_reader(name) for name in task.driven]
+        self._forecasts = [(task.column_reader(one.name), one.shift_s) for one in task.from_series]
+        self._starts = task.start_ranges(evaluation=instance.evaluation)
         self._rounded = [at for at, name in enumerate(file.actions) if task.variables[name].type == "integer"]
         self._history: deque[list[float]] = deque(maxlen=max((back for back, _ in task.past), default=0))
         self._set_points: list[float] = []
@@ -85,6 +84,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         self._series_start_s = 0.0
         # It is never above 0: where rewards are positive, losing them is the cost of a failure.
         self._worst_reward = 0.0
+        self._horizon_periods = round(1 / (1 - min(instance.discount, LARGEST_DISCOUNT)))
         # The periods since control began, which are negative during the warm-up.
         self._period = 0
         self._warns = warns and instance.index == 0 and not instance.evaluation
@@ -102,7 +102,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         drawn = {name: self._draw(name, *file.random[name]) for name in sorted(file.random)}
         set_points = {name: self.np_random.uniform(*file.set_points[name]) for name in sorted(file.set_points)}
         self._set_points = [set_points[name] for name in file.set_points]
-        self._series_start_s = self.np_random.uniform(*self._starts)
+        self._series_start_s = self._draw_start_s()
         parameters: dict[str, Value] = {**self.task.parameters, **drawn}
         actions = self._allowed([float(parameters.pop(name, self.task.variables[name].start)) for name in file.actions])
         self._period = -self._timing.warm_up_periods
@@ -149,6 +149,14 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         if self.task.variables[name].type == "integer":
             return float(self.np_random.integers(int(low), int(high), endpoint=True))
         return self.np_random.uniform(low, high)
+
+    def _draw_start_s(self) -> float:
+        """Draw uniformly from the ranges of starts, of which there are one or two."""
+        first = self._starts[0]
+        last = self._starts[-1]
+        between_s = max(last[0] - first[1], 0.0)
+        start_s = self.np_random.uniform(first[0], last[1] - between_s)
+        return start_s + between_s if start_s > first[1] else start_s
 
     def _allowed(self, wanted: Sequence[float]) -> list[float]:
         """The actions within their bounds, and rounded where the plant takes whole numbers."""
@@ -224,5 +232,5 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         if self._warns and math.log10(self.failures).is_integer():
             log.warning("simulator 0, failure %d: %s", self.failures, what)
         lost_periods = self._timing.periods - self._period + 1
-        charge = max(self._worst_reward * (lost_periods + HORIZON_PERIODS), -LARGEST_REWARD / 2)
+        charge = max(self._worst_reward * (lost_periods + self._horizon_periods), -LARGEST_REWARD / 2)
         return min(charge, self.task.highest_failure_reward)

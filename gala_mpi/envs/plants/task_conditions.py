@@ -9,7 +9,7 @@ from typing import Any
 from gala_mpi.config import spellings
 from gala_mpi.config.conditions import NAME, Condition
 from gala_mpi.envs.plants.plant import PLANTS, plant_kind
-from gala_mpi.envs.plants.tables import Table, wrong
+from gala_mpi.envs.plants.tables import Table, nearest, wrong
 from gala_mpi.text_files import excerpt
 
 # Whether those in each section are unseen.
@@ -75,9 +75,13 @@ def _change(values: dict[str, Any], path: list[str], value: Any) -> None:
     if title in NAMED:
         if not rest:
             raise ValueError(f"{title} needs a name, as in {title}.mass")
-        values[title][".".join(rest)] = value
+        name = ".".join(rest)
+        # No formula could read a set point that only a condition has.
+        if title == "set_points" and name not in values[title]:
+            raise ValueError(f"[set_points] has no {excerpt(name)}; {nearest(name, values[title])}")
+        values[title][name] = value
         if title in EXCLUSIVE:
-            values[EXCLUSIVE[title]].pop(".".join(rest), None)
+            values[EXCLUSIVE[title]].pop(name, None)
     elif title == "series" or title in PLANTS:
         # A path stands for the section's first key.
         first = "file" if title == "series" else plant_kind(title).keys[0]

@@ -6,7 +6,7 @@ import contextlib
 import math
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +14,11 @@ from gala_mpi.config.conditions import Condition
 from gala_mpi.config.files import parse_toml
 from gala_mpi.envs.plants import series, task_conditions
 from gala_mpi.envs.plants.formula import Formula, parse_formula
-from gala_mpi.envs.plants.plant import PLANTS, PlantModel, Timing, Value, plant_kind
+from gala_mpi.envs.plants.plant import PLANTS, TIME, PlantModel, Timing, Value, plant_kind
 from gala_mpi.envs.plants.tables import ROUNDING, Table, as_number, as_range, as_seconds, is_whole, nearest, wrong
 from gala_mpi.errors import ConfigError
 from gala_mpi.formats import check_format
-from gala_mpi.text_files import excerpt, read_lines
+from gala_mpi.text_files import excerpt, read_text
 
 TASK_FORMAT = 1
 LARGEST_BYTES = 2**20
@@ -51,6 +51,12 @@ class TaskFile:
     conditions: list[Condition]
     max_rates: dict[str, float]
 
+    @property
+    def formulas(self) -> list[tuple[str, Formula]]:
+        """Each formula, with its key."""
+        others = [("reward", self.reward), ("fail_when", self.fail_when), ("end_when", self.end_when)]
+        return [("observe", formula) for formula in self.observe] + [(key, one) for key, one in others if one]
+
 
 @contextlib.contextmanager
 def about_task(path: Path) -> Iterator[None]:
@@ -67,7 +73,7 @@ def about_task(path: Path) -> Iterator[None]:
 
 def read_task_file(path: Path, condition: Condition | None = None) -> TaskFile:
     """Read a task file, as it is or in a condition, and the description of its plant. Raises OSError and ValueError."""
-    text = "".join(f"{line}\n" for line in read_lines(path, LARGEST_BYTES))
+    text = read_text(path, LARGEST_BYTES)
     top = _top_table(text, path.absolute().parent)
     conditions = task_conditions.declared_conditions(top)
     if condition is not None:
@@ -76,7 +82,7 @@ def read_task_file(path: Path, condition: Condition | None = None) -> TaskFile:
     actions = {name: as_range(f"[actions] {name}", value) for name, value in top.named("actions").items()}
     if not actions:
         raise ValueError("it has no actions; add a section [actions] with a line such as valve = [0, 1]")
-    return TaskFile(
+    file = TaskFile(
         path=path,
         text=text,
         timing=timing,
@@ -90,10 +96,15 @@ def read_task_file(path: Path, condition: Condition | None = None) -> TaskFile:
         random={name: as_range(f"[random] {name}", value) for name, value in top.named("random").items()},
         set_points={name: _set_point(name, value) for name, value in top.named("set_points").items()},
         model=_model(top, timing),
-        series=series.Series(_section(top, "series", series.KEYS)) if "series" in top else None,
+        series=None,
         conditions=conditions,
         max_rates={name: _max_rate(name, value, actions) for name, value in top.named("max_rates").items()},
     )
+    if "series" not in top:
+        return file
+    wanted = {name for name, variable in file.model.variables.items() if variable.role == "input"}
+    wanted |= {reference.name for _, formula in file.formulas for reference in formula.references}
+    return replace(file, series=series.Series(_section(top, "series", series.KEYS), wanted - {TIME}))
 
 
 def read_sampling(text: str) -> tuple[bool, list[str]]:
@@ -119,8 +130,6 @@ def _parse(text: str) -> dict[str, Any]:
 
 def _top_table(text: str, folder: Path) -> Table:
     tables = _parse(text)
-    if re.search(r"\\udc[89a-f]", repr(tables)):
-        raise ValueError("it has characters of an unknown encoding; save the file as UTF-8")
     # A later format may have keys that are unknown here.
     check_format(tables.get("format", TASK_FORMAT), TASK_FORMAT)
     if {"learner", "environment", "run", "extends"} & tables.keys():

@@ -11,18 +11,31 @@ import dataclasses
 import functools
 import hashlib
 import json
-from collections.abc import Iterator
+import re
+import unicodedata
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import numpy as np
+
 from gala_mpi.config.conditions import Condition
-from gala_mpi.envs.plants.formula import Formula, Reference
+from gala_mpi.envs.plants.formula import Reference
 from gala_mpi.envs.plants.plant import TIME, Value, Variable
+from gala_mpi.envs.plants.series import Series, without
 from gala_mpi.envs.plants.tables import as_number, as_seconds, is_whole, nearest, wrong
 from gala_mpi.envs.plants.task_file import MOST_STEPS, TaskFile, about_task, read_task_file
 from gala_mpi.signals import Signal, Signals
 from gala_mpi.text_files import excerpt
 
 MOST_PAST_PERIODS = 10_000
+# Other spellings of units, without spaces and signs of products or powers.
+UNIT_SPELLINGS = {
+    **dict.fromkeys(("c", "celsius", "degreec", "degreesc"), "degc"),
+    **dict.fromkeys(("f", "fahrenheit", "degreef", "degreesf"), "degf"),
+    **dict.fromkeys(("degree", "degrees"), "deg"),
+    **dict.fromkeys(("kelvin", "degk"), "k"),
+    **{"sec": "s", "hr": "h", "percent": "%", "watt": "w", "rev/min": "rpm", "-": "1"},
+}
 
 
 _loaded: dict[tuple[Path, Condition | None], tuple[object, Task]] = {}
@@ -75,14 +88,15 @@ class Task:
         self.positions = {one: position for position, one in enumerate([*current, *self.from_series, *earlier])}
         self.past = [(self._periods_back(one), self.positions[Reference(one.name)]) for one in earlier]
         """For each earlier value, how many periods back it lies, and the position of the signal."""
-        self._used_columns = {*self.driven, *(one.name for one in self.from_series)}
         if file.series:
-            if not self._used_columns:
+            if not self.driven and not self.from_series:
                 raise ValueError(
                     f"[series] none of the columns {excerpt(', '.join(self._columns))} is an input of the plant or "
                     "appears in a formula; rename them in the header"
                 )
-            file.series.load(self._used_columns)
+            with file.series.reading():
+                for name in self.driven:
+                    _check_column(file.series, name, self.variables[name])
         self._check_series_length()
 
     def lasting(self, duration: object) -> Task:
@@ -97,16 +111,40 @@ class Task:
         return task
 
     def _check_series_length(self) -> None:
-        self.series_starts(evaluation=False)
-        self.series_starts(evaluation=True)
+        if self.file.series:
+            before_s, after_s = self._reach_s
+            for low, high in (*self.start_ranges(evaluation=False), *self.start_ranges(evaluation=True)):
+                self.file.series.check_gaps((low - before_s, high + after_s), self.file.timing.period_s)
+
+    @property
+    def _reach_s(self) -> tuple[float, float]:
+        """How far before and after its start an episode reads the series."""
+        shifts = [0.0, *(one.shift_s for one in self.from_series)]
+        return -min(shifts), self.file.timing.total_s + max(shifts)
 
     def series_starts(self, *, evaluation: bool) -> tuple[float, float]:
-        """The range of the series' time at which an episode's warm-up starts."""
+        """The range of the series' time at which an episode's warm-up starts, as the task file gives it."""
         if self.file.series is None:
             return 0.0, 0.0
-        timing = self.file.timing
-        shifts = [0.0, *(one.shift_s for one in self.from_series)]
-        return self.file.series.starts(-min(shifts), timing.total_s + max(shifts), evaluation=evaluation)
+        return self.file.series.starts(*self._reach_s, evaluation=evaluation)
+
+    def start_ranges(self, *, evaluation: bool) -> list[tuple[float, float]]:
+        """Return the one or two parts of `series_starts` from which starts are drawn.
+
+        Training leaves out what is held out. If that would be all of its range, evaluation gives way instead.
+        """
+        training = self.series_starts(evaluation=False)
+        held_out = self.series_starts(evaluation=True)
+        if training == held_out:
+            return [training]
+        if held_out[0] <= training[0] and training[1] <= held_out[1]:
+            return without(held_out, training, sum(self._reach_s)) if evaluation else [training]
+        return [held_out] if evaluation else without(training, held_out, sum(self._reach_s))
+
+    def column_reader(self, name: str) -> Callable[[float], float]:
+        """Return a column as a function of the series' time. An input that takes whole numbers is held."""
+        assert self.file.series is not None
+        return self.file.series.reader(name, whole=name in self.driven and self.variables[name].type == "integer")
 
     def starts_fitting(self, duration_s: float) -> tuple[float, float] | None:
         """The part of an evaluation's `series_starts` from which so long an episode fits the series, if any."""
@@ -154,18 +192,13 @@ class Task:
 
     def warnings(self) -> Iterator[str]:
         """What is allowed, but probably not meant."""
-        file = self.file
-        given = {*file.actions, *file.parameters, *file.random, *self.driven}
+        given = {self.variables[name].alias_of or name for name in self._set_names}
         for name, variable in self.variables.items():
-            if variable.role == "input" and variable.type != "text" and name not in given:
+            if variable.role == "input" and variable.type != "text" and not variable.alias_of and name not in given:
                 yield (
                     f"the input {name} stays at {variable.start:g}; list it in [actions] or [parameters], or give the "
                     "series a column of that name"
                 )
-        for name in self.driven:
-            units = (self._columns[name], self.variables[name].unit)
-            if all(units) and len({unit.replace("\u00b0", "deg").replace("^", "") for unit in units}) > 1:
-                yield f"the column {name} is in {units[0]}, but the plant takes {units[1]}; units are not converted"
 
     @functools.cached_property
     def digests(self) -> dict[str, str]:
@@ -192,6 +225,11 @@ class Task:
         whole = self.variables[name].type == "integer"
         ramps = self.file.model.ramps_inputs and not whole
         return Signal(name, self.unit(name), whole=whole, ramp_from=self.initial_action(name) if ramps else None)
+
+    @property
+    def _set_names(self) -> list[str]:
+        """The variables of the plant that the task sets."""
+        return [*self.file.actions, *self.file.parameters, *self.file.random, *self.driven]
 
     def _role(self, name: str) -> str | None:
         return self.variables[name].role if name in self.variables else None
@@ -234,15 +272,17 @@ class Task:
                     f"[set_points] {name} is already a signal; choose another name, or set a variable of the plant in "
                     "[parameters] or [random]"
                 )
+        set_as: dict[str, str] = {}
+        for name in self._set_names:
+            if (first := set_as.setdefault(self.variables[name].alias_of or name, name)) != name:
+                raise ValueError(f"{first} and {name} are two names of one variable of the plant; set only one")
 
     def _checked_references(self) -> Iterator[Reference]:
         file = self.file
         numeric = [name for name, variable in self.variables.items() if variable.type != "text"]
         known = dict.fromkeys([*file.actions, *file.set_points, *self._columns, *numeric, TIME])
-        formulas: list[tuple[str, Formula | None]] = [("observe", formula) for formula in file.observe]
-        formulas += [("reward", file.reward), ("fail_when", file.fail_when), ("end_when", file.end_when)]
-        for key, formula in formulas:
-            for reference in formula.references if formula else ():
+        for key, formula in file.formulas:
+            for reference in formula.references:
                 name = reference.name
                 if name not in known:
                     offered = [one for one in known if one not in self.variables or not self.variables[one].is_copy]
@@ -263,6 +303,29 @@ class Task:
                 f"{Reference(reference.name, -period_s)}"
             )
         return round(periods)
+
+
+def _check_column(series: Series, name: str, variable: Variable) -> None:
+    """Refuse a column whose unit or values the input that it drives cannot take."""
+    unit = series.units[name]
+    if unit and variable.unit and _plain_unit(unit) != _plain_unit(variable.unit):
+        raise ValueError(
+            f"the column {name} is in {excerpt(unit)}, but the plant takes {variable.unit}; convert its values if "
+            f"those differ, and name it {name} [{variable.unit}]"
+        )
+    values = np.asarray(series.columns[name])
+    is_wrong = (values < variable.low) | (values > variable.high) | ((variable.type == "integer") & (values % 1 != 0))
+    # The first wrong row, or else a right one.
+    row = int(is_wrong.argmax())
+    _check_limits(f"line {series.lines[row]}: {name}", variable, (float(values[row]), float(values[row])))
+
+
+def _plain_unit(unit: str) -> str:
+    """Spell a unit so that W/m^2 and W m-2 are the same, but not mW and MW."""
+    text = unicodedata.normalize("NFKC", unit).replace("\u2212", "-").replace("\u00b0", "deg").replace("\u03bc", "u")
+    text = re.sub(r"[ .*\u00b7]([A-Za-z]+)\^?-([1-9])", lambda found: f"/{found[1]}{found[2].strip('1')}", text)
+    text = re.sub(r"M(?=W|Pa|J|V|N|Hz)", "mega", re.sub(r"[ _.*^()\u00b7]", "", text)).lower()
+    return UNIT_SPELLINGS.get(text) or "/".join(UNIT_SPELLINGS.get(part, part) for part in text.split("/"))
 
 
 def _check_limits(label: str, variable: Variable, bounds: tuple[float, float]) -> None:

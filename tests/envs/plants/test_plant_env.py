@@ -93,11 +93,12 @@ def returns(env, actions, seed=None, gamma=0.99):
 
 @pytest.mark.parametrize("failure_reward", [None, "-1", "500"])
 @pytest.mark.parametrize("reward", ["-level", "level", "level - 8", "-7", "-1000 * (time > 4)"])
-def test_failing_never_pays_and_failing_later_is_better(task, reward, failure_reward):
-    env = PlantEnv(task(reward=f'"{reward}"', failure_reward=failure_reward), Instance())
-    lasting = returns(env, [1, 0, 0])
-    late = returns(env, [1, 0, -5])
-    early = returns(env, [-5])
+@pytest.mark.parametrize("gamma", [0.9, 0.999])
+def test_failing_never_pays_and_failing_later_is_better(task, reward, failure_reward, gamma):
+    env = PlantEnv(task(reward=f'"{reward}"', failure_reward=failure_reward), Instance(discount=gamma))
+    lasting = returns(env, [1, 0, 0], gamma=gamma)
+    late = returns(env, [1, 0, -5], gamma=gamma)
+    early = returns(env, [-5], gamma=gamma)
     assert all(early <= late) and all(late <= lasting)
     assert early[1] < late[1] and early[0] <= float(failure_reward or 0)
 

@@ -3,7 +3,7 @@
 import pytest
 from toy_plant import play, task_fixture  # noqa: F401
 
-from gala_mpi.envs.plants.csv_file import CsvFile
+import gala_mpi
 from gala_mpi.envs.plants.plant import Timing
 from gala_mpi.errors import ConfigError
 
@@ -47,7 +47,7 @@ MISTAKES = [
     ({"tail": "[toy]\nfolder = '.'"}, r"toy is both a key and a section; move its path into \[toy\]"),
     ({"observe": '["level(-3)"]'}, r"whole periods back, as in level\(-2\)"),
     ({"reward": '"level +"'}, "reward 'level \\+': expected"),
-    ({"reward": '"Füll"', "encoding": "cp1252"}, "UTF-8"),
+    ({"reward": '"Füll"', "encoding": "cp1252"}, "Füll"),
     ({"failure_reward": '"low"'}, "failure_reward must be a finite number"),
     ({"actions": None}, "no actions"),
     ({"actions": "{ inflow = [1, 0] }"}, "low below high"),
@@ -66,19 +66,19 @@ MISTAKES = [
     ({"csv": "time,inflow\n0,1\n9,1"}, "also a column"),
     ({"csv": RAMP, "observe": '["price(+15)"]'}, "covers 20 s.*needs 21 s"),
     ({"csv": RAMP, "series": '{ file = "data.csv", evaluation_start = [0, 15] }'}, r"within \[0, 14\]"),
-    ({"csv": "hour,outflow\n0,1\n9,1"}, "column named time"),
-    ({"csv": "time [weeks],outflow\n0,1\n9,1"}, "the time's unit"),
+    ({"csv": "hour,outflow\n0,1\n9,1"}, 'set time = "NAME"'),
+    ({"csv": "time [weeks],outflow\n0,1\n9,1"}, "unit of time is unknown"),
     ({"csv": "time,outflow\n0,1\n9,"}, "line 3: outflow is empty"),
     ({"csv": "time,outflow\n0,1\n9,NaN"}, "line 3: outflow is 'NaN'"),
-    ({"csv": "time,outflow\n0,1\n9,1,5"}, "line 3 has 3 values"),
+    ({"csv": "time,outflow\n0,1\n9,1,5"}, "2 fields in line 3, saw 3"),
     ({"csv": 'time,outflow\n0,"1\n9,1'}, "quotes"),
     ({"csv": "time,outflow\n9,1\n0,1"}, "line 3.*goes back"),
     ({"csv": "time,outflow,outflow\n0,1,1\n9,1,1"}, "2 columns"),
     ({"csv": "time;outflow\n0;1,234\n9;1"}, "line 2: 1,234 is ambiguous"),
     ({"csv": "time;outflow\n0;1.234\n9;1"}, "line 2: 1.234 is ambiguous"),
     ({"csv": "time;outflow\n0;1,5\n9;1.5"}, "line 3"),
-    ({"csv": "date,outflow\n01/02/2024,1\n02/02/2024,1"}, "line 2: cannot read the time"),
-    ({"csv": "date,outflow\n45321,1\n45399,1"}, "name its unit"),
+    ({"csv": "date,outflow\n01/02/2024,1\n02/02/2024,1"}, "ambiguous; set time_format"),
+    ({"csv": "date,outflow\n45321,1\n45399,1"}, "set time_format"),
     ({"csv": "time," + "(" * 60_000 + "\n0,1\n9,1"}, "none of the columns"),
     ({"csv": b"PK\3\4\0\0"}, "not a text file"),
 ]
@@ -90,38 +90,20 @@ def test_mistakes_are_explained_in_one_line(task):
             task(**keys)
 
 
-def test_series_as_spreadsheets_and_loggers_save_them(tmp_path):
-    files = [
-        b"time,T\n0,-1.5\n3600,1200",
-        b'\xef\xbb\xbf"Time [h]", "T (\xc2\xb0C)",\r\n\r\n0, -1.5,\r\n1,"1,200",\r\n,,\r\n',
-        b"sep=;\nTime series;;\n\ntime_min;T [\xb0C];note\n0;-1,5;cold, wet\n# pause\n60;1.200;\n",
-        "T\ttime\r\u22121.5\t0\r1 200\t3.6e3\r".encode("utf-16"),
-        b"Date;T\n01.02.2024 23:30;-1,5\n2024/02/02 00:30;1200",
-        b"# time   T\n   0  -1.5\n3600  1200  \n",
-        b",timestamp,T\n0,2024-03-31T01:30+01:00,-1.5\n1,2024-03-31 03:30:00+02:00,1200\n",
-    ]
-    for content in files:
-        (tmp_path / "a.csv").write_bytes(content)
-        file = CsvFile(tmp_path / "a.csv")
-        assert (file.times_s(), file.column("T")) == ([0, 3600], [-1.5, 1200]), content
-        assert file.units["T"] in ("", "°C")
-
-
-def test_a_header_may_name_elements_and_units(tmp_path):
-    (tmp_path / "a.csv").write_text("time,u[1],u[2] [kg/s],x [1],der(y)\n0,1,1,1,1\n1,1,1,1,1")
-    assert CsvFile(tmp_path / "a.csv").units == {"u[1]": "", "u[2]": "kg/s", "x": "1", "der(y)": ""}
-
-
 def test_the_decimal_mark_can_be_stated(task):
     series = '{ file = "data.csv", decimal = "," }'
     assert play(task("time;x\n0;1,234\n9;1", series=series, observe='"x"'), [])[0] == [[1.234]]
 
 
-def test_inputs_left_alone_and_other_units_are_warned_of(task):
-    warnings = " ".join(task("time,outflow [l/s]\n0,0\n9,0").warnings())
-    assert "gear stays at 1" in warnings
-    assert "l/s, but the plant takes m/s" in warnings
+def test_inputs_left_alone_are_warned_of(task):
+    assert "gear stays at 1" in " ".join(task(RAMP).warnings())
     assert not list(task(RAMP, parameters="{ gear = 2 }").warnings())
+
+
+def test_a_condition_cannot_misspell_a_set_point(task):
+    path = task(set_points="{ target = 3 }", tail="[unseen_conditions.cold]\nset_points.traget = 2").file.path
+    with pytest.raises(ConfigError, match=r"cold: \[set_points\] has no traget; did you mean target"):
+        gala_mpi.evaluate(env=str(path), baseline=["zero"], episodes=1)
 
 
 def test_digests_tell_which_part_has_changed(task):
