@@ -84,7 +84,7 @@ def chain(solver: str, folder: Path) -> Iterator[dict[str, Any]]:
             Preempted.left, start = each, given | {"resume" if starts else "out": out}
             starts += 1
             try:
-                done = bool(gala_mpi.train(total_steps=10 * ROLLOUT, batch_steps=ROLLOUT, **start))
+                done = bool(gala_mpi.train(algorithm="ppo", total_steps=10 * ROLLOUT, batch_steps=ROLLOUT, **start))
             except gala_mpi.TrainingInterrupted:
                 continue
         Preempted.left = 0

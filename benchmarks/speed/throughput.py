@@ -66,8 +66,8 @@ class Algorithm:
 
 
 ALGORITHMS = {
-    "a2c": Algorithm(5, 1, 1, "--algorithm a2c"),
-    "ppo": Algorithm(128, 4, 4, "--algorithm ppo --epochs 4 --minibatches 4 --optimiser adam --learning-rate 2.5e-4"),
+    "a2c": Algorithm(5, 1, 1, "--preset gala-atari"),
+    "ppo": Algorithm(128, 4, 4, "--preset atari-ppo"),
 }
 
 
@@ -103,7 +103,7 @@ def ours(game: str, precision: str, args: argparse.Namespace) -> float:
         command = [launcher(), "-n", str(args.ranks), sys.executable, "-m", "gala_mpi", "train", "--env", game]
         command += ["--simulators", str(args.simulators), "--device", "cpu", "--precision", precision]
         command += [*algorithm.ours.split(), "--rollout-steps", str(algorithm.rollout), "--network", args.network]
-        command += ["--preset", "gala-atari", "--total-steps", "1_000_000_000"]
+        command += ["--total-steps", "1_000_000_000"]
         command += ["--time-limit-s", str(args.seconds), "--record-every", "1", "--out", str(folder)]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=args.seconds + START_S)
         total = 0.0

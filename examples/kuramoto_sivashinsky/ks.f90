@@ -2,8 +2,8 @@
 !
 !   cmake -S examples/kuramoto_sivashinsky -B build/ks -DGalaSolver_DIR="$(gala-mpi --solver-dir)"
 !   cmake --build build/ks
-!   mpirun -n 2 gala-mpi train --env-command build/ks/ks --simulators 1 --total-steps 10000 --gamma 0.8
-!   mpirun -n 2 gala-mpi train --total-steps 10000 --gamma 0.8 : -n 4 build/ks/ks_mpi
+!   mpirun -n 2 gala-mpi train --env-command build/ks/ks --simulators 1 --algorithm ppo --total-steps 10000 --gamma 0.8
+!   mpirun -n 2 gala-mpi train --algorithm ppo --total-steps 10000 --gamma 0.8 : -n 4 build/ks/ks_mpi
 !
 ! The policy reads u at 8 sensors, and sets the amplitudes of 8 Gaussian jets whose net flux is removed. The reward is
 ! minus the root mean square of u. An argument scales the jets: `ks 0` is the uncontrolled system.

@@ -27,7 +27,6 @@ from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.gossip.topology.mixing import effective_neighbours
 from gala_mpi.gossip.topology.relay_groups import relay_group_of
-from gala_mpi.legacy.old_presets import warn_of_format
 from gala_mpi.machine.libraries import launch
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.storage.outcome import counted_steps
@@ -110,7 +109,6 @@ def _read_spaces(found: Resolution, ranks: int, done: int) -> int:
         now.sources |= dict.fromkeys(config.learner.from_spaces, "derived from the spaces")
         now.derive(for_spaces(config, one.observations, one.actions), "derived from the spaces")
         now.derive(for_ranks(now.config, ranks, one.agents), f"derived from batch_steps, for {one.agents} agents")
-        warn_of_format(found, raw)
         spaces = Spaces.of(one)
         if spec.records_transitions(config):
             # It imports torch.

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from gala_mpi.config import TrainConfig, arguments, settings
-from gala_mpi.config.algorithms import ALGORITHMS, AUTO, spec_for
+from gala_mpi.config.algorithms import ALGORITHMS, AUTO, default_preset, spec_for
 from gala_mpi.config.files import load_preset
 from gala_mpi.config.ranges import at_least
 from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.envs.kinds.registry import kind_named_by
-from gala_mpi.train.settings.defaults import default_preset
+from gala_mpi.train.settings.resolve import with_file
 
 EXAMPLES = """Train a policy, on one process or on all ranks of mpirun.
 
@@ -50,8 +50,8 @@ COMMON = {
         "--ranks": "The number of ranks that a dry run assumes.",
     },
     "learning": {
-        "--preset": 'A built-in preset, or your own TOML file, which may begin with extends = "ppo".',
-        "--algorithm": "sac and model-based suit small budgets; auto chooses, and is the default for task files.",
+        "--preset": "A built-in preset, or your own TOML file of settings.",
+        "--algorithm": "sac and model-based suit small budgets; auto, the default for plants and solvers, chooses.",
         "--learning-rate": "Base learning rate.",
         "--gamma": "Discount factor.",
         "--hidden": "Widths of the hidden layers.",
@@ -86,7 +86,7 @@ def help_text(args: list[str]) -> str:
     """What --help or --help-all prints, with the defaults of the preset that `args` imply. Raises UsageError."""
     texts, hints = arguments.split(TrainOptions, args)[0], settings.hints(TrainOptions)
     given = {name: arguments.converted(name, hints[name], words) for name, words in texts.items() if words}
-    about, shown = defaults(given)
+    about, shown = defaults(with_file(given))
     found = settings.sections(TrainOptions, shown)
     if "--help-all" not in args:
         known = {one.name.partition(",")[0]: one for section in found for one in section.settings}

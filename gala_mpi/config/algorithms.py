@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import pkgutil
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
 
 from gala_mpi.errors import ConfigError
 
@@ -32,3 +33,8 @@ def spec_for(name: str) -> Spec:
         raise ConfigError("algorithm", name, " or ".join(ALGORITHMS))
     spec: Spec = pkgutil.resolve_name(ALGORITHMS[name])()
     return spec
+
+
+def default_preset(given: Mapping[str, Any]) -> str:
+    """Name the built-in preset for the algorithm and the environment among the `given` settings."""
+    return spec_for(given.get("algorithm", "ppo")).default_preset(given)

@@ -42,7 +42,8 @@ class EnvironmentConfig:
     env_kwargs: Repeated = ()
     """An argument for the environment, as key=value. The value is JSON, a Python literal such as (128,64), or else
     text. Repeat the option for each argument; in a preset write a table. {index}, {seed} and {folder} stand for each
-    simulator's index in the job, its seed and its working folder; {index+5000} adds a number."""
+    simulator's index in the job, its seed and its working folder; {index+5000} adds a number. They are merged by
+    key with those of a preset or a resumed run."""
     import_: Repeated = ()
     """A module to import first, such as one that registers environments. Repeat the option for each."""
     wrapper: Repeated = ()

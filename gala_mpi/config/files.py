@@ -5,19 +5,20 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-import logging
 import re
 import tomllib
+from collections.abc import Mapping
 from importlib import resources
 from pathlib import Path
 from typing import Any, get_origin
 
 from gala_mpi.config import TrainConfig, settings, spellings
+from gala_mpi.config.algorithms import default_preset
 from gala_mpi.config.keywords import unquoted
 from gala_mpi.config.sourced import DEFAULT, Sourced
 from gala_mpi.config.spellings import preset_names as preset_names
 from gala_mpi.errors import ConfigError, abridged, at_home, reaching
-from gala_mpi.legacy.migration import NEWER_THAN_FORMAT_1, upgrade_config
+from gala_mpi.legacy.migration import is_complete, upgrade_config
 from gala_mpi.text_files import excerpt, read_lines
 
 # Of the settings that a run stores, and of a preset with its comments.
@@ -30,7 +31,6 @@ COMMAND_LINE_ONLY = ("preset", "resume", "out")
 KINDS = {int: 'a whole number such as 1000, 1e6 or "10M"', float: "a number", bool: "true or false", str: "a string"}
 SECTIONS = settings.nested(TrainConfig)
 HOMES = {name: title for title, section in vars(TrainConfig()).items() for name in settings.values(section)}
-log = logging.getLogger(__name__)
 
 
 class _Float(float):
@@ -45,12 +45,26 @@ class _Float(float):
 
 @dataclasses.dataclass(frozen=True)
 class Preset:
-    """The `values` in a file, and the built-in preset that it `extends`. An `ambiguous` one may be of either format."""
+    """The `values` in a file, and the built-in preset that it `extends`.
+
+    A `complete` one, such as a run's own configuration, stands on no other. The values of any other act as flags do.
+    """
 
     name: str
     values: dict[str, Any]
     extends: str | None
-    ambiguous: bool
+    complete: bool
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the algorithm and the environment are still to select the preset beneath it."""
+        return not (self.extends or self.complete)
+
+    def closed(self, given: Mapping[str, Any]) -> Preset:
+        """Put an open file on the preset that its values select, with the `given` settings over them."""
+        if not self.is_open:
+            return self
+        return dataclasses.replace(self, extends=default_preset({**self.values, **given}))
 
     @property
     def built_in(self) -> str | None:
@@ -77,6 +91,8 @@ class Preset:
 def load_preset(preset: str) -> TrainConfig:
     """The configuration that a preset's name, or the path of a TOML file, stands for."""
     file = read_preset(preset)
+    # The caller may name the environment later, so it must not be taken for an Atari game.
+    file = file.closed({"env": file.values.get("env", "")})
     file.put_over(found := file.beneath())
     return found.config
 
@@ -87,7 +103,7 @@ def read_preset(preset: str) -> Preset:
     if preset not in preset_names():
         return _read(_text_of(preset), "preset", preset)
     text = (resources.files("gala_mpi.config") / "presets" / f"{preset}.toml").read_text("utf-8")
-    return dataclasses.replace(_read(text, "preset", preset), ambiguous=False)
+    return dataclasses.replace(_read(text, "preset", preset), complete=True)
 
 
 def _text_of(preset: str) -> str:
@@ -101,8 +117,6 @@ def _text_of(preset: str) -> str:
         text = "".join(f"{line}\n" for line in read_lines(path, PRESET_BYTES))
     except (OSError, ValueError) as error:
         raise ConfigError.because("preset", f"cannot read {preset!r}: {error}") from error
-    if not re.search(r"^[^#=\n]*=", text, re.MULTILINE):
-        log.warning("--preset: %r contains no settings, so the defaults apply", preset)
     return text
 
 
@@ -119,10 +133,11 @@ def _read(text: str, option: str, name: str) -> Preset:
             extends = _single("extends", extends, preset_names())
             if tables.get("format") == 1:
                 raise ValueError("format 1 has no extends; delete one of the two")
-        values = _values(upgrade_config(tables, text))
+        complete = is_complete(tables, text)
+        values = _values(upgrade_config(tables, complete=complete))
     except ValueError as error:
         raise ConfigError.because(option, f"{abridged(repr(name))}: {abridged(str(error))}") from error
-    return Preset(name, values, extends, not (extends or "format" in tables or values.keys() & NEWER_THAN_FORMAT_1))
+    return Preset(name, values, extends, complete)
 
 
 def parse_toml(text: str, advice: str) -> dict[str, Any]:

@@ -161,7 +161,8 @@ class LearnerConfig:
     """SAC and model-based: steps of the job before the first gradient step."""
     cautious_steps: int = field(default=0, kw_only=True)
     """SAC: steps of the job over which the horizon grows to that of --gamma, the entropy falls to --target-entropy,
-    and a pull towards the middle of the actions' range fades. Not with --init-from."""
+    and a pull towards the middle of the actions' range fades. A built-in preset lowers it to three quarters of a
+    smaller budget. Not with --init-from."""
     return_steps: int = field(default=3, kw_only=True)
     """SAC: rewards that a target sums before it takes the critics' value. Some targets sum only one."""
     tau: float = field(default=0.03, kw_only=True)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gala_mpi.config import TrainConfig, settings
+from gala_mpi.config.keywords import merged_keywords
 from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.errors import ConfigError
 
@@ -52,9 +53,12 @@ class Sourced:
         """Take a user's values, and switch off whatever would derive them. Raises ConfigError.
 
         On a `built_in` preset, a learning rate or clip range is also exempt from scaling by the ranks, the rate holds
-        for the critic too, and a discount holds from the start.
+        for the critic too, and a discount holds from the start. The environment's arguments are merged by key.
         """
+        arguments = merged_keywords(self.values["env_kwargs"], values.get("env_kwargs", ()))
         self.take(values, source)
+        if "env_kwargs" in values:
+            self.values["env_kwargs"] = arguments
         self.chosen |= values.keys()
         fixed = set(values)
         for name in values:

@@ -86,7 +86,6 @@ ADDED_IN_FORMAT_4: dict[str, dict[str, Any]] = {
 }
 ADDED_IN_FORMAT_5: dict[str, dict[str, Any]] = {"environment": {"float32_history": True}}
 ADDED_SINCE = {1: ADDED_IN_FORMAT_2, 2: ADDED_IN_FORMAT_3, 3: ADDED_IN_FORMAT_4, 4: ADDED_IN_FORMAT_5}
-NEWER_THAN_FORMAT_1 = {name for added in ADDED_SINCE.values() for section in added.values() for name in section}
 # The built-in presets that each revision has retuned, and in which sections. A run that began under an earlier revision
 # keeps these sections if its job repeats the preset. Runs of format 1 began under revision 1.
 RETUNED = {
@@ -147,29 +146,25 @@ HEADS = {"actor": "heads.0", "critic": "heads.1", "head": "heads.0.0"}
 OLD_TENSOR = re.compile(r"\A(parameters\.|optimiser\.mean_square\.)(actor|critic|head)(?=\.)")
 
 
-def retuned_since(revision: int, preset: str | None) -> list[str]:
-    """The sections in which a built-in preset is no longer what it was in a revision."""
-    later = [entry for number, entry in RETUNED.items() if number > revision]
-    return sorted({section for presets, sections in later if preset in presets.split() for section in sections.split()})
+def is_complete(document: Mapping[str, Any], text: str) -> bool:
+    """Whether the parsed TOML `document` of `text` fixes all settings: a run's own, or a preset of format 1."""
+    has_stored_keys = all(
+        isinstance(document.get(name), dict) and keys <= document[name].keys() for name, keys in ALWAYS_STORED.items()
+    )
+    return CONFIG_HEADER in text or has_stored_keys or document.get("format") == 1
 
 
-def upgrade_config(document: Mapping[str, Any], text: str) -> dict[str, Any]:
-    """The parsed TOML `document` of `text` in the current layout, without its key `format`.
+def upgrade_config(document: Mapping[str, Any], *, complete: bool) -> dict[str, Any]:
+    """A parsed TOML `document` in the current layout, without its key `format`.
 
-    A run's configuration of format 1 gets the values above. A hand-written preset gets them only if it says
-    `format = 1`. Malformed sections are left for the caller to refuse. Raises ValueError as `check_format` does.
+    A `complete` one gets the values above for the settings that its format lacks. Malformed sections are left for the
+    caller to refuse. Raises ValueError as `check_format` does.
     """
     sections = dict(document)
-    stored = CONFIG_HEADER in text or all(
-        isinstance(sections.get(name), dict) and keys <= sections[name].keys() for name, keys in ALWAYS_STORED.items()
-    )
-    version = check_format(sections.pop("format", 1 if stored else CONFIG_FORMAT), CONFIG_FORMAT)
-    if version >= 2 and not stored:
-        # What a file that extends a preset omits is the preset's.
-        version = CONFIG_FORMAT
+    version = check_format(sections.pop("format", 1), CONFIG_FORMAT)
     return {
         name: {key: value for key, value in values.items() if value is not None} if isinstance(values, dict) else values
-        for name, values in upgrade_settings(sections, version).items()
+        for name, values in upgrade_settings(sections, version if complete else CONFIG_FORMAT).items()
     }
 
 

@@ -19,7 +19,6 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.envs.making import MakeEnv, make_one
 from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.errors import UsageError
-from gala_mpi.legacy.old_presets import warn_of_format
 from gala_mpi.machine.libraries import launch, singletons
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog, wait_until
@@ -111,8 +110,6 @@ class Launch:
             trainer = Trainer(make_rank, self.stop, self.callbacks, verbose=self.verbose)
         rank = trainer.rank
         try:
-            if comm.rank == 0:
-                warn_of_format(found, rank.simulators)
             if comm.rank == 0 and self.verbose:
                 output.say(announcements.opening(rank, found.notes))
             ending = shutdown.Shutdown(trainer)

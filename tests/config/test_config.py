@@ -39,10 +39,10 @@ def test_presets_load_and_name_themselves(preset: str) -> None:
         ("--env=ale_py:ALE/Pong-v5 --algorithm a2c --core none --network nature-cnn", "atari"),
         ("--env CartPole-v1 --env ALE/Pong-v5", "atari"),
         ("--env MinAtar/Breakout-v1", "atari"),
-        ("--env MinAtar/Breakout-v1 --algorithm ppo", "gala-atari"),
+        ("--env MinAtar/Breakout-v1 --algorithm ppo", "minatar-long"),
         ("--env MinAtar/Breakout-v1 --wrapper gymnasium.wrappers:TimeAwareObservation", "gala-atari"),
         ("--env CartPole-v1", "ppo"),
-        ("--algorithm ppo", "gala-atari"),
+        ("--algorithm ppo", "atari-ppo"),
         ("--core=gru", "gala-atari"),
         ("--network impala", "gala-atari"),
         ("--network mine:small", "gala-atari"),
@@ -298,11 +298,11 @@ def test_a_time_in_another_unit_is_refused_with_the_right_one(flag):
 
 def test_options_of_another_algorithm_are_told(caplog: pytest.LogCaptureFixture) -> None:
     """Those that were given, and not what a preset says."""
-    read_settings(["--preset", "pendulum", "--algorithm", "a2c", "--epochs", "3", "--clip-range=0.1"], 1)
+    read_settings(["--env", "Pendulum-v1", "--algorithm", "a2c", "--epochs", "3", "--clip-range=0.1"], 1)
     assert "--epochs, --clip-range: ignored because --algorithm is a2c" in caplog.text
     caplog.clear()
     read_settings(["--preset", "pendulum", "--epochs", "3"], 1)
-    read_settings(["--preset", "pendulum", "--algorithm", "a2c"], 1)
+    read_settings(["--env", "Pendulum-v1", "--algorithm", "a2c"], 1)
     assert not caplog.records
 
 
@@ -357,7 +357,7 @@ def test_a_hidden_rate_is_said_to_count_only_in_a_warm_up_that_starts_from_it(wa
 
 
 def test_each_part_of_a_rollout_has_two_steps() -> None:
-    args = ["--algorithm", "ppo", "--simulators", "1"]
+    args = ["--preset", "atari-ppo", "--simulators", "1", "--rollout-steps", "5"]
     with pytest.raises(ConfigError, match=r"^--minibatches: invalid value 4; expected at most 2, as a rollout has 5"):
         read_settings(args, 1)
     assert read_settings([*args, "--minibatches", "2"], 1).learner.minibatches == 2

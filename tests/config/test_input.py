@@ -22,6 +22,7 @@ from gala_mpi.gossip.topology import TOPOLOGIES, edge_file, make_topology
 from gala_mpi.gossip.topology.edge_list import read_edge_list
 from gala_mpi.tools.topology.command import report
 from gala_mpi.tools.topology.measures import measure
+from gala_mpi.train.settings.checks import read_settings
 
 EDGES = [(0, 1, 0.25), (1, 2, 0.125), (2, 0, 0.75)]
 WEIGHTED, UNIFORM = ({2: 0.75}, {0: 0.25}, {1: 0.125}), ({2: 0.5}, {0: 0.5}, {1: 0.5})
@@ -127,8 +128,8 @@ def test_a_wrong_preset_gets_a_short_line_with_the_remedy(text: str, said: str) 
 
 def test_a_preset_without_settings_is_warned_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "empty.toml").write_text("[run]\n# seed = 3\n")
-    load_preset(str(tmp_path / "empty.toml"))
-    assert "contains no settings" in caplog.text
+    read_settings({"preset": str(tmp_path / "empty.toml"), "env": "CartPole-v1"}, 1)
+    assert caplog.text.count("contains no settings") == 1
 
 
 @pytest.mark.parametrize("delimiter", [" ", ",", "\t", ";"])

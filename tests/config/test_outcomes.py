@@ -35,7 +35,7 @@ PLAIN = '[environment]\nenv = "Pendulum-v1"\nenv_kwargs = ["k=1,2"]\nlog_info = 
 FILES = {
     "plain": PLAIN,
     "first": f"format = 1\n{PLAIN}",
-    "job": '[environment]\nenv = "CartPole-v1"\ntotal_simulators = 16\nsimulators = 3\n[policy]\nhidden = [128]\n'
+    "job": '[environment]\nenv = "CartPole-v1"\ntotal_simulators = 16\n[policy]\nhidden = [128]\n'
     '[learner]\nalgorithm = "ppo"\ninterleave = true\noptimiser = "adam"\nbatch_steps = 2048\nnorm_reward = true\n'
     'learning_rate_scaling = "ranks"\nfrom_spaces = ["learning_rate", "normalise_observations"]\n',
     "code": '[environment]\nenv = "CartPole-v1"\nimport = ["json"]\n',

@@ -1,6 +1,5 @@
 """Presets that extend others, retuned presets, the dry run and the help."""
 
-import hashlib
 import os
 import re
 import subprocess
@@ -11,15 +10,14 @@ from pathlib import Path
 
 import pytest
 from conftest import ROOT
-from test_outcomes import SPACES, flat, lay_out, resolved
+from test_outcomes import SPACES, lay_out, resolved
 
 from gala_mpi.commands import dry_run
 from gala_mpi.commands.eval.options import EvalOptions
 from gala_mpi.commands.train_options import help_text
-from gala_mpi.config import TrainConfig, arguments, files, settings
+from gala_mpi.config import arguments, files, settings
 from gala_mpi.errors import UsageError
 from gala_mpi.learning.algorithms.schedule import learning_rate
-from gala_mpi.legacy import migration
 from gala_mpi.storage.outcome import checkpointed_steps
 from gala_mpi.storage.run_folder import LEFT_OUT, as_toml, saved_config
 from gala_mpi.train.settings.checks import read_settings
@@ -107,7 +105,6 @@ def test_code_that_a_flag_replaces_need_not_be_named():
         {"preset": "ppo", "hidden": 256, "from_spaces": ["learning_rate"]},
         {"preset": "ppo", "lr": 0.01, "total_steps": 5000},
         {"preset": "mine.toml"},
-        {"config": ("ppo", {"gamma": 0.5})},
     ],
     ids=str,
 )
@@ -122,20 +119,12 @@ def test_a_requeued_job_keeps_its_settings_before_and_after_a_retuning(case, mon
         return replace(found, values=found.values | new) if name == "ppo" else found
 
     monkeypatch.setattr(files, "_read", retuned)
-    monkeypatch.setitem(migration.RETUNED, 99, ("ppo", "run policy learner"))
     assert effective(again) == as_toml(saved_config(Path("unborn"))) != effective(case)
-    # For a run of the new revision the preset counts again.
-    begin(case | {"value_weight": 1.0})
-    assert resolved(again, 8).learner.value_weight == 99
 
 
-def test_a_change_of_a_built_in_preset_has_its_revision():
-    plain = flat(TrainConfig()).items()
-    presets = [sorted(flat(files.load_preset(name)).items() - plain) for name in files.preset_names()]
-    found = max(migration.RETUNED), hashlib.sha256(repr(presets).encode()).hexdigest()[:8]
-    assert found == (4, "a875f7b5"), (
-        "list what is retuned since the last release in migration.RETUNED, then update this"
-    )
+def test_a_resume_with_the_config_of_its_preset_keeps_what_the_spaces_chose():
+    case = {"config": ("ppo", {"gamma": 0.5}), "hidden": 256}
+    assert begin(case) == effective(case | {"resume": "unborn"})
 
 
 def test_a_new_run_that_does_not_interleave_stays_so_under_its_preset():
@@ -172,7 +161,7 @@ def test_the_probability_floor_is_not_inherited_with_a_network(trained, preset, 
         ("--preset job.toml", "hidden", "preset job.toml"),
         ("--resume 899859e-ppo", "gamma", "resumed run"),
         ("--init-from 899859e-ppo --preset ppo", "hidden", "--init-from run"),
-        ("--env-command false", "learning_rate", "preset ppo, until the spaces choose"),
+        ("--env-command false --total-steps 1M", "learning_rate", "preset ppo, until the spaces choose"),
         ("--env solver", "simulators", "default beside an MPI solver"),
     ],
 )
@@ -257,7 +246,7 @@ def test_a_switch_of_atari_is_not_ignored_in_silence(flag, caplog):
     assert [message.partition(":")[0] for message in caplog.messages] == [flag]
 
 
-@pytest.mark.parametrize("more", ["", "--algorithm sac", "--hidden 256 256", "--lr 0.02 --epochs 3"])
+@pytest.mark.parametrize("more", ["--algo ppo", "--algo sac", "--algo ppo --hidden 256 256", "--lr 0.02 --epochs 3"])
 @pytest.mark.parametrize("solver", ["--env-command false", "--env solver"])
 def test_a_dry_run_gives_a_solver_the_learner_of_a_small_continuous_task(solver, more):
     assumed, known = (
@@ -315,16 +304,6 @@ def test_a_resume_with_an_algorithm_of_other_networks_blames_the_algorithm(befor
         resolved(f"--resume unborn --algorithm {now}", 8)
 
 
-@pytest.mark.parametrize(
-    ("given", "lost"),
-    [([], []), (["is_slippery=true"], ["map_name=8x8"]), (["is_slippery=true", "map_name=4x4"], [])],
-)
-def test_a_resume_names_the_arguments_that_the_environment_loses(given, lost):
-    begin("--env FrozenLake-v1 --env-kwargs is_slippery=false --env-kwargs map_name=8x8")
-    printed = dry_run.report(["--resume", "unborn", *(f"--env-kwargs={one}" for one in given), "--dry-run"])
-    assert re.findall(r"--env-kwargs (\w+=\w+)", printed) == lost
-
-
 def test_ranks_alone_start_no_run():
     with pytest.raises(UsageError, match=r"^--ranks: .*mpirun"):
         resolved("--ranks 4", 1)
@@ -350,34 +329,6 @@ def test_a_dry_run_needs_no_mpi_writes_nothing_and_foretells_the_run(one_mpi, tm
         assert rows(dry.stdout)[name][0] == (settings.as_text(value) or "-") or name in LEFT_OUT, name
     told, foretold = (re.findall(r"(?m)^(?:batch|learner): .*", one.stdout) for one in (real, dry))
     assert told == foretold != []
-    assert [one.stderr.count("`format = 1`") for one in (real, dry)] == [1, 1]
-
-
-def tiny(env):
-    env.observation_space = type(env.observation_space)(-1e-5, 1e-5, (4,))
-    return env
-
-
-@pytest.mark.parametrize(
-    ("text", "args", "named"),
-    [
-        ("", "--env Pendulum-v1", "scale_actions"),
-        ("", "--env CartPole-v1 --norm-obs --wrapper test_resolve:tiny", "variance_floor"),
-        ("[environment]\nenv_kwargs = ['goal_velocity=1,2']", "--env MountainCar-v0", "env_kwargs"),
-        ("", "--env CartPole-v1 --norm-obs", None),
-        ("", "--env MountainCarContinuous-v0", None),
-        ("", "--env Pendulum-v1 --scale-actions", None),
-        ("format = 1", "--env Pendulum-v1", None),
-        ("format = 2", "--env Pendulum-v1", None),
-        (EXTENDS, "--env Pendulum-v1", None),
-        ("[learner]\nbatch_steps = 64", "--env Pendulum-v1", None),
-    ],
-)
-def test_a_preset_without_format_is_warned_of_where_its_meaning_has_changed(text, args, named, caplog):
-    Path("mine.toml").write_text(f"{text}\n[run]\nseed = 2")
-    dry_run.report(["--preset", "mine.toml", *args.split(), "--dry-run"])
-    assert len(caplog.messages) == bool(named)
-    assert not named or all(word in caplog.text for word in (named, "format = 1", "format = 2"))
 
 
 def test_the_examples_of_the_manual():

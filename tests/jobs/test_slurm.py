@@ -522,7 +522,7 @@ def test_a_solver_built_from_the_installed_library_trains_by_multi_prog(site: Si
     sources = [ROOT / "tests" / "solver" / "probe.c", *library.glob("*.c")]
     wheels.run(ENVIRONMENT / "bin" / "mpicc", "-DWITH_MPI", f"-I{library}", *sources, "-o", site.folder / "probe")
     # The solver may come first.
-    (site.folder / "both.conf").write_text(f"0-1 ./probe\n2 {program} train --total-steps 64 --out run\n")
+    (site.folder / "both.conf").write_text(f"0-1 ./probe\n2 {program} train --algo ppo --total-steps 64 --out run\n")
     srun = ("srun", "--mpi=pmi2", "--nodes=2", "-n", "3", "--overcommit", "--mem-per-cpu=1G")
     assert "finished: 64 steps" in site.slurm.run(*srun, "--multi-prog", "both.conf", cwd=site.folder)
     assert len((site.folder / "run" / "simulators" / "00000" / "closed").read_text().split()) == 2
@@ -532,7 +532,8 @@ def with_solver(site: Site, mpi: Mpi, *options: str, **env: str) -> int:
     """Two learners and three instances of two ranks of the probe, whose path has a space, on two nodes."""
     (folder := site.folder / "my solver").mkdir(exist_ok=True)
     sizes = ("--nodes=2", "--ntasks-per-node=4", "--mem-per-cpu=500M", "--time=20", "--job-name=gala-mpi")
-    arguments = ("--rollout-steps=8", "--eval-every=1000", "--eval-episodes=2", "--progress-every-s=1", *options)
+    arguments = ("--algorithm=ppo", "--rollout-steps=8", "--eval-every=1000", "--eval-episodes=2")
+    arguments += ("--progress-every-s=1", *options)
     env = {**dict(mpi.environment), "GALA_MPI_ENV": str(Path(mpi.python).parents[1]), "GALA_MPI_LEARNERS": "2", **env}
     # MPICH's start under srun can hang. The job then starts it again, which must come before the test's deadline.
     env["GALA_MPI_START_TIMEOUT_S"] = "180"

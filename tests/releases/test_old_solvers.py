@@ -8,7 +8,16 @@ from test_old_runs import FOURTH, THIRD, unpack
 
 from gala_analysis.runs import read_run
 
-TRAIN = ("-m", "gala_mpi", "train", "--simulators=1", "--rollout-steps=10", "--total-steps=20", "--out=run")
+TRAIN = (
+    "-m",
+    "gala_mpi",
+    "train",
+    "--algorithm=ppo",
+    "--simulators=1",
+    "--rollout-steps=10",
+    "--total-steps=20",
+    "--out=run",
+)
 of_each_protocol = pytest.mark.parametrize("release", [THIRD, FOURTH])
 
 

@@ -14,7 +14,6 @@ from solver_programs import assert_all_ended, built_probe, noted, probe_of_the_n
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import Site, current_instance
 from gala_mpi.envs.making import check_environment, make_simulators
-from gala_mpi.envs.solvers.solver_command import warn_of_operators
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import SimulatorError, provide, withdraw
 
@@ -201,12 +200,10 @@ def test_a_wrapper_acts_before_the_reset_of_its_solver(probe, tmp_path):
     assert served == [0, 0, 2, 2]
 
 
-@pytest.mark.parametrize(
-    ("words", "operator"), [("> log", ">"), ("'a' 2>&1", "2>"), ("| tee log", "|"), ("'>' a\\ \\>b \"| c\" x>3", None)]
-)
-def test_an_operator_of_a_shell_stays_an_argument_with_a_warning(caplog, words, operator):
-    warn_of_operators(f"./solver {words}")
-    assert [record.args[0] for record in caplog.records] == [operator] * bool(operator)
+@pytest.mark.parametrize(("words", "operator"), [("> log", ">"), ("'a' 2>&1", "2>"), ("| tee log", r"\|")])
+def test_an_operator_of_a_shell_is_refused(words, operator):
+    with pytest.raises(ConfigError, match=f"without a shell, so {operator} "):
+        check_environment(EnvironmentConfig(env_command=f"true {words}"))
 
 
 @pytest.mark.parametrize("env", ["./flow", "flow", "./flow case.nml", "pendulum"])

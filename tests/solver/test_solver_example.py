@@ -15,7 +15,7 @@ from gala_mpi.envs.solvers.solver_env import make_solver
 
 pytestmark = pytest.mark.extended
 EXAMPLE = ROOT / "examples" / "kuramoto_sivashinsky"
-TRAIN = ("-m", "gala_mpi", "train", "--total-steps", "6000", "--gamma", "0.8")
+TRAIN = ("-m", "gala_mpi", "train", "--algorithm=ppo", "--total-steps", "6000", "--gamma", "0.8")
 PROJECT = f"""
 cmake_minimum_required(VERSION 3.16)
 project(own LANGUAGES CXX Fortran)

@@ -8,7 +8,7 @@ import pytest
 from conftest import finish, told, wait_while_running
 from solver_programs import assert_all_ended, beside, built_probe, noted, probe_of_the_next_version
 
-TRAIN = ("-m", "gala_mpi", "train", "--rollout-steps", "8", "--epochs", "1")
+TRAIN = ("-m", "gala_mpi", "train", "--algorithm=ppo", "--rollout-steps", "8", "--epochs", "1")
 EVAL = ("-m", "gala_mpi", "eval", "--episodes", "2", "--json")
 SCRIPT = """
 import json, numpy as np, gala_mpi

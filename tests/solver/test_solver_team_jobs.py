@@ -12,7 +12,7 @@ import gala_mpi
 from gala_analysis.runs import read_run
 from gala_mpi.commands.export import command
 
-TRAIN = ("-m", "gala_mpi", "train", "--out", "run")
+TRAIN = ("-m", "gala_mpi", "train", "--algorithm=ppo", "--out", "run")
 SHORT = ("--rollout-steps", "8", "--total-steps", "96", "--budget", "per-rank")
 EVALUATED = ("--eval-every", "32", "--eval-episodes", "3", "--eval-greedy")
 # No control gets 4 - 4 / 3, and the best policy 4.

@@ -122,7 +122,7 @@ def assert_goes_on_to_the_bit(
     assert_same_policies(folder / "whole", folder / "parts", size)
 
 
-PPO = ("--algorithm", "ppo", "--epochs", "2", "--minibatches", "3", "--optimiser", "adam", "--gae-lambda", "0.9")
+PPO = ("--preset", "classic-ppo", "--epochs", "2", "--minibatches", "3", "--gae-lambda", "0.9")
 REMEMBERING = ("--core", "gru", "--core-size", "8", "--normalise-observations", "--normalise-rewards")
 GROUPS = ("--simulator-groups", "2")
 

@@ -65,9 +65,10 @@ def table(run, name, rank=0):
         ("--env ALE/Pong-v5", 32, (2, 5, 0.004, 0.2)),
         ("--env ALE/Pong-v5 --learning-rate-max 0.01", 32, (2, 5, 0.00792, 0.2)),
         ("--env ALE/Pong-v5 --simulators 16", 32, (16, 5, 0.004, 0.2)),
-        ("--preset atari --algorithm ppo --no-centre-gradients", 64, (2, 5, 0.004, 0.2)),
-        ("--preset atari --algorithm ppo --no-centre-gradients --core lstm", 32, (4, 5, 0.004, 0.2)),
-        ("--algorithm a2c", 4, (16, 5, 0.0014, 0.2)),
+        ("--preset atari-ppo --total-simulators 64 --rollout-steps 5", 64, (2, 5, 0.00025, 0.1)),
+        ("--preset atari-ppo --total-simulators 64 --core lstm", 32, (4, 128, 0.00025, 0.1)),
+        ("--preset gala-atari", 4, (16, 5, 0.0014, 0.2)),
+        ("--algorithm a2c", 4, (4, 8, 0.002, 0.2)),
     ],
 )
 def test_what_a_rank_derives(args, ranks, expected):

@@ -22,6 +22,8 @@ STICKY_ACTIONS = 0.1
 class MinAtar(Gymnasium):
     """The ids that begin with MinAtar/."""
 
+    may_share_state = False
+
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:
         """Whether the id is one of MinAtar's."""
@@ -30,7 +32,8 @@ class MinAtar(Gymnasium):
     @property
     def tuned_presets(self) -> tuple[str, ...]:
         """A wrapper may give observations of several parts, which the centred gradients of `atari` do not serve."""
-        return ("gala-atari",) if self.config.wrapper else ("atari", "gala-atari")
+        general = ("gala-atari", "minatar-long")
+        return general if self.config.wrapper else ("atari", *general)
 
     def check(self, *, dry: bool = False) -> None:
         """Register the ids first: MinAtar does not do so by itself."""

@@ -15,7 +15,7 @@ from gala_mpi.envs.kinds.kind import Env, Kind
 from gala_mpi.envs.kinds.wrapping import closed_on_error, wrapped
 from gala_mpi.envs.solvers import solver_env
 from gala_mpi.envs.solvers.solver_agents import SolverAgents
-from gala_mpi.envs.solvers.solver_command import check_command, warn_of_operators, words_of
+from gala_mpi.envs.solvers.solver_command import check_command, words_of
 from gala_mpi.envs.solvers.solver_env import make_solver, side_by_side
 from gala_mpi.envs.solvers.solver_log import log_of, writers_in
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
@@ -32,6 +32,7 @@ class _LinkedSolver(Kind):
     vector_class = SolverVectorEnv
     starts_anywhere = False
     may_share_state = False
+    chooses_algorithm = True
 
     def check(self, *, dry: bool = False) -> None:
         """Refuse what only an environment in Python takes."""
@@ -96,10 +97,6 @@ class Solver(_LinkedSolver):
         """Also look for the program."""
         super().check(dry=dry)
         check_command(self._command)
-
-    def warn_of_settings(self) -> None:
-        """The command runs without a shell."""
-        warn_of_operators(self._command)
 
     def warn_of_changes(self, run: Path, trained: EnvironmentConfig) -> None:
         """Compare only the arguments: the program's path varies with the working folder and the build."""

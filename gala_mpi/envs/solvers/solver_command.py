@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import shlex
 import shutil
@@ -12,22 +11,17 @@ from gala_mpi.errors import ConfigError
 QUOTED = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\"""", re.DOTALL)
 # A word that a shell would take for a redirection, a pipe or a list.
 OPERATOR = re.compile(r"(?<!\S)(\d?[<>]+|[|&;]+)")
-log = logging.getLogger(__name__)
 
 
 def check_command(command: str) -> None:
-    """Raise ConfigError if the command cannot run."""
+    """Raise ConfigError if the command cannot run, or does not mean what it means to a shell."""
     program = words_of(command)[0]
     if "{" not in program and shutil.which(program) is None:
         remedy = f"write ./{program}" if shutil.which(f"./{program}") else "check its path and its permissions"
         raise ConfigError.because("env_command", f"{program!r} is not an executable file or on the PATH; {remedy}")
-
-
-def warn_of_operators(command: str | None) -> None:
-    """Warn if the command does not mean what it means to a shell."""
-    if operator := OPERATOR.search(QUOTED.sub("_", command or "")):
+    if operator := OPERATOR.search(QUOTED.sub("_", command)):
         remedy = "leave it out (the output goes to {folder}/solver.log), quote it, or use sh -c '...'"
-        log.warning("--env-command: it runs without a shell, so %s is an argument; %s", operator[0], remedy)
+        raise ConfigError.because("env_command", f"it runs without a shell, so {operator[0]} has no meaning; {remedy}")
 
 
 def words_of(command: str) -> list[str]:

@@ -26,7 +26,7 @@ class Spec(ABC):
     """Subclasses are named in `gala_mpi.config.algorithms.ALGORITHMS`."""
 
     family: str
-    """Algorithms of one family have the same tensors, so a run may resume with another of them."""
+    """Algorithms of one family have the same tensors, so one may start from another's policy."""
     preset: str
     """The built-in preset for a run that names none."""
     settings: tuple[str, ...] = ()
@@ -35,8 +35,6 @@ class Spec(ABC):
     """General settings that it has no use for, whose flags get a warning."""
     adam_settings: tuple[str, ...] = ("adam_beta1", "adam_beta2", "adam_epsilon")
     """The settings that it reads only with --optimiser adam."""
-    untuned_defaults: tuple[str, ...] = ()
-    """Settings that only its `preset` tunes. A user's preset that omits one gets a warning."""
     fewer_steps_with: str | None = "sac"
     """The algorithm that a hint names if the simulators are slow, and if that one could take the run."""
     asynchronous_simulators = False

@@ -21,7 +21,7 @@ from gala_mpi.train.auto import rule
 from gala_mpi.train.auto.probe import make_probe, play
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import foreign_settings
-from gala_mpi.train.settings.resolve import Resolution, resolve, saved_run
+from gala_mpi.train.settings.resolve import Resolution, resolve, saved_run, with_file
 from gala_mpi.train.settings.scaling import for_ranks
 from gala_mpi.units import count_of
 
@@ -33,10 +33,10 @@ def read_or_open(
 ) -> Resolution | OpenChoice:
     """As `read_settings`, unless the algorithm is still to be chosen. No simulator is made. Raises ConfigError."""
     algorithm = given.get("algorithm")
-    if algorithm != AUTO and (algorithm is not None or not kind_named_by(given).chooses_algorithm):
+    if algorithm != AUTO and (algorithm is not None or not kind_named_by(with_file(given)).chooses_algorithm):
         return read_settings(given, size, base, dry=dry)
     given = {name: value for name, value in given.items() if name != "algorithm"}
-    if not (owner := _owner(given, base)):
+    if not (owner := _owner(with_file(given), base)):
         return OpenChoice(given, size, dry=dry)
     found = read_settings(given, size, base, dry=dry)
     if algorithm == AUTO:
@@ -48,7 +48,7 @@ def _owner(given: Mapping[str, Any], base: TrainConfig | None) -> str | None:
     """What supplies all settings, and so the algorithm too."""
     if base is not None:
         return "the config"
-    if "preset" in given:
+    if given.keys() & {"preset", "algorithm"}:
         return "the preset"
     if "resume" in given and saved_run(given["resume"]) is not None:
         return "the resumed run"
@@ -63,7 +63,8 @@ class OpenChoice:
     """The algorithms that the `given` settings allow, in a job of `size` ranks. Raises ConfigError if there is none."""
 
     def __init__(self, given: Mapping[str, Any], size: int, *, dry: bool) -> None:
-        self._given = given
+        self._flags = given
+        self._given = with_file(given)
         self._size = size
         self._dry = dry
         # Why candidates have dropped out.
@@ -105,7 +106,7 @@ class OpenChoice:
         chosen: dict[str, Any] = {"algorithm": name}
         if steps is None and name in rule.CANDIDATES:
             chosen["total_steps"] = rule.budget(name, self._ranks)
-        found = read_settings({**self._given, **chosen}, self._size, dry=self._dry)
+        found = read_settings({**self._flags, **chosen}, self._size, dry=self._dry)
         found.settings.sources |= dict.fromkeys(chosen, SOURCE)
         budget = count_of(found.settings.values["total_steps"], "step")
         found.notes.append(f"auto: {name} for {budget}, because {'; '.join(reasons)}")

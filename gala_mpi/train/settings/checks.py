@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from gala_mpi.config import TrainConfig, settings
-from gala_mpi.config.files import CONFIG_BYTES
+from gala_mpi.config.files import CONFIG_BYTES, read_preset
 from gala_mpi.config.limits import check_limits
 from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.config.sourced import Sourced
@@ -27,7 +27,7 @@ from gala_mpi.storage.run_folder import LEFT_OUT, as_toml, holds_a_run, run_id_o
 from gala_mpi.train.settings.own_simulators import evaluates_on_own
 from gala_mpi.train.settings.resolve import Resolution, resolve
 from gala_mpi.train.settings.scaling import for_ranks, overridden
-from gala_mpi.train.settings.surprises import dropped_arguments, unused
+from gala_mpi.train.settings.surprises import unused
 
 # Of the 4,096 that a path may have; the rest is for the files of a run.
 LONGEST_FOLDER = 3900
@@ -66,10 +66,12 @@ def read_settings(
     now.sources |= {name: f"derived from {by}" for name, by in derived.items() if now.values[by]}
     if folder is not None and saved is not None:
         config.environment.require_wrappers(saved.environment.wrapper)
-        found.notes += [*check_changes(saved, config, folder), *dropped_arguments(saved, config)]
+        found.notes += check_changes(saved, config, folder)
         found.notes += kind_of(config.environment).check_resume(at_home("resume", folder))
     elif folder is not None:
         found.notes.append(f"{folder} holds no configuration: all settings are those given here, or the preset's")
+    if found.preset and not found.preset.values and not read_preset(found.preset.name).extends:
+        log.warning("--preset: %r contains no settings, so the defaults apply", found.preset.name)
     for warning in unused(given, config, ranks):
         log.warning("%s", warning)
     return found
@@ -82,9 +84,7 @@ def _remember_under_disturbances(found: Resolution) -> None:
     is_default = found.preset and found.preset.built_in and not now.chosen & {"history", "action_history"}
     has_memory = any(config.environment.history_lengths) or config.policy.core != "none"
     if is_default and config.environment.disturb and not has_memory:
-        # A requeued job repeats its flags, and a resume may add this one.
-        history = found.saved.environment.history if found.saved else HISTORY_UNDER_DISTURBANCES
-        now.take({"history": history}, "default under disturb")
+        now.take({"history": HISTORY_UNDER_DISTURBANCES}, "default under disturb")
 
 
 def _cover_conditions(now: Sourced, given: Mapping[str, Any], ranks: int) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
 from gymnasium import spaces
 
-from gala_mpi.config import LearnerConfig, TrainConfig
+from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import ALGORITHMS, spec_for
 from gala_mpi.config.policy import MLP
 from gala_mpi.envs.spaces import Actions, Observations, Space
@@ -26,16 +25,13 @@ FEW_INPUTS, MOST_SLOWING = 16, 4
 # Of actor and critic. With more, a full relay group reads over 12 MB per rank and step.
 MOST_RELAYED_WEIGHTS = 100_000
 FEWEST_BATCHES = 40
+# The share of its own budget that the preset sac spends on its cautious start.
+CAUTIOUS_SHARE = 0.75
 # Beyond this budget the advantages' horizon, 1 / (1 - gae_lambda), grows in proportion, up to a limit. More steps
 # average the noise of real rewards away, but not the bias of a critic that sees only part of the state.
 SHORT_BUDGET = 60_000
 SHORT_LAMBDA = 0.9
 MOST_LENGTHENING = 2.5
-
-
-def default_preset(given: Mapping[str, Any]) -> str:
-    """The preset for the `given` settings."""
-    return spec_for(given.get("algorithm", LearnerConfig.algorithm)).default_preset(given)
 
 
 def foreign_settings(algorithm: str) -> tuple[str, ...]:
@@ -47,6 +43,11 @@ def foreign_settings(algorithm: str) -> tuple[str, ...]:
 def largest_batch(total_steps: int) -> int:
     """What the batch of a built-in preset shrinks to, so that a small budget leaves enough updates."""
     return max(total_steps // FEWEST_BATCHES, 1)
+
+
+def longest_caution(total_steps: int) -> int:
+    """What a built-in preset's cautious start shrinks to, so that a small budget still trains at --gamma."""
+    return int(CAUTIOUS_SHARE * total_steps)
 
 
 def lambda_for(total_steps: int) -> float:

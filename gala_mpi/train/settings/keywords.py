@@ -12,7 +12,8 @@ from typing import Any, get_origin
 
 import numpy as np
 
-from gala_mpi.config import TrainConfig, settings, spellings
+from gala_mpi.config import LearnerConfig, TrainConfig, settings, spellings
+from gala_mpi.config.algorithms import spec_for
 from gala_mpi.config.arguments import converted
 from gala_mpi.config.files import load_preset, read_config
 from gala_mpi.config.keywords import as_keyword
@@ -43,6 +44,10 @@ def checked_config(config: object, given: Mapping[str, Any]) -> tuple[TrainConfi
     )
     if only_named or given.get("preset") is not None:
         raise ConfigError.because("preset", "a config replaces the preset; build it from gala_mpi.load_preset(name)")
+    algorithm = config.learner.algorithm
+    if algorithm != LearnerConfig.algorithm and config.learner == LearnerConfig(algorithm=algorithm):
+        remedy = f"build the config from gala_mpi.load_preset({spec_for(algorithm).preset!r}), or pass keywords"
+        raise ConfigError.because("algorithm", f"the defaults of LearnerConfig are A2C's; {remedy}")
     try:
         checked = read_config(as_toml(config), "CONFIG", "TrainConfig")
     except TypeError as error:

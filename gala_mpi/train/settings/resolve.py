@@ -1,8 +1,8 @@
 """Where each setting of a run comes from; docs/settings.md has the table. Local.
 
-Each layer goes over the one before: the defaults, the preset, what a stored run keeps, the defaults of the kind of
-simulator, a file that extends the preset, and the flags or keywords. Values for a number of ranks (`scaling`) and for
-the spaces (`defaults`) are derived later.
+A resumed run starts from its stored settings. A new one starts from a built-in preset, which is its algorithm's own,
+and the defaults of the kind of simulator. The user's file goes over these, and the flags or keywords over that. Values
+for a number of ranks (`scaling`) and for the spaces (`defaults`) are derived later.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from pathlib import Path
 from typing import Any
 
 from gala_mpi.config import TrainConfig, settings
-from gala_mpi.config.algorithms import spec_for
+from gala_mpi.config.algorithms import default_preset, spec_for
 from gala_mpi.config.environment import check_named_once
 from gala_mpi.config.files import Preset, load_preset, preset_names, read_preset
+from gala_mpi.config.keywords import merged_keywords
 from gala_mpi.config.sections import DERIVED_FROM
-from gala_mpi.config.sourced import DEFAULT, MODIFIED_BY, Sourced
+from gala_mpi.config.sourced import MODIFIED_BY, Sourced
 from gala_mpi.envs.kinds.registry import kind_named_by
 from gala_mpi.errors import ConfigError, at_home, reaching
 from gala_mpi.legacy import migration
-from gala_mpi.legacy.old_presets import kept_from_release
 from gala_mpi.storage.resume import check_algorithm
-from gala_mpi.storage.run_folder import LEFT_OUT, first_revision, saved_config, trained_config
-from gala_mpi.train.settings.defaults import default_preset, lambda_for, largest_batch
+from gala_mpi.storage.run_folder import saved_config, trained_config
+from gala_mpi.train.settings.defaults import lambda_for, largest_batch, longest_caution
 from gala_mpi.train.settings.inheritance import INHERITED
 
 RESUMED, TRAINED, CONFIG = "resumed run", "--init-from run", "config"
@@ -33,7 +33,7 @@ RESUMED, TRAINED, CONFIG = "resumed run", "--init-from run", "config"
 
 @dataclass
 class Resolution:
-    """The `settings`, the `preset` that was read for them, the `saved` ones of a resumed run, and `notes` on these."""
+    """The `settings`, the `preset` of a new run, the `saved` ones of a resumed run, and `notes` on these."""
 
     settings: Sourced
     preset: Preset | None = None
@@ -46,16 +46,25 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
     check_named_once(given.get("env"), given.get("env_command"))
     given = dict(given)
     found = Resolution(Sourced(), saved=saved_run(given["resume"]) if "resume" in given else None)
+    named = with_file(given)
     if base is not None:
-        _start_from_config(found, base, given)
-    elif found.saved is not None and "preset" not in given:
+        made_for = base.learner.algorithm
+        _start_from_config(found, base)
+    elif found.saved is not None:
+        made_for = found.saved.learner.algorithm
         found.settings.take(settings.values(found.saved), RESUMED)
-    elif given.get("init_from") and not given.keys() & {"env", "env_command", "preset"}:
+        _put_preset_over_run(found, given)
+    elif named.get("init_from") and not named.keys() & {"env", "env_command", "preset"}:
+        trained = _trained(named["init_from"])
+        made_for = trained.learner.algorithm
         # The threshold that the earlier run has reached would end this one at once, and its data may not fit.
         left_out: dict[str, Any] = {"stop_at_return": None, "replay_from": ()}
-        found.settings.take(settings.values(_trained(given["init_from"])) | left_out, TRAINED)
+        found.settings.take(settings.values(trained) | left_out, TRAINED)
+        _put_preset_over_run(found, given)
     else:
-        _start_from_preset(found, given)
+        found.preset = read_preset(given.get("preset") or default_preset(given)).closed(given)
+        made_for = found.preset.beneath().values["algorithm"]
+        _start_from_preset(found, found.preset, given)
     now, built_in = found.settings, found.preset is not None and found.preset.built_in is not None
     if base is None:
         _require_code(now, given)
@@ -63,7 +72,8 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
         given["log_info"] = (*now.values["log_info"], *given["log_info"])
     now.choose(given, "flag", built_in=built_in)
     if found.saved is None:
-        _check_family(found)
+        _check_networks(now)
+        _check_made_for(made_for, now.values["algorithm"], found.preset)
     else:
         # Before the new algorithm finds fault with settings that were made for the old one.
         check_algorithm(found.saved.learner.algorithm, now.values["algorithm"], given["resume"])
@@ -71,13 +81,15 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
         if now.values["action_masks"] is None:
             now.take(_of(found.saved, ["action_masks"]), RESUMED)
         stored = found.saved.environment.env_kwargs
-        now.values["env_kwargs"] = migration.repeated_keywords(now.values["env_kwargs"], stored)
+        if now.values["env_kwargs"] != stored:
+            repeated = migration.repeated_keywords(now.values["env_kwargs"], stored)
+            now.values["env_kwargs"] = merged_keywords(stored, repeated)
         if now.sources["learning_rate"] == RESUMED and "learning_rate" not in found.saved.learner.from_spaces:
             # A repeated --from-spaces would divide the run's rate by the network's width once more.
             now.values["from_spaces"] = tuple(name for name in now.values["from_spaces"] if name != "learning_rate")
 
     def of_preset(name: str) -> bool:
-        return built_in and name not in now.chosen and now.sources[name] != RESUMED
+        return built_in and name not in now.chosen
 
     if of_preset("action_penalty") and now.values["action_penalty"] and not now.values["scale_actions"]:
         # 0 may then be a bound of the actions, or beyond it.
@@ -85,20 +97,27 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
     evaluates_on_own = now.values["eval_every"] is not None and now.values["eval_simulators"] == "own"
     if evaluates_on_own and of_preset("simulators") and of_preset("total_simulators"):
         now.choose({"simulators": 1}, "eval_simulators is own", built_in=True)
-    if of_preset("batch_steps") and (now.values["batch_steps"] or 0) > (
-        largest := largest_batch(now.values["total_steps"])
-    ):
-        now.take({"batch_steps": largest}, "derived from total_steps")
-    _note_short_lambda(found, given)
+    budget = now.values["total_steps"]
+    for name, largest in (("batch_steps", largest_batch(budget)), ("cautious_steps", longest_caution(budget))):
+        if of_preset(name) and (now.values[name] or 0) > largest:
+            now.take({name: largest}, "derived from total_steps")
+    _note_short_lambda(found)
     return found
 
 
-def _note_short_lambda(found: Resolution, given: Mapping[str, Any]) -> None:
+def with_file(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace a preset file that acts as flags, and selects no preset itself, by its values. Raises ConfigError."""
+    if not given.get("preset") or not (preset := read_preset(given["preset"])).is_open:
+        return dict(given)
+    return preset.values | {name: value for name, value in given.items() if name != "preset"}
+
+
+def _note_short_lambda(found: Resolution) -> None:
     """A run keeps its lambda when its budget grows, although a new run of that budget would get a higher one."""
     now = found.settings
     if now.sources["gae_lambda"] not in (RESUMED, TRAINED) or "gae_lambda" in now.values["from_spaces"]:
         return
-    earlier = found.saved or _trained(given["init_from"])
+    earlier = found.saved or _trained(now.values["init_from"])
     kept, suited = now.values["gae_lambda"], lambda_for(now.values["total_steps"])
     if kept == lambda_for(earlier.run.total_steps) < suited:
         found.notes.append(
@@ -107,42 +126,56 @@ def _note_short_lambda(found: Resolution, given: Mapping[str, Any]) -> None:
         )
 
 
-def _check_family(found: Resolution) -> None:
-    """Refuse another family's networks, and its preset, which would silently cripple the run. Raises ConfigError."""
-    name = found.settings.values["algorithm"]
+def _check_networks(now: Sourced) -> None:
+    """Raise ConfigError if the algorithm has no use for the networks of --init-from."""
+    name = now.values["algorithm"]
     spec = spec_for(name)
-    if run := found.settings.values["init_from"]:
+    if run := now.values["init_from"]:
         other = _trained(run).learner.algorithm
         if spec_for(other).family != spec.family:
             remedy = f"give --algorithm {other}"
             if "replay_from" in spec.settings:
                 remedy += ", or use its transitions with --replay-from"
             raise ConfigError.because("init_from", f"{run} has the networks of {other}, not of {name}; {remedy}")
-    if found.preset and (preset := found.preset.built_in):
-        other = load_preset(preset).learner.algorithm
-        # An algorithm may borrow the default preset of another family, and then that family's other presets.
-        if spec_for(other).family != spec_for(load_preset(spec.preset).learner.algorithm).family:
-            remedy = f"use {spec.preset}, and name the environment with --env"
-            raise ConfigError.because("preset", f"{preset} is for {other}, not {name}; {remedy}")
-    if any(found.settings.sources[setting] == DEFAULT for setting in spec.untuned_defaults):
-        found.notes.append(
-            f'warning: what the preset omits is not tuned for {name}; begin it with extends = "{spec.preset}"'
-        )
 
 
-def _start_from_preset(found: Resolution, given: Mapping[str, Any]) -> None:
-    found.preset = preset = read_preset(given.get("preset") or default_preset(given))
+def _check_made_for(made_for: str, algorithm: str, preset: Preset | None) -> None:
+    """Raise ConfigError if settings that were made for another algorithm would silently cripple this one."""
+    own = spec_for(algorithm).preset
+    # An algorithm may borrow another's preset, and then that one's other presets.
+    if made_for in (algorithm, load_preset(own).learner.algorithm):
+        return
+    if preset is None:
+        remedy = "name the environment with --env, and give no config"
+        raise ConfigError.because("algorithm", f"the other settings are for {made_for}, not {algorithm}; {remedy}")
+    remedy = f"use {own} or no preset, and name the environment with --env"
+    raise ConfigError.because(
+        "preset", f"{preset.built_in or preset.name} is for {made_for}, not {algorithm}; {remedy}"
+    )
+
+
+def _put_preset_over_run(found: Resolution, given: Mapping[str, Any]) -> None:
+    """A requeued job repeats its preset. A built-in one must not change the run, whichever release began it."""
+    now = found.settings
+    if not given.get("preset"):
+        return
+    preset = read_preset(given["preset"])
+    source = f"preset {preset.name}"
+    if preset.name == preset.built_in:
+        # So that the preset of another environment is refused.
+        now.take({"env": preset.beneath().values["env"]}, source)
+        found.notes.append(f"the run keeps its own settings, not those of the {source}")
+    elif preset.complete:
+        derived = {"from_spaces", *preset.values.get("from_spaces", ())}
+        now.take({name: value for name, value in preset.values.items() if name not in derived}, source)
+    else:
+        now.choose(preset.values, source, built_in=False)
+
+
+def _start_from_preset(found: Resolution, preset: Preset, given: Mapping[str, Any]) -> None:
     found.settings = now = preset.beneath()
-    from_spaces = now.values["from_spaces"]
-    if found.saved is not None:
-        _keep_stored(found, given["resume"], preset.built_in)
-        if preset.built_in and "learning_rate" in from_spaces:
-            # The run's rate may have come from a flag, which exempts it from scaling.
-            now.take(_of(found.saved, ["learning_rate_scaling"]), RESUMED)
     if preset.built_in and (folder := given.get("init_from", preset.values.get("init_from"))):
-        # A requeued job needs the earlier run no more.
-        run, source = (found.saved, RESUMED) if found.saved else (_trained(folder), TRAINED)
-        now.choose(_of(run, INHERITED), source, built_in=True)
+        now.choose(_of(_trained(folder), INHERITED), TRAINED, built_in=True)
     _take_defaults_of_kind(now, {**preset.values, **given} if preset.name != preset.built_in else given)
     preset.put_over(now)
 
@@ -150,7 +183,7 @@ def _start_from_preset(found: Resolution, given: Mapping[str, Any]) -> None:
 def _take_defaults_of_kind(now: Sourced, chosen: Mapping[str, Any]) -> None:
     """Take what the kind of simulator prefers, for the settings that are neither `chosen` nor those of a run."""
     kind = kind_named_by({**now.values, **chosen})
-    fixed = {*chosen, *(name for name, source in now.sources.items() if source in (RESUMED, TRAINED))}
+    fixed = {*chosen, *(name for name, source in now.sources.items() if source == TRAINED)}
     defaults = {
         name: value
         for name, value in kind.default_settings().items()
@@ -159,29 +192,21 @@ def _take_defaults_of_kind(now: Sourced, chosen: Mapping[str, Any]) -> None:
     now.choose(defaults, f"default for {kind.config.env}", built_in=True)
 
 
-def _start_from_config(found: Resolution, base: TrainConfig, given: Mapping[str, Any]) -> None:
+def _start_from_config(found: Resolution, base: TrainConfig) -> None:
     """What the caller has changed in a built-in preset is neither chosen by the spaces nor kept from the run."""
     now, values = found.settings, settings.values(base)
     built_in = base.run.preset if base.run.preset in preset_names() else None
     original = settings.values(load_preset(built_in)) if built_in else values
     edits = {name: value for name, value in values.items() if value != original[name] and name != "from_spaces"}
     now.take(values, CONFIG)
-    if found.saved is not None:
-        _keep_stored(found, given["resume"], built_in)
+    if found.saved is not None and values["from_spaces"]:
+        # The spaces have chosen for this run already.
+        now.take(_of(found.saved, [*values["from_spaces"], "from_spaces"]), RESUMED)
     # Once the spaces have chosen, it is a run's own configuration, and repeats that run as it is.
     if values["from_spaces"] or not original["from_spaces"]:
         edits = dict(off for name, off in MODIFIED_BY.items() if name in edits) | edits
     fixed = edits.keys() & original["from_spaces"]
     now.take(edits | {"from_spaces": tuple(name for name in now.values["from_spaces"] if name not in fixed)}, CONFIG)
-
-
-def _keep_stored(found: Resolution, folder: Path, built_in: str | None) -> None:
-    """A requeued job repeats its preset, which must not change the run, whichever release began it."""
-    now, saved, revision = found.settings, found.saved, first_revision(at_home("resume", folder))
-    assert saved is not None
-    kept = [*now.values["from_spaces"], "from_spaces"] if now.values["from_spaces"] else []
-    kept += kept_from_release(found, saved, revision, built_in)
-    now.take(_of(saved, set(kept) - set(LEFT_OUT)), RESUMED)
 
 
 def _of(config: TrainConfig, names: Iterable[str]) -> dict[str, Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -59,11 +58,3 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
     if not spec.hidden_widths(policy):
         yield ("hidden", "activation"), f"--network is {policy.network}"
     yield from spec.idle_settings(config, ranks)
-
-
-def dropped_arguments(saved: TrainConfig, config: TrainConfig) -> Iterator[str]:
-    """A warning if a resumed run's environment no longer gets some of its `saved` arguments."""
-    kept = config.environment.keywords
-    if lost := [text for text in saved.environment.env_kwargs if text.partition("=")[0] not in kept]:
-        flags = " ".join(f"--env-kwargs {shlex.quote(text)}" for text in lost)
-        yield f"warning: the environment no longer gets all of the run's arguments; to keep them, add {flags}"

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 class A2C(ActorCritic):
     """One optimiser step for each rollout."""
 
+    preset = "a2c"
     shortest_rollout = 5
     fewest_updates = 250
     usual_updates = 10_000

@@ -43,7 +43,6 @@ class OffPolicy(Spec):
         "replay_from",
         "learning_starts",
     )
-    untuned_defaults = ("replay_ratio",)
     ignores: tuple[str, ...] = (
         "gae_lambda",
         "entropy_weight",

@@ -9,28 +9,26 @@ from gala_mpi.config import TrainConfig
 from gala_mpi.config.policy import MLP
 from gala_mpi.learning.algorithms.spec import IdleSettings, Spec
 
-IMPLY_A2C = {"centre_gradients", "rmsprop_alpha", "rmsprop_epsilon"}
-
 
 class ActorCritic(Spec):
     """The value is an output of the policy, so it is exported too."""
 
     family = "actor-critic"
-    preset = "ppo"
 
     def default_preset(self, given: Mapping[str, Any]) -> str:
-        """The preset for the `given` settings: ppo, unless the environment has its own, or they ask for A2C."""
-        # It imports the simulators, which the analysis does without.
+        """Prefer a preset that was tuned for the environment, and for the algorithm if one is `given`."""
+        # The first imports this module, and the second the simulators, which the analysis does without.
+        from gala_mpi.config.files import load_preset
         from gala_mpi.envs.kinds.registry import kind_named_by
 
-        tuned = kind_named_by(given).tuned_presets
-        algorithm = given.get("algorithm")
         network = given.get("network", "auto")
-        of_a2c = algorithm == "a2c" or given.get("optimiser", "adam") != "adam" or given.keys() & IMPLY_A2C
-        if not (of_a2c or tuned):
-            return self.preset
-        plain = network != "impala" and ":" not in network and given.get("core", "none") == "none"
-        return "atari" if "atari" in tuned and plain and algorithm in (None, "a2c") else "gala-atari"
+        can_centre = network != "impala" and ":" not in network and given.get("core", "none") == "none"
+        for name in kind_named_by(given).tuned_presets:
+            learner = load_preset(name).learner
+            is_own = given.get("algorithm", learner.algorithm) == learner.algorithm
+            if is_own and (can_centre or not learner.centre_gradients):
+                return name
+        return self.preset
 
     def idle_settings(self, config: TrainConfig, ranks: int) -> Iterator[IdleSettings]:
         if not config.learner.learning_rate_warmup:

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 class PPO(ActorCritic):
     """Epochs of minibatches: after each rollout, or with --interleave on a sliding window."""
 
+    preset = "ppo"
     settings = (
         "epochs",
         "minibatches",
