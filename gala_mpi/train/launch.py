@@ -36,6 +36,7 @@ from gala_mpi.train.rank import STUCK_FILES, Setup
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.settings.resolve import Resolution
 from gala_mpi.train.signals import StopRequest, settle
+from gala_mpi.warning_log import WarningLog, note_printed
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -62,9 +63,28 @@ class Launch:
     """What has ended this rank's training."""
     speaks: bool = field(default=False, init=False)
     """Whether this was the logging rank at the end."""
+    _warnings: WarningLog = field(default_factory=WarningLog, init=False)
 
     def run(self, comm: Intracomm, watchdog: Watchdog) -> int:
         """Train; returns the exit code. Collective. Raises UsageError or RankFailureError on all ranks that learn."""
+        with self._warnings:
+            code = self._run(comm, watchdog)
+        self.at_end[:] = [partial(self._call_at_end, one) for one in self.at_end]
+        return code
+
+    def _call_at_end(self, call: Callable[[int], None], code: int) -> None:
+        """Solvers are closed after the run has returned, and their warnings are still the run's."""
+        with self._warnings:
+            call(code)
+
+    def _announce(self, text: str) -> None:
+        """Print a text if that is wanted. The warnings in it are kept in any case."""
+        if self.verbose:
+            output.say(text)
+        else:
+            note_printed(text)
+
+    def _run(self, comm: Intracomm, watchdog: Watchdog) -> int:
         from gala_mpi.mpi.window import library_version, node_leaders, world
 
         settle()
@@ -109,9 +129,10 @@ class Launch:
             make_rank = partial(assemble, config, Setup(comm, info, lease, watchdog, make))
             trainer = Trainer(make_rank, self.stop, self.callbacks, verbose=self.verbose)
         rank = trainer.rank
+        self._warnings.forward(rank.journal.warn)
         try:
-            if comm.rank == 0 and self.verbose:
-                output.say(announcements.opening(rank, found.notes))
+            if comm.rank == 0:
+                self._announce(announcements.opening(rank, found.notes))
             ending = shutdown.Shutdown(trainer)
             _unfreed.append(ending)
             with ending.guarding():
@@ -121,8 +142,7 @@ class Launch:
             if self.speaks:
                 energy_j = [0.0, 0.0] if result.lost else ending.energy_j[1].tolist()
                 verdict = conclude(rank, result, trainer.stages, ending.stage_sums)
-                if self.verbose:
-                    output.say(announcements.closing(rank, result, nodes, energy_j, verdict))
+                self._announce(announcements.closing(rank, result, nodes, energy_j, verdict))
                 with rank.limit(STUCK_FILES):
                     # Where checkpoints could not be written, the next start is not to count on them.
                     rank.setup.lease.end(End(not result.unwritten, result.exit_code, result.total_steps))
