@@ -13,7 +13,6 @@ import numpy as np
 from gymnasium.spaces import Box
 
 from gala_mpi import output
-from gala_mpi.commands.solvers import launch_defaults
 from gala_mpi.commands.train_options import DryRunOptions, TrainOptions
 from gala_mpi.config import TrainConfig, arguments, settings
 from gala_mpi.config.algorithms import spec_for
@@ -46,11 +45,9 @@ def report(args: list[str]) -> str:
     given = arguments.read(TrainOptions, "train", args)
     size = DryRunOptions(given.pop("dry_run"), given.pop("ranks", None)).ranks or launch(os.environ).size
     output.log_as(0, size)
-    of_launch = launch_defaults(given)
-    read = read_or_open(given | of_launch, size, dry=True)
+    read = read_or_open(given, size, dry=True)
     found = _decide(read) if isinstance(read, OpenChoice) else read
     now, ranks = found.settings, size // found.settings.values["ranks_per_simulator"]
-    now.sources |= dict.fromkeys(of_launch, "default beside an MPI solver")
     found.notes += _check_folders(now.config)
     done = counted_steps(now.config.run.resume) if now.config.run.resume else 0
     can_start = kind_of(now.config.environment).starts_anywhere and ranks == size

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from gala_mpi import output
 from gala_mpi.commands.job import refuse
@@ -13,15 +13,6 @@ from gala_mpi.errors import ConfigError, UsageError
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
-
-# Without one of these, each rank has one instance of an MPI solver.
-SET_SIMULATORS = {"simulators", "total_simulators", "preset", "resume"}
-
-
-def launch_defaults(given: Mapping[str, Any]) -> dict[str, int]:
-    """The settings that a launch beside an MPI solver would add to the `given` ones, if these name such a solver."""
-    beside_solver = given.get("env") == SOLVER and "env_command" not in given
-    return {"simulators": 1} if beside_solver and SET_SIMULATORS.isdisjoint(given) else {}
 
 
 def on_learners(
@@ -41,17 +32,16 @@ def on_learners(
     at_end.append(launch.end)
     output.log_as(launch.comm.rank, launch.comm.size)
     try:
-        return run(_for_solver(command, args), launch.comm)
+        return run(_for_solver(args), launch.comm)
     except UsageError as error:
         # World rank 0 may belong to the solver.
         return refuse(error) if launch.comm.rank == 0 else error.exit_code
 
 
-def _for_solver(command: str, args: list[str]) -> list[str]:
-    """The arguments with the solver as the environment, and by default one instance of it for each rank."""
+def _for_solver(args: list[str]) -> list[str]:
+    """The arguments with the solver as the environment."""
     given = arguments.split(TrainConfig, args)[0]
     if "env_command" in given or given.get("env", [SOLVER]) != [SOLVER]:
         reason = "the MPI solver in this job is the environment; leave out either this option or the solver's ranks"
         raise ConfigError.because("env_command" if "env_command" in given else "env", reason)
-    simulators = ["--simulators", "1"] if command == "train" and SET_SIMULATORS.isdisjoint(given) else []
-    return ["--env", SOLVER, *simulators, *args]
+    return ["--env", SOLVER, *args]

@@ -35,9 +35,9 @@ class RecordConfig:
     """Seconds between two lines of progress, if the output is not a terminal."""
     tensorboard: bool = False
     """Write curves for TensorBoard into the run's folder, with a point every progress-every-s seconds."""
-    checkpoint_every_s: float = 300.0
-    """Seconds between two checkpoints of a rank. A killed run loses at most the training of this time. Each rank also
-    writes one as it ends."""
+    checkpoint_every_s: float | None = None
+    """Seconds between two checkpoints of a rank. By default they come as often as 1 % of the time allows: every
+    second or so in a small job, and at least every 300 s. Each rank also writes one as it begins and ends."""
     keep_checkpoints: int = 3
     """Newest checkpoints to keep for each rank. The one with the best mean return is kept as well."""
     record_transitions: bool = False

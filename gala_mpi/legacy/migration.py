@@ -142,6 +142,8 @@ ADDED_IN_FORMAT_1: dict[str, dict[str, Any]] = {
     },
     "record": {"sketch_gradients": False, "machine_every_s": 10.0, "tensorboard": False},
 }
+# The default before format 5. A run that has it gets today's, which loses less work.
+OLD_CHECKPOINT_EVERY_S = 300.0
 HEADS = {"actor": "heads.0", "critic": "heads.1", "head": "heads.0.0"}
 OLD_TENSOR = re.compile(r"\A(parameters\.|optimiser\.mean_square\.)(actor|critic|head)(?=\.)")
 
@@ -176,6 +178,9 @@ def upgrade_settings(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
         sections["policy"] = policy | {"hidden": learner.pop("hidden")}
     if version == 1:
         _keep_meaning(sections)
+    record = sections.get("record")
+    if version < 5 and isinstance(record, dict) and record.get("checkpoint_every_s") == OLD_CHECKPOINT_EVERY_S:
+        record["checkpoint_every_s"] = None
     for last_without, added in ((1, ADDED_IN_FORMAT_1), *ADDED_SINCE.items()):
         for name, values in added.items() if version <= last_without else ():
             if isinstance(given := sections.get(name, {}), dict):

@@ -244,7 +244,7 @@ def test_all_code_that_a_file_names_must_be_named_again(tmp_path: Path) -> None:
     assert (found.import_, found.wrapper) == (("evil",), ("a:B", "c:D"))
     assert found.keywords == {"sutton_barto_reward": True, "name": "x"}
     again = train_command.parse([*named, "--env-kwargs", "gravity=-5", "--env-kwargs", "level=hard"])
-    assert again.environment.keywords == {"gravity": -5, "level": "hard"}
+    assert again.environment.keywords == found.keywords | {"gravity": -5, "level": "hard"}
     saved = tmp_path / "saved.toml"
     saved.write_text(as_toml(again), "utf-8")
     assert load_preset(str(saved)).environment == again.environment

@@ -129,7 +129,7 @@ def test_a_run_keeps_the_arguments_and_the_algorithm_that_it_began_with(one_mpi,
     done = one_mpi.run(1, "-c", LAKE, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     stored = tomllib.loads(Path("run/config.1.toml").read_text())
-    assert stored["environment"]["env_kwargs"] == ["is_slippery=true", "map_name=8x8"]
+    assert stored["environment"]["env_kwargs"] == ["is_slippery=true", 'map_name="8x8"']
     assert (stored["learner"]["optimiser"], stored["learner"]["normalise_rewards"]) == ("adam", True)
     for start in ("resume", "init_from"):
         assert values(**{start: "run"}, env_kwargs="map_name=4x4")["env_kwargs"] == "is_slippery=true map_name=4x4"

@@ -162,7 +162,7 @@ def test_the_probability_floor_is_not_inherited_with_a_network(trained, preset, 
         ("--resume 899859e-ppo", "gamma", "resumed run"),
         ("--init-from 899859e-ppo --preset ppo", "hidden", "--init-from run"),
         ("--env-command false --total-steps 1M", "learning_rate", "preset ppo, until the spaces choose"),
-        ("--env solver", "simulators", "default beside an MPI solver"),
+        ("--env solver", "simulators", "default for solver"),
     ],
 )
 def test_a_dry_run_names_the_source(args, name, source):

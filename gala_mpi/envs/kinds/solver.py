@@ -125,6 +125,10 @@ class MpiSolver(_LinkedSolver):
         """Whether a solver is named, but no command starts it."""
         return config.env == SOLVER and config.env_command is None
 
+    def default_settings(self) -> dict[str, Any]:
+        """Each rank's share of the solver's ranks is one instance."""
+        return {"simulators": 1}
+
     def check(self, *, dry: bool = False) -> None:
         """Also refuse a job without the solver's ranks."""
         super().check(dry=dry)
