@@ -104,12 +104,8 @@ class TaskFileKind(Kind):
         return settings
 
     def canonical_settings(self, resumed_env: str | None) -> dict[str, Any]:
-        """A resume may spell the file's path in another way."""
-        limit = self.limit_settings()
-        with contextlib.suppress(OSError):
-            if resumed_env not in (None, self.config.env) and self._path.samefile(str(resumed_env)):
-                return {"env": resumed_env, **limit}
-        return limit
+        """Those of the rate limit. A resume may name the file by any path, since `check_resume` compares contents."""
+        return self.limit_settings()
 
     def limit_settings(self) -> dict[str, Any]:
         """Those of [max_rates], from the values that the actions have during the warm-up."""
@@ -160,7 +156,7 @@ class TaskFileKind(Kind):
         return replace(self.config, condition=narrowed.texts, unseen_condition=())
 
     def warn_of_settings(self) -> None:
-        """Name inputs that nothing sets, and units that differ."""
+        """Name inputs that nothing sets, and a recording that is not made."""
         tasks = self._tasks_in(self.conditions()).values()
         for warning in dict.fromkeys(text for task in tasks for text in task.warnings()):
             log.warning("%s: %s", self.config.env, warning)

@@ -35,6 +35,10 @@ NOISE_MARGIN = 2
 FIXED_STEP_HINT = "write the step at which it is meant to run as fixed_step in [fmu]"
 
 
+class NoStepError(ValueError):
+    """The trial has found no solver step at which the plant's results can be trusted."""
+
+
 @dataclass(frozen=True)
 class _Response:
     """What a plant has done in the trial's episodes.
@@ -53,16 +57,14 @@ def find_substeps(task: Task, limits: StepLimits, instance: Instance, limit_s: f
 
     Args:
         task: Its own step is the longest that is tried.
-        limits: What the plant declares about its steps.
+        limits: What the plant declares about its steps. It must have no fixed one.
         instance: The simulator whose folder the trial uses. It must not be open.
         limit_s: The time after which the trial gives up.
 
     Raises:
-        ValueError: If the plant does not converge.
+        NoStepError: If the plant does not converge.
         ConfigError: If it cannot be opened.
     """
-    if limits.fixed:
-        return limits.fixed
     # An evaluation must find the same step as training.
     trial = _Trial(task, dataclasses.replace(instance, evaluation=False), limit_s)
     named = task.file.timing.substeps
@@ -77,7 +79,7 @@ def find_substeps(task: Task, limits: StepLimits, instance: Instance, limit_s: f
         if position == 0 and not limits.most and trial.ignores_step_length():
             if limits.preferred or named > 1:
                 return limits.preferred or named
-            raise ValueError(f"the plant advances by the same amount however long a step is; {FIXED_STEP_HINT}")
+            raise NoStepError(f"the plant advances by the same amount however long a step is; {FIXED_STEP_HINT}")
     if not trial.plays(fine):
         # A plant may accept only one step. If it fails with all, the step is not the cause, which episodes will show.
         if limits.preferred and trial.plays(limits.preferred):
@@ -88,7 +90,7 @@ def find_substeps(task: Task, limits: StepLimits, instance: Instance, limit_s: f
         coarse = working[max(len(working) - 3, 0)]
         fine = working[-1]
     disagreement = trial.disagreement(coarse, fine, TOLERANCE) or "it fails"
-    raise ValueError(
+    raise NoStepError(
         f"the plant does not converge: if solver steps of {task.file.timing.period_s / coarse:g} s are shortened, "
         f"{disagreement}; export it with a solver that controls its error, or {FIXED_STEP_HINT}"
     )
@@ -110,7 +112,7 @@ def _refinements(least: int, most: int | None) -> Iterator[int]:
 
 
 class _Trial:
-    """Plays a task with different numbers of solver steps in a period. Raises ValueError after `limit_s`."""
+    """Plays a task with different numbers of solver steps in a period. Raises NoStepError after `limit_s`."""
 
     def __init__(self, task: Task, instance: Instance, limit_s: float) -> None:
         self._task = task
@@ -205,7 +207,7 @@ class _Trial:
 
     def _check_time(self, substeps: int) -> None:
         if time.monotonic() > self._deadline_s:
-            raise ValueError(
+            raise NoStepError(
                 f"the plant has not converged within {self._limit_s:g} s of trials, which have reached solver steps of "
                 f"{self._task.file.timing.period_s / substeps:g} s; raise --simulator-timeout-s, or {FIXED_STEP_HINT}"
             )

@@ -13,7 +13,7 @@ import json
 from pathlib import Path
 
 from gala_mpi.envs.instance import Instance
-from gala_mpi.envs.plants.step_trial import find_substeps
+from gala_mpi.envs.plants.step_trial import NoStepError, find_substeps
 from gala_mpi.envs.plants.task_file import MOST_STEPS
 from gala_mpi.envs.plants.wiring import Task
 from gala_mpi.files import first_line, read_file, write_new_file
@@ -22,6 +22,9 @@ from gala_mpi.formats import check_format
 FOLDER = "solver-steps"
 FORMAT = 1
 LARGEST_BYTES = 2**10
+
+# By the task's file name in the folder, and the trial's time limit.
+_outcomes: dict[tuple[str, float], int | NoStepError] = {}
 
 
 def settle_substeps(task: Task, instance: Instance, limit_s: float) -> int:
@@ -38,8 +41,17 @@ def settle_substeps(task: Task, instance: Instance, limit_s: float) -> int:
         stored = stored_substeps(run, task)
         if stored and limits.fixed in (None, stored):
             return stored
-    substeps = find_substeps(task, limits, instance, limit_s)
     path = _path(instance.root, task)
+    # A process may make a task's simulators many times, under several roots, and even after a refusal.
+    key = path.name, limit_s
+    if not limits.fixed and key not in _outcomes:
+        try:
+            _outcomes[key] = find_substeps(task, limits, instance, limit_s)
+        except NoStepError as error:
+            _outcomes[key] = error
+    substeps = limits.fixed or _outcomes[key]
+    if isinstance(substeps, NoStepError):
+        raise substeps
     path.parent.mkdir(parents=True, exist_ok=True)
     with contextlib.suppress(FileExistsError):
         write_new_file(path, json.dumps({"format": FORMAT, "steps_per_period": substeps}).encode())

@@ -15,7 +15,6 @@ from gala_mpi.envs.plants.wiring import Task
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line, read_file, write_file
 from gala_mpi.formats import check_format
-from gala_mpi.signals import printable
 
 DIGESTS_FILE = "task.json"
 # Not task.toml: the user's own file may lie in the same folder.
@@ -62,16 +61,12 @@ def stored_conditions(run: Path) -> dict[str, object]:
 def sampling_notes(run: Path) -> list[str]:
     """How training differed from sampling the signals and holding the actions; nothing if it did not."""
     try:
-        ramps, averaged = read_sampling(read_file(run / COPY_FILE, LARGEST_BYTES).decode())
+        ramps = read_sampling(read_file(run / COPY_FILE, LARGEST_BYTES).decode())[0]
     except (OSError, ValueError):
         return [f"the run's {COPY_FILE} cannot be read: see your task file for whether training held or ramped actions"]
-    notes = []
-    if ramps:
-        notes.append("training ramped linearly from the last action to the new one during each period: add that ramp")
-    if averaged:
-        names = printable(", ".join(averaged))
-        notes.append(f"these sensors were means over the period, if the case writes them at every time step: {names}")
-    return notes
+    if not ramps:
+        return []
+    return ["training ramped linearly from the last action to the new one during each period: add that ramp"]
 
 
 def _read(run: Path) -> tuple[dict[str, object], dict[str, object]] | None:

@@ -132,6 +132,13 @@ def test_an_fmu_without_a_right_step_is_refused(fmu, task, phrase):
         played(**task)
 
 
+def test_a_trial_that_outlasts_the_time_limit_says_what_to_do(monkeypatch):
+    monkeypatch.setattr("gala_mpi.envs.kinds.task_file.TRIAL_SHARE", 0)
+    write_probe()
+    with pytest.raises(gala_mpi.ConfigError, match=r"not converged within.*--simulator-timeout-s.*fixed_step"):
+        played()
+
+
 def test_the_draft_fits_a_fixed_step():
     write_probe(flags="", step_size=0.3)
     draft = inspect.report(["probe.fmu"])
@@ -233,7 +240,7 @@ def test_a_run_keeps_its_step_whatever_its_folder_is_called_and_wherever_it_is_r
 
     # No trial finds this step, so whoever has it has read it.
     stored.write_text(json.dumps(found | {"steps_per_period": 50}))
-    evaluation = gala_mpi.evaluate(run, "task.toml", baseline="1", episodes=1)
+    evaluation = gala_mpi.evaluate(run, "task.toml", policy="mean", baseline="1", episodes=1)
     assert evaluation.baselines["1"].returns[0] == pytest.approx(euler(50))
     resume = ("train", "--resume", str(run), "--env", "../task.toml", "--total-steps", "64")
     done = command(1, *resume, cwd=run.parent)
@@ -245,3 +252,7 @@ def test_a_run_keeps_its_step_whatever_its_folder_is_called_and_wherever_it_is_r
     done = command(1, *resume, cwd=run.parent)
     assert done.returncode == 2
     assert "the solver step changed" in done.stderr
+
+    stored.write_text('{"format": 1, "steps_per_period": 0}')
+    with pytest.raises(gala_mpi.ConfigError, match=r"cannot be read.*without that file"):
+        gala_mpi.evaluate(run, "task.toml", policy="mean", episodes=1)
