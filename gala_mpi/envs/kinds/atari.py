@@ -49,7 +49,6 @@ class Atari(Kind):
     may_share_state = False
     scales_inputs = True
     restart_advice = ""
-    variety_hint = "add --sticky-actions 0.25"
 
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:

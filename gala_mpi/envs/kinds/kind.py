@@ -368,11 +368,6 @@ class Kind:
         """How to get observations in float64, if they are rounded before they reach Python; else empty."""
         return ""
 
-    @property
-    def variety_hint(self) -> str:
-        """Another way to make greedy episodes differ, such as "add --sticky-actions 0.25"; empty if there is none."""
-        return ""
-
     # What a run stores
 
     def store(self, run: Path) -> None:

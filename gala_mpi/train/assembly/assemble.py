@@ -36,6 +36,7 @@ from gala_mpi.mpi.window import may_call_from_threads
 from gala_mpi.poller import Poller
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.storage.comparable import environment_of
+from gala_mpi.storage.private_values import concealed
 from gala_mpi.storage.run_folder import complete_config
 from gala_mpi.train.assembly.declared_metrics import with_metrics
 from gala_mpi.train.assembly.device import choose_device, device_for
@@ -250,7 +251,7 @@ def _around(
     on_all_ranks(comm, lambda: start(config, algorithm, stream, device, dtype))
     take_process_back()
     parts = Parts(flat, moments, algorithm, exchange, run_table, stopwatch, poller, relay, shared, evaluations)
-    identity = Identity(info.run_id, info.segment, comm.rank, comm.size, config.as_dict())
+    identity = Identity(info.run_id, info.segment, comm.rank, comm.size, concealed(config.as_dict(), info.key))
     checkpointer = Checkpointer(
         folder, parts, identity, config.record.checkpoint_every_s, config.environment.simulators
     )

@@ -25,7 +25,6 @@ from gala_mpi.storage.controller_file import write_digests
 from gala_mpi.storage.run_folder import RunInfo
 from gala_mpi.storage.signals import compare_signals, write_signals
 from gala_mpi.storage.spaces_file import SPACES_FILE, read_spaces, write_spaces
-from gala_mpi.train.assembly.replayed_controllers import warn_of_other_controllers
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -66,18 +65,9 @@ def check_signals(config: TrainConfig, comm: Intracomm, info: RunInfo, simulator
 
 
 def check_controller(config: TrainConfig, comm: Intracomm, info: RunInfo) -> dict[str, str] | None:
-    """Warn if the base controller was edited, or is not that of --replay-from; gives rank 0 its digests.
-
-    Collective. Raises UsageError.
-    """
-
-    def check(name: str) -> dict[str, str]:
-        digests = check_unedited(info.folder, name)
-        warn_of_other_controllers(config, digests)
-        return digests
-
+    """Give rank 0 the base controller's digests. Collective. Raises UsageError, also if it was edited."""
     name = config.environment.base_controller
-    return on_all_ranks(comm, lambda: check(name) if name and comm.rank == 0 else None)
+    return on_all_ranks(comm, lambda: check_unedited(info.folder, name) if name and comm.rank == 0 else None)
 
 
 def keep_controller(comm: Intracomm, info: RunInfo, digests: dict[str, str] | None) -> None:
