@@ -19,7 +19,7 @@ from gala_mpi.config.sourced import DEFAULT, Sourced
 from gala_mpi.config.spellings import preset_names as preset_names
 from gala_mpi.errors import ConfigError, abridged, at_home, reaching
 from gala_mpi.legacy.migration import is_complete, upgrade_config
-from gala_mpi.text_files import excerpt, read_lines
+from gala_mpi.text_files import excerpt, read_text
 
 # Of the settings that a run stores, and of a preset with its comments.
 CONFIG_BYTES, PRESET_BYTES = 2**14, 2**18
@@ -114,10 +114,9 @@ def _text_of(preset: str) -> str:
         if path.suffix.lower() != ".toml" or not path.is_file():
             raise ConfigError("preset", preset, f"one of {', '.join(preset_names())}, or the path of a .toml file")
     try:
-        text = "".join(f"{line}\n" for line in read_lines(path, PRESET_BYTES))
+        return read_text(path, PRESET_BYTES)
     except (OSError, ValueError) as error:
         raise ConfigError.because("preset", f"cannot read {preset!r}: {error}") from error
-    return text
 
 
 def read_config(text: str, option: str, value: str) -> TrainConfig:
@@ -237,8 +236,6 @@ def _converted(key: str, value: object, hint: Any) -> object:
 def _single(key: str, value: object, kinds: list[Any]) -> object:
     choices = [kind for kind in kinds if isinstance(kind, str)]
     if isinstance(value, str):
-        if re.search("[\udc80-\udcff]", value):
-            raise ValueError(f"{key} has characters of an unknown encoding; save the file as UTF-8")
         if (chosen := spellings.choice(value, choices)) in choices:
             return chosen
         if str in kinds:
