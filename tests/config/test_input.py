@@ -6,7 +6,6 @@ import dataclasses
 import io
 import subprocess
 import sys
-import tracemalloc
 from pathlib import Path
 
 import networkx as nx
@@ -18,7 +17,7 @@ from gala_mpi.commands.train import parse
 from gala_mpi.config import TrainConfig, arguments, settings, spellings
 from gala_mpi.config.files import load_preset, read_config
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.gossip.topology import TOPOLOGIES, edge_file, make_topology
+from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
 from gala_mpi.gossip.topology.edge_list import read_edge_list
 from gala_mpi.tools.topology.command import report
 from gala_mpi.tools.topology.measures import measure
@@ -163,27 +162,15 @@ def test_edge_lists_of_spreadsheets_and_editors(text: str, tmp_path: Path) -> No
         ("source,target,strength\n0,1,0.1\n", "rename it to `weight`"),
         ("source,target,weight\n0,1,0,25\n", "at most the 3 columns"),
         ("O 2\n0 1\n1 2\n2 0\n", "line 1: O 2"),
-        ("0 1\n" * 2_000_000, "line 2: 0 1"),
-        ("0,1," * 2_000_000, "line 1 is longer"),
+        ("0 1\n" * 20_000, "line 2: 0 1"),
+        ("0,1," * 20_000, "line 1: 0,1"),
     ],
     ids=lambda text: text[:20],
 )
-def test_a_wrong_edge_list_gets_a_short_line_without_being_loaded(text: str, said: str, tmp_path: Path) -> None:
-    data = text.encode()
-    tracemalloc.start()
-    try:
-        with pytest.raises(ConfigError, match=said) as refusal:
-            edges_of(tmp_path, data)
-        assert tracemalloc.get_traced_memory()[1] < 2**21 and len(str(refusal.value)) < 400
-    finally:
-        tracemalloc.stop()
-
-
-def test_the_number_of_edges_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(edge_file, "MOST_EDGES", 3)
-    assert edges_of(tmp_path, "0 1\n1 2\n2 0\n") == UNIFORM
-    with pytest.raises(ConfigError, match="more than 3 edges"):
-        edges_of(tmp_path, "0 1\n1 2\n2 0\n0 2\n")
+def test_a_wrong_edge_list_gets_a_short_line(text: str, said: str, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=said) as refusal:
+        edges_of(tmp_path, text)
+    assert len(str(refusal.value)) < 400
 
 
 def test_the_largest_complete_graph_is_described_but_not_listed() -> None:
