@@ -51,7 +51,7 @@ demo: $(VENV)/.demo
 	@run=runs/demo-$$(date +%Y%m%d-%H%M%S) && export PATH="$(CURDIR)/$(BIN):$$PATH" CUDA_VISIBLE_DEVICES= && \
 	echo "== Learning to control a crane from 1,000 steps, beside a tuned controller" && export PYTHONPATH="examples$${PYTHONPATH:+:$$PYTHONPATH}" && \
 	mpirun -n 2 gala-mpi train --env crane:Crane --algorithm model-based --total-steps 1000 --out $$run/crane && \
-	gala-mpi eval $$run/crane --env crane:Crane --greedy --baseline zero --baseline crane:anti_sway && \
+	gala-mpi eval $$run/crane --env crane:Crane --baseline zero --baseline crane:anti_sway && \
 	echo "== Solving CartPole on $(RANKS) ranks" && \
 	mpirun -n $(RANKS) gala-mpi train --env CartPole-v1 --total-steps 200k --device cpu --out $$run/cartpole --progress-every-s 2 && \
 	gala-mpi report $$run/cartpole && \

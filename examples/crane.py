@@ -2,7 +2,7 @@
 
     export PYTHONPATH=examples
     mpirun -n 2 gala-mpi train --env crane:Crane --algorithm model-based --total-steps 1000 --out runs/crane
-    gala-mpi eval runs/crane --env crane:Crane --greedy --baseline zero --baseline crane:anti_sway
+    gala-mpi eval runs/crane --env crane:Crane --baseline zero --baseline crane:anti_sway
 
 The action is the trolley's acceleration. Each step costs the load's distance from the target.
 """

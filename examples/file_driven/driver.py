@@ -2,7 +2,7 @@
 
     gala-mpi check --env driver:Tank --max-episode-steps 20
     mpirun -n 2 gala-mpi train --env driver:Tank --max-episode-steps 20 --algorithm auto --total-steps 300 --out runs/a
-    gala-mpi eval runs/a --env driver:Tank --greedy --baseline zero --stress --episodes 4
+    gala-mpi eval runs/a --env driver:Tank --baseline zero --stress --episodes 4
     gala-mpi export runs/a --env driver:Tank --out controller.c
 
 Each step writes the program's input, runs it from its restart file, and reads its output. Every simulator does so in

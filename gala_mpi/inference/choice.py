@@ -3,7 +3,7 @@
 There are two candidates: the newest policy, which is the mean of all ranks, and the best checkpoint. The strongest
 evidence that the run has decides:
 
-1. `eval` has played both on the same episodes: the higher return wins.
+1. `eval` has played both on the same episodes: fewer failures win, and then the higher return.
 2. The run has ended in order, and has stored whether its returns fell: after a fall the best checkpoint wins.
 3. Otherwise the best checkpoint wins if its rank's episodes were clearly better then than they are now.
 
@@ -92,15 +92,15 @@ def current_comparisons(run: Path) -> list[Comparison]:
 def _choose_by_evaluation(run: Path, newest: Choice) -> Choice | None:
     """Choose by the most episodes that both candidates have played, if there are any."""
     best = Choice(BEST_ONE, "eval found it better than the newest policy")
-    returns: dict[tuple[int, int], dict[Choice, float]] = defaultdict(dict)
+    merits: dict[tuple[int, int], dict[Choice, tuple[int, float]]] = defaultdict(dict)
     for one in current_comparisons(run):
         for candidate in (newest, best):
             if candidate.is_named(one.policy):
-                returns[one.episodes, one.seed][candidate] = one.policy_return
-    paired = [episodes for episodes, both in returns.items() if len(both) == 2]
+                merits[one.episodes, one.seed][candidate] = -one.policy_failures, one.policy_return
+    paired = [episodes for episodes, both in merits.items() if len(both) == 2]
     if not paired:
         return None
-    both = returns[max(paired)]
+    both = merits[max(paired)]
     return best if both[best] > both[newest] else newest
 
 

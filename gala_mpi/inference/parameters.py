@@ -21,7 +21,7 @@ from gala_mpi.inference.choice import BEST_ONE, MEAN, choose, current_comparison
 from gala_mpi.inference.stored_policies import list_best, list_members, none_usable, read_newest, read_usable
 from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Checkpoint, Facts, Tensors, ranks_with_checkpoints
 from gala_mpi.storage.comparable import evaluates
-from gala_mpi.storage.comparisons import WORSE, outcome
+from gala_mpi.storage.comparisons import WORSE
 from gala_mpi.storage.outcome import is_final
 from gala_mpi.units import count_of
 
@@ -83,7 +83,7 @@ def refuse_unfit(run: Path, learned: Learned) -> None:
         raise ConfigError.because("RUN", f"{run} has stored only an untrained policy; resume the run, {override}")
     comparisons = [one for one in current_comparisons(run) if choice.is_named(one.policy)]
     for one in comparisons:
-        if _is_no_control(one.baseline) and outcome(one.low, one.high) == WORSE:
+        if _is_no_control(one.baseline) and one.outcome == WORSE:
             returns = f"{one.policy_return:.4g} against {one.baseline_return:.4g} for baseline {one.baseline}"
             cause = f"eval found its policy worse than no control, {returns}"
             raise ConfigError.because("RUN", f"{run}: {cause}; train for longer, {override}")

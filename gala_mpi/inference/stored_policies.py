@@ -13,7 +13,6 @@ import numpy as np
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.storage.checkpoint import (
-    BEST,
     PARAMETERS,
     Checkpoint,
     CheckpointError,
@@ -58,8 +57,7 @@ def list_best(run: Path, members: list[Facts]) -> list[tuple[Path, Facts]]:
     scoring = task_of(max(members, key=lambda one: one.segment).config)
     candidates: list[tuple[Path, Facts]] = []
     for rank in ranks_with_checkpoints(run):
-        path = CheckpointFolder(run, rank).path / BEST
-        if path.exists():
+        for path in CheckpointFolder(run, rank).best_files():
             try:
                 if task_of((facts := read_facts(path)).config) == scoring:
                     candidates.append((path, facts))

@@ -90,7 +90,7 @@ def test_it_has_no_history_whatever_a_preset_says_today(run):
     stored = newest(run).facts.config["environment"]
     assert (stored["history"], stored["action_history"]) == (0, None)
     # A user's file of that format still leaves it to the preset that it extends.
-    assert migration.upgrade_config({"format": 3, "environment": {}}, "") == {"environment": {}}
+    assert migration.upgrade_config({"format": 3, "environment": {}}, complete=False) == {"environment": {}}
 
 
 def test_the_atari_network_of_the_first_layout(first):
@@ -185,10 +185,10 @@ def test_a_hand_written_preset_has_the_current_defaults_unless_it_names_format_1
 @of_format_1
 def test_a_requeued_job_repeats_its_preset_and_keeps_the_old_behaviour(run):
     (run / "config.2.toml").write_text(as_toml(saved_config(run)))
-    options = TASKS[run.parent.name].replace("--learning-rate-scaling sqrt", "")
+    options = TASKS[run.parent.name]
     now, before = parse(["--resume", str(run), *options.split(), *SMALL.split()]), saved_config(run)
     assert (now.environment, now.policy) == (before.environment, before.policy)
-    assert now.learner == dataclasses.replace(before.learner, learning_rate_scaling="none")
+    assert now.learner == before.learner
 
 
 @of_format_1
