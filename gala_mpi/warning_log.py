@@ -126,11 +126,16 @@ class WarningLog:
             self.add(Entry(COLOUR.sub("", text)))
 
 
+def note(entry: Entry) -> None:
+    """Give each open log a warning that needs no printing."""
+    for log in _open_logs:
+        log.add(entry)
+
+
 def note_printed(text: str) -> None:
     """Give each open log the lines of a text that begin with "warning: "."""
-    for log in _open_logs:
-        for warning in PRINTED.findall(text):
-            log.add(Entry(warning))
+    for warning in PRINTED.findall(text):
+        note(Entry(warning))
 
 
 def keep_for_next_log(text: str) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import dis
 import functools
 import hashlib
 import inspect
@@ -155,7 +156,11 @@ class _Parts:
         self._add(f"the defaults of {function.__name__}()", [function.__defaults__, function.__kwdefaults__])
         names = sorted(set(_names(function.__code__)))
         used = {name: function.__globals__[name] for name in names if name in function.__globals__}
+        # What the function assigns is its state, and changes without an edit.
+        state = {one.argval for one in dis.get_instructions(function) if one.opname in ("STORE_GLOBAL", "STORE_DEREF")}
         for name, value in (used | _closure_variables(function)).items():
+            if name in state:
+                continue
             if isinstance(value, ModuleType) and self._is_own(value):
                 for attribute in filter(vars(value).__contains__, names):
                     self._add(f"{name}.{attribute}", vars(value)[attribute])

@@ -320,7 +320,7 @@ def check_changes(before: TrainConfig, now: TrainConfig, run: Path) -> list[str]
             if how:
                 lines.append(f"changed: --{name.replace('_', '-')} {how}: {meaning}")
     if task_of(earlier) != task_of(present) and lines:
-        lines.append("returns are now scored differently, so a new best checkpoint is chosen; the old one is kept")
+        lines.append("returns are now scored differently, so the best checkpoint is chosen anew; the old one is kept")
     return lines
 
 

@@ -22,6 +22,7 @@ import logging
 import math
 import os
 import traceback
+from collections import deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
@@ -47,6 +48,7 @@ from gala_mpi.mpi.waiting import Watchdog, wait_until
 from gala_mpi.mpi.window import MpiError, library_version, may_call_from_threads
 from gala_mpi.train.signals import StopRequest, hear_again
 from gala_mpi.user_code import SimulatorError, summary, user_code
+from gala_mpi.warning_log import Entry, WarningLog, note
 
 MAKE = "make"
 ALIVE_EVERY_S = 5.0
@@ -175,7 +177,11 @@ class Leader:
 
     def _hear_followers(self) -> None:
         while self._comm.Iprobe():
-            said: Failure | str = self._comm.recv()
+            said: Failure | Entry | str = self._comm.recv()
+            if isinstance(said, Entry):
+                # That rank has printed it.
+                note(said)
+                continue
             if isinstance(said, str):
                 self._stop(said)
                 continue
@@ -254,11 +260,14 @@ class AgentsOnAllRanks(MultiAgentEnv):
             self._call("close")
 
 
-def follow(comm: MPI.Intracomm, watchdog: Watchdog, timeout_s: float, stop: StopRequest) -> int:
+def follow(comm: MPI.Intracomm, watchdog: Watchdog, timeout_s: float, stop: StopRequest, heard: WarningLog) -> int:
     """Make the calls of this group's leader until the run is over; returns its exit code.
 
     `timeout_s` is the leader's limit for its simulators. The process ends by itself only if the leader is dead.
+    The warnings that are `heard` go to the leader, which has the metrics.
     """
+    unsent: deque[Entry] = deque()
+    heard.forward(unsent.append)
     copies, failed, passed_on = Copies(comm), False, False
     code: int | None = None
     own_reaper().open()
@@ -268,6 +277,8 @@ def follow(comm: MPI.Intracomm, watchdog: Watchdog, timeout_s: float, stop: Stop
             if stop.reason and not passed_on and code is None:
                 comm.send(stop.reason, 0)
                 passed_on = True
+            while unsent and code is None:
+                comm.send(unsent.popleft(), 0)
             wait_until(comm.Iprobe, math.inf)
             told: Call | int | None = comm.recv()
             if isinstance(told, int):
@@ -315,7 +326,8 @@ def in_groups(
     with watchdog.limit(SILENT_FOR_S, f"the start of the run: a rank did not arrive within {SILENT_FOR_S:g} s"):
         group, leaders = part(comm, config.ranks_per_simulator)
     if group.rank > 0:
-        return follow(group, watchdog, config.simulator_timeout_s, stop)
+        with WarningLog() as heard:
+            return follow(group, watchdog, config.simulator_timeout_s, stop, heard)
     leader = Leader(group, config.simulator_timeout_s, stop)
 
     def end(code: int) -> None:

@@ -1,7 +1,9 @@
 """An edit of a base controller's code or gains is noticed wherever a run loads it again, and no other edit is."""
 
 import linecache
+import re
 import sys
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -13,7 +15,8 @@ from gala_mpi.errors import UsageError
 from gala_mpi.inference.controller_digests import check_unedited, digests_of
 from gala_mpi.storage.controller_file import CONTROLLER_FILE, write_digests
 from gala_mpi.storage.run_folder import create_run
-from gala_mpi.train.assembly.suitability import check_controller
+from gala_mpi.train.assembly.replay import load_prior
+from gala_mpi.train.assembly.replayed_controllers import controller_differences
 
 SOURCES = {
     "edited_law.py": '''
@@ -41,6 +44,11 @@ def make(gain):
 closure = make(0.75)
 bound = functools.partial(lambda gain, observation: gain, 0.375)
 tuned = PI(0.0625)
+TOTAL = 0.0
+def integrating(observation):
+    global TOTAL
+    TOTAL += observation[0]
+    return TOTAL
 ''',
     "edited_gains.py": "KP = 2.5\n",
     "bias.txt": "0.03125",
@@ -85,18 +93,19 @@ def edit(tmp_path, monkeypatch):
         ("PI", "return 17", "return 18", None),
     ],
 )
-def test_only_an_edit_of_what_it_uses_is_named(edit, tmp_path, caplog, name, old, new, part):
+def test_only_an_edit_of_what_it_uses_is_named(edit, tmp_path, name, old, new, part):
     write_digests(tmp_path, digests_of(f"edited_law:{name}"))
     edit(old, new)
-    check_unedited(tmp_path, f"edited_law:{name}")
-    assert [part in text for text in caplog.messages] == [True] * (part is not None)
+    with pytest.raises(UsageError, match=re.escape(part)) if part else nullcontext():
+        check_unedited(tmp_path, f"edited_law:{name}")
 
 
-def test_a_log_that_fills_is_no_edit(edit, tmp_path, caplog):
-    write_digests(tmp_path, digests_of("edited_law:PI"))
+@pytest.mark.parametrize("name", ["edited_law:PI", "edited_law:integrating"])
+def test_a_log_that_fills_or_a_state_that_moves_is_no_edit(edit, tmp_path, name):
+    write_digests(tmp_path, digests := digests_of(name))
     sys.modules["edited_law"].PI()([0, 0, 0])
-    check_unedited(tmp_path, "edited_law:PI")
-    assert not caplog.messages
+    sys.modules["edited_law"].integrating([1, 0, 0])
+    assert check_unedited(tmp_path, name) == digests
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"format": 1}', '{"format": 2, "digests": {}}'])
@@ -112,40 +121,43 @@ def test_replay_from_notices_another_controller(edit, tmp_path, caplog):
     write_digests(earlier.folder, digests_of("edited_law:PI"))
 
     def said(source=earlier.folder, **changes):
-        caplog.clear()
-        config = TrainConfig(RunConfig(replay_from=(str(source),)), replace(own, **changes))
-        check_controller(config, ALONE, replace(earlier, folder=tmp_path))
-        return caplog.text
+        return controller_differences(source, replace(own, **changes))
 
     assert not said()
     assert not said(tmp_path / "gone")
     assert "edited_law:PI there" in said(base_controller="edited_law:closure")
     assert "--max-correction is" in said(earlier.folder / "transitions", max_correction=0.123)
     edit("2.5", "3")
-    assert "has been edited" in said()
+    new = RunConfig(replay_from=(str(earlier.folder),))
+    with pytest.raises(UsageError, match="has been edited"):
+        load_prior(TrainConfig(new, own), None, 10)
+    assert load_prior(TrainConfig(replace(new, resume=tmp_path), own), None, 10) == ([], [])
+    assert "continues without it" in caplog.text
 
 
-def test_resume_eval_and_load_policy_notice_it(edit, one_mpi, tmp_path, caplog):
+def test_resume_eval_and_load_policy_notice_it(edit, one_mpi, tmp_path):
     run, name = tmp_path / "run", "edited_law:PI"
 
     def train(*args):
-        done = one_mpi.run(1, "-m", "gala_mpi", "train", "--base-controller", name, *args, cwd=tmp_path)
-        assert done.returncode == 0, done.stderr
-        return done.stderr.count(CHANGED)
+        return one_mpi.run(1, "-m", "gala_mpi", "train", "--base-controller", name, *args, cwd=tmp_path)
 
     def load():
-        caplog.clear()
-        gala_mpi.load_policy(run, base_controller=name)
-        gala_mpi.evaluate(run, base_controller=name, episodes=1, max_episode_steps=2)
-        return caplog.text.count(CHANGED)
+        return gala_mpi.load_policy(run, base_controller=name)
 
-    assert train("--env=Pendulum-v1", "--simulators=2", "--batch-steps=16", "--total-steps=16", "--out=run") == 0
-    assert load() == 0
+    def evaluate():
+        return gala_mpi.evaluate(run, base_controller=name, episodes=1, max_episode_steps=2)
+
+    done = train("--env=Pendulum-v1", "--simulators=2", "--batch-steps=16", "--total-steps=16", "--out=run")
+    assert done.returncode == 0 and load() and evaluate().episodes, done.stderr
     edit("2.5", "3")
-    assert load() == 2
-    assert train("--resume=run", "--total-steps=32") == 1
-    assert load() == 0
+    for use in (load, evaluate):
+        with pytest.raises(UsageError, match=CHANGED):
+            use()
+    done = train("--resume=run", "--total-steps=32")
+    assert done.returncode == 2 and CHANGED in done.stderr and not (run / "config.1.toml").exists()
+    edit()
+    assert train("--resume=run", "--total-steps=32").returncode == 0
     # As a run of a version that kept no record.
     (run / CONTROLLER_FILE).unlink()
     edit("2.5", "4")
-    assert load() == 0
+    assert load() and evaluate().episodes

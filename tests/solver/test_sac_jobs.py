@@ -45,7 +45,7 @@ class Stop(gala_mpi.Callback):
         state.stop()
 for env, out in ("untidy:Follow", "Follow"), ("valves:Crew", "Crew"):
     given = dict(algorithm="sac", total_steps=800, simulators=1, replay_ratio=1, exchange="allreduce")
-    gala_mpi.train(env, **given, learning_starts=999, out=out, callbacks=[Lose()])
+    gala_mpi.train(env, **given, learning_starts=999, checkpoint_every_s=1e6, out=out, callbacks=[Lose()])
     gala_mpi.train(env, resume=out, learning_starts=0, callbacks=[Stop()])
     gala_mpi.train(env, resume=out)
 """

@@ -385,7 +385,7 @@ def slow(self):
 rollout.Collector.collect = slow
 sys.exit(cli.train(sys.argv[1:]))
 """
-FLUSHED = ("--preset", "cartpole", "--flush-every-s", "0.001", "--record-every", "1")
+FLUSHED = ("--preset", "cartpole", "--flush-every-s", "0.001", "--record-every", "1", "--checkpoint-every-s", "1e6")
 
 
 @pytest.mark.job

@@ -40,7 +40,9 @@ def make_runs(mpi: Mpi, size: int, runs: Mapping[str, tuple[str, ...]], folder: 
     """Each run with one seed in two launches, `first` and `again`; in the second with another seed too."""
     for launch, seeds in (("first", (5,)), ("again", (5, 6))):
         seeded = {
-            f"{name} {seed}": (*CARTPOLE, *args, "--seed", str(seed)) for name, args in runs.items() for seed in seeds
+            f"{name} {seed}": (*CARTPOLE, *args, "--seed", str(seed), "--checkpoint-every-s", "1e6")
+            for name, args in runs.items()
+            for seed in seeds
         }
         train_all(mpi, size, seeded, folder / launch)
 

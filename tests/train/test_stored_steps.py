@@ -47,7 +47,7 @@ sys.exit(cli.train(sys.argv[3:]))
 """
 SETTINGS = (
     *("--algorithm", "sac", "--simulators", "1", "--max-episode-steps", "10", "--learning-starts", "999"),
-    *("--budget", "per-rank", "--flush-every-s", "1e-6", "--total-steps", "200"),
+    *("--budget", "per-rank", "--flush-every-s", "1e-6", "--total-steps", "200", "--checkpoint-every-s", "1e6"),
 )
 
 

@@ -56,7 +56,7 @@ class Meeting(gala_mpi.Callback):
         if state.update == 1:
             MPI.COMM_WORLD.Barrier()
 
-variant = {VARIANTS}[sys.argv[1]]
+variant = {VARIANTS}[sys.argv[1]] | dict(checkpoint_every_s=1e6)
 small = dict(simulators=8, rollout_steps=4, epochs=2, minibatches=2, hidden=(8,), learning_rate=0.01, budget="per-rank")
 gala_mpi.train("untidy:Follow", **variant, **small, total_steps=3200, out="run", callbacks=[Meeting()])
 gala_mpi.train("untidy:Follow", resume="run", total_steps=9600, exchange="allreduce")

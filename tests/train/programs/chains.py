@@ -31,7 +31,7 @@ from gala_mpi.units import duration
 WORLD = MPI.COMM_WORLD
 # Every update counts as long.
 trainer.LONG_UPDATE_S = heartbeat.LONG_UPDATE_S = 0.0
-train = partial(gala_mpi.train, verbose=False, budget="per-rank")
+train = partial(gala_mpi.train, verbose=False, budget="per-rank", checkpoint_every_s=1e6)
 ledger = []
 
 

@@ -39,7 +39,7 @@ from gala_mpi.train.signals import StopRequest
 WORLD = MPI.COMM_WORLD
 ENDLESS = 10**9
 train = partial(gala_mpi.train, verbose=False)
-small = partial(train, simulators=2, rollout_steps=16, epochs=1, minibatches=2, total_steps=256)
+small = partial(train, simulators=2, rollout_steps=16, epochs=1, minibatches=2, total_steps=256, checkpoint_every_s=1e6)
 
 
 def newest(run, rank=0):
