@@ -39,13 +39,7 @@ from gala_mpi.exit_codes import EXIT_HELD
 from gala_mpi.files import first_line, read_file, write_file, write_new_file
 from gala_mpi.formats import RUN_FORMAT, TRANSITIONS, NewerFormatError, check_format
 from gala_mpi.legacy.metrics_names import OLD_METRICS, old_metrics_name
-from gala_mpi.legacy.migration import (
-    CONFIG_FORMAT,
-    CONFIG_HEADER,
-    RETUNED,
-    REVISION_MARK,
-    upgrade_settings,
-)
+from gala_mpi.legacy.migration import CONFIG_FORMAT, CONFIG_HEADER, upgrade_settings
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.lease import LEASE_FILE, End, HeldError, LeaseError, check_free, write_lease
 from gala_mpi.storage.private_values import KEY_FILE, key_for, new_key, plain_arguments
@@ -324,23 +318,13 @@ def trained_config(folder: Path, setting: str) -> TrainConfig:
     return config
 
 
-def first_revision(folder: Path) -> int:
-    """The revision of the built-in presets under which the run began; 2 if its first configuration does not tell."""
-    with contextlib.suppress(OSError, ValueError, RecursionError):
-        text = read_file(config_file(folder, 0), CONFIG_BYTES).decode()
-        if "format" not in tomllib.loads(text):
-            return 1
-        return int(text.partition(REVISION_MARK)[2].partition("\n")[0])
-    return 2
-
-
 def _now() -> str:
     return datetime.now(UTC).isoformat(timespec="seconds")
 
 
 def as_toml(config: TrainConfig) -> str:
     """The effective configuration as a preset of its own; what belongs to this start alone is left out."""
-    lines = [CONFIG_HEADER, f"{REVISION_MARK}{max(RETUNED)}", f"format = {CONFIG_FORMAT}"]
+    lines = [CONFIG_HEADER, f"format = {CONFIG_FORMAT}"]
     for section, values in config.as_dict().items():
         lines.append(f"\n[{section}]")
         for name, value in values.items():

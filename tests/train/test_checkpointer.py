@@ -26,8 +26,8 @@ turns.TOGETHER_BYTES_PER_S = 1e5
 def turn(self, longest_s):
     sys.stdout.write(f"rank {self._identity.rank} turn {turn_s(self, longest_s):.6f}\\n")
     return 0
-def saved(self, update, *args):
-    save(self, update, *args)
+def saved(self, update, *args, **named):
+    save(self, update, *args, **named)
     sys.stdout.write(f"rank {self._identity.rank} saved {update}\\n")
 checkpointer.Checkpointer.turn_s, checkpointer.Checkpointer.save = turn, saved
 sys.exit(cli.train(sys.argv[1:]))
@@ -51,6 +51,7 @@ def test_a_few_ranks_do_not_notice() -> None:
 @pytest.mark.parametrize("exchange", ["gossip", "allreduce"])
 def test_the_first_checkpoint_and_the_last_are_written_in_turn(one_mpi: Mpi, exchange: str, tmp_path: Path) -> None:
     args = ("--preset", "cartpole", "--total-steps", "2_000", "--exchange", exchange, "--neighbour-timeout-s", "16")
+    args += ("--checkpoint-every-s", "1e6")
     done = one_mpi.run(3, "-c", PROGRAM, *args, "--out", str(tmp_path / "run"))
     assert done.returncode == 0, done.stderr
     first = []
