@@ -28,6 +28,7 @@ from gala_mpi.storage.resume import Resumption
 from gala_mpi.storage.stored_steps import Listing, RankProgress, stored_progress
 from gala_mpi.storage.transitions import CHECKSUM, Stored, examine
 from gala_mpi.train.assembly.inherited import load_inherited
+from gala_mpi.train.assembly.replayed_controllers import controller_differences
 from gala_mpi.train.checkpoints.origin import NOT_WRITTEN
 from gala_mpi.train.checkpoints.since import count_stored_steps
 from gala_mpi.train.rank import Setup
@@ -132,6 +133,12 @@ def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Arr
     for source in map(Path, sources):
         if config.run.resume and not source.exists():
             log.warning("--replay-from: %s is gone, so the run continues without it", source)
+            continue
+        if differences := controller_differences(source, config.environment):
+            reason = f"the corrections of {source} stand for other actions ({differences})"
+            if config.run.resume is None:
+                raise ConfigError.because("replay_from", f"{reason}; leave it out")
+            log.warning("--replay-from: %s, so the run continues without it", reason)
             continue
         rows, count = load(source, spaces, room // len(sources), config.as_played().environment)
         found.append(rows)

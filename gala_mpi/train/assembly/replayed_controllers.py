@@ -1,33 +1,28 @@
-"""Warns where --replay-from has the corrections of another base controller, which stand for other actions. Local."""
+"""Finds where --replay-from has the corrections of another base controller, which stand for other actions."""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from pathlib import Path
 
-from gala_mpi.config import EnvironmentConfig, TrainConfig
+from gala_mpi.config import EnvironmentConfig
 from gala_mpi.datasets.loading import run_of
 from gala_mpi.errors import UsageError
-from gala_mpi.inference.controller_digests import edited_parts
+from gala_mpi.inference.controller_digests import digests_of, edited_parts
 from gala_mpi.storage.controller_file import read_digests
 from gala_mpi.storage.run_folder import saved_config
 
-log = logging.getLogger(__name__)
 
-
-def warn_of_other_controllers(config: TrainConfig, digests: dict[str, str]) -> None:
-    """Compare each run of --replay-from with this one, whose controller has these `digests`."""
-    for source in map(Path, config.run.replay_from):
-        try:
-            named = "; ".join(_differences(run_of(source), config.environment, digests))
-        except (UsageError, OSError):
-            # Transitions need no other file of their run, and their loading reports its own faults.
-            continue
-        if named:
-            log.warning(
-                "--replay-from: the corrections of %s stand for other actions (%s); leave it out", source, named
-            )
+def controller_differences(source: Path, own: EnvironmentConfig) -> str:
+    """Say how the base controller of a source of transitions differs from the `own` one; empty if it does not."""
+    if own.base_controller is None:
+        return ""
+    digests = digests_of(own.base_controller)
+    try:
+        return "; ".join(_differences(run_of(source), own, digests))
+    except (UsageError, OSError):
+        # Transitions need no other file of their run, and their loading reports its own faults.
+        return ""
 
 
 def _differences(run: Path, own: EnvironmentConfig, digests: dict[str, str]) -> Iterator[str]:
