@@ -19,7 +19,9 @@ PACKAGE = "gala_mpi"
 PRINTED = re.compile(r"^(?:gala-mpi[ \w]*: )?warning: (.+)", re.MULTILINE)
 COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 # A user's code may warn at each step, with another number each time.
-MOST_PER_LINE_OF_CODE = 10
+MOST_ALIKE = 10
+MOST_DISTINCT = 100
+NUMBER = re.compile(r"[-+]?\d+")
 _open_logs: list[WarningLog] = []
 _early_texts: list[str] = []
 
@@ -56,7 +58,7 @@ class WarningLog:
     def __init__(self) -> None:
         self._entries: list[Entry] = []
         self._receive: Callable[[Entry], None] = self._entries.append
-        self._counts: Counter[tuple[str, int]] = Counter()
+        self._counts: Counter[str] = Counter()
         self._lock = threading.RLock()
         self._undo = ExitStack()
 
@@ -103,27 +105,40 @@ class WarningLog:
     def _wrap_showwarning(self) -> None:
         show = warnings.showwarning
 
-        def show_and_add(
-            message: Warning | str, category: type[Warning], filename: str, lineno: int, *rest: Any, **named: Any
-        ) -> None:
-            show(message, category, filename, lineno, *rest, **named)
-            self._add_limited(f"{category.__name__}: {message}", filename, lineno)
+        def show_and_add(message: Warning | str, category: type[Warning], *rest: Any, **named: Any) -> None:
+            show(message, category, *rest, **named)
+            self._add_limited(f"{category.__name__}: {message}")
 
         warnings.showwarning = show_and_add
         self._undo.callback(setattr, warnings, "showwarning", show)
 
     def _add_own(self, record: logging.LogRecord) -> None:
-        self.add(Entry(record.getMessage(), getattr(record, "event", "warning"), getattr(record, "ranks", None)))
+        if getattr(record, "foreign", False):
+            self._add_limited(record.getMessage())
+        else:
+            self.add(Entry(record.getMessage(), getattr(record, "event", "warning"), getattr(record, "ranks", None)))
 
     def _add_foreign(self, record: logging.LogRecord) -> None:
         # Under logging.captureWarnings, these have come through showwarning already.
         if record.name != "py.warnings":
-            self._add_limited(record.getMessage(), record.pathname, record.lineno)
+            self._add_limited(record.getMessage())
 
-    def _add_limited(self, text: str, filename: str, line: int) -> None:
-        self._counts[filename, line] += 1
-        if self._counts[filename, line] <= MOST_PER_LINE_OF_CODE:
+    def _add_limited(self, text: str) -> None:
+        """Add a warning of other code than this package's, unless enough differ from it only in their numbers."""
+        pattern = NUMBER.sub("", text)
+        if pattern not in self._counts and len(self._counts) >= MOST_DISTINCT:
+            return
+        self._counts[pattern] += 1
+        if self._counts[pattern] <= MOST_ALIKE:
             self.add(Entry(COLOUR.sub("", text)))
+
+
+def relay(logger: str, level: int, text: str, extra: dict[str, Any] | None = None) -> None:
+    """Log what another process has logged on `logger`. This package's logger is heard in any program."""
+    if logger.partition(".")[0] == PACKAGE:
+        logging.getLogger(logger).log(level, "%s", text, extra=extra)
+    else:
+        logging.getLogger(PACKAGE).log(level, "%s", text, extra={"foreign": True})
 
 
 def note(entry: Entry) -> None:

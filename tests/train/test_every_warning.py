@@ -11,7 +11,7 @@ from gala_analysis.report.findings import find
 from gala_analysis.runs import read_run
 from gala_mpi import output
 from gala_mpi.storage.late_warnings import FOLDER, read_late_warnings, write_late_warnings
-from gala_mpi.warning_log import MOST_PER_LINE_OF_CODE, WarningLog
+from gala_mpi.warning_log import MOST_ALIKE, WarningLog
 
 PATH = {"PYTHONPATH": str(Path(__file__).parent)}
 TRAIN = ("-m", "gala_mpi", "train", "--env", "gated_plant:Gated", "--simulators", "1", "--total-steps", "64")
@@ -36,7 +36,7 @@ def test_warnings_of_the_start_the_end_and_each_rank(one_mpi, tmp_path):
     assert ranks_of(events, "--tau: ignored") == [0]
     for phrase in ("logged in", "logged out"):
         assert sorted(ranks_of(events, phrase)) == [0, 1]
-    assert ranks_of(events, "the level is").count(1) == MOST_PER_LINE_OF_CODE
+    assert ranks_of(events, "the level is").count(1) == MOST_ALIKE
     printed = [line.removeprefix("warning: ") for line in done.stdout.splitlines() if line.startswith("warning: ")]
     assert printed and set(printed) <= set(events["what"])
 
