@@ -20,6 +20,8 @@ from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
+    from gala_mpi.commands.check.measuring import Meter
+
 HELP = "Play a few steps of a simulator, and show its costs, ranges and faults: gala-mpi check --env Pendulum-v1"
 
 
@@ -41,16 +43,19 @@ class CheckOptions:
     """A built-in preset or a TOML file, whose environment settings apply."""
     max_episode_steps: int | None = None
     """Steps after which an episode is truncated; by default the environment's own limit."""
-    action_masks: bool = False
-    """Take only the actions that the environment allows."""
+    action_masks: bool | None = None
+    """Take only the actions that the environment allows. By default its masks are used if it offers any."""
     max_env_restarts: int = 0
-    """Times that the simulator may be rebuilt after a failure."""
+    """Times that the simulator may be rebuilt after a failure. By default the first one is reported."""
     simulator_timeout_s: float = EnvironmentConfig.simulator_timeout_s
     """Seconds that one step or reset may take."""
     seed: int = 1
     """Seed of the episodes and the random actions."""
     time_limit_s: float = 60.0
-    """Seconds to play at most, once the simulator has started. One reset and one step are always played."""
+    """Seconds to play at most, once the simulator has started. One reset and one step are always played.
+    Operating conditions share the time."""
+    condition: Repeated = ()
+    """An operating condition, as for train. Each is played, as are those of a task file."""
 
     def __post_init__(self) -> None:
         above_zero(self, "time_limit_s")
@@ -76,14 +81,30 @@ def check(args: list[str], watchdog: Watchdog, clock: Callable[[], float] = time
     Raises UsageError if the environment cannot begin. If a later call of it fails, that is raised after the
     measurements so far have been printed.
     """
-    logged = _WarningCount()
-    logging.getLogger("gala_mpi").addHandler(logged)
-    try:
-        measured, verdicts = _play(args, watchdog, clock)
-    finally:
-        logging.getLogger("gala_mpi").removeHandler(logged)
-    nothing_found = f"no warnings beside the {logged.count} above" if logged.count else "no warnings"
-    output.say("\n".join([*measured, *(verdicts or [nothing_found])]))
+    given = arguments.read(CheckOptions, "check", args)
+    options = settings.build(CheckOptions, given)
+    # Only now: they import Gymnasium, and a bad option should be told at once.
+    from gala_mpi.envs.conditions import in_condition
+    from gala_mpi.envs.kinds.registry import kind_of
+
+    with _WarningCount() as logged:
+        trained = _environment(given)
+        kind = kind_of(trained)
+        conditions = kind.conditions()
+        # A mistake in the last one should not wait until the others have been played.
+        for condition in conditions:
+            kind.check_condition(condition)
+        lines = _verify(trained, watchdog)
+        each = replace(options, time_limit_s=options.time_limit_s / len(conditions))
+        for condition in conditions:
+            if len(conditions) > 1:
+                gap = "" if condition is conditions[0] else "\n"
+                output.say(f"{gap}condition {condition.name}")
+            config = in_condition(trained, condition) if len(conditions) > 1 else trained
+            measured, verdicts = _play(config, each, watchdog, clock)
+            nothing_found = f"no warnings beside the {logged.count} above" if logged.count else "no warnings"
+            output.say("\n".join([*lines, *measured, *(verdicts or [nothing_found])]))
+            lines = []
 
 
 class _WarningCount(logging.Handler):
@@ -93,32 +114,68 @@ class _WarningCount(logging.Handler):
         super().__init__(logging.WARNING)
         self.count = 0
 
+    def __enter__(self) -> _WarningCount:
+        logging.getLogger("gala_mpi").addHandler(self)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        logging.getLogger("gala_mpi").removeHandler(self)
+
     def emit(self, record: logging.LogRecord) -> None:
         self.count += 1
 
 
-def _play(args: list[str], watchdog: Watchdog, clock: Callable[[], float]) -> tuple[list[str], list[str]]:
-    """The report's lines of measurements, and those of findings."""
-    given = arguments.read(CheckOptions, "check", args)
-    options = settings.build(CheckOptions, given)
-    # Only now: they import Gymnasium, and a bad option should be told at once.
-    from gala_mpi.commands.check.episodes import Player
+def _environment(given: dict[str, object]) -> EnvironmentConfig:
+    """Return the environment that `train` would make, but with its own rewards and episodes, and on one rank."""
+    from gala_mpi.train.settings.checks import read_settings
+
+    named = {name: value for name, value in given.items() if name != "time_limit_s"}
+    named = {"max_env_restarts": CheckOptions.max_env_restarts, **named, "ranks_per_simulator": 1}
+    trained = read_settings(named, 1, dry=True).settings.config.environment
+    return replace(trained, clip_rewards=False, episodic_life=False)
+
+
+def _starting(config: EnvironmentConfig, watchdog: Watchdog) -> contextlib.AbstractContextManager[None]:
+    complaint = "the simulator has not started (--simulator-timeout-s)"
+    return watchdog.limit(IMPORTS_WITHIN_S + config.simulator_timeout_s, complaint, renewed=True)
+
+
+def _verify(config: EnvironmentConfig, watchdog: Watchdog) -> list[str]:
+    """Compare a simulator that is an altered copy with the user's plant. Raises ConfigError if they differ."""
+    from gala_mpi.envs.instance import Instance
+    from gala_mpi.envs.kinds.registry import kind_of
+    from gala_mpi.envs.workers.reaper import private_folder
+
+    with _starting(config, watchdog), private_folder() as root:
+        return kind_of(config).verify(Instance(root=root))
+
+
+def _laid_out(config: EnvironmentConfig, simulators: int) -> EnvironmentConfig:
+    """Return the settings for a few simulators. The user's code runs in a worker, whose crash can be reported."""
+    from gala_mpi.envs.kinds.registry import kind_of
+
+    kind = kind_of(config)
+    is_users_code = kind.starts_programs and not kind.computes_elsewhere
+    in_worker = config.workers > 0 or (is_users_code and not kind.obstacle_to_workers)
+    return replace(config, simulators=simulators, total_simulators=None, simulator_groups=1, workers=int(in_worker))
+
+
+def _play(
+    trained: EnvironmentConfig, options: CheckOptions, watchdog: Watchdog, clock: Callable[[], float]
+) -> tuple[list[str], list[str]]:
+    """Play one condition, and return the report's lines of measurements, and those of findings."""
     from gala_mpi.commands.check.findings import findings
+    from gala_mpi.commands.check.measuring import Meter
     from gala_mpi.commands.check.report import measurements
     from gala_mpi.commands.check.trials import Trials
     from gala_mpi.envs.kinds.registry import kind_of
     from gala_mpi.envs.making import make_simulators, refused
-    from gala_mpi.envs.rate_limit import RateLimit
 
-    config = _environment(given)
-    kind = kind_of(config)
-    # Only the first is played, but a mistake in another should not wait for the job.
-    for condition in kind.conditions():
-        kind.check_condition(condition)
+    config = _laid_out(trained, 1)
     timeout_s = config.simulator_timeout_s
     began_s = clock()
-    with watchdog.limit(IMPORTS_WITHIN_S + timeout_s, "the simulator has not started (--simulator-timeout-s)"):
-        simulators = make_simulators(config, 1, stream=(options.seed, 0))
+    with _starting(config, watchdog):
+        simulators = make_simulators(config, 1, stream=(options.seed, 0), find_masks=True)
     start_s = clock() - began_s
     first_call = [refused(config.env)]
 
@@ -130,28 +187,34 @@ def _play(args: list[str], watchdog: Watchdog, clock: Callable[[], float]) -> tu
         stack.enter_context(watchdog.limit(timeout_s, complaint, renewed=True))
         return stack
 
-    limit = RateLimit.of(config, simulators.observations, simulators.actions)
-    trials = Trials(Player(simulators, clock, around_call, limit), options.seed)
+    meter = Meter(config, simulators, clock, around_call)
+    trials = Trials(meter, options.seed)
     try:
         trials.play(options.time_limit_s)
     except Exception:
-        if trials.player.step_times_s:
-            output.say("\n".join([*measurements(trials, start_s), f"the simulator failed under {trials.playing}"]))
+        if meter.outcomes:
+            measured = measurements(trials, start_s) if meter.step_times_s else []
+            output.say("\n".join([*measured, f"the simulator failed under {trials.playing}, in {meter.call}"]))
         raise
     finally:
         with around_call():
             simulators.close()
-    found = findings(trials, kind.longest_episode())
+    found = findings(trials, kind_of(config).longest_episode())
     lines = [f"warning: {text}" for text in simulators.chain.warnings]
     lines += [f"{'warning' if one.is_warning else 'not judged'}: {one.text}" for one in found]
-    return [*measurements(trials, start_s)], lines
+    measured = measurements(trials, start_s)
+    if trained.simulators > 1 and kind_of(config).may_share_state and _has_time_for_two(meter, start_s):
+        try:
+            with _starting(config, watchdog), contextlib.closing(make_simulators(_laid_out(trained, 2), 2)) as two:
+                if two.isolated:
+                    measured.insert(0, "instances share state within a process, so each will have a worker of its own")
+        except ConfigError as error:
+            lines.insert(0, f"warning: training needs --simulators 1, as two cannot be made ({error})")
+    return measured, lines
 
 
-def _environment(given: dict[str, object]) -> EnvironmentConfig:
-    """That which `train` would make, as one simulator whose rewards and episodes are its own."""
-    from gala_mpi.train.settings.checks import read_settings
+def _has_time_for_two(meter: Meter, start_s: float) -> bool:
+    """Tell whether two simulators and their trial for shared state, which has some four episodes, fit the time left."""
+    from gala_mpi.envs.shared_state import STEPS
 
-    named = {name: value for name, value in given.items() if name != "time_limit_s"}
-    named |= {"simulators": 1, "simulator_groups": 1, "workers": 0, "ranks_per_simulator": 1}
-    trained = read_settings(named, 1, dry=True).settings.config.environment
-    return replace(trained, clip_rewards=False, episodic_life=False)
+    return meter.clock() + 4 * (start_s + meter.reset_times_s[-1] + STEPS * meter.step_times_s[-1]) < meter.end_s

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 from gymnasium import spaces
 
-from gala_mpi.commands.check.episodes import Outcome
+from gala_mpi.commands.check.measuring import Outcome
 from gala_mpi.commands.check.trials import Trials
 from gala_mpi.envs.spaces import Array, Observations, Space
 from gala_mpi.units import count_of
@@ -34,7 +34,7 @@ class Finding:
 
 def findings(trials: Trials, step_limit: int) -> list[Finding]:
     """All of them, warnings first. `step_limit` is the most steps that the rules allow an episode, or 0 if unknown."""
-    outcomes = trials.player.outcomes
+    outcomes = trials.meter.outcomes
     if _fail_in_first_step(outcomes):
         text = (
             f"all {len(outcomes):,} episodes terminated in their first step, with the reward "
@@ -60,7 +60,7 @@ def _fail_in_first_step(outcomes: Sequence[Outcome]) -> bool:
 
 
 def _of_actions(trials: Trials) -> Iterator[Finding]:
-    actions = trials.player.simulators.actions
+    actions = trials.meter.simulators.actions
     if trials.replay.differs_at is not None:
         yield Finding("the effect of actions, which shows only if episodes repeat", is_warning=False)
         return
@@ -92,10 +92,8 @@ def _has_single_steps(trials: Trials) -> bool:
 
 def constant_columns(trials: Trials) -> Array:
     """The places of the observations that never changed, of those that are neither pixels nor one-hot choices."""
-    observed = trials.player.observed
-    return np.flatnonzero(
-        (observed.low == observed.high) & _are_numbers(trials.player.simulators.observations.unmasked)
-    )
+    observed = trials.meter.observed
+    return np.flatnonzero((observed.low == observed.high) & _are_numbers(trials.meter.simulators.observations.unmasked))
 
 
 def _are_numbers(seen: Observations) -> Array:
@@ -112,24 +110,24 @@ def one_hot_parts(space: Space) -> list[bool]:
 
 
 def _of_sensors(trials: Trials) -> Iterator[Finding]:
-    player = trials.player
-    seen, observed = player.simulators.observations.unmasked, player.observed
+    meter = trials.meter
+    seen, observed = meter.simulators.observations.unmasked, meter.observed
     columns = constant_columns(trials)
     is_blind = bool((observed.low == observed.high).all())
     if not (len(columns) or is_blind):
         return
     # A set point may change only from one episode to the next.
-    if len(player.step_times_s) < LEAST_STEPS or len(player.seeds) < 2:
+    if len(meter.step_times_s) < LEAST_STEPS or len(meter.seeds) < 2:
         yield Finding(f"whether the constant observations are dead sensors; {MORE_TIME}", is_warning=False)
         return
-    played = f"in {count_of(len(player.step_times_s), 'step')}"
+    played = f"in {count_of(len(meter.step_times_s), 'step')}"
     if is_blind and len(observed.low) > 1:
         yield Finding(f"no observation changed {played}; check that the simulator advances, and reports its state")
     elif not len(columns) or not (
         seen.signals or (seen.dtype.kind == "f" and _are_numbers(seen).sum() <= MOST_SENSORS)
     ):
         return
-    elif _fail_at_once(player.outcomes):
+    elif _fail_at_once(meter.outcomes):
         yield Finding("whether the constant observations are dead sensors: episodes end too soon", is_warning=False)
     else:
         names = listed((f"{seen.element(column)} = {observed.low[column]:g}" for column in columns), len(columns))
@@ -146,7 +144,7 @@ def _fail_at_once(outcomes: Sequence[Outcome]) -> bool:
 
 def _of_failures(trials: Trials, step_limit: int) -> Iterator[Finding]:
     """Compares the episodes that failed with one that would last to the time limit, at the usual reward of a step."""
-    outcomes = trials.player.outcomes
+    outcomes = trials.meter.outcomes
     ongoing = [reward for one in trials.random_outcomes for reward in one.rewards[: -1 if one.terminated else None]]
     if not ongoing:
         return
@@ -154,11 +152,7 @@ def _of_failures(trials: Trials, step_limit: int) -> Iterator[Finding]:
     # Rewards of both signs, as those of progress, may well sum to more in a longer episode.
     if good >= 0:
         return
-    terminated = [one for one in outcomes if one.terminated]
-    if not terminated:
-        question = "whether failing early pays: rewards are negative, but no episode terminated"
-        yield Finding(question, is_warning=False)
-        return
+    terminated = [one for one in outcomes if one.terminated and not one.failed]
     horizon = _horizon(trials, step_limit)
     lasting = usual * horizon
     failures = [one for one in _failures(terminated, usual) if len(one.rewards) < horizon]
@@ -172,10 +166,10 @@ def _of_failures(trials: Trials, step_limit: int) -> Iterator[Finding]:
 
 
 def _horizon(trials: Trials, step_limit: int) -> int:
-    outcomes = trials.player.outcomes
+    outcomes = trials.meter.outcomes
     truncated = max((len(one.rewards) for one in outcomes if one.truncated), default=0)
     longest = max(len(one.rewards) for one in outcomes)
-    return truncated or trials.player.simulators.chain.step_limit or step_limit or max(longest, USUAL_HORIZON)
+    return truncated or trials.meter.simulators.chain.step_limit or step_limit or max(longest, USUAL_HORIZON)
 
 
 def _failures(terminated: Sequence[Outcome], usual: float) -> list[Outcome]:

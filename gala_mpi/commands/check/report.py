@@ -17,21 +17,21 @@ MOST_ROWS = 32
 
 def measurements(trials: Trials, start_s: float) -> list[str]:
     """The lines on costs, episodes and ranges. `start_s` is the time that making the simulator took."""
-    player = trials.player
-    step_s = float(np.mean(player.step_times_s))
+    meter = trials.meter
+    step_s = float(np.mean(meter.step_times_s))
     facts = {
         "start": _time(start_s),
-        "reset": f"{_time(float(np.mean(player.reset_times_s)))} (mean of {len(player.reset_times_s):,})",
-        "step": f"{_time(step_s)} (mean of {len(player.step_times_s):,}; slowest {_time(max(player.step_times_s))})",
+        "reset": f"{_time(float(np.mean(meter.reset_times_s)))} (mean of {len(meter.reset_times_s):,})",
+        "step": f"{_time(step_s)} (mean of {len(meter.step_times_s):,}; slowest {_time(max(meter.step_times_s))})",
     }
-    if period_s := player.simulators.chain.signals.period_s:
+    if period_s := meter.simulators.chain.signals.period_s:
         facts["period"] = f"{period_s:g} s"
-    if player.limit:
-        facts["limit"] = f"actions change by at most {changes_in_words(player.limit.most.tolist())} in a step"
+    if most_changes := meter.config.max_action_change:
+        facts["limit"] = f"actions change by at most {changes_in_words(most_changes)} in a step"
     facts["episodes"] = _episodes(trials)
     facts["repeats"] = _repeats(trials)
     if len(columns := constant_columns(trials)):
-        facts["constant"] = listed(map(player.simulators.observations.unmasked.element, columns), len(columns))
+        facts["constant"] = listed(map(meter.simulators.observations.unmasked.element, columns), len(columns))
     rows = [("signal", "least", "greatest"), *((name, *_ends(low, high)) for name, low, high in _ranges(trials))]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     table = [f"{name:{widths[0]}}  {low:>{widths[1]}}  {high:>{widths[2]}}" for name, low, high in rows]
@@ -43,7 +43,7 @@ def _time(seconds: float) -> str:
 
 
 def _episodes(trials: Trials) -> str:
-    outcomes, parts = trials.player.outcomes, []
+    outcomes, parts = trials.meter.outcomes, []
     for end in ("terminated", "truncated"):
         if lengths := [len(one.rewards) for one in outcomes if getattr(one, end)]:
             shortest = f"{min(lengths):,} to " if min(lengths) < max(lengths) else ""
@@ -64,20 +64,20 @@ def _repeats(trials: Trials) -> str:
 
 
 def _ranges(trials: Trials) -> Iterator[tuple[str, float, float]]:
-    player = trials.player
-    seen, actions = player.simulators.observations.unmasked, player.simulators.actions
+    meter = trials.meter
+    seen, actions = meter.simulators.observations.unmasked, meter.simulators.actions
     for part, name, is_choice in zip(seen.parts, seen.boxes, one_hot_parts(seen.space), strict=True):
         columns = slice(part.start, part.start + part.size)
-        low, high = player.observed.low[columns], player.observed.high[columns]
+        low, high = meter.observed.low[columns], meter.observed.high[columns]
         if is_choice or (part.size > MOST_ROWS and not seen.signals):
             yield f"{name} ({part.size:,} {'one-hot values' if is_choice else 'values'})", low.min(), high.max()
         else:
             yield from zip(map(seen.element, range(columns.start, columns.stop)), low, high, strict=True)
     if actions.count > MOST_ROWS and not actions.signals:
-        yield f"action ({actions.count:,} values)", player.taken.low.min(), player.taken.high.max()
+        yield f"action ({actions.count:,} values)", meter.taken.low.min(), meter.taken.high.max()
     else:
-        yield from zip(map(actions.element, range(actions.count)), player.taken.low, player.taken.high, strict=True)
-    yield "reward", player.rewarded.low[0], player.rewarded.high[0]
+        yield from zip(map(actions.element, range(actions.count)), meter.taken.low, meter.taken.high, strict=True)
+    yield "reward", meter.rewarded.low[0], meter.rewarded.high[0]
 
 
 def _ends(low: float, high: float) -> tuple[str, str]:

@@ -13,7 +13,7 @@ from itertools import count
 
 import numpy as np
 
-from gala_mpi.commands.check.episodes import Chooser, Moment, Outcome, Player
+from gala_mpi.commands.check.measuring import Chooser, Meter, Moment, Outcome
 from gala_mpi.envs.spaces import Actions, Array
 from gala_mpi.inference.baseline_names import RANDOM
 from gala_mpi.inference.baselines import make_baseline
@@ -59,9 +59,9 @@ class Replay:
 
 @dataclass
 class Trials:
-    """The trials of a `player`'s simulator. If `play` raises, they hold what is known by then."""
+    """The trials of a `meter`'s simulator. If `play` raises, they hold what is known by then."""
 
-    player: Player
+    meter: Meter
     seed: int
     references: list[Reference] = field(default_factory=list)
     replay: Replay = field(default_factory=Replay)
@@ -71,21 +71,21 @@ class Trials:
     """What is being played, for the message of an error."""
 
     def __post_init__(self) -> None:
-        simulators = self.player.simulators
+        simulators = self.meter.simulators
         self._actions = simulators.actions
         self._random = make_baseline(RANDOM, simulators.observations, simulators.actions, simulators.count)
         self._random.begin(self.seed, range(simulators.count))
         self._generator = np.random.default_rng(self.seed)
         self._seeds = count(self.seed)
-        self._noise = np.zeros(len(self.player.observed.low))
+        self._noise = np.zeros(len(self.meter.observed.low))
         self._reward_noise = 0.0
         self.effects = [Effect() for _ in range(self._actions.count)]
 
     def play(self, time_limit_s: float) -> None:
         """Play them all. A call that has begun may pass the limit. Raises what the simulator raises."""
-        began_s = self.player.clock()
+        began_s = self.meter.clock()
         end_s = began_s + time_limit_s
-        self.player.end_s = end_s
+        self.meter.end_s = end_s
         self._record(began_s + REFERENCES_END * time_limit_s)
         self._replay(began_s + REPLAY_END * time_limit_s, end_s)
         if self.replay.steps and self.replay.differs_at is None:
@@ -98,33 +98,33 @@ class Trials:
     def _at_bounds(self, signs: Array) -> Array:
         """Continuous actions (agents, ...) at the lower bound where `signs` (k,) is -1, and else at the upper one."""
         scaled = Actions.of(self._actions.space, scaled=True)
-        return scaled.decode(np.tile(signs.astype(float), (self.player.simulators.count, 1)))
+        return scaled.decode(np.tile(signs.astype(float), (self.meter.simulators.count, 1)))
 
     def _record(self, deadline_s: float) -> None:
-        row_bytes = 8 * len(self._noise) * self.player.simulators.count
+        row_bytes = 8 * len(self._noise) * self.meter.simulators.count
         left = max(1, min(REFERENCE_STEPS, REFERENCE_BYTES // row_bytes))
-        while left > 0 and self.player.can_begin(deadline_s):
+        while left > 0 and self.meter.can_begin(deadline_s):
             seed = next(self._seeds)
-            moments = list(self.player.episode(seed, self._draw, left, deadline_s))
-            self.random_outcomes.append(self.player.outcomes[-1])
+            moments = list(self.meter.episode(seed, self._draw, left, deadline_s))
+            self.random_outcomes.append(self.meter.outcomes[-1])
             left -= max(1, len(moments) - 1)
             if len(moments) > 1:
                 self.references.append(Reference(seed, moments))
 
     def _replay(self, deadline_s: float, end_s: float) -> None:
-        player = self.player
+        meter = self.meter
         for reference in self.references:
-            if not player.can_begin(deadline_s if self.replay.steps else end_s):
+            if not meter.can_begin(deadline_s if self.replay.steps else end_s):
                 return
-            again = player.episode(reference.seed, _recorded(reference), len(reference.moments) - 1, deadline_s)
+            again = meter.episode(reference.seed, _recorded(reference), len(reference.moments) - 1, deadline_s)
             for number, (old, new) in enumerate(zip(reference.moments, again, strict=False)):
                 noise, reward_noise = _differences(old, new, len(self._noise))
                 self._noise = np.maximum(self._noise, noise)
                 self._reward_noise = max(self._reward_noise, reward_noise)
                 if (
                     old.ended != new.ended
-                    or (noise > ROUNDING * (player.observed.high - player.observed.low)).any()
-                    or reward_noise > ROUNDING * (player.rewarded.high - player.rewarded.low).max(initial=0)
+                    or (noise > ROUNDING * (meter.observed.high - meter.observed.low)).any()
+                    or reward_noise > ROUNDING * (meter.rewarded.high - meter.rewarded.low).max(initial=0)
                 ):
                     self.replay.differs_at = number
                     return
@@ -137,10 +137,10 @@ class Trials:
             for sign in (1, -1):
                 unknown = [index for index, effect in enumerate(self.effects) if not self._is_shown(effect)]
                 for place, index in enumerate(unknown):
-                    if not self.player.can_begin(deadline_s):
+                    if not self.meter.can_begin(deadline_s):
                         return
                     # Half of the time is kept for the others, and for the other bound.
-                    now_s = self.player.clock()
+                    now_s = self.meter.clock()
                     share = 1 if sign < 0 and place == len(unknown) - 1 else 0.5
                     self._vary(reference, index, sign, echoes, now_s + share * (deadline_s - now_s))
 
@@ -160,7 +160,7 @@ class Trials:
             actions.reshape(len(actions), -1)[:, index] = other.reshape(len(other), -1)[:, index]
             return actions
 
-        varied = self.player.episode(reference.seed, choose, len(reference.moments) - 1, deadline_s)
+        varied = self.meter.episode(reference.seed, choose, len(reference.moments) - 1, deadline_s)
         for number, (old, new) in enumerate(zip(reference.moments, varied, strict=False)):
             changes, reward_change = _differences(old, new, len(self._noise))
             effect.steps += number > 0
@@ -172,10 +172,10 @@ class Trials:
                 return
 
     def _explore(self, deadline_s: float) -> None:
-        player, left = self.player, EXPLORATION_STEPS
+        meter, left = self.meter, EXPLORATION_STEPS
         signs = np.ones(self._actions.count)
         for number in count():
-            if left <= 0 or not player.can_begin(deadline_s):
+            if left <= 0 or not meter.can_begin(deadline_s):
                 return
             choose: Chooser = self._draw
             is_random = bool(self._actions.choices) or number % 3 == 2
@@ -186,12 +186,12 @@ class Trials:
                 choose = _constant(self._at_bounds(signs))
                 self.playing = "all actions held at a bound"
             # A slow simulator gets to play each of the three.
-            now_s = player.clock()
+            now_s = meter.clock()
             until_s = now_s + (deadline_s - now_s) / max(1, 3 - number)
-            moments = sum(1 for _ in player.episode(next(self._seeds), choose, min(left, LONGEST_EPISODE), until_s))
+            moments = sum(1 for _ in meter.episode(next(self._seeds), choose, min(left, LONGEST_EPISODE), until_s))
             left -= max(1, moments - 1)
             if is_random:
-                self.random_outcomes.append(player.outcomes[-1])
+                self.random_outcomes.append(meter.outcomes[-1])
 
 
 def _constant(actions: Array) -> Chooser:

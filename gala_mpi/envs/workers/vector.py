@@ -35,6 +35,7 @@ from gala_mpi.envs.workers.child_process import start_python
 from gala_mpi.envs.workers.descendants import private_bytes
 from gala_mpi.envs.workers.worker import BeforeReset, Logged, Made, Maker, Packed, Progress, row_of
 from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER
+from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S
 from gala_mpi.user_code import SimulatorError, note_progress
 
 PROGRAM = "import sys; sys.path[:] = sys.argv[5:]; from gala_mpi.envs.workers.worker import serve; serve()"
@@ -103,7 +104,8 @@ class Worker:
         """
         note_progress()
         calls = self._progress.calls
-        deadline_s = _native.running_s() + timeout_s
+        # Before its first call of a simulator, a worker only imports.
+        deadline_s = _native.running_s() + timeout_s + (0 if calls else IMPORTS_WITHIN_S)
         try:
             while True:
                 if self._pipe.poll(min(timeout_s / 10, LOOK_EVERY_S)):

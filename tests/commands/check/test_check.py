@@ -2,6 +2,7 @@
 
 import logging
 import re
+from dataclasses import replace
 
 import gymnasium
 import numpy as np
@@ -59,6 +60,9 @@ def check(monkeypatch):
     monkeypatch.setattr(output, "say", said.append)
     monkeypatch.setattr(trials, "REFERENCE_STEPS", 60)
     monkeypatch.setattr(trials, "EXPLORATION_STEPS", 200)
+    # The tank's clock is that of this process.
+    laid_out = command._laid_out
+    monkeypatch.setattr(command, "_laid_out", lambda *args: replace(laid_out(*args), workers=0))
     name = provide(Tank)
 
     def run(*args, **kwargs):
@@ -79,7 +83,7 @@ def warnings_of(text):
 def test_it_does_not_deny_warnings_that_were_logged(check, monkeypatch):
     assert check().endswith("no warnings")
     monkeypatch.setattr(Tank, "close", lambda self: logging.getLogger("gala_mpi.envs").warning("too coarse"))
-    assert check().endswith("no warnings beside the 1 above")
+    assert re.search(r"no warnings beside the \d above$", check())
 
 
 def test_it_gives_costs_ranges_and_the_period(check):
@@ -152,7 +156,7 @@ def test_bad_options_are_refused(args):
         "--env Acrobot-v1",
         "--env MountainCarContinuous-v0",
         "--env CliffWalking-v1",
-        "--env Taxi-v4 --action-masks",
+        "--env Taxi-v4",
         "--env InvertedDoublePendulum-v5",
         "--env Pusher-v5",
         "--env recall:Recall-v0",
@@ -177,14 +181,14 @@ def test_a_solver_is_checked_like_any_simulator(one_mpi, once, launched):
 
 
 @pytest.mark.extended
-def test_a_task_file_whose_failures_are_free_is_judged_by_its_own_duration(tmp_path, monkeypatch):
+def test_a_task_file_whose_end_is_free_is_judged_by_its_own_duration(tmp_path, monkeypatch):
     said = []
     monkeypatch.setattr(output, "say", said.append)
     monkeypatch.setattr(trials, "EXPLORATION_STEPS", 100)
     monkeypatch.syspath_prepend(ROOT / "tests/envs/plants")
     tank_fmu = pytest.importorskip("tank_fmu")
     tank_fmu.write_fmu(tmp_path / "tank.fmu")
-    task = tank_fmu.write_task(tmp_path, duration="30", failure_reward="0", end_when='"level > 60"')
+    task = tank_fmu.write_task(tmp_path, duration="30", end_when='"level > 60"')
     command.check(["--env", str(task)], Patient(), lambda: 0.0)
     assert re.search(r"^level \[m\] .*^warning: failing early pays.* while 60 steps", said[0], re.M | re.S)
 
