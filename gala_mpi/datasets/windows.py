@@ -6,7 +6,7 @@ import numpy as np
 
 from gala_mpi.datasets.recording import AGENT_BITS
 from gala_mpi.datasets.spaces import Spaces
-from gala_mpi.envs.history import History, change
+from gala_mpi.envs.history import History
 from gala_mpi.envs.spaces import Array
 
 
@@ -59,19 +59,16 @@ def file_with_windows(rows: Array, spaces: Spaces, *, damaged: bool) -> Array:
 
 def _with_windows(rows: Array, ages: Array, spaces: Spaces, history: History) -> Array:
     """Each of the `rows` (n,) directly follows so many of its episode as its age (n,) says."""
-    layout = history.layout
-    seen = rows["observation"].astype(np.float32)
-    actions = history.encode(rows["action"])
-
-    def earlier(values: Array, steps: int) -> Array:
-        return np.where(ages[:, None] >= steps, np.roll(values, steps, 0), 0)
-
-    changes = change(seen, np.roll(seen, -1, 0))
-    parts = [earlier(changes, steps) for steps in range(1, layout.changes + 1)]
-    parts += [earlier(actions, steps) for steps in range(1, layout.actions + 1)]
+    states = history.start(len(rows))
+    # All rows run through the steps before them side by side. Earlier ones leave no trace in a window.
+    for back in range(max(history.layout.changes, history.layout.actions), 0, -1):
+        earlier = np.roll(rows, back)
+        states = history.after(history.shown(states, earlier["observation"]), earlier["action"])
+        states[ages < back] = 0
+    windows = history.shown(states, rows["observation"])
     found = np.zeros(len(rows), spaces.row)
     for name in set(spaces.row.names or ()) - {"observation", "next_observation"}:
         found[name] = rows[name]
-    found["observation"] = np.concatenate([seen, *parts], 1)
-    found["next_observation"] = history.shown(layout.states(found["observation"], actions), rows["next_observation"])
+    found["observation"] = windows
+    found["next_observation"] = history.shown(history.after(windows, rows["action"]), rows["next_observation"])
     return found

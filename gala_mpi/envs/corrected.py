@@ -6,18 +6,16 @@ simulator's. Its observations end with the controller's action, which shows the 
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
-from functools import cached_property
-from typing import cast
 
 import numpy as np
 from gymnasium import spaces
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.arrays import Rows, between, flat, side_by_side
 from gala_mpi.envs.controllers import Controller, Controllers, find_controller
-from gala_mpi.envs.environments import Simulators, Step
-from gala_mpi.envs.layer import Layer
-from gala_mpi.envs.spaces import Actions, Array, Observations, Space, has_bounds
+from gala_mpi.envs.spaces import Actions, Observations, Space, has_bounds
 from gala_mpi.errors import ConfigError
 from gala_mpi.signals import Signal
 
@@ -36,33 +34,43 @@ class Correction:
             fault = f"a correction is a share of each action's range, but {unbounded} has no bounds"
             raise ConfigError.because(SETTING, f"{fault}; give it real ones")
         reach = np.asarray(config.max_correction * (box.high.astype(np.float64) - box.low), box.dtype)
-        self._box, self._name, self._inner = box, str(config.base_controller), (observations, actions)
+        self._name = str(config.base_controller)
+        self._controller: Controller | None = None
+        self._inner = observations, actions
+        self._bounds = box.low.ravel().astype(np.float64), box.high.ravel().astype(np.float64)
         self.observations = followed_by_action(observations, actions, "base_action")
         self.actions = Actions.of(spaces.Box(np.asarray(-reach), reach, box.shape, box.dtype.type), scaled=True)
         self.actions = replace(self.actions, signals=actions.signals)
 
-    @cached_property
-    def controller(self) -> Controller:
-        """The user's function, class or object. Asking for it imports its module."""
-        return find_controller(SETTING, self._name)
+    def find_controller(self) -> Controller:
+        """Return the user's function, class or object. The first call imports its module. Raises ConfigError."""
+        if self._controller is None:
+            self._controller = find_controller(SETTING, self._name)
+        return self._controller
 
-    def controllers(self, count: int, *, checked: bool = False) -> Controllers:
-        """New instances of it for so many rows. If `checked`, a warning tells of state that they share."""
-        return Controllers(SETTING, self._name, *self._inner, count, self.controller, checked=checked)
+    def controllers(self, count: int) -> Controllers:
+        """New instances of it for so many rows."""
+        return Controllers(SETTING, self._name, *self._inner, count, self.find_controller())
 
-    def shown(self, observations: Array, base: Array) -> Array:
-        """The policy's rows (n, m), of the environment's (n, ...) and of the controller's actions (n, ...)."""
-        parts = [one.reshape(len(one), -1) for one in (observations, base)]
-        return np.concatenate(parts, 1).astype(self.observations.dtype, copy=False)
+    def shown(self, observations: Rows, base: Rows) -> Rows:
+        """Append the controller's actions (n, ...) to the environment's rows (n, ...)."""
+        return with_action(observations, base, self.observations)
 
-    def taken(self, base: Array, rows: Array) -> Array:
-        """The environment's actions (n, ...), of the controller's and of the policy's rows (n, k)."""
-        return self.added(base, self.actions.decode(rows))
+    def added(self, base: Rows, corrections: Rows) -> Rows:
+        """Add corrections (n, ...) to the controller's actions. The sums (n, k) are float64, within the bounds."""
+        count = self.actions.count
+        return self.clipped(flat(base, count, np.float64) + flat(corrections, count, np.float64))
 
-    def added(self, base: Array, corrections: Array) -> Array:
-        """The same, of corrections (n, ...) in the environment's units."""
-        taken: Array = np.clip(base + corrections, self._box.low, self._box.high)
-        return taken
+    def clipped(self, actions: Rows) -> Rows:
+        """Clip actions (n, ...) to the environment's bounds, as float64 (n, k)."""
+        return between(flat(actions, self.actions.count, np.float64), *self._bounds)
+
+
+def with_action(observations: Rows, actions: Rows, extended: Observations) -> Rows:
+    """Append actions (n, ...) to observations (n, ...), as rows of the spaces that `followed_by_action` gave."""
+    count = math.prod(actions.shape[1:])
+    rows = flat(observations, extended.shape[0] - count, extended.dtype)
+    return side_by_side([rows, flat(actions, count, extended.dtype)])
 
 
 def base_signals(actions: Actions, prefix: str = "base") -> list[Signal]:
@@ -73,7 +81,7 @@ def base_signals(actions: Actions, prefix: str = "base") -> list[Signal]:
 def followed_by_action(observations: Observations, actions: Actions, key: str) -> Observations:
     """The observations with a continuous action behind all else. Its names begin as its `key` in a Dict does."""
     assert isinstance(actions.space, spaces.Box)
-    found = Observations.of(_with_action(observations.space, actions.space, key))
+    found = Observations.of(_space_with_action(observations.space, actions.space, key))
     if not any(part.sides for part in observations.parts):
         # The rows of a Tuple are float32, which would round what a Box of several axes has in float64.
         found = replace(found, dtype=np.result_type(observations.dtype, np.float32))
@@ -82,7 +90,7 @@ def followed_by_action(observations: Observations, actions: Actions, key: str) -
     return found
 
 
-def _with_action(seen: Space, box: spaces.Box, key: str) -> Space:
+def _space_with_action(seen: Space, box: spaces.Box, key: str) -> Space:
     """The space with an action behind all else. A vector stays a vector, and a Dict a Dict."""
     if isinstance(seen, spaces.Box) and len(seen.shape) == 1:
         kind = np.result_type(seen.dtype, np.float32)
@@ -91,70 +99,3 @@ def _with_action(seen: Space, box: spaces.Box, key: str) -> Space:
     if isinstance(seen, spaces.Dict) and key not in seen.spaces:
         return spaces.Dict([*seen.items(), (key, box)])
     return spaces.Tuple([seen, box])
-
-
-def corrected_spaces(
-    config: EnvironmentConfig, observations: Observations, actions: Actions
-) -> tuple[Observations, Actions]:
-    """The spaces of an environment under the base controller, if any. Raises ConfigError."""
-    if config.base_controller is None:
-        return observations, actions
-    correction = Correction(config, observations, actions)
-    return correction.observations, correction.actions
-
-
-def corrected(config: EnvironmentConfig, simulators: Simulators) -> Simulators:
-    """The simulators under the base controller, if any. Their layout must be final. Raises ConfigError."""
-    return simulators if config.base_controller is None else cast(Simulators, CorrectedSimulators(config, simulators))
-
-
-class CorrectedSimulators(Layer):
-    """As `Simulators`. Groups may step in threads of their own: each touches only its rows, and their controllers."""
-
-    def __init__(self, config: EnvironmentConfig, simulators: Simulators) -> None:
-        super().__init__(simulators)
-        self._correction = Correction(config, simulators.observations, simulators.actions)
-        self.observations, self.actions = self._correction.observations, self._correction.actions
-        self._controllers = self._correction.controllers(simulators.count, checked=True)
-        space = simulators.actions.space
-        self._base = np.zeros((simulators.count, *(space.shape or ())), space.dtype)
-
-    def reset(self, seed: int) -> Array:
-        """As `Simulators.reset`. Raises ConfigError if the controller fails."""
-        raw = self._inner.reset(seed)
-        self._controllers.forget(np.ones(len(raw), np.bool_))
-        self._base[:] = self._controllers.act(raw, where=self._inner.present)
-        shown = self._correction.shown(raw, self._base)
-        self._transcribe_reset(shown)
-        return shown
-
-    def step(self, actions: Array, group: int = 0) -> Step:
-        """As `Simulators.step`, for corrections."""
-        rows = self._inner.rows(group)
-        step = self.take(self._correction.taken(self._base[rows], actions), group)
-        self._transcribe_step(step, self.actions.decode(actions), group)
-        return step
-
-    def take(self, taken: Array, group: int = 0) -> Step:
-        """As `Simulators.take`: these actions include the controller's. It makes no transitions."""
-        rows = self._inner.rows(group)
-        step = self._inner.take(taken, group)
-        step.finals = self._finals(step, rows) if (step.terminated | step.truncated).any() else None
-        if step.finals is not None and step.final_observations is not None:
-            step.final_observations = step.finals[step.truncated]
-        self._controllers.forget(step.over, rows)
-        self._base[rows] = self._controllers.act(step.observations, rows, step.present)
-        step.observations = self._correction.shown(step.observations, self._base[rows])
-        return step
-
-    def _finals(self, step: Step, rows: slice) -> Array:
-        """Rows (n, m) with the last observation of each episode that has ended. After a termination nothing acts."""
-        last = step.last_observations()
-        return self._correction.shown(last, self._controllers.act(last, rows, step.truncated & step.valid))
-
-    def state(self) -> None:
-        """A controller cannot be saved."""
-
-    def restore(self, state: object) -> None:
-        """Raises ValueError."""
-        raise ValueError("the state of a controller cannot be restored")

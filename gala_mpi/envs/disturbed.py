@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import numpy as np
 
-from gala_mpi.config import EnvironmentConfig, TrainConfig
+from gala_mpi.config import TrainConfig
 from gala_mpi.envs.disturbances import (
     LATE,
     NOISY,
@@ -27,7 +27,6 @@ from gala_mpi.envs.disturbances import (
     with_noise,
 )
 from gala_mpi.envs.environments import Simulators, Step
-from gala_mpi.envs.layer import Layer
 from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError
 
@@ -60,14 +59,11 @@ def draw_strengths(generator: np.random.Generator, count: int, possible: Contain
     return Strengths(noise, delays, gains)
 
 
-def disturbed(config: EnvironmentConfig, simulators: Simulators) -> Simulators:
-    """The simulators under --disturb, if that is given. Their layout must be final. Raises ConfigError."""
-    if not config.disturb:
-        return simulators
+def check_disturbable(simulators: Simulators) -> None:
+    """Raise ConfigError if --disturb can do nothing to these simulators."""
     obstacles = [obstacle(one, simulators.observations, simulators.actions) for one in DRAWN]
     if all(obstacles):
         raise ConfigError.because("disturb", f"nothing can be disturbed: {'; '.join(obstacles)}; leave it out")
-    return cast(Simulators, DisturbedSimulators(simulators))
 
 
 def disturbance_lines(config: TrainConfig, simulators: Simulators) -> list[str]:
@@ -80,41 +76,7 @@ def disturbance_lines(config: TrainConfig, simulators: Simulators) -> list[str]:
     return [f"disturbances: each episode draws {', '.join(drawn)}; evaluations have none"]
 
 
-class DisturbedSimulators(Layer):
-    """As `Simulators`. Groups may step in threads of their own, so each has its own draws and statistics."""
-
-    def __init__(self, simulators: Simulators) -> None:
-        super().__init__(simulators)
-        self._groups: list[_Group] = []
-
-    def reset(self, seed: int) -> Array:
-        """As `Simulators.reset`. The seed fixes the draws too. No sensor has varied yet, so there is no noise."""
-        observations = self._inner.reset(seed)
-        self._groups = [_Group(self._inner, number, seed) for number in range(len(self._inner.groups))]
-        self._transcribe_reset(observations)
-        return observations
-
-    def step(self, actions: Array, group: int = 0) -> Step:
-        """As `Simulators.step`."""
-        return self.take(self._inner.actions.decode(actions), group)
-
-    def take(self, taken: Array, group: int = 0) -> Step:
-        """As `Simulators.take`, for the actions that are asked for."""
-        own = self._groups[group]
-        step = self._inner.take(own.actuators.arriving(taken), group)
-        own.follow(step)
-        self._transcribe_step(step, taken, group)
-        return step
-
-    def state(self) -> None:
-        """A resume begins new episodes, with new draws."""
-
-    def restore(self, state: object) -> None:
-        """Raises ValueError."""
-        raise ValueError("the state of disturbances cannot be restored")
-
-
-class _Group:
+class GroupDisturbances:
     """The disturbances of one group of simulators. All agents of a simulator get the same strengths."""
 
     def __init__(self, simulators: Simulators, number: int, seed: int) -> None:

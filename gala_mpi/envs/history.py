@@ -1,33 +1,38 @@
 """--history: a policy sees a window of its episode in the place of one observation. Local.
 
-A window is one row of float32: the flat observation, its last changes, and the last actions, each newest first.
-Observations are rounded to float32 before they are subtracted, so a window follows from the one before it. Continuous
-actions stand as they were taken, from -1 to 1 between their bounds; discrete ones are one-hot. Whatever lies before
-the episode's start is 0. Training, evaluation and `predict` all make their windows here.
+A window is one row: the flat observation, its last changes, and the last actions, each newest first. It is float64 if
+float32 would round the observation. Changes are taken in float64 and then rounded to float32, so a small signal
+survives a large offset. Continuous actions stand as they were taken, from -1 to 1 between their bounds; discrete ones
+are one-hot. Whatever lies before the episode's start is 0.
 """
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import numpy as np
 from gymnasium.spaces import Box
 
 from gala_mpi.config import EnvironmentConfig
+from gala_mpi.envs.arrays import Rows, between, cast, constant, flat, from_pairs, library, side_by_side, to_pairs
 from gala_mpi.envs.finite import LARGEST_OBSERVATION
 from gala_mpi.envs.masks import Masked
 from gala_mpi.envs.spaces import Actions, Array, Observations, has_bounds
 from gala_mpi.errors import ConfigError
 from gala_mpi.signals import Signal
 
+LARGEST_CHANGE = np.array([LARGEST_OBSERVATION])
+
 
 @dataclass(frozen=True)
 class HistoryLayout:
-    """The columns of a window, and how it moves on. All arrays are float32.
+    """The columns of a window, and how it moves on.
 
-    Between two steps an episode has a *state* (n, `state_size`): a 1, and the last window with its action added. A
-    state of zeros begins an episode, as that of a recurrent policy does.
+    Between two steps an episode has a *state* of float32: a 1, and the last window with its action added. After a
+    window of float64, pairs of what rounding has left of its observation follow, so that no bit is lost. A state of
+    zeros begins an episode, as that of a recurrent policy does.
 
     Attributes:
         observation_size: The numbers of a flat observation, D.
@@ -69,39 +74,42 @@ class HistoryLayout:
         """The numbers of a window."""
         return (1 + self.changes) * self.observation_size + self.actions * self.action_size
 
-    @property
-    def state_size(self) -> int:
-        """The numbers of a state."""
-        return 1 + self.size
+    def windows(self, states: Rows, observations: Rows) -> Rows:
+        """Return the windows (n, size) of episodes with these states, in the type of their `observations` (n, D)."""
+        before = states[:, 1 : 1 + self.size]
+        previous = cast(before[:, self.observation_columns], np.float64)
+        if states.shape[1] > 1 + self.size:
+            previous = previous + from_pairs(states[:, 1 + self.size :])
+        # What follows a termination need not be finite.
+        with np.errstate(over="ignore", invalid="ignore"):
+            change = between(cast(observations, np.float64) - previous, -LARGEST_CHANGE, LARGEST_CHANGE)
+        newest = library(states).where(states[:, :1] != 0, cast(change, np.float32), 0.0)
+        past = [_pushed(newest, before[:, self.change_columns]), before[:, self.action_columns]]
+        dtype = np.float64 if _is_double(observations) else np.float32
+        return side_by_side([observations, *(cast(part, dtype) for part in past)])
 
-    def windows(self, states: Array, observations: Array) -> Array:
-        """The windows (n, size) of episodes with these states, which now show `observations` (n, D)."""
-        begun = states[:, :1] != 0
-        before = states[:, 1:]
-        changes = np.where(begun, change(before[:, self.observation_columns], observations), 0)
-        recent = _pushed(changes, before[:, self.change_columns])
-        return np.concatenate([observations, recent, before[:, self.action_columns]], 1, dtype=np.float32)
-
-    def states(self, windows: Array, actions: Array) -> Array:
-        """The states after `actions` (n, A), in the window's units, were taken at these windows."""
-        recent = _pushed(actions, windows[:, self.action_columns])
-        begun = np.ones((len(windows), 1))
-        return np.concatenate([begun, windows[:, : self.action_columns.start], recent], 1, dtype=np.float32)
+    def states(self, windows: Rows, actions: Rows) -> Rows:
+        """Return the states after `actions` (n, A), in the window's units, were taken at these windows."""
+        rounded = cast(windows, np.float32)
+        begun = library(windows).ones_like(rounded[:, :1])
+        recent = _pushed(cast(actions, np.float32), rounded[:, self.action_columns])
+        parts = [begun, rounded[:, : self.action_columns.start], recent]
+        if _is_double(windows):
+            columns = self.observation_columns
+            parts.append(to_pairs(windows[:, columns] - cast(rounded[:, columns], np.float64)))
+        return side_by_side(parts)
 
     def advance(self, windows: Array, actions: Array, next_observations: Array) -> Array:
         """The windows (n, size) one step later in their episodes."""
-        return self.windows(self.states(windows, actions), next_observations)
+        return np.asarray(self.windows(self.states(windows, actions), next_observations))
 
 
-def change(before: Array, after: Array) -> Array:
-    """The difference of observations, within the range of float32."""
-    # What follows a termination need not be finite.
-    with np.errstate(over="ignore", invalid="ignore"):
-        return np.asarray(np.minimum(np.maximum(after - before, -LARGEST_OBSERVATION), LARGEST_OBSERVATION))
+def _is_double(rows: Rows) -> bool:
+    return bool(rows.dtype == library(rows).float64)
 
 
-def _pushed(newest: Array, older: Array) -> Array:
-    return np.concatenate([newest, older], 1)[:, : older.shape[1]]
+def _pushed(newest: Rows, older: Rows) -> Rows:
+    return side_by_side([newest, older])[:, : older.shape[1]]
 
 
 def _size_in_window(actions: Actions) -> int:
@@ -116,15 +124,22 @@ class History:
         plain: The environment's observations, without action masks.
         observations: What the policy sees: windows, which action masks follow if there are any.
         actions: The environment's actions, with the scaling that they have in a window.
+        dtype: The type of a window. It is float32 for any observations if `in_float32`.
+        state_size: The numbers of a state.
     """
 
-    def __init__(self, changes: int, past_actions: int, observations: Observations, actions: Actions) -> None:
+    def __init__(
+        self, changes: int, past_actions: int, observations: Observations, actions: Actions, *, in_float32: bool = False
+    ) -> None:
         self.plain = observations.unmasked
         if any(part.sides for part in self.plain.parts):
             remedy = "give --history 0, and stack frames in a --wrapper or use --core gru"
             raise ConfigError.because("history", f"it cannot hold images; {remedy}")
         self.actions = replace(Actions.of(actions.space, scaled=True), signals=actions.signals)
         self.layout = HistoryLayout(math.prod(self.plain.shape), _size_in_window(actions), changes, past_actions)
+        self.dtype = np.dtype(np.float32) if in_float32 else np.result_type(self.plain.dtype, np.float32)
+        remainders = 2 * self.layout.observation_size if self.dtype == np.float64 else 0
+        self.state_size = 1 + self.layout.size + remainders
         self.observations = replace(Observations.of(self._space()), signals=self._signals())
         if observations.inner is not None:
             masked = Observations.of(Masked(self.observations.space, actions.choices))
@@ -133,32 +148,45 @@ class History:
     @classmethod
     def of(cls, config: EnvironmentConfig, observations: Observations, actions: Actions) -> History | None:
         """The history that the settings ask for, if any. Raises ConfigError."""
-        return cls(*config.history_lengths, observations, actions) if any(config.history_lengths) else None
+        if not any(config.history_lengths):
+            return None
+        return cls(*config.history_lengths, observations, actions, in_float32=config.float32_history)
 
     def start(self, count: int) -> Array:
         """The states of so many episodes that begin."""
-        return np.zeros((count, self.layout.state_size), np.float32)
+        return np.zeros((count, self.state_size), np.float32)
 
-    def shown(self, states: Array, observations: Array) -> Array:
+    def shown(self, states: Rows, observations: Rows) -> Rows:
         """The policy's rows, of the episodes' states and the environment's rows (n, ...). Action masks stay last."""
         with np.errstate(over="ignore"):
-            rows = observations.reshape(len(observations), -1).astype(np.float32)
+            rows = flat(observations, math.prod(observations.shape[1:]), self.dtype)
         size = self.layout.observation_size
-        return np.concatenate([self.layout.windows(states, rows[:, :size]), rows[:, size:]], 1)
+        return side_by_side([self.layout.windows(states, rows[:, :size]), rows[:, size:]])
 
-    def after(self, shown: Array, taken: Array) -> Array:
+    def after(self, shown: Rows, taken: Rows) -> Rows:
         """The states once the policy has seen `shown`, and the environment has `taken` actions (n, ...)."""
         return self.layout.states(shown[:, : self.layout.size], self.encode(taken))
 
-    def encode(self, taken: Array) -> Array:
-        """The environment's actions (n, ...) as they stand in a window, (n, A)."""
+    @cached_property
+    def action_scaling(self) -> tuple[Array, Array]:
+        """What is subtracted from continuous actions, and what then divides them: both (k,), float64."""
+        ones = np.ones(self.actions.count)
+        centre, half_range = (np.ravel(values) * ones for values in self.actions.scaling or (0, 1))
+        return centre, np.where(half_range > 0, half_range, 1)
+
+    def encode(self, taken: Rows) -> Rows:
+        """The environment's actions (n, ...) as they stand in a window: (n, A), float32."""
         space = self.actions.space
-        rows = taken.reshape(len(taken), self.actions.count)
+        count = self.actions.count
         if isinstance(space, Box):
-            return self.actions.encode(np.minimum(np.maximum(rows, space.low.ravel()), space.high.ravel()))
-        rows = rows.astype(np.int64) - np.ravel(getattr(space, "start", 0))
-        codes = [rows[:, [index]] == np.arange(count) for index, count in enumerate(self.actions.choices)]
-        return np.concatenate(codes, 1, dtype=np.float32)
+            centre, unit = (constant(values, taken) for values in self.action_scaling)
+            low, high = (bound.ravel().astype(np.float64) for bound in (space.low, space.high))
+            return cast((between(flat(taken, count, np.float64), low, high) - centre) / unit, np.float32)
+        # For each column of the one-hot code: its action dimension, and the value that it stands for.
+        dimensions = np.repeat(np.arange(count), self.actions.choices)
+        starts = np.broadcast_to(np.ravel(getattr(space, "start", 0)), count)
+        values = starts[dimensions] + np.concatenate([np.arange(choices) for choices in self.actions.choices])
+        return cast(flat(taken, count, np.int64)[:, constant(dimensions, taken)] == constant(values, taken), np.float32)
 
     def _space(self) -> Box:
         layout = self.layout
@@ -168,8 +196,8 @@ class History:
         reach = np.where(has_bounds(space).ravel(), 1, np.inf) if isinstance(space, Box) else 1
         bounds[:, layout.action_columns] = np.outer([-1, 1], np.resize(reach, layout.actions * layout.action_size))
         with np.errstate(over="ignore"):
-            low, high = bounds.astype(np.float32)
-        return Box(low, high)
+            low, high = bounds.astype(self.dtype)
+        return Box(low, high, dtype=self.dtype.type)
 
     def _signals(self) -> tuple[Signal, ...]:
         """A name for each column, for warnings."""

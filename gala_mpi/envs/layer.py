@@ -1,4 +1,4 @@
-"""The base of all that wraps a rank's `Simulators`, such as a history or a rate limit. Local."""
+"""The base of all that wraps a rank's `Simulators`, such as the policy's view of them. Local."""
 
 from __future__ import annotations
 

@@ -46,6 +46,8 @@ class Chain:
     signals: Signals = field(default_factory=Signals)
     knows_instance: bool = False
     """Whether the environment has asked for its index, seed or folder, by which instances may then differ."""
+    transforming: tuple[str, ...] = ()
+    """The wrappers that may change observations or actions, outside the last layer that declares its `signals`."""
 
     @classmethod
     def of(cls, env: Any) -> Chain:
@@ -63,6 +65,7 @@ class Chain:
             declared_keys(layers[0]),
             next(iter(_names([layer for layer in layers[1:] if _rounds(layer)])), ""),
             _signals(layers),
+            transforming=_names(_transforming(layers)),
         )
 
     @property
@@ -101,12 +104,26 @@ def _is_neutral(layer: object) -> bool:
     return type(layer) in NEUTRAL or type(layer).__module__.startswith("gala_mpi.")
 
 
+def _declared_signals(layer: object) -> Signals | None:
+    # Without running a property: an environment may have one of this name for a purpose of its own.
+    declared = inspect.getattr_static(layer, "signals", None)
+    return declared if isinstance(declared, Signals) else None
+
+
+def _transforming(layers: list[Any]) -> list[Any]:
+    transforming: list[Any] = []
+    for layer in layers[1:]:
+        if _declared_signals(layer) is not None:
+            transforming.clear()
+        elif not (_is_neutral(layer) or _steps_as(layer, gymnasium.RewardWrapper)):
+            transforming.append(layer)
+    return transforming
+
+
 def _signals(layers: list[Any]) -> Signals:
     signals = Signals()
     for layer in layers:
-        # Without running a property: an environment may have one of this name for a purpose of its own.
-        declared = inspect.getattr_static(layer, "signals", None)
-        if isinstance(declared, Signals):
+        if (declared := _declared_signals(layer)) is not None:
             signals = declared
         elif _is_neutral(layer) or _steps_as(layer, gymnasium.RewardWrapper):
             continue

@@ -16,9 +16,10 @@ from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import Layout, adopt
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.named_spaces import named
 from gala_mpi.envs.policy_view import policy_spaces
 from gala_mpi.envs.space_json import spaces_from
-from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.envs.spaces import Actions, Observations, SpaceError
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line
 from gala_mpi.inference.options import RunOptions, stored_layout
@@ -32,6 +33,7 @@ from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
 from gala_mpi.learning.policies.player import BLOCK_SIZE
 from gala_mpi.learning.policies.user_module import is_user_module
 from gala_mpi.storage.checkpoint import ranks_with_checkpoints
+from gala_mpi.storage.signals import read_signals, unreadable
 from gala_mpi.storage.spaces_file import SPACES_FILE, read_description
 
 # Keeps the seeds of instances apart from those of training, which may come from the same number.
@@ -51,12 +53,22 @@ def site_of(run: Path | None, config: TrainConfig, seed: int, before: int = 0) -
 
 
 def stored_spaces(run: Path, config: TrainConfig) -> tuple[Observations, Actions]:
-    """The spaces of a run that has stored them, without masks. Raises UsageError."""
+    """The spaces of a run that has stored them, without masks, and with their signals. Raises UsageError."""
     try:
         seen, taken = spaces_from(read_description(run))
-        return Observations.of(seen), Actions.of(taken, scaled=config.environment.scale_actions)
+        observations = Observations.of(seen)
+        actions = Actions.of(taken, scaled=config.environment.scale_actions)
     except ValueError as error:
         raise UsageError(f"{run / SPACES_FILE} cannot be read: {first_line(error)}") from error
+    return with_stored_signals(run, observations, actions)
+
+
+def with_stored_signals(run: Path, observations: Observations, actions: Actions) -> tuple[Observations, Actions]:
+    """Give the spaces the signals that they had in training. Raises UsageError."""
+    try:
+        return named(observations, actions, read_signals(run))
+    except SpaceError as error:
+        raise unreadable(run, "its names do not fit the run's spaces") from error
 
 
 def closed_simulator(options: RunOptions, config: TrainConfig) -> tuple[Simulators, bool]:

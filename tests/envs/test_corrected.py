@@ -7,8 +7,9 @@ from gymnasium.spaces import Box, Dict, Discrete, Tuple
 
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.datasets.spaces import Spaces
-from gala_mpi.envs.corrected import Correction, corrected
+from gala_mpi.envs.corrected import Correction
 from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.policy_view import policy_view
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import Transcriber, transition_type
 from gala_mpi.envs.vector_env import SerialVectorEnv
@@ -46,7 +47,7 @@ class Sum:
 
 def test_actions_observations_and_transitions_over_the_end_of_an_episode():
     raw = Simulators(SerialVectorEnv([lambda: Counter(False), lambda: Counter(True)]), scale_actions=True)
-    simulators = corrected(CONFIG, raw)
+    simulators = policy_view(CONFIG, raw)
     simulators.transcriber = Transcriber(transition_type(simulators.observations, simulators.actions), 2)
     assert simulators.reset(0).tolist() == [[1, 9]] * 2 and simulators.state() is None
     steps = [simulators.step(np.float32([[-5], [0.5]])) for _ in range(4)]

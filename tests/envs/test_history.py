@@ -13,7 +13,6 @@ from gala_mpi.datasets.loading import load
 from gala_mpi.datasets.recording import record, transcribe
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.datasets.windows import file_with_windows
-from gala_mpi.envs.checks.faint_signals import STEPS, ShownSignals
 from gala_mpi.envs.history import History, HistoryLayout
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.policy_view import policy_view
@@ -141,13 +140,6 @@ def test_images_are_refused():
     for space in (image, Dict(camera=image, speed=Box(0, 1))):
         with pytest.raises(ConfigError, match="--history 0"):
             History.of(CART, Observations.of(space), Actions.of(Discrete(2)))
-
-
-def test_a_signal_that_float32_loses_gets_a_warning(caplog):
-    signals = ShownSignals(Observations.of(Box(0, 2e5, (1,), np.float64)), normalised=True, windowed=True)
-    for step in range(STEPS):
-        signals.note(np.array([[101325 + 1e-4 * step]]))
-    assert "--history rounds" in caplog.text
 
 
 @pytest.mark.parametrize("stored", [(0, 0), (2, 3), (3, 1)])

@@ -12,8 +12,9 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.policy_view import policy_view
-from gala_mpi.envs.rate_limit import RateLimit, limit_lines
+from gala_mpi.envs.rate_limit import limit_lines
 from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.envs.stages import Stages
 from gala_mpi.envs.transitions import Transcriber
 from gala_mpi.errors import ConfigError
 
@@ -39,9 +40,13 @@ class Witness(Cart):
         return found
 
 
-def limit_of(space, most, initial=(), **settings):
-    config = EnvironmentConfig(max_action_change=most, initial_action=initial, **settings)
-    return RateLimit(config, Observations.of(Box(-1, 1, (1,))), Actions.of(space))
+def stages_of(space, most, initial=()):
+    config = EnvironmentConfig(max_action_change=most, initial_action=initial)
+    return Stages(config, Observations.of(Box(-1, 1, (1,))), Actions.of(space))
+
+
+def limit_of(space, most, initial=()):
+    return stages_of(space, most, initial).limit
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
@@ -69,13 +74,12 @@ def test_small_moves_on_a_large_offset_add_up_in_float64():
 
 
 def test_an_actuator_without_a_limit_gets_its_action_itself():
-    limit = limit_of(Box(10, 50, (3,)), (2, np.inf, 40))
-    assert limit.actions.space == Box(np.float32([-2, 10, 10]), np.float32([2, 50, 50]))
-    shown = limit.shown(limit.start(1), np.zeros((1, 1)))
-    assert shown.tolist() == [[0, 10, 10, 10]]
-    assert limit.taken(limit.start(1), shown, limit.actions.decode(np.float32([[0.5, 1, 0]]))).tolist() == [
-        [11, 50, 30]
-    ]
+    stages = stages_of(Box(10, 50, (3,)), (2, np.inf, 40))
+    assert stages.actions.space == Box(np.float32([-2, 10, 10]), np.float32([2, 50, 50]))
+    inputs = stages.observe(stages.start(1), np.zeros((1, 1)), None)
+    assert inputs.tolist() == [[0, 10, 10, 10]]
+    applied, _ = stages.act(stages.start(1), inputs, None, stages.actions.decode(np.float32([[0.5, 1, 0]])))
+    assert applied.tolist() == [[11, 50, 30]]
 
 
 @pytest.mark.parametrize(

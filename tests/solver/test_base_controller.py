@@ -99,10 +99,10 @@ def test_a_correction_starts_as_the_controller_and_beats_it(one_mpi, vessel, mon
     library, base = ctypes.CDLL(f"./{algorithm}.so"), sys.modules["controllers"].PI()
 
     def exported(observation, first):
-        action, correction = np.clip(base(observation), 0, 100), (ctypes.c_double * 1)()
-        assert library.policy_act((ctypes.c_double * 2)(observation[0], action), correction) == 0
-        assert abs(correction[0]) <= 25
-        return np.clip([action + correction[0]], 0, 100)
+        action, base_action = np.zeros(1), np.float64([base(observation)])
+        assert library.policy_act(np.float64(observation).ctypes, action.ctypes, base_action.ctypes) == 0
+        assert abs(action - base_action.clip(0, 100)) <= 25
+        return action
 
     assert played(exported) == pytest.approx(expected, rel=1e-3)
     assert subprocess.run(["cc", "-DGALA_ALONE", "-c", f"{algorithm}.c"], capture_output=True).returncode

@@ -20,7 +20,6 @@ from gala_mpi.datasets.loading import load
 from gala_mpi.datasets.minari import write_dataset
 from gala_mpi.datasets.recording import record, transcribe
 from gala_mpi.datasets.spaces import Spaces
-from gala_mpi.envs.corrected import corrected
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.policy_view import policy_view
 from gala_mpi.envs.spaces import Actions, Observations
@@ -69,7 +68,7 @@ def settings(*keywords, env=f"{__name__}:Sampled", **given):
 def recorded(folder, environment, segment=0):
     config = TrainConfig(environment=environment)
     with closing(make_simulators(environment, 1)) as raw:
-        simulators = corrected(environment, raw)
+        simulators = policy_view(environment, raw)
         transcribe(config, simulators, segment, 0)
         with closing(record(config, simulators, folder, segment, 0)):
             simulators.reset(0)

@@ -98,17 +98,13 @@ def test_training_evaluation_and_predict_act_alike_over_resets(runs, name):
         assert sum(rewards[: ends[0]]) == pytest.approx(found, rel=1e-5)
 
 
-def test_predict_resets_single_rows_and_warns_of_a_dropped_state(runs, caplog):
+def test_predict_resets_single_rows(runs):
     policy, seen = gala_mpi.load_policy(runs / "ppo"), np.float32([[0.3, 0], [0.3, 0]])
     fresh, state = policy.predict(seen)
     state = policy.predict(seen + 0.5, state)[1]
     before = state.copy()
     actions, _ = policy.predict(seen, state, [True, False])
     assert actions[0] == fresh[0] and abs(actions[1] - fresh[1]) > 1e-3 and (state == before).all()
-    assert "history" not in caplog.text
-    for _ in range(12):
-        policy.predict(seen)
-    assert caplog.text.count("history anew") == 1
 
 
 def test_runs_continue_from_it(runs, one_mpi, tmp_path):

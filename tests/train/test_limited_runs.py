@@ -68,17 +68,10 @@ def test_training_evaluation_and_predict_act_alike_and_keep_the_limit(runs, name
     assert 2.999 < found.baselines["random"].actuators[0].largest_change <= 3
 
 
-def test_predict_warns_of_a_dropped_state(runs, caplog):
-    policy = gala_mpi.load_policy(runs / "ppo")
-    for _ in range(12):
-        policy.predict(np.float32([0.3, 0]))
-    assert caplog.text.count("rate limit anew") == 1
-
-
 def test_the_export_says_what_its_user_must_do(runs, tmp_path):
     for name in ("p.c", "p.pt2"):
         said = command.report([str(runs / "corrected"), *ENV, "--out", str(tmp_path / name)])
-        assert "the rate limit needs the state" in said and "add nothing" in said and "add it to" not in said
+        assert "for the rate limit: pass it on" in said and "pass its action as base_action" in said
 
 
 @pytest.mark.parametrize("changes", [(), (2.0,)])

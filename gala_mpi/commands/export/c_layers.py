@@ -25,6 +25,8 @@ class Layers:
 
     def __init__(self, policy: Policy, observations: Observations) -> None:
         self.arrays, self.statements = dict[str, Array](), list[str]()
+        # C89 wants them before all statements.
+        self.declarations: list[str] = []
         self.outputs, self._width = "x0", math.prod(observations.shape)
         layers = [*chain(policy.body, [policy.core] if policy.core else [], policy.heads[0].children())]
         reorder = layers.pop(0) if isinstance(layers[0], SideBySide) else nn.Identity()
@@ -40,10 +42,8 @@ class Layers:
     def _dense(self, source: str, weight: torch.Tensor, bias: torch.Tensor) -> str:
         number, (self._width, inputs) = len(self.arrays) + 1, weight.shape
         self.outputs, self.arrays[f"w{number}"] = f"x{number}", torch.vstack([bias, weight.T]).detach().numpy()
-        self.statements += (
-            f"real x{number}[{self._width}];",
-            f"dense({inputs}, {self._width}, w{number}, {source}, x{number});",
-        )
+        self.declarations.append(f"real x{number}[{self._width}];")
+        self.statements.append(f"dense({inputs}, {self._width}, w{number}, {source}, x{number});")
         return self.outputs
 
     def _add(self, layer: nn.Module) -> None:
@@ -59,6 +59,6 @@ class Layers:
         else:
             value = f"{self.outputs}[i]"
             self.statements += (
-                f"for (int i = 0; i < {self._width}; i++)",
+                f"for (i = 0; i < {self._width}; i++)",
                 f"    {value} = {ELEMENTWISE[type(layer)].format(value)};",
             )

@@ -8,33 +8,31 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from gala_mpi.commands.export.destination import check_destinations, source_paths, write_exports
 from gala_mpi.commands.export.modelica_names import KEYWORDS
 from gala_mpi.config import TrainConfig, arguments
 from gala_mpi.config.ranges import above_zero
-from gala_mpi.errors import ConfigError, UsageError, at_home, check_writable, reaching
-from gala_mpi.files import write_file
+from gala_mpi.errors import ConfigError, UsageError, at_home
 from gala_mpi.inference.options import ANONYMOUS, RUN, RunOptions, configuration
-from gala_mpi.inference.parameters import MEMBERS, find
+from gala_mpi.inference.parameters import MEMBERS, find, refuse_unfit
 from gala_mpi.storage.run_folder import trained_config
-from gala_mpi.storage.signals import Signals, read_signals, unreadable
+from gala_mpi.storage.signals import Signals, read_signals
 from gala_mpi.storage.spaces_file import read_description
 from gala_mpi.user_code import kind_and_text
 
 if TYPE_CHECKING:
     from gala_mpi.envs.spaces import Actions, Observations
+    from gala_mpi.envs.stages import Stages
+    from gala_mpi.learning.policies.networks import Policy
 
 HELP = "Write a run's policy for programs without this package: gala-mpi export runs/pong --out policy.onnx"
-FMU, MODELICA = ".fmu", ".mo"
-SUFFIXES = (".onnx", ".pt2", ".c", FMU, MODELICA)
-APPENDS = "append the controller's action, clipped to the action bounds, to each flat observation"
-CORRECTS = "the file gives a correction: add it to that action, and clip the sum to the bounds"
-INCLUDES = "the file gives the corrected action within its rate limit: add nothing to it"
-KEEPS_LIMIT = "the rate limit needs the state: pass it on from step to step, and zeros when an episode begins"
-KEEPS_HISTORY = "the state holds the history: pass it on from step to step, and zeros when an episode begins"
+C, FMU, MODELICA = ".c", ".fmu", ".mo"
+SUFFIXES = (".onnx", ".pt2", C, FMU, MODELICA)
 # Fortran allows 63 characters, with the longest suffix.
 PREFIX = re.compile("[A-Za-z][A-Za-z0-9_]{0,39}")
 
@@ -44,8 +42,8 @@ class ExportOptions(RunOptions):
     """Whose policy is written, and where."""
 
     policy: str = "auto"
-    """mean: the mean of all ranks' newest policies; best: the best by mean return in training; or the number of a rank.
-    auto: mean, or best under --exchange none."""
+    """auto: the run's policy, which is the mean of all ranks, or the best checkpoint if the evidence favours it. It is
+    refused if it is untrained, or known to be worse than no control. Else mean, best, or the number of a rank."""
     out: Path = Path("policy.onnx")
     """The file: .onnx for ONNX, .pt2 for torch.export, .c for C source with a header and a Fortran module, .fmu
     for an FMU, .mo for a Modelica block."""
@@ -81,82 +79,91 @@ def help_text(_args: list[str]) -> str:
 def report(args: list[str]) -> str:
     """Write the file; what there is to say of it. Raises UsageError."""
     options = arguments.parse(ExportOptions, "export", args)
-    check_writable("out", options.out)
     # An environment may change the working folder.
     out = options.out.absolute()
+    suffix = out.suffix.lower()
+    paths = source_paths(options.out) if suffix == C else (options.out,)
+    check_destinations(paths)
     stored = _from_stored_spaces(options)
     config = configuration(options, environment=not stored, controller=False)
     (learned,) = find(options.run, (options.policy,), config)
+    if options.policy == "auto":
+        refuse_unfit(options.run, learned)
     signals = _signals(options)
     # Only now: torch takes seconds to import, and a bad option should be told at once.
     from gala_mpi.commands.export.c_source import write_sources
     from gala_mpi.commands.export.controller import Controller
-    from gala_mpi.commands.export.formats import FORMATS
     from gala_mpi.commands.export.fortran_module import order_notes
-    from gala_mpi.commands.export.limited import LimitedProgram
-    from gala_mpi.commands.export.program import MASKS, Program, example_masks, examples
     from gala_mpi.commands.export.sampled import write_block, write_fmu
-    from gala_mpi.envs.corrected import corrected_spaces
-    from gala_mpi.envs.history import History
     from gala_mpi.envs.kinds.registry import kind_of
-    from gala_mpi.envs.rate_limit import RateLimit
+    from gala_mpi.envs.stages import Stages
     from gala_mpi.inference.policy import make_again
 
-    form = FORMATS[suffix]() if (suffix := out.suffix.lower()) in FORMATS else None
-    observations, actions, notes = (_stored if stored else _environment)(config, options)
-    sampling = kind_of(trained_config(options.run, RUN).environment).sampling_notes(options.run)
-    notes = [*sampling, *notes]
+    trained = trained_config(options.run, RUN).environment
+    observations, actions, notes = _stored(config, options, signals) if stored else _environment(config, options)
     policy = make_again(config, observations, actions, learned)
-    observations, actions = _named(options.run, observations, actions, signals)
+    stages = Stages(config.environment, observations, actions, ramps=True)
+    # A run from before signals could declare a ramp knows of one only by its task file.
+    sampling = [] if stages.ramp else kind_of(trained).sampling_notes(options.run)
     if suffix in (FMU, MODELICA):
         assert signals.period_s is not None
-        sampled = Controller.of(config, policy, observations, actions, signals.period_s)
+        sampled = Controller.of(config, policy, stages, signals.period_s)
         lines = write_fmu(out, sampled, options.fmi_version) if suffix == FMU else write_block(out, sampled)
-        return "\n  ".join([f"{options.out}: {learned.name}, update {learned.update:,}", *lines, *notes])
-    limit = RateLimit.of(config.environment, observations, actions)
-    if controller := config.environment.base_controller:
-        observations, actions = corrected_spaces(config.environment, observations, actions)
-        notes += [f"the file lacks the base controller {controller}", APPENDS, INCLUDES if limit else CORRECTS]
-    shown = limit.observations if limit else observations
-    if history := History.of(config.environment, shown, limit.actions if limit else actions):
-        notes.append(KEEPS_HISTORY)
-    if limit:
-        notes.append(KEEPS_LIMIT)
-    if form is None:
+    elif suffix == C:
         # The stored spaces do without the wrappers, but a solver that is to run alone cannot.
-        trained = replace(config, environment=trained_config(options.run, RUN).environment) if stored else config
-        files = write_sources(
-            out, options.prefix, trained, policy, observations, actions, signals.period_s, limit, sampling
-        )
-        notes += order_notes(options.prefix, observations, actions)
-        names = ", ".join(str(options.out.with_name(path.name)) for path in files)
-        return "\n  ".join([f"{names}: {learned.name}, update {learned.update:,}", *notes])
-    masked = config.environment.action_masks
-    program = (
-        LimitedProgram(policy, limit, history) if limit else Program(policy, actions, masked=masked, history=history)
-    )
-    inputs = examples(observations, program.state_size)
-    if masked:
-        inputs[MASKS] = example_masks(actions.choices)
+        as_trained = replace(config, environment=trained) if stored else config
+        write_sources(out, options.prefix, as_trained, policy, stages, signals.period_s, sampling)
+        lines = _stage_notes(config, stages, "base_action", f"call {options.prefix}_ramp at every time step")
+        lines += order_notes(options.prefix, observations, actions)
+    else:
+        lines = _write_program(out, config, policy, stages)
+        lines += _signal_notes(observations, actions, signals.period_s)
+        lines += _stage_notes(config, stages, "base_actions", "move linearly from ramp_from to actions in each period")
+    if learned.reason:
+        lines.append(f"{learned.name} is the run's policy: {learned.reason}")
+    title = f"{', '.join(map(str, paths))}: {learned.name}, update {learned.update:,}"
+    return "\n  ".join([title, *lines, *sampling, *notes])
+
+
+def _write_program(out: Path, config: TrainConfig, policy: Policy, stages: Stages) -> list[str]:
+    """Write a format that torch exports, once it has been run and compared. Return its arrays. Raises UsageError."""
+    from gala_mpi.commands.export.formats import FORMATS
+    from gala_mpi.commands.export.program import VALUES, Program
+
+    form = FORMATS[out.suffix.lower()]()
+    program = Program(policy, stages, masked=bool(config.environment.action_masks))
+    inputs = program.examples()
     try:
         data = form.make(program, inputs)
-        found = form.run(data, program, inputs)
+        results = form.run(data, program, inputs)
     except Exception as error:
         # Of a network of the user's, say, that goes by the values of what it sees.
         raise UsageError(f"--out: the exporter cannot take this policy ({kind_and_text(error)})") from error
-    if unlike := list(program.differences(inputs, found)):
+    if unlike := list(program.differences(inputs, results)):
         raise UsageError(
             f"--out: nothing is written, as the exported policy differs from the run's: {'; '.join(unlike)}"
         )
-    with reaching("out", str(options.out)):
-        write_file(out, data)
-    lines = [f"{options.out}: {learned.name}, update {learned.update:,}, {len(data):,} bytes"]
-    for title, arrays in (("takes", inputs), ("gives", found)):
-        lines += [f"  {title} {name}: {values.dtype} (N{_axes(values.shape)})" for name, values in arrays.items()]
-    lines += [f"  {note}" for note in (*_signal_notes(observations, actions, signals.period_s), *notes)]
-    if config.learner.normalise_rewards and "values" in found:
-        lines.append("  values are returns of normalised rewards, not of the environment's own")
-    return "\n".join(lines)
+    write_exports({out: data})
+    lines = [f"{len(data):,} bytes"]
+    for title, arrays in (("takes", inputs), ("gives", results)):
+        lines += [f"{title} {name}: {values.dtype} (N{_axes(values.shape)})" for name, values in arrays.items()]
+    if config.learner.normalise_rewards and VALUES in results:
+        lines.append("values are returns of normalised rewards, not of the environment's own")
+    return lines
+
+
+def _stage_notes(config: TrainConfig, stages: Stages, base_argument: str, how_to_ramp: str) -> list[str]:
+    """Say what the caller of C or of a torch format must pass, and do between its calls."""
+    notes = []
+    if stages.correction:
+        lacks = f"the file lacks the base controller {config.environment.base_controller}"
+        notes.append(f"{lacks}: pass its action as {base_argument}; the result includes it")
+    held = {"the history": stages.history, "the last action for the rate limit": stages.limit, "the ramp": stages.ramp}
+    if names := " and ".join(name for name, stage in held.items() if stage):
+        notes.append(f"the state holds {names}: pass it on from step to step, and zeros when an episode begins")
+    if stages.ramp:
+        notes.append(f"training ramped each action: {how_to_ramp}")
+    return notes
 
 
 def _signals(options: ExportOptions) -> Signals:
@@ -170,17 +177,6 @@ def _signals(options: ExportOptions) -> Signals:
         reason = "the run has stored no control period; give the seconds that a step of the environment stands for"
         raise ConfigError.because("period_s", reason)
     return replace(signals, period_s=stored_s or given_s)
-
-
-def _named(run: Path, observations: Observations, actions: Actions, signals: Signals) -> tuple[Observations, Actions]:
-    """The spaces with the names that they had in training. Raises UsageError."""
-    from gala_mpi.envs.named_spaces import named
-    from gala_mpi.envs.spaces import SpaceError
-
-    try:
-        return named(observations, actions, signals)
-    except SpaceError as error:
-        raise unreadable(run, "its names do not fit the run's spaces") from error
 
 
 def _signal_notes(observations: Observations, actions: Actions, period_s: float | None) -> list[str]:
@@ -200,21 +196,35 @@ def _from_stored_spaces(options: ExportOptions) -> bool:
     return apart and not options.names_environment and read_description(options.run) is not None
 
 
-def _stored(config: TrainConfig, options: ExportOptions) -> tuple[Observations, Actions, list[str]]:
+def _stored(config: TrainConfig, options: ExportOptions, signals: Signals) -> tuple[Observations, Actions, list[str]]:
     """As `_environment`, from the run's files alone."""
     from gala_mpi.inference.policy import stored_spaces
 
     observations, actions = stored_spaces(options.run, config)
     notes = [] if observations.plain else [f"a row of observations: {observations.contents}"]
+    wrappers = trained_config(options.run, RUN).environment.wrapper
+    # Names outlast only those wrappers that leave their numbers as they are.
+    if wrappers and not (signals.observations and signals.actions):
+        remedy = "if it changes only rewards, name the environment and the wrapper again; else"
+        _refuse_wrappers(options, wrappers, remedy)
     return observations, actions, [*notes, "the file has no wrappers: apply any that training had to the environment"]
+
+
+def _refuse_wrappers(options: ExportOptions, wrappers: Sequence[str], remedy: str = "") -> None:
+    """Raise ConfigError for a format whose ports are wired to the plant directly, where no wrapper can be applied."""
+    if wrappers and options.out.suffix.lower() in (FMU, MODELICA):
+        fault = f"the policy was trained behind {wrappers[-1]}, which may change observations or actions"
+        remedy = f"{remedy} export to C or ONNX and apply it yourself, or train without it".strip()
+        raise ConfigError.because("out", f"{fault}, and which an FMU or a Modelica block cannot hold; {remedy}")
 
 
 def _environment(config: TrainConfig, options: ExportOptions) -> tuple[Observations, Actions, list[str]]:
     """The run's spaces without masks, and what the file's user must do to feed it. Raises UsageError."""
     from gala_mpi.envs.kinds.registry import kind_of
-    from gala_mpi.inference.policy import closed_simulator
+    from gala_mpi.inference.policy import closed_simulator, with_stored_signals
 
     simulators, reordered = closed_simulator(options, config)
+    _refuse_wrappers(options, simulators.chain.transforming)
     single, observations, notes = config.environment, simulators.observations.unmasked, []
     if simulators.agents > 1:
         notes.append("each row is one agent")
@@ -226,7 +236,9 @@ def _environment(config: TrainConfig, options: ExportOptions) -> tuple[Observati
         named = f"{given} (whole chain: {classes})" if given and classes else given or classes
         notes.append(f"the file lacks the wrappers {named}: apply them to the environment, in this order")
     notes += kind_of(single).export_notes()
-    return observations, simulators.actions, notes
+    observations, actions = with_stored_signals(options.run, observations, simulators.actions)
+    # The environment's own signals also tell of rounding and ramps that an older run has not stored.
+    return observations, simulators.actions if simulators.actions.signals == actions.signals else actions, notes
 
 
 def _axes(shape: tuple[int, ...]) -> str:

@@ -8,14 +8,14 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
-from gymnasium.spaces import Box
 
-from gala_mpi.commands.export.c_source import array_definition, filled, policy_source
+from gala_mpi.commands.export.c_source import filled, policy_source
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.action_changes import UNLIMITED
-from gala_mpi.envs.corrected import base_signals, corrected_spaces
-from gala_mpi.envs.rate_limit import RateLimit
-from gala_mpi.envs.spaces import UNBOUNDED, Actions, Array, Observations
+from gala_mpi.envs.controllers import action_bounds
+from gala_mpi.envs.corrected import base_signals
+from gala_mpi.envs.spaces import UNBOUNDED, Actions
+from gala_mpi.envs.stages import Stages
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.signals import Signal, distinct
@@ -35,6 +35,11 @@ class Port:
     high: float | None = None
     name: str = ""
     """Its name in the file, once `Controller.named` has given it one."""
+
+    @property
+    def ramps(self) -> bool:
+        """Whether this output moves linearly to each new action during a period."""
+        return self.signal.ramp_from is not None
 
 
 @dataclass(frozen=True)
@@ -56,34 +61,26 @@ class Controller:
     """The rate limit of each output, if any has one."""
 
     @classmethod
-    def of(
-        cls, config: TrainConfig, policy: Policy, seen: Observations, actions: Actions, period_s: float
-    ) -> Controller:
-        """That of a policy in an environment with these spaces. Raises ConfigError if C cannot hold it."""
-        corrects = config.environment.base_controller is not None
-        limit = RateLimit.of(config.environment, seen, actions)
-        fields, acts = policy_source(
-            PREFIX, config, policy, *corrected_spaces(config.environment, seen, actions), limit
-        )
+    def of(cls, config: TrainConfig, policy: Policy, stages: Stages, period_s: float) -> Controller:
+        """Make the controller of a policy within its stages. Raises ConfigError if C cannot hold it."""
+        fields, source = policy_source(PREFIX, config, policy, stages, static=True)
         fields["period"] = repr(period_s)
-        low, high = _bounds(actions)
-        source = f"static int {PREFIX}_act({fields['parameters']});\nstatic int {PREFIX}_self_test(void);\n"
-        source += f"{acts}\n#define CORRECTS {int(corrects)}\n#define RATE_LIMITED {int(limit is not None)}\n"
-        if corrects:
-            source += f"{array_definition('lowest', low)}\n{array_definition('highest', high)}\n"
+        measured = stages.measured
+        actions = stages.applied
+        low, high = (np.ravel(bound).astype(float) for bound in action_bounds(actions))
+        starts = stages.limit.initial if stages.limit else np.clip(0, low, high)
         mask_width = sum(actions.choices) if config.environment.action_masks else 0
-        starts = limit.initial if limit else np.clip(0, low, high)
         return cls(
             period_s,
-            measurements=tuple(Port(seen.signal(column)) for column in range(math.prod(seen.shape))),
-            base_inputs=tuple(map(Port, base_signals(actions))) if corrects else (),
+            measurements=tuple(Port(measured.signal(column)) for column in range(math.prod(measured.shape))),
+            base_inputs=tuple(map(Port, base_signals(actions))) if stages.correction else (),
             masks=tuple(Port(Signal(f"action_mask[{index}]"), "Boolean", 1) for index in range(mask_width)),
             outputs=tuple(
                 _output(actions, index, *ends) for index, ends in enumerate(zip(starts, low, high, strict=True))
             ),
             fields=fields,
             source=source + filled("sample.c", fields),
-            most_changes=tuple(limit.most.tolist()) if limit else (),
+            most_changes=tuple(stages.limit.most.tolist()) if stages.limit else (),
         )
 
     @property
@@ -110,19 +107,11 @@ class Controller:
         return replace(self, **renamed)
 
 
-def _bounds(actions: Actions) -> tuple[Array, Array]:
-    """The least and the greatest value (k,) of each action dimension, float64."""
-    if isinstance(actions.space, Box):
-        return actions.space.low.ravel().astype(float), actions.space.high.ravel().astype(float)
-    first = np.ravel(getattr(actions.space, "start", 0)) * np.ones(actions.count)
-    return first, first + np.array(actions.choices) - 1
-
-
 def _output(actions: Actions, index: int, start: float, low: float, high: float) -> Port:
     signal = actions.signal(index)
-    if not actions.choices:
+    if not (actions.choices or signal.whole):
         least, greatest = (float(bound) if abs(bound) < UNBOUNDED else None for bound in (low, high))
-        return Port(signal, "Real", float(start), least, greatest)
+        return Port(signal, "Real", float(start) if signal.ramp_from is None else signal.ramp_from, least, greatest)
     if low < INT32.min or high > INT32.max:
         raise ConfigError.because("out", f"{actions.element(index)} exceeds an integer of 32 bits; export to C instead")
-    return Port(signal, "Integer", int(start), int(low), int(high))
+    return Port(signal, "Integer", round(start), round(low), round(high))

@@ -6,6 +6,7 @@ import contextlib
 import io
 import logging
 import warnings
+import zipfile
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from typing import Any
@@ -13,6 +14,7 @@ from typing import Any
 import numpy.typing as npt
 import torch
 
+from gala_mpi.commands.export.destination import MARK
 from gala_mpi.commands.export.program import Arrays, Program
 from gala_mpi.errors import ConfigError
 
@@ -62,6 +64,8 @@ class TorchExport(Format):
         file = io.BytesIO()
         with _silence():
             torch.export.save(_traced(program, inputs), file)
+        with zipfile.ZipFile(file, "a") as archive:
+            archive.comment = MARK.encode()
         return file.getvalue()
 
     def run(self, data: bytes, program: Program, inputs: Arrays) -> dict[str, npt.NDArray[Any]]:
@@ -69,7 +73,7 @@ class TorchExport(Format):
         module = torch.export.load(io.BytesIO(data)).module()
         with torch.no_grad():
             found = module(*(torch.from_numpy(values) for values in inputs.values()))
-        return {name: tensor.numpy() for name, tensor in zip(program.names[1], found, strict=True)}
+        return {name: tensor.numpy() for name, tensor in zip(program.output_names, found, strict=True)}
 
 
 class Onnx(Format):
@@ -85,11 +89,13 @@ class Onnx(Format):
 
     def make(self, program: Program, inputs: Arrays) -> bytes:
         """By torch's exporter."""
-        names = program.names
+        names = {"input_names": program.input_names, "output_names": program.output_names}
         with _silence():
-            made = torch.onnx.export(_traced(program, inputs), input_names=names[0], output_names=names[1], dynamo=True)
+            made = torch.onnx.export(_traced(program, inputs), dynamo=True, **names)
         assert made is not None
         model = made.model_proto
+        # It precedes the graph in the file.
+        model.doc_string = MARK
         for node in model.graph.node:
             # Stack traces, with the paths of this installation.
             del node.metadata_props[:]
@@ -99,7 +105,7 @@ class Onnx(Format):
     def run(self, data: bytes, program: Program, inputs: Arrays) -> dict[str, npt.NDArray[Any]]:
         """By onnxruntime, on the CPU."""
         session = self._session(data, providers=["CPUExecutionProvider"])
-        return dict(zip(program.names[1], session.run(program.names[1], dict(inputs)), strict=True))
+        return dict(zip(program.output_names, session.run(program.output_names, dict(inputs)), strict=True))
 
 
 FORMATS: dict[str, type[Format]] = {".onnx": Onnx, ".pt2": TorchExport}

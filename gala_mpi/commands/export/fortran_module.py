@@ -1,8 +1,7 @@
 """The part of the exported Fortran module that takes arrays of several axes. Local.
 
-The C function wants the last index to vary fastest, and in Fortran the first one does. Its plain interface takes any
-array, or an element that stands for the start of one, in the order of its memory. A generic interface could not, so the
-one that reorders arrays with the axes of their space has a name of its own.
+The C function wants the last index to vary fastest, and in Fortran the first one does. Where that matters, the module's
+call is generic: it reorders an array that has the axes of its space, and passes a flat one on as it is.
 """
 
 from __future__ import annotations
@@ -21,6 +20,7 @@ TYPES = {
     "action": "real(c_double), intent(inout)",
     "state": "real(c_float), intent(inout)",
     "mask": "integer(c_int), intent(in)",
+    "base_action": "real(c_double), intent(in)",
 }
 # Of an array in Fortran 2003.
 MOST_AXES = 7
@@ -32,31 +32,29 @@ def order_matters(shape: tuple[int, ...]) -> bool:
 
 
 def order_notes(prefix: str, observations: Observations, actions: Actions) -> list[str]:
-    """The lines in which `export` tells the order of arrays; none for spaces in which it does not matter."""
+    """The line in which `export` tells the order of arrays; none for spaces in which it does not matter."""
     whole = observations.shape, actions.space.shape or ()
     parts = [box.shape for box in observations.boxes.values()]
     if not any(map(order_matters, (*whole, *parts))):
         return []
-    notes = [f"{prefix}_act takes arrays in C's order, in which the last index of the space varies fastest"]
-    for shape in dict.fromkeys(filter(order_matters, whole)):
-        remedy = f"pass an array with the indices of the shape {shape} to {prefix}_act_shaped"
-        notes.append(f"warning: in Fortran, {remedy}; {prefix}_act would transpose it")
-    return notes
+    return [f"{prefix}_act takes flat arrays in C's order, in which the last index of the space varies fastest"]
 
 
 def module_fields(prefix: str, shapes: Shapes, shaped_template: str) -> dict[str, str]:
     """The fields of policy.f90.in, for the C function's arguments with these shapes."""
     declarations = [f"{TYPES[name]} :: {name}({math.prod(shape)})" for name, shape in shapes.items()]
-    fields = {"declarations": "\n      ".join(declarations), "shaped": ""}
+    fields = {"declarations": "\n      ".join(declarations), "shaped": "", "flat_act": f"{prefix}_act"}
     if not any(map(order_matters, shapes.values())):
         return fields
     names = [name for name, shape in shapes.items() if 1 < len(shape) <= MOST_AXES]
-    functions = {f"with_{'_'.join(chosen)}": chosen for count in (1, 2) for chosen in combinations(names, count)}
+    choices = [chosen for count in range(len(names)) for chosen in combinations(names, count + 1)]
+    functions = {f"with_{'_'.join(chosen)}": chosen for chosen in choices}
     if functions:
+        fields["flat_act"] = f"{prefix}_act_flat"
         fields["shaped"] = Template(shaped_template).substitute(
             prefix=prefix,
             shapes=", ".join(f"{name}{shapes[name]}" for name in names),
-            functions=", ".join(functions),
+            functions=", &\n      ".join(functions),
             definitions="".join(_function(name, prefix, shapes, chosen) for name, chosen in functions.items()),
         )
     return fields
@@ -74,13 +72,14 @@ def _function(function: str, prefix: str, shapes: Shapes, shaped: tuple[str, ...
     lines += ["", "failed = 1"]
     for name in shaped:
         lines.append(f'if (.not. locate("{name}", shape({name}), {list(shapes[name])}, {name}_places)) return')
-    if "observation" in shaped:
-        lines.append("flat_observation(observation_places) = reshape(observation, [size(observation)])")
+    for name in shaped:
+        if name != "action":
+            lines.append(f"flat_{name}({name}_places) = reshape({name}, [size({name})])")
     passed = ", ".join(f"flat_{name}" if name in shaped else name for name in shapes)
-    lines.append(f"failed = {prefix}_act({passed})")
+    lines.append(f"failed = {prefix}_act_flat( &\n      {passed})")
     if "action" in shaped:
         lines.append("if (failed == 0) action = reshape(flat_action(action_places), shape(action))")
     body = "\n".join(f"    {line}".rstrip() for line in lines)
     # Without `recursive`, compilers make large local arrays static, and the call would not be reentrant.
-    head = f"recursive integer(c_int) function {function}({', '.join(shapes)}) result(failed)"
+    head = f"recursive integer(c_int) function {function}( &\n      {', '.join(shapes)}) result(failed)"
     return f"\n  {head}\n{body}\n  end function\n"

@@ -6,12 +6,14 @@ import hashlib
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from gala_mpi.commands.export.c_source import MARK, filled
+from gala_mpi.commands.export.c_source import filled
 from gala_mpi.commands.export.controller import PREFIX, Controller, Port
+from gala_mpi.commands.export.destination import MARK
 from gala_mpi.commands.export.modelica_names import KEYWORDS, identifier
 
 # What the template declares or uses.
 OWN_NAMES = ("period", "act", "firstSample", "action", "memory", "failure", "sample", "pre", "assert", "integer")
+RAMP_NAMES = ("lastSample", "lastAction")
 CONNECTORS = [f"{kind}{side}" for kind in ("Real", "Integer", "Boolean") for side in ("Input", "Output")]
 # The unit expressions of the Modelica specification. Any other unit appears only in the description.
 FACTOR = r"[A-Za-z]+(?:[-+]?\d+)?"
@@ -22,21 +24,19 @@ ARROW = "Icon(graphics = {Polygon(points = {{-100, 100}, {100, 0}, {-100, -100}}
 
 def with_block_names(controller: Controller, name: str) -> Controller:
     """The controller with the names that its ports have in a block of this name."""
-    return controller.named(identifier, [*KEYWORDS, *OWN_NAMES, "FillPattern", *CONNECTORS, name])
+    return controller.named(identifier, [*KEYWORDS, *OWN_NAMES, *RAMP_NAMES, "FillPattern", *CONNECTORS, name])
 
 
 def block_text(controller: Controller, name: str) -> str:
     """The content of the file. The controller's ports have their names."""
     prefix, source = _isolated(controller.source + filled("block.c", controller.fields))
     measured = [f"pre({port.name})" for port in controller.measurements]
-    outputs = [
-        f"{port.name} = integer(action[{place}]);" if port.kind == "Integer" else f"{port.name} = action[{place}];"
-        for place, port in enumerate(controller.outputs, 1)
-    ]
+    outputs = [f"{port.name} = {_output(port, place)};" for place, port in enumerate(controller.outputs, 1)]
     fields = controller.fields | {
         "mark": MARK,
         "name": name,
         "prefix": prefix,
+        "input_count": len(controller.measurements) + len(controller.base_inputs),
         "source": _escaped(source),
         "ports": "\n  ".join([*_ports(controller.inputs, "Input", -120), *_ports(controller.outputs, "Output", 100)]),
         # One more element, since tools differ on empty arrays.
@@ -47,6 +47,13 @@ def block_text(controller: Controller, name: str) -> str:
         "outputs": "\n  ".join(outputs),
     }
     return filled("block.mo", fields)
+
+
+def _output(port: Port, place: int) -> str:
+    """Return the expression of the output that is element `place` of the action."""
+    if port.ramps:
+        return f"lastAction[{place}] + (action[{place}] - lastAction[{place}]) * (time - lastSample) / period"
+    return f"integer(action[{place}])" if port.kind == "Integer" else f"action[{place}]"
 
 
 def _isolated(source: str) -> tuple[str, str]:

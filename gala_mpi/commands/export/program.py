@@ -1,18 +1,20 @@
 """The policy as a program of its own: from what an environment gives to what it takes, in torch alone.
 
-observations (N, ...)    as the environment gives them; of a Dict and the like as flat rows, float32
-state (N, state_size)    the recurrent state, the history's and the rate limit's; zeros where an episode begins
-action_masks (N, width)  of a policy that was trained with masks alone; bool, True where an action is allowed
+observations (N, ...)      as the environment gives them; of a Dict and the like as flat rows, float32
+state (N, state_size)      the recurrent state, then that of the stages; zeros where an episode begins
+action_masks (N, width)    of a policy that was trained with masks alone; bool, True where an action is allowed
+base_actions (N, ...)      of a policy that corrects a base controller alone: the actions of that controller
 ->
-actions (N, ...)         the likeliest ones, as the environment takes them: shifted, or scaled and clipped
-outputs (N, width)       what the distribution of actions is made of: logits, or means before scaling
-values (N,)              of the states, as they were learned
-new_state                of a policy with a state alone
+actions (N, ...)           the likeliest ones, as the environment takes them
+outputs (N, width)         what the distribution of actions is made of: logits, or means before scaling
+values (N,)                of the states, as they were learned
+new_state                  of a policy with a state alone
+ramp_from (N, ...)         if the plant ramped its actions: where the ramp to `actions` begins
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -21,15 +23,15 @@ import torch
 from gymnasium import spaces
 from torch import nn
 
-from gala_mpi.commands.export.windows import Windows
-from gala_mpi.envs.history import History
+from gala_mpi.envs.arrays import Rows, between, cast, constant, side_by_side
 from gala_mpi.envs.random_env import likely
-from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.envs.spaces import Actions, Array, Observations
+from gala_mpi.envs.stages import Stages
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.learning.policies.networks import Policy, forbid
 
-OBSERVATIONS, STATE, MASKS = "observations", "state", "action_masks"
-ACTIONS, OUTPUTS, VALUES, NEW_STATE = "actions", "outputs", "values", "new_state"
+OBSERVATIONS, STATE, MASKS, BASE_ACTIONS = "observations", "state", "action_masks", "base_actions"
+ACTIONS, OUTPUTS, VALUES, NEW_STATE, RAMP_FROM = "actions", "outputs", "values", "new_state", "ramp_from"
 # Of an observation without bounds, so many are looked at.
 EXAMPLES = 16
 # Each runtime approximates the tanh of float32 in its own way.
@@ -38,132 +40,150 @@ TANH_ERROR = 2e-6
 Arrays = Mapping[str, npt.NDArray[Any]]
 
 
-def state_size(policy: Policy, history: History | None) -> int:
-    """The numbers that an exported policy remembers of an episode."""
-    return policy.state_size + (history.layout.state_size if history else 0)
-
-
 class Program(nn.Module):
-    """What is exported. The policy's own step is in it, with all that prepares its inputs."""
+    """A policy's network within its stages. Its arrays are positional, in the order of their names.
 
-    def __init__(
-        self, policy: Policy, actions: Actions, *, masked: bool = False, history: History | None = None
-    ) -> None:
+    Attributes:
+        state_size: The numbers that it remembers of an episode.
+        input_names: The arrays that it takes.
+        output_names: The arrays that it gives.
+    """
+
+    def __init__(self, policy: Policy, stages: Stages, *, masked: bool = False) -> None:
         super().__init__()
-        self._policy, self._space, self._masked = policy, actions.space, masked
-        self._actions = actions
-        self._history = history
-        self.state_size = state_size(policy, history)
-        self._windows = Windows(history) if history else None
-        for name in ("low", "high", "start"):
-            self.register_buffer(name, torch.as_tensor(np.asarray(getattr(actions.space, name, 0))), persistent=False)
-        self._scaled = actions.scaling is not None
-        # In float32 unless the space has more: not every runtime has float64.
-        dtype = torch.float64 if actions.space.dtype == np.float64 else torch.float32
-        for name, values in zip(("centre", "half_range"), actions.scaling or (), strict=False):
-            self.register_buffer(name, torch.tensor(values, dtype=dtype), persistent=False)
-
-    @property
-    def recurrent(self) -> bool:
-        """Whether it takes a state, and gives a new one."""
-        return self.state_size > 0
-
-    def differences(self, inputs: Arrays, found: Arrays) -> Iterator[str]:
-        """In what the results `found` of its exported form are not those of the policy itself."""
-        return differences(self._policy, self._actions, inputs, found, self._history)
-
-    @property
-    def names(self) -> tuple[list[str], list[str]]:
-        """Those of what goes in and comes out."""
-        inputs = [OBSERVATIONS, *[STATE] * self.recurrent, *[MASKS] * self._masked]
-        return inputs, [ACTIONS, OUTPUTS, *[VALUES] * self._policy.critic, *[NEW_STATE] * self.recurrent]
+        self._policy = policy
+        self._stages = stages
+        self.state_size = policy.state_size + stages.state_size
+        inputs = {OBSERVATIONS: True, STATE: self.state_size, MASKS: masked, BASE_ACTIONS: stages.correction}
+        outputs = {ACTIONS: True, OUTPUTS: True, VALUES: policy.critic, NEW_STATE: self.state_size}
+        self.input_names = [name for name, needed in inputs.items() if needed]
+        self.output_names = [name for name, needed in (outputs | {RAMP_FROM: stages.ramp}).items() if needed]
 
     def forward(self, observations: torch.Tensor, *others: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """See above."""
-        return self.act(observations, others[:1] if self.recurrent else (), others[-1] if self._masked else None)
+        """Compute one step of N episodes."""
+        given = dict(zip(self.input_names, (observations, *others), strict=True))
+        recurrent, states, base = self._unpacked(given)
+        inputs = self._stages.observe(states, observations, base)
+        results = self._run_network(inputs, recurrent, given.get(MASKS))
+        chosen = _decode(self._stages.actions, self._policy.distribution.mode(results[OUTPUTS]))
+        actions, states = self._stages.act(states, inputs, base, chosen)
+        # An output is not to be another one too.
+        results[ACTIONS] = actions.clone()
+        if self.state_size:
+            results[NEW_STATE] = side_by_side([results[NEW_STATE], states])
+        if ramp := self._stages.ramp:
+            origins = ramp.origins(states[:, self._stages.ramp_columns])
+            results[RAMP_FROM] = origins.to(actions.dtype).reshape(actions.shape)
+        return tuple(results[name] for name in self.output_names)
 
-    def act(
-        self, observations: torch.Tensor, states: Sequence[torch.Tensor], masks: torch.Tensor | None
-    ) -> tuple[torch.Tensor, ...]:
-        """As `forward`. `states` has the state, if there is one."""
-        if self._windows is not None:
-            core_size = self._policy.state_size
-            observations = self._windows.shown(states[0][:, core_size:], observations)
-            states = (states[0][:, :core_size],) if core_size else ()
-        outputs, values, *new_states = (
-            self._policy.step(observations, *states) if states else self._policy(observations)
-        )
-        if masks is not None:
-            outputs = forbid(outputs, masks)
-        taken = self._taken(outputs)
-        if self._windows is not None:
-            new_states = [torch.cat([*new_states, self._windows.after(observations, taken)], 1)]
-        return taken, outputs, *[values] * self._policy.critic, *new_states
+    def _unpacked(self, given: Mapping[str, Rows]) -> tuple[Rows, Rows, Rows | None]:
+        """Return the recurrent states, those of the stages, and the base actions within their bounds."""
+        observations = given[OBSERVATIONS]
+        state = given[STATE] if self.state_size else cast(observations.reshape(observations.shape[0], -1), "f")[:, :0]
+        correction = self._stages.correction
+        base = correction.clipped(given[BASE_ACTIONS]) if correction else None
+        return state[:, : self._policy.state_size], state[:, self._policy.state_size :], base
 
-    def _taken(self, outputs: torch.Tensor) -> torch.Tensor:
-        """The likeliest actions, as `Actions.decode` gives them."""
-        space = self._space
-        rows = self._policy.distribution.mode(outputs).reshape(-1, *(space.shape or ()))
-        if isinstance(space, spaces.Box):
-            if self._scaled:
-                centre = self.get_buffer("centre")
-                rows = rows.to(centre.dtype) * self.get_buffer("half_range") + centre
-            # An output is not to be another one too.
-            rows = torch.minimum(torch.maximum(rows, self.get_buffer("low")), self.get_buffer("high")).clone()
+    def _run_network(
+        self, inputs: torch.Tensor, recurrent: torch.Tensor, masks: torch.Tensor | None
+    ) -> dict[str, torch.Tensor]:
+        if self._policy.state_size:
+            outputs, values, recurrent = self._policy.step(inputs, recurrent)
         else:
-            rows = rows + self.get_buffer("start")
-        return rows.to(getattr(torch, str(space.dtype)))
+            outputs, values = self._policy(inputs)
+        return {OUTPUTS: outputs if masks is None else forbid(outputs, masks), VALUES: values, NEW_STATE: recurrent}
+
+    def examples(self) -> dict[str, Array]:
+        """Draw inputs at random, by their names."""
+        stages = self._stages
+        drawn = {OBSERVATIONS: example_rows(stages.measured)}
+        if self.state_size:
+            drawn[STATE] = np.random.default_rng(0).uniform(-1, 1, (EXAMPLES, self.state_size)).astype(np.float32)
+        if MASKS in self.input_names:
+            drawn[MASKS] = _example_masks(stages.applied.choices)
+        if stages.correction:
+            drawn[BASE_ACTIONS] = stages.applied.decode(_example_choices(stages.applied))
+        return drawn
+
+    @torch.no_grad()
+    def differences(self, given: Arrays, results: Arrays) -> Iterator[str]:
+        """Yield a phrase for each way in which an exported file's `results` are not those of the stages in NumPy."""
+        stages = self._stages
+        recurrent, states, base = self._unpacked(given)
+        inputs = stages.observe(states, given[OBSERVATIONS], base)
+        masks = torch.from_numpy(given[MASKS]) if MASKS in given else None
+        network = self._run_network(torch.from_numpy(inputs), torch.from_numpy(recurrent), masks)
+        pairs = {name: (results[name], network[name].numpy()) for name in (OUTPUTS, VALUES) if name in results}
+
+        # Of the file's own outputs: where two actions are as good as each other, rounding decides.
+        modes = self._policy.distribution.mode(torch.from_numpy(results[OUTPUTS])).numpy()
+        actions, next_states = stages.act(states, inputs, base, stages.actions.decode(modes))
+        if (results[ACTIONS].dtype, results[ACTIONS].shape) != (actions.dtype, actions.shape):
+            yield f"{ACTIONS} ({results[ACTIONS].dtype} {results[ACTIONS].shape}, not {actions.dtype} {actions.shape})"
+            return
+        least, most = (stages.act(states, inputs, base, chosen)[0] for chosen in self._allowed_choices(modes))
+        if ((results[ACTIONS] < least) | (results[ACTIONS] > most)).any():
+            yield f"{ACTIONS} by up to {np.abs(results[ACTIONS].astype(float) - actions).max():.2g}"
+
+        if self.state_size:
+            own_recurrent, own_states = np.split(results[NEW_STATE], [self._policy.state_size], 1)
+            pairs[f"the recurrent part of {NEW_STATE}"] = own_recurrent, network[NEW_STATE].numpy()
+        if stages.state_size:
+            # By its effect: the second number of a pair depends on the last bit of the first.
+            own, expected = (stages.observe(one, given[OBSERVATIONS], base) for one in (own_states, next_states))
+            pairs[NEW_STATE] = own, expected
+        if stages.ramp:
+            pairs[RAMP_FROM] = (
+                results[RAMP_FROM].ravel(),
+                stages.ramp.origins(next_states[:, stages.ramp_columns]).ravel(),
+            )
+        for name, (own, expected) in pairs.items():
+            if not np.allclose(own, expected, rtol=1e-3, atol=1e-4):
+                yield f"{name} by up to {np.abs(own - expected).max():.2g}"
+
+    def _allowed_choices(self, modes: Array) -> tuple[Array, Array]:
+        """Return the least and the greatest decoded choice that a runtime's rounding may make of the network's."""
+        actions = self._stages.actions
+        chosen = actions.decode(modes)
+        slack = TANH_ERROR if isinstance(self._policy.distribution, SquashedGaussian) else 0.0
+        if actions.choices or not (slack or actions.scaling):
+            return chosen, chosen
+        centre, half_range = actions.scaling or (0.0, 1.0)
+        error = 4 * np.finfo(chosen.dtype).eps * (np.abs(centre) + half_range + np.abs(chosen)) + slack * half_range
+        return chosen - error, chosen + error
 
 
-def examples(observations: Observations, state_size: int, seed: int = 0) -> dict[str, npt.NDArray[Any]]:
-    """Inputs at random, by name: observations of the space, and states if there are any."""
+def _decode(actions: Actions, modes: torch.Tensor) -> torch.Tensor:
+    """Map the network's rows (N, k) onto the action space, as `Actions.decode` does."""
+    space = actions.space
+    rows = modes.reshape(-1, *(space.shape or ()))
+    if not isinstance(space, spaces.Box):
+        rows = rows + constant(np.asarray(getattr(space, "start", 0)), rows)
+    else:
+        # In float32 unless the space has more: not every runtime has float64.
+        dtype = np.result_type(space.dtype, np.float32)
+        rows = cast(rows, dtype)
+        if actions.scaling is not None:
+            centre, half_range = (constant(values.astype(dtype), rows) for values in actions.scaling)
+            rows = rows * half_range + centre
+        rows = between(rows, space.low.astype(dtype), space.high.astype(dtype))
+    decoded: torch.Tensor = cast(rows, space.dtype)
+    return decoded
+
+
+def example_rows(observations: Observations) -> Array:
+    """Draw EXAMPLES rows of likely observations."""
     space = likely(observations.space)
-    space.seed(seed)
-    rows = np.stack([observations.encode(space.sample()) for _ in range(EXAMPLES)])
-    generator = np.random.default_rng(seed)
-    state = generator.uniform(-1, 1, (EXAMPLES, state_size)).astype(np.float32)
-    return {OBSERVATIONS: rows} | ({STATE: state} if state_size else {})
+    space.seed(0)
+    return np.stack([observations.encode(space.sample()) for _ in range(EXAMPLES)])
 
 
-def example_masks(choices: tuple[int, ...]) -> npt.NDArray[np.bool_]:
-    """Masks at random, which allow something in each component."""
+def _example_choices(actions: Actions) -> Array:
+    return np.random.default_rng(1).uniform(-1, 1, (EXAMPLES, actions.count))
+
+
+def _example_masks(choices: tuple[int, ...]) -> npt.NDArray[np.bool_]:
+    """Draw masks that allow something in each component."""
     generator = np.random.default_rng(0)
     drawn = [generator.random((EXAMPLES, count)) for count in choices]
     return np.concatenate([part >= np.median(part, 1, keepdims=True) for part in drawn], 1)
-
-
-def _same_actions(actions: Actions, found: npt.NDArray[Any], taken: npt.NDArray[Any], slack: float) -> bool:
-    """Whether they are equal, but for the rounding of their scaling, and for a `slack` before it."""
-    if found.dtype != taken.dtype or found.shape != taken.shape:
-        return False
-    if actions.scaling is None:
-        return np.allclose(found, taken, 0, slack) if slack else np.array_equal(found, taken)
-    centre, half_range = actions.scaling
-    rounding = 4 * np.finfo(taken.dtype).eps * (np.abs(centre) + half_range + np.abs(taken))
-    return bool((np.abs(found - taken) <= rounding + slack * half_range).all())
-
-
-def differences(
-    policy: Policy, actions: Actions, inputs: Arrays, found: Arrays, history: History | None = None
-) -> Iterator[str]:
-    """In what the exported program's results `found` are not those of the policy itself."""
-    shown = inputs[OBSERVATIONS]
-    state, past = np.split(inputs.get(STATE, np.zeros((len(shown), 0), np.float32)), [policy.state_size], 1)
-    if history:
-        shown = history.shown(past, shown)
-    with torch.no_grad():
-        stepped = policy.step(torch.from_numpy(shown), torch.from_numpy(state))
-        expected = dict(zip((OUTPUTS, VALUES, NEW_STATE), stepped, strict=True))
-        if history:
-            past = history.after(shown, found[ACTIONS])
-            expected[NEW_STATE] = torch.cat([expected[NEW_STATE], torch.from_numpy(past)], 1)
-        if MASKS in inputs:
-            expected[OUTPUTS] = forbid(expected[OUTPUTS], torch.from_numpy(inputs[MASKS]))
-        # Of its own outputs: where two actions are as good as each other, rounding decides.
-        taken = actions.decode(policy.distribution.mode(torch.from_numpy(found[OUTPUTS])).numpy())
-    for name, tensor in expected.items():
-        if name in found and not np.allclose(found[name], tensor.numpy(), rtol=1e-3, atol=1e-4):
-            yield f"{name} by up to {np.abs(found[name] - tensor.numpy()).max():.2g}"
-    slack = TANH_ERROR if isinstance(policy.distribution, SquashedGaussian) else 0.0
-    if not _same_actions(actions, found[ACTIONS], taken, slack):
-        yield f"{ACTIONS} ({found[ACTIONS].dtype} {found[ACTIONS].shape}, not {taken.dtype} {taken.shape})"

@@ -6,16 +6,14 @@ import re
 import textwrap
 from collections.abc import Sequence
 
-from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.envs.stages import Stages
 
 # What would end or nest a comment of C, also under Fortran's preprocessor, or begin a trigraph.
 SPECIAL_PAIR = re.compile(r"(?<=\*)(?=/)|(?<=/)(?=\*)|(?<=\?)(?=\?)")
 COMMENT_WIDTH = 110
 
 
-def signal_fields(
-    prefix: str, seen: Observations, actions: Actions, period_s: float | None, sampling: Sequence[str] = ()
-) -> dict[str, str]:
+def signal_fields(prefix: str, stages: Stages, period_s: float | None, sampling: Sequence[str] = ()) -> dict[str, str]:
     """The fields `c_signals` and `fortran_signals` of the templates; empty if the run has neither names nor period.
 
     The notes on `sampling` replace the advice to hold the action.
@@ -23,13 +21,13 @@ def signal_fields(
     # The closing quote keeps a backslash from joining two lines.
     named = [
         (array, index, f'"{SPECIAL_PAIR.sub(" ", signal.label)}"')
-        for array, signals in (("observation", seen.signals), ("action", actions.signals))
+        for array, signals in (("observation", stages.measured.signals), ("action", stages.applied.signals))
         for index, signal in enumerate(signals)
     ]
     c_lines = [f"/* {array}[{index}]: {label} */" for array, index, label in named]
     fortran_lines = [f"  ! {array}({index + 1}): {label}" for array, index, label in named]
     if period_s is not None:
-        meaning = _period_comment(sampling)
+        meaning = _period_comment([f"call {prefix}_ramp in between"] if stages.ramp else sampling)
         constant = f"{prefix.upper()}_PERIOD_S"
         c_lines += [f"/* {line} */" for line in meaning]
         c_lines.append(f"#define {constant} {period_s!r}")

@@ -17,8 +17,8 @@ from gala_mpi.commands.export import command
 from gala_mpi.commands.export.c_source import write_sources
 from gala_mpi.config import TrainConfig, settings
 from gala_mpi.config.algorithms import spec_for
-from gala_mpi.envs.history import History
 from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.envs.stages import Stages
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.policy import make_again
 from gala_mpi.inference.trained import TrainedPolicy
@@ -74,8 +74,8 @@ def exported(folder, seen, taken, given, seed=0):
     config = settings.build(
         TrainConfig, {"hidden": tuple(rng.integers(3, 40, 1 + seed).tolist()), "core_size": 11, **given}
     )
-    history = History.of(config.environment, observations, actions)
-    shown = history.observations if history else observations
+    stages = Stages(config.environment, observations, actions)
+    history, shown = stages.history, stages.observations
     drawn = spec_for(config.learner.algorithm).make_actor(config, shown, actions, torch.Generator())
     tensors = {
         name: rng.standard_normal(one.shape, "f") / one.shape[-1] ** 0.5 for name, one in drawn.named_parameters()
@@ -88,9 +88,9 @@ def exported(folder, seen, taken, given, seed=0):
         name="", update=1, tensors=tensors, moments=np.array([0 * rows[0] + 1, rows.mean(0), rows.var(0)])
     )
     policy = make_again(config, observations, actions, learned)
-    write_sources(folder / "p.c", "Jet", config, policy, observations, actions)
+    write_sources(folder / "p.c", "Jet", config, policy, stages)
     source, masked = (folder, learned, None), "action_masks" in given
-    return TrainedPolicy(policy, observations, actions, source, masked=masked, seed=0, history=history)
+    return TrainedPolicy(policy, stages, source, masked=masked, seed=0)
 
 
 def run(folder, *words, code=0, env=None):
@@ -136,6 +136,7 @@ def test_it_compiles_without_warnings(compiler, tmp_path):
         alone = ["-DGALA_ALONE"] * ("action_masks" not in given)
         for language in (["-std=c99"], ["-x", "c++"]):
             run(tmp_path, compiler, *language, *STRICT, "-Wconversion", "-Wshadow", *alone, "-c", "p.c")
+        run(tmp_path, compiler, "-std=c89", *STRICT, "-c", "p.c")
 
 
 def test_fortran_calls_it(tmp_path):

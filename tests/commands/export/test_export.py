@@ -18,11 +18,13 @@ from policies import policy_for
 
 from gala_mpi.commands.export import command, program
 from gala_mpi.commands.export.formats import FORMATS, Onnx
-from gala_mpi.commands.export.program import ACTIONS, Program, differences, examples
+from gala_mpi.commands.export.program import ACTIONS, Program
+from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.envs.stages import Stages
 from gala_mpi.errors import UsageError
 
-PAGE = ROOT / "docs" / "using-a-policy.md"
+PAGE = ROOT / "docs" / "export.md"
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +37,7 @@ def test_the_program_of_the_page_plays_what_was_exported(run: Path, tmp_path: Pa
     said = command.report([str(run), "--out", str(tmp_path / "policy.onnx")])
     assert "mean of 2 ranks" in said and "takes observations: float32 (N, 4)" in said
     assert not re.search(rb"/(gala_mpi|site-packages)/", (tmp_path / "policy.onnx").read_bytes())
-    _, text = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text("utf-8"), flags=re.M | re.S)
+    (text,) = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text("utf-8"), flags=re.M | re.S)
     assert len(text.splitlines()) <= 20
     without = "import sys; sys.modules['gala_mpi'] = None; sys.modules['torch'] = None\n"
     done = subprocess.run(
@@ -48,6 +50,10 @@ IMAGE = spaces.Box(0, 255, (12, 12, 3), np.uint8)
 MIXED = spaces.Dict(b=spaces.Discrete(3, start=2), a=IMAGE, c=spaces.MultiBinary(2))
 NUMBERS = spaces.Box(-np.inf, np.inf, (3,), np.float64)
 NARROW = spaces.Box(np.array([-0.001, 0.0]), np.array([0.001, np.inf]), (2,), np.float64)
+
+
+def program_of(policy, seen, taken):
+    return Program(policy, Stages(EnvironmentConfig(), Observations.of(seen), Actions.of(taken)))
 
 
 @pytest.mark.parametrize(
@@ -66,16 +72,15 @@ def test_actions_are_those_that_the_environment_takes(
 ) -> None:
     """For one row too, though it was made with others; and a difference is seen."""
     policy = policy_for(seen, taken, torch.Generator().manual_seed(1), **settings).eval()
-    observations, actions = Observations.of(seen), Actions.of(taken)
-    exported, form = Program(policy, actions), FORMATS[suffix]()
-    inputs = examples(observations, policy.state_size)
+    exported, form = program_of(policy, seen, taken), FORMATS[suffix]()
+    inputs = exported.examples()
     data = form.make(exported, inputs)
     for given in (inputs, {name: values[:1] for name, values in inputs.items()}):
         found = form.run(data, exported, given)
-        assert not list(differences(policy, actions, given, found))
+        assert not list(exported.differences(given, found))
         assert all(taken.contains(action) for action in found[ACTIONS])
     for name, values in found.items():
-        assert list(differences(policy, actions, given, found | {name: values + 1})), name
+        assert list(exported.differences(given, found | {name: values + 1})), name
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
@@ -84,9 +89,10 @@ def test_bounds_that_are_those_of_a_type_keep_no_policy_from_its_file(dtype: Any
     largest = np.finfo(dtype).max
     seen, taken = spaces.Dict(a=spaces.Box(-largest, largest, (17,), dtype)), spaces.Discrete(3)
     policy = policy_for(seen, taken, torch.Generator().manual_seed(1), activation="relu").eval()
-    inputs, exported = examples(Observations.of(seen), 0), Program(policy, Actions.of(taken))
+    exported = program_of(policy, seen, taken)
+    inputs = exported.examples()
     found = [tensor.detach().numpy() for tensor in exported(torch.from_numpy(inputs[program.OBSERVATIONS]))]
-    assert not list(differences(policy, Actions.of(taken), inputs, dict(zip(exported.names[1], found, strict=True))))
+    assert not list(exported.differences(inputs, dict(zip(exported.output_names, found, strict=True))))
 
 
 def test_flat_rows_are_those_of_gymnasium() -> None:
@@ -100,7 +106,7 @@ def test_flat_rows_are_those_of_gymnasium() -> None:
 def test_what_differs_is_not_written(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "policy.pt2"
     with monkeypatch.context() as patch:
-        patch.setattr(program, "differences", lambda *_: iter(["values by up to 1"]))
+        patch.setattr(Program, "differences", lambda *_: iter(["values by up to 1"]))
         with pytest.raises(UsageError, match=r"^--out: nothing is written, as .*: values by up to 1$"):
             command.report([str(run), "--out", str(path)])
     assert not list(tmp_path.iterdir())
@@ -113,7 +119,7 @@ def test_what_differs_is_not_written(run: Path, tmp_path: Path, monkeypatch: pyt
             ("--out", "policy.h5"),
             "--out: invalid value 'policy.h5'; expected a file whose name ends with .onnx or .pt2",
         ),
-        (("--out", "no/such/policy.onnx"), "--out: .* expected a file in a folder that can be written"),
+        (("--out", "/dev/null/policy.onnx"), "--out: .* expected a file in a folder that can be written"),
         (("--policy", "members"), "--policy: invalid value 'members'; expected one policy"),
         (("--policy", "7"), "--policy: invalid value '7'"),
     ],

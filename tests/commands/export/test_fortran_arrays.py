@@ -19,7 +19,7 @@ implicit none
 double precision :: observation{observation}, action{action} = 0
 integer :: failed
 read *, observation
-failed = {call}(observation{start}, action{start})
+failed = {call}(observation, action)
 print *, failed, action
 end
 """
@@ -50,11 +50,9 @@ def export(folder, seen, taken):
     return observation, policy.predict(observation)[0]
 
 
-def compile_call(folder, observation, action, call="Jet_act", code=0, objects=("p_module.o",), start=""):
+def compile_call(folder, observation, action, call="Jet_act", code=0, objects=("p_module.o",)):
     shapes = {"observation": observation.shape, "action": action.shape}
-    text = PROGRAM.format(
-        call=call, start=start, **{name: str(shape).replace(",)", ")") for name, shape in shapes.items()}
-    )
+    text = PROGRAM.format(call=call, **{name: str(shape).replace(",)", ")") for name, shape in shapes.items()})
     (folder / "main.f90").write_text(text)
     return run(folder, "gfortran", *STRICT, "main.f90", "p.o", *objects, code=code)
 
@@ -76,46 +74,37 @@ def assert_acts(folder, observation, action, **options):
 @pytest.mark.parametrize(("seen", "taken"), [((3, 2), (1,)), ((4,), (2, 3)), ((2, 3, 4), (3, 2))])
 def test_an_array_has_the_indices_of_its_space_or_is_in_the_order_of_c(seen, taken, tmp_path):
     observation, action = export(tmp_path, seen, taken)
+    assert_acts(tmp_path, observation, action)
     assert_acts(tmp_path, observation, action, call=SHAPED)
-    assert_acts(tmp_path, observation.T, action.T, call=SHAPED)
     assert_acts(tmp_path, observation.T, action.T)
     # With the other one flat.
-    assert_acts(tmp_path, observation.ravel(), action, call=SHAPED if len(taken) > 1 else "Jet_act")
-    assert_acts(tmp_path, observation, action.ravel(), call=SHAPED if len(seen) > 1 else "Jet_act")
+    assert_acts(tmp_path, observation.ravel(), action)
+    assert_acts(tmp_path, observation, action.ravel())
     # Builds with flat arrays need not link the module.
     assert_acts(tmp_path, observation.ravel(), action.ravel(), objects=())
 
 
-def test_the_name_of_the_call_decides_the_order_of_a_square_array(tmp_path):
+def test_a_square_array_has_the_indices_of_its_space(tmp_path):
     observation, action = export(tmp_path, (3, 3), (2, 2))
-    assert_acts(tmp_path, observation, action, call=SHAPED)
-    assert_acts(tmp_path, observation.T, action.T, objects=())
+    assert_acts(tmp_path, observation, action)
     assert_acts(tmp_path, observation.ravel(), action.ravel())
 
 
-def test_the_plain_call_takes_whatever_is_in_the_order_of_c(tmp_path):
-    observation, action = export(tmp_path, (3, 4), (3, 2))
-    assert_acts(tmp_path, observation.reshape(-1, 1), action.reshape(-1, 1), start="(1, 1)", objects=())
-    for shape in ((3, 4), (2, 6), (3, 2, 2)):
-        assert_acts(tmp_path, observation.ravel().reshape(shape, order="F"), action.ravel(), objects=())
-
-
-def test_export_names_the_call_for_an_array_with_the_indices_of_its_space():
+def test_export_names_the_order_of_flat_arrays_where_it_matters():
     def notes(seen, taken):
         return "\n".join(order_notes("Jet", Observations.of(Box(-1, 1, seen)), Actions.of(Box(-1, 1, taken))))
 
-    assert f"shape (3, 2) to {SHAPED}" in notes((3, 2), (1,))
-    assert f"shape (2, 2) to {SHAPED}" in notes((4,), (2, 2))
+    assert "C's order" in notes((3, 2), (1,)) and "C's order" in notes((4,), (2, 2))
     assert not notes((4, 1), (2,))
 
 
 def test_another_shape_and_nan_are_refused(tmp_path):
     observation, action = export(tmp_path, (3, 4), (3, 2))
-    failed, found, said = call(tmp_path, observation.reshape(2, 6), action, call=SHAPED)
+    failed, found, said = call(tmp_path, observation.reshape(2, 6), action)
     assert failed == 1 and not found.any() and "shape 3 4" in said
-    failed, found, _ = call(tmp_path, observation * np.nan, action, call=SHAPED)
+    failed, found, _ = call(tmp_path, observation * np.nan, action)
     assert failed == 1 and not found.any()
-    assert "generic" in compile_call(tmp_path, observation.reshape(3, 2, 2), action, SHAPED, code=1).stderr
+    assert "generic" in compile_call(tmp_path, observation.reshape(3, 2, 2), action, code=1).stderr
 
 
 def test_a_space_of_one_axis_takes_any_array_in_the_order_of_its_memory(tmp_path):

@@ -12,7 +12,7 @@ from test_c_source import CASES, VECTOR, exported, run
 import gala_mpi
 from gala_mpi.commands.export import command
 from gala_mpi.commands.export.formats import FORMATS
-from gala_mpi.commands.export.program import MASKS, Program, differences, example_masks, examples, state_size
+from gala_mpi.commands.export.program import MASKS, Program
 
 HISTORIES = {name: CASES[name] for name in ("history", "model-based", "changes", "actions", "choices")} | {
     "discrete": (Box(0, 9, (2,), np.int64), Discrete(3, start=2), {"history": 1}),
@@ -55,20 +55,18 @@ def player(suffix, data):
 def test_the_file_acts_as_predict_does_over_a_reset(case, suffix, tmp_path):
     seen, _, given = HISTORIES[case]
     policy, masked, form = exported(tmp_path, *HISTORIES[case]), "action_masks" in given, FORMATS[suffix]()
-    network, actions, history = policy._policy, policy._actions, policy._history
-    program = Program(network, actions, masked=masked, history=history)
-    masks = {MASKS: example_masks(actions.choices)} if masked else {}
-    inputs = examples(policy._observations, state_size(network, history)) | masks
+    program = Program(policy._policy, policy._stages, masked=masked)
+    inputs = program.examples()
     data = form.make(program, inputs)
     found = form.run(data, program, inputs)
-    assert not list(differences(network, actions, inputs, found, history))
-    assert list(differences(network, actions, inputs, found | {"new_state": inputs["state"]}, history))
+    assert not list(program.differences(inputs, found))
+    assert list(program.differences(inputs, found | {"new_state": inputs["state"]}))
     play, state, kept = player(suffix, data), 0 * inputs["state"][:2], None
-    masks = {name: values[:2] for name, values in masks.items()}
+    masks = {MASKS: inputs[MASKS][:2]} if masked else {}
     for step in range(12):
         batch, starts = [seen.sample(), seen.sample()], [step == 6, False]
         state[starts] = 0
-        rows = np.stack([policy._observations.encode(one) for one in batch])
+        rows = np.stack([policy._stages.measured.encode(one) for one in batch])
         taken, state = play({"observations": rows, "state": state} | masks)
         expected, kept = policy.predict(batch, kept, starts, action_masks=masks.get(MASKS))
         np.testing.assert_allclose(taken, expected, atol=1e-3)

@@ -14,16 +14,12 @@ from test_history_exports import player
 from gala_mpi.commands.export.c_source import write_sources
 from gala_mpi.commands.export.controller import Controller
 from gala_mpi.commands.export.formats import FORMATS
-from gala_mpi.commands.export.limited import LimitedProgram
-from gala_mpi.commands.export.program import examples
+from gala_mpi.commands.export.program import Program
 from gala_mpi.commands.export.sampled import write_fmu
 from gala_mpi.config import TrainConfig, settings
 from gala_mpi.config.algorithms import spec_for
-from gala_mpi.envs.history import History
-from gala_mpi.envs.policy_view import policy_spaces
-from gala_mpi.envs.rate_limit import RateLimit
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.inference.controller_state import BaseControl
+from gala_mpi.envs.stages import Stages
 from gala_mpi.inference.policy import make_again
 from gala_mpi.inference.trained import TrainedPolicy
 
@@ -50,9 +46,9 @@ class Limited:
         seen, taken, given = CASES[case]
         self.config = config = settings.build(TrainConfig, {"hidden": (9,), "core_size": 5, **given})
         self.spaces = spaces = Observations.of(seen), Actions.of(taken, scaled=True)
-        self.limit = limit = RateLimit(config.environment, *spaces)
-        self.history = History.of(config.environment, limit.observations, limit.actions)
-        shown = policy_spaces(config.environment, *spaces)
+        self.stages = stages = Stages(config.environment, *spaces)
+        self.limit = stages.limit
+        shown = stages.observations, stages.actions
         drawn = spec_for(config.learner.algorithm).make_actor(config, *shown, torch.Generator())
         generator = np.random.default_rng(0)
         tensors = {name: generator.standard_normal(one.shape, "f") for name, one in drawn.named_parameters()}
@@ -62,16 +58,14 @@ class Limited:
                 values[:, spaces[0].shape[0] :] *= 1e-6 if case == "doubles" else 1e-3
         learned = SimpleNamespace(name="", update=1, tensors=tensors)
         self.policy = make_again(config, *spaces, learned)
-        control = BaseControl(config.environment, *spaces) if limit.corrects else None
-        parts = {"control": control, "history": self.history, "limit": limit}
-        trained = TrainedPolicy(self.policy, *spaces, ("", learned), masked=False, seed=0, **parts)
+        trained = TrainedPolicy(self.policy, stages, ("", learned), masked=False, seed=0)
         seen.seed(0)
         self.rows, self.expected, state = [], [], None
         for observation in (seen.sample() for _ in range(STEPS)):
             action, state = trained.predict(observation, state)
             self.expected.append(action.ravel())
             self.rows.append(
-                np.append(spaces[0].encode(observation), jumpy(observation) if control else np.float32([]))
+                np.append(spaces[0].encode(observation), jumpy(observation) if stages.correction else np.float32([]))
             )
         self.check(self.expected)
 
@@ -90,38 +84,42 @@ class Limited:
 @pytest.mark.parametrize("case", CASES)
 def test_c(case, flags, tmp_path):
     one = Limited(case)
-    write_sources(tmp_path / "p.c", "Jet", one.config, one.policy, one.limit.inputs, one.spaces[1], None, one.limit)
+    write_sources(tmp_path / "p.c", "Jet", one.config, one.policy, one.stages)
     # Linked with fast math, a library would switch denormals off in this process.
     run(tmp_path, "cc", "-std=c99", *flags, *STRICT, "-fPIC", "-c", "p.c")
     run(tmp_path, "cc", "-shared", "p.o", "-lm", "-o", "p.so")
     library = ctypes.CDLL(tmp_path / "p.so")
     assert library.Jet_self_test() == 0
-    state = np.zeros(LimitedProgram(one.policy, one.limit, one.history).state_size, "f")
+    state = np.zeros(Program(one.policy, one.stages).state_size, "f")
     assert f"JET_STATE = {len(state)}," in (tmp_path / "p.h").read_text()
     actions = np.zeros((STEPS, one.spaces[1].count))
     for row, action in zip(np.array(one.rows, float), actions, strict=True):
-        assert library.Jet_act(row.ctypes, action.ctypes, state.ctypes) == 0
+        # Without a base controller, the function does not read the last argument.
+        arguments = row.ctypes, action.ctypes, state.ctypes, row[-2:].ctypes
+        assert library.Jet_act(*arguments) == 0
         # A refused call changes neither the action nor the state.
         row[0] = np.nan
-        assert library.Jet_act(row.ctypes, action.ctypes, state.ctypes) == 1
+        assert library.Jet_act(*arguments) == 1
     one.check(actions)
     state[-1] = np.nan
-    assert library.Jet_act(one.rows[0].astype(float).ctypes, actions.ctypes, state.ctypes) == 1
+    row[0] = 0
+    assert library.Jet_act(*arguments) == 1
 
 
 @pytest.mark.parametrize("suffix", FORMATS)
 @pytest.mark.parametrize("case", CASES)
 def test_onnx_and_torch(case, suffix):
     one, form = Limited(case), FORMATS[suffix]()
-    program = LimitedProgram(one.policy, one.limit, one.history)
-    inputs = examples(one.limit.inputs, program.state_size)
+    program = Program(one.policy, one.stages)
+    inputs = program.examples()
     data = form.make(program, inputs)
     found = form.run(data, program, inputs)
     assert not list(program.differences(inputs, found))
-    assert "exceed" in " ".join(program.differences(inputs, found | {"actions": found["actions"] + 20}))
+    assert "actions by" in " ".join(program.differences(inputs, found | {"actions": found["actions"] + 20}))
     play, state, actions = player(suffix, data), 0 * inputs["state"][:1], []
     for row in one.rows:
-        taken, state = play({"observations": row[None], "state": state})
+        base = {"base_actions": row[None, -2:]} if one.stages.correction else {}
+        taken, state = play({"observations": row[None, : one.spaces[0].shape[0]], "state": state} | base)
         actions.append(taken.ravel())
     one.check(actions)
 
@@ -131,7 +129,7 @@ def test_fmu(case, version, tmp_path):
     from test_sampled import Imported
 
     one = Limited(case)
-    write_fmu(tmp_path / "c.fmu", Controller.of(one.config, one.policy, *one.spaces, 2.0), version)
+    write_fmu(tmp_path / "c.fmu", Controller.of(one.config, one.policy, one.stages, 2.0), version)
     fmu = Imported(tmp_path / "c.fmu")
     assert fmu.get().tolist() == one.limit.initial.tolist()
     fmu.begin()
@@ -142,6 +140,6 @@ def test_an_fmu_names_its_limits(tmp_path):
     import fmpy
 
     one = Limited("valves")
-    notes = write_fmu(tmp_path / "c.fmu", Controller.of(one.config, one.policy, *one.spaces, 2.0), 2)
+    notes = write_fmu(tmp_path / "c.fmu", Controller.of(one.config, one.policy, one.stages, 2.0), 2)
     for text in ("\n".join(notes), fmpy.read_model_description(str(tmp_path / "c.fmu")).description):
         assert "rate limit" in text and "by at most 7.1, " in text and "by at most 0.3" in text

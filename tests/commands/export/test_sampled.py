@@ -177,7 +177,7 @@ def test_errors_warnings_and_rollback(once, tmp_path, version):
 def controller_of(case, folder):
     policy = exported(folder, *CASES[case])
     config = settings.build(TrainConfig, CASES[case][2])
-    return policy, Controller.of(config, policy._policy, policy._observations, policy._actions, 2.0)
+    return policy, Controller.of(config, policy._policy, policy._stages, 2.0)
 
 
 @pytest.mark.parametrize(("case", "version"), [*zip(CASES, [2, 3] * 6, strict=False), ("lstm", 3), ("parts", 3)])
@@ -192,7 +192,7 @@ def test_each_policy_that_c_can_hold_acts_as_predict_does(tmp_path, case, versio
         observation = seen.sample()
         mask = ((np.arange(7) + step) % 3 > 0).tolist() if "action_masks" in given else None
         expected, state = policy.predict(observation, state, action_masks=mask)
-        row = policy._observations.encode(observation).ravel().tolist()
+        row = policy._stages.measured.encode(observation).ravel().tolist()
         assert one.step([*row, *(mask or [])], 2 * step, 2) == pytest.approx(np.ravel(expected), abs=1e-3)
     for result in (fmpy.simulate_fmu(tmp_path / "c", fmi_type=kind, stop_time=4) for kind in KINDS):
         assert result["time"][-1] == 4
@@ -291,6 +291,22 @@ end Loop;
 """
 
 
+def simulated(folder, blocks, stop_s):
+    """The rows of OpenModelica's results for Loop.mo, which uses these blocks."""
+    loads = " ".join(f'loadFile("{name}.mo");' for name in (*blocks, "Loop"))
+    (folder / "loop.mos").write_text(
+        f'setCompiler("cc"); setCXXCompiler("c++");\n{loads}\n'
+        f'simulate(Loop, stopTime = {stop_s}, tolerance = 1e-9, outputFormat = "csv"); getErrorString();\n'
+    )
+    # Without an index of libraries, omc tries to download one.
+    libraries = folder / ".openmodelica" / "libraries"
+    libraries.mkdir(parents=True)
+    (libraries / "index.json").write_text('{"libs":{},"mirrors":[]}')
+    done = run(folder, "omc", "loop.mos", env=os.environ | {"HOME": str(folder)})
+    assert "finished successfully" in done.stdout, done.stdout
+    return list(csv.DictReader((folder / "Loop_res.csv").read_text().splitlines()))
+
+
 @pytest.mark.parametrize(("flags", "case"), [(BASE, "lstm"), (HISTORY, "choices"), (LIMIT, "lstm")])
 def test_openmodelica_simulates_two_blocks_in_a_closed_loop(once, tmp_path, flags, case):
     if not shutil.which("omc"):
@@ -301,18 +317,7 @@ def test_openmodelica_simulates_two_blocks_in_a_closed_loop(once, tmp_path, flag
     mask = [False, True, True, True, False, True, True]
     masks = ", ".join(f"action_mask_{index} = {str(allowed).lower()}" for index, allowed in enumerate(mask))
     (tmp_path / "Loop.mo").write_text(LOOP.format(masks=masks))
-    (tmp_path / "loop.mos").write_text(
-        'setCompiler("cc"); setCXXCompiler("c++");\n'
-        'loadFile("Controller.mo"); loadFile("Other.mo"); loadFile("Loop.mo");\n'
-        'simulate(Loop, stopTime = 3.05, tolerance = 1e-9, outputFormat = "csv"); getErrorString();\n'
-    )
-    # Without an index of libraries, omc tries to download one.
-    libraries = tmp_path / ".openmodelica" / "libraries"
-    libraries.mkdir(parents=True)
-    (libraries / "index.json").write_text('{"libs":{},"mirrors":[]}')
-    done = run(tmp_path, "omc", "loop.mos", env=os.environ | {"HOME": str(tmp_path)})
-    assert "finished successfully" in done.stdout, done.stdout
-    *_, last = csv.DictReader((tmp_path / "Loop_res.csv").read_text().splitlines())
+    *_, last = simulated(tmp_path, ["Controller", "Other"], 3.05)
     expected = evaluated(trained(once, *flags), base_controller=boilers.proportional)
     assert float(last["total"]) == pytest.approx(expected, 1e-3)
     state = None

@@ -1,4 +1,4 @@
-"""An export says how a task's plant took its actions and gave its signals in training."""
+"""The export of a run that has stored its task, but not its ramp, says that the plant ramped its actions."""
 
 import re
 import shutil
@@ -38,12 +38,9 @@ def export(once, tmp_path):
     return exported
 
 
-def test_ramped_actions_and_observed_means_are_named(export):
-    said, header, module = export(FOAM)
-    for text in said, header, module:
+def test_ramped_actions_are_named(export):
+    for text in export(FOAM):
         assert RAMPED in text and "Hold the action" not in text
-        assert "means over the period" in text and "drag, a*" in text and "lift" not in text
-    assert "a*/b" not in header + module
     assert RAMPED in export(FOAM, "Controller.mo")[0]
 
 

@@ -9,14 +9,14 @@ import platform
 import shlex
 import shutil
 import subprocess
-import tempfile
 import uuid
 import zipfile
-from pathlib import Path
 
 from gala_mpi.commands.export.controller import Controller
+from gala_mpi.commands.export.destination import MARK
 from gala_mpi.commands.export.fmu.description import TIME, build_description, model_description
 from gala_mpi.commands.export.fmu.source import HEADERS, fmu_source
+from gala_mpi.envs.workers.reaper import private_folder
 from gala_mpi.errors import ConfigError, abridged
 from gala_mpi.files import first_line
 from gala_mpi.signals import printable
@@ -49,6 +49,7 @@ def fmu_bytes(controller: Controller, name: str, version: int) -> tuple[bytes, s
         note = f"it has a binary for {folder}; on other platforms the importer must compile its source"
     data = io.BytesIO()
     with zipfile.ZipFile(data, "w") as archive:
+        archive.comment = MARK.encode()
         for path, text in files.items():
             # Without a date, the same policy gives the same file.
             entry = zipfile.ZipInfo(path)
@@ -66,12 +67,18 @@ def _compiled(source: bytes, version: int) -> bytes:
     compiler = os.environ.get("CC") or "cc"
     options = ["-std=c99", "-O2", "-shared", "-fPIC", f"-DFMI{version}_OVERRIDE_FUNCTION_PREFIX", f"-I{HEADERS}"]
     try:
-        with tempfile.TemporaryDirectory(prefix="gala-fmu-") as folder:
-            code, library = Path(folder, "fmu.c"), Path(folder, "fmu.so")
+        with private_folder() as folder:
+            code, library = folder / "fmu.c", folder / "fmu.so"
             code.write_bytes(source)
             command = [*shlex.split(compiler), *options, str(code), "-lm", "-o", str(library)]
             done = subprocess.run(
-                command, stdin=subprocess.DEVNULL, capture_output=True, timeout=COMPILE_TIMEOUT_S, check=False
+                command,
+                # Only the user can read this folder, so the compiler's own temporary files go there too.
+                env=os.environ | {"TMPDIR": str(folder)},
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                timeout=COMPILE_TIMEOUT_S,
+                check=False,
             )
             if not done.returncode:
                 return library.read_bytes()

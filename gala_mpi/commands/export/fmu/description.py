@@ -10,6 +10,9 @@ from gala_mpi.signals import printable
 
 TIME = "time"
 FMI3_TYPES = {"Real": "Float64", "Integer": "Int32", "Boolean": "Boolean"}
+# A master that steps plant and controller side by side applies each action one of its steps late. So the preferred
+# step is a small part of the period.
+STEPS_PER_PERIOD = 100
 
 
 def model_description(controller: Controller, name: str, token: str, version: int) -> bytes:
@@ -17,7 +20,7 @@ def model_description(controller: Controller, name: str, token: str, version: in
     root = Element("fmiModelDescription", fmiVersion=f"{version}.0", modelName=name)
     root.set("guid" if version == 2 else "instantiationToken", token)
     limits = f", with a rate limit: {controller.limits}" if controller.limits else ""
-    root.set("description", f"A trained policy, sampled and held every {controller.period_s!r} s{limits}")
+    root.set("description", f"A trained policy, sampled every {controller.period_s!r} s{limits}")
     root.set("generationTool", f"gala-mpi {__version__}")
     root.set("variableNamingConvention", "flat")
     if version == 2:
@@ -31,7 +34,7 @@ def model_description(controller: Controller, name: str, token: str, version: in
     categories = SubElement(root, "LogCategories")
     for category in ("logStatusWarning", "logStatusError"):
         SubElement(categories, "Category", name=category)
-    SubElement(root, "DefaultExperiment", startTime="0", stepSize=repr(controller.period_s))
+    SubElement(root, "DefaultExperiment", startTime="0", stepSize=repr(controller.period_s / STEPS_PER_PERIOD))
     variables = SubElement(root, "ModelVariables")
     for reference, port in enumerate(ports, 1):
         _add_variable(variables, port, reference, version, is_output=reference > len(controller.inputs))
@@ -66,7 +69,8 @@ def _add_variable(variables: Element, port: Port, reference: int, version: int, 
     variable.set("valueReference", str(reference))
     variable.set("description", port.signal.label)
     variable.set("causality", "output" if is_output else "input")
-    variable.set("variability", "continuous" if port.kind == "Real" and not is_output else "discrete")
+    is_continuous = port.ramps if is_output else port.kind == "Real"
+    variable.set("variability", "continuous" if is_continuous else "discrete")
     if is_output:
         variable.set("initial", "exact")
     typed = SubElement(variable, port.kind) if version == 2 else variable
@@ -83,10 +87,12 @@ def _add_structure(root: Element, controller: Controller, version: int) -> None:
     structure = SubElement(root, "ModelStructure")
     outputs = SubElement(structure, "Outputs") if version == 2 else structure
     first_base = len(controller.measurements) + 1
-    dependencies = " ".join(map(str, range(first_base, first_base + len(controller.base_inputs))))
+    base_inputs = range(first_base, first_base + len(controller.base_inputs))
     tag, key = ("Unknown", "index") if version == 2 else ("Output", "valueReference")
-    for reference, _ in enumerate(controller.outputs, len(controller.inputs) + 1):
-        SubElement(outputs, tag, {key: str(reference), "dependencies": dependencies})
+    for reference, port in enumerate(controller.outputs, len(controller.inputs) + 1):
+        # Only FMI 3 declares the time, on which a ramp depends.
+        dependencies = [0, *base_inputs] if port.ramps and version == 3 else base_inputs
+        SubElement(outputs, tag, {key: str(reference), "dependencies": " ".join(map(str, dependencies))})
 
 
 def _unit(port: Port) -> str:

@@ -8,14 +8,17 @@ from pathlib import Path
 
 import numpy as np
 
-from gala_mpi.commands.export.c_source import MARK, array_definition, filled
+from gala_mpi.commands.export.c_source import array_definition, filled
 from gala_mpi.commands.export.controller import Controller
+from gala_mpi.commands.export.destination import MARK
 
 HEADERS = Path(__file__).with_name("headers")
 LOGGERS = {2: "fmi2CallbackLogger", 3: "fmi3LogMessageCallback"}
 FUNCTION_TYPE = re.compile(r"typedef (fmi\d\w+) +(fmi\d\w+)TYPE *\((.*?)\);", re.DOTALL)
 # Functions that have nothing to do, since there are no continuous states and no messages to switch off.
 IDLE = re.compile(r"SetDebugLogging|Enter(Event|ContinuousTime)Mode|ContinuousState|2GetDerivatives|GetEventIndicators")
+# FMI 2.0.5, 4.2.3: a status that is not available is discarded, which is no error.
+STATUS_QUERY = re.compile(r"fmi2Get\w*Status")
 # The argument of a getter or setter that counts its variables.
 COUNT = re.compile(r"\b(nvr|nValueReferences)\b")
 # Of a name in a message, whose buffer is fixed.
@@ -39,6 +42,7 @@ def fmu_source(controller: Controller, name: str, token: str, version: int) -> s
         controller.source,
         f"typedef {LOGGERS[version]} Logger;",
         array_definition("first_outputs", np.array([port.start for port in controller.outputs], float)),
+        array_definition("is_integer_output", np.array([port.kind == "Integer" for port in controller.outputs], int)),
         filled("instance.c", fields) + functions,
         "/* The standard wants all of its functions to be there. */",
         *_other_functions(functions, version),
@@ -65,6 +69,8 @@ def _other_functions(written: str, version: int) -> Iterator[str]:
             answer = "NULL"
         elif IDLE.search(function):
             answer = "STATUS_OK"
+        elif STATUS_QUERY.fullmatch(function):
+            answer = "fmi2Discard"
         elif count := COUNT.search(listed):
             # Importers may ask for no variables of each type.
             answer = f"{count[0]} ? {answer} : STATUS_OK"
