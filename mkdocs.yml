@@ -25,7 +25,8 @@ nav:
       - "Tutorial: a Modelica plant": water-heater.md
       - "Tutorial: a Fortran solver": film.md
       - "Tutorial: a Python environment": own-task.md
-      - Task files and FMUs: task-files.md
+      - Task files: task-files.md
+      - FMUs: fmu.md
       - OpenFOAM cases: openfoam.md
       - Solvers in C and Fortran: solvers.md
       - Gymnasium environments: environments.md
@@ -43,7 +44,8 @@ nav:
       - From stable-baselines3 or CleanRL: from-sb3.md
   - Judge and deploy:
       - Monitoring and analysis: analysis.md
-      - Evaluation and export: using-a-policy.md
+      - Evaluation: using-a-policy.md
+      - Export: export.md
       - Trusting a controller: trust.md
   - Run on a cluster:
       - Clusters: clusters.md

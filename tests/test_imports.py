@@ -29,6 +29,7 @@ GROUND = {
     "text_files",
     "units",
     "user_code",
+    "warning_log",
 }
 TOP = {"__main__"}
 # What each package may import, beside the ground and itself; a module stands for itself alone.

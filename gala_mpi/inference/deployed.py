@@ -95,24 +95,3 @@ class _BaselineController(Baseline):
     def forget(self, rows: Bools) -> None:
         self._baseline.forget(rows)
         self._states[rows] = 0
-
-
-def deployed(
-    config: EnvironmentConfig, policy: Policy, simulators: Simulators, *, greedy: bool, checked: bool = False
-) -> Policy | Baseline:
-    """The policy's controller, or the policy itself if it has no stages."""
-    if Stages(config, simulators.observations, simulators.actions).is_empty:
-        return policy
-    return make_controller(config, policy, simulators, greedy=greedy)
-
-
-def under_limit(config: EnvironmentConfig, baseline: Baseline, simulators: Simulators) -> Baseline:
-    """The baseline's controller."""
-    return make_controller(config, baseline, simulators)
-
-
-def in_own_units(
-    config: EnvironmentConfig, player: Policy | Baseline, simulators: Simulators, *, greedy: bool
-) -> Baseline:
-    """The controller of what `deployed` has given."""
-    return player if isinstance(player, Baseline) else make_controller(config, player, simulators, greedy=greedy)

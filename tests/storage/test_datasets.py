@@ -140,7 +140,7 @@ def test_another_environment_is_named(converted, tmp_path, caplog):
     load(source, spaces, ALL, settings("grid=[1, 2]", "comfort=26.0", max_episode_steps=9, workers=1))
     assert not caplog.messages
     others = {
-        "comfort is 26 there, but not given here": settings("grid=(1,2)"),
+        "comfort is given only there": settings("grid=(1,2)"),
         "--env is": settings(env="other:Sampled"),
         "--wrapper is": settings("comfort=26", "grid=(1,2)", wrapper=("shaping:Bonus",)),
     }
@@ -152,8 +152,9 @@ def test_another_environment_is_named(converted, tmp_path, caplog):
 
 def test_a_run_compares_its_own_environment(tmp_path, caplog):
     spaces = recorded(tmp_path, settings("comfort=26"))
-    load_prior(TrainConfig(environment=settings(), run=RunConfig(replay_from=(str(tmp_path),))), spaces, ALL)
-    assert "comfort is 26 there" in caplog.text
+    run = RunConfig(replay_from=(str(tmp_path),))
+    load_prior(TrainConfig(environment=settings("comfort=27"), run=run), spaces, ALL)
+    assert "comfort differs" in caplog.text
 
 
 def test_the_env_spec_of_a_foreign_dataset_is_compared(tmp_path, caplog):
@@ -163,7 +164,7 @@ def test_the_env_spec_of_a_foreign_dataset_is_compared(tmp_path, caplog):
         load(tmp_path, spaces, ALL, settings("g=3", env=env))
     assert not caplog.messages
     load(tmp_path, spaces, ALL, settings(env="Pendulum-v1"))
-    assert "g is 3.0 there" in caplog.text
+    assert "g is given only there" in caplog.text
 
 
 @pytest.mark.parametrize("lengths", [(5, 30_000), (30_000, 5), (10,) * 25, (512,) * 20])
@@ -227,16 +228,16 @@ def test_an_episode_that_may_continue_after_a_resume_gets_no_made_up_windows(tmp
 
 
 def test_minari_recovers_the_environment_and_combines_datasets(tmp_path, root, caplog):
-    spaces = recorded(tmp_path, settings("g=3.0", env="Pendulum-v1", max_episode_steps=4))
+    spaces = recorded(tmp_path, settings(env="Pendulum-v1", max_episode_steps=4))
     write_dataset(tmp_path, root / "ours-v0")
     ours = minari.load_dataset("ours-v0")
     env = ours.recover_environment()
-    assert env.unwrapped.g == 3 and env.spec.max_episode_steps == 4 and not caplog.messages
+    assert env.spec.id == "Pendulum-v1" and env.spec.max_episode_steps == 4 and not caplog.messages
     (about,) = ours.storage.get_episode_metadata([0])
     assert about["rewards_sum"] == pytest.approx(load(tmp_path, spaces, ALL)[0]["reward"][:4].sum())
     one = episode(2, observations=np.zeros((3, 3), "f"))
     with pytest.warns(UserWarning):
-        theirs = minari.create_dataset_from_buffers("theirs-v0", [one], gymnasium.make("Pendulum-v1", g=3.0))
+        theirs = minari.create_dataset_from_buffers("theirs-v0", [one], gymnasium.make("Pendulum-v1"))
     assert minari.combine_datasets([ours, theirs], "both-v0").total_steps == 8
 
 
@@ -247,8 +248,8 @@ def test_minari_recovers_the_environment_and_combines_datasets(tmp_path, root, c
         ("entry_point", [settings(env="Sampled-v0")]),
         ("--wrapper", [settings(env="Pendulum-v1", wrapper=("gymnasium.wrappers:NormalizeReward",))]),
         ("--base-controller", [settings(env="Pendulum-v1", base_controller=f"{__name__}:idle")]),
-        ("differ by simulator", [settings("g={index+5}", env="Pendulum-v1")]),
-        ("g is 3 there", [settings("g=3", env="Pendulum-v1"), settings(env="Pendulum-v1")]),
+        ("values of --env-kwargs", [settings("g=3", env="Pendulum-v1")]),
+        ("g is given only there", [settings("g=3", env="Pendulum-v1"), settings(env="Pendulum-v1")]),
     ],
 )
 def test_no_env_spec_names_another_environment(cause, segments, tmp_path, root, caplog, monkeypatch):

@@ -61,7 +61,7 @@ def _isolated(source: str) -> tuple[str, str]:
     prefix = f"gala_{hashlib.sha256(source.encode()).hexdigest()[:12]}"
     defined = re.findall(r"^(?:static [\w ]+?|typedef \w+|#define) (\w+)\b(?=[(\[;]| \S+$)", source, re.MULTILINE)
     names = re.compile(rf"\b(?:{'|'.join(defined)})\b")
-    source = re.sub(r"/\*.*?\*/\n?", "", source, flags=re.DOTALL)
+    source = re.sub(r" */\*.*?\*/\n?", "", source, flags=re.DOTALL)
     source = names.sub(lambda name: f"{prefix}_{name[0].removeprefix(f'{PREFIX}_')}", source)
     return prefix, f"#ifndef {prefix}_INCLUDED\n#define {prefix}_INCLUDED\n{source}#endif\n"
 

@@ -167,6 +167,8 @@ def test_what_is_refused(tmp_path):
 
 def test_a_solver_runs_alone(mpich, once, tmp_path):
     options = (
+        "--algorithm",
+        "ppo",
         "--total-steps",
         "256",
         "--simulators",

@@ -282,8 +282,9 @@ def test_the_modelica_block_applies_them_too(runs, tmp_path):
 
 
 def test_baselines_have_the_same_actuators(runs):
+    rigs.EPISODES.clear()
     gala_mpi.evaluate(load(runs / "moves"), Rig(), episodes=1, baseline=[[100, 4.6]])
-    valve, pumps = rigs.EPISODES[-1].T
+    valve, pumps = max(rigs.EPISODES, key=np.sum).T
     assert valve[:3] == pytest.approx([35, 50, 65]) and pumps[:5].tolist() == [3, 4, 4, 5, 5]
 
 
