@@ -185,7 +185,7 @@ def test_a_hand_written_preset_has_the_current_defaults_unless_it_names_format_1
 @of_format_1
 def test_a_requeued_job_repeats_its_preset_and_keeps_the_old_behaviour(run):
     (run / "config.2.toml").write_text(as_toml(saved_config(run)))
-    options = TASKS[run.parent.name]
+    options = TASKS[run.parent.name].replace("--learning-rate-scaling sqrt", "")
     now, before = parse(["--resume", str(run), *options.split(), *SMALL.split()]), saved_config(run)
     assert (now.environment, now.policy) == (before.environment, before.policy)
     assert now.learner == before.learner
