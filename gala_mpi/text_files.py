@@ -23,11 +23,6 @@ def read_text(path: Path, largest_bytes: int) -> str:
     return _decode(read_file(path.resolve(), largest_bytes))
 
 
-def read_lines(path: Path, largest_bytes: int) -> list[str]:
-    """Read the lines of such a file, without their ends."""
-    return read_text(path, largest_bytes).split("\n")[:-1]
-
-
 def excerpt(text: str, length: int = 80) -> str:
     """The start of a user's text, for a one-line message."""
     return text if len(text) <= length else f"{text[:length]}..."

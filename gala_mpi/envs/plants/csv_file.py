@@ -29,7 +29,6 @@ ROW = re.compile(r"\d\d|^\W*\d|(?<![\w^-])[02-9]")
 # A spreadsheet's errors, such as #N/A and #DIV/0!, are missing values.
 COMMENT = re.compile(r"#(?!N/A|NV\b|[A-Z/0]+[!?]|#+[,;\t])")
 GROUPED = re.compile(r"[-+]?[1-9][0-9]{0,2}(?:[,' \u00a0\u202f\u2019][0-9]{3})+(?:\.[0-9]*)?")
-SWAP_MARKS = str.maketrans(".,", ",.")
 
 
 @dataclass(eq=False)
@@ -47,8 +46,9 @@ class CsvFile:
     def __init__(self, path: Path, wanted: Collection[str], decimal: str | None) -> None:
         lines = read_text(path, LARGEST_BYTES).split("\n")
         start, delimiter, header = _find_header(lines, wanted)
-        lines = [line.strip(" ").rstrip(f"{delimiter} ") for line in lines]
-        rows = [at for at in range(start + 1, len(lines)) if lines[at] and not COMMENT.match(lines[at])]
+        padding = f"{delimiter} "
+        lines = [line.lstrip(" ").rstrip(padding) for line in lines]
+        rows = [at for at, line in enumerate(lines) if at > start and line and not COMMENT.match(line)]
         rows = list(itertools.dropwhile(lambda at: not ROW.search(lines[at]), rows))
         # Notes and totals follow the last row.
         while rows and re.match('"?[A-Za-z]', lines[rows[-1]]) and not re.match('"?[A-Za-z]', lines[rows[0]]):
@@ -62,7 +62,7 @@ class CsvFile:
             body[at] = lines[at]
         try:
             options = {"dtype": object, "na_filter": False, "skipinitialspace": True, "header": None}
-            table = pd.read_csv(io.StringIO("\n".join(body)), sep=delimiter, **options)[1:]
+            table = pd.read_csv(io.BytesIO("\n".join(body).encode()), sep=delimiter, **options)[1:]
         except pd.errors.ParserError as error:
             raise ValueError(f"{str(error).partition('C error: ')[2]}; check the separators and quotes") from error
         self.lines = [at + 1 for at in rows[: len(table)]]
@@ -109,18 +109,18 @@ def _complete_readings(column: Column, marks: str) -> dict[str, list[float]]:
 
 def _read(column: Column, decimal: str) -> list[float]:
     """Return the numbers up to the first cell that is none."""
-    return list(itertools.takewhile(math.isfinite, (_number(cell, decimal) for cell in column.cells)))
+    text = "\0".join(column.cells).replace("\u2212", "-")
+    if decimal == ",":
+        text = text.translate(str.maketrans(".,", ",."))
+    return list(itertools.takewhile(math.isfinite, map(_number, text.split("\0"))))
 
 
-def _number(cell: str, decimal: str) -> float:
+def _number(cell: str) -> float:
     # pandas drops a thousands separator wherever it stands, and would read 1,5 as 15.
-    text = cell.translate(SWAP_MARKS) if decimal == "," else cell
     try:
-        return float(text)
+        return float(cell)
     except ValueError:
-        text = text.strip().lower()
-    if "\u2212" in text:
-        return _number(text.replace("\u2212", "-"), ".")
+        text = cell.strip().lower()
     if GROUPED.fullmatch(text):
         return float(re.sub("[^-0-9.]", "", text))
     return {"true": 1.0, "false": 0.0}.get(text, math.nan)

@@ -61,9 +61,11 @@ class Series:
             is_newest_first = times.dates is not None and np.mean(np.diff(times.seconds) < 0) > 0.5
             order = slice(None, None, -1 if is_newest_first else 1)
             used = [name for name in self.units if name in wanted]
-            self.columns = {name: array("d", file.numbers(file.column(name))[order]) for name in used}
+            self.columns: dict[str, array[float]] = {
+                name: array("d", file.numbers(file.column(name))[order]) for name in used
+            }
             self.lines = array("l", file.lines[order])
-            self._times = array("d", times.seconds[order].tobytes())
+            self._times: array[float] = array("d", times.seconds[order].tobytes())
             self._dates = None if times.dates is None else times.dates[order].astype("datetime64[us]")
             self._steps_s = np.diff(self._times)
             forward_s = np.sort(self._steps_s[self._steps_s > 0])

@@ -13,6 +13,7 @@ import pandas as pd
 from gala_mpi.envs.plants.csv_file import TIME_NAME, TIME_UNITS, Column, CsvFile
 from gala_mpi.text_files import excerpt
 
+NUMBER = re.compile(r"[-+]?[\d., ]*([eE][-+]?\d+)?")
 MONTH = "(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
 COMPACT_DATE = r"(?:19|20)\d\d(?:0[1-9]|1[0-2])[0-3]\d(?=(?:\d\d){0,3}(?![\d.,]))"
 DATE = rf"(?:\d{{1,4}}|{MONTH})[-/. ](?:\d\d?|{MONTH})(?:[-/.]|,? )\d{{1,4}}(?![\d.])|\d{{4}}-\d\d\b|{COMPACT_DATE}"
@@ -39,28 +40,27 @@ class Times:
 
 def read_times(file: CsvFile, names: list[str], time_format: str, zone: str) -> Times:
     """Read the times by the keys `time`, `time_format` and `time_zone` of [series], each of which may be empty."""
-    if time_format not in ("", *TIME_UNITS, *ORDERS) and "%" not in time_format:
+    directives = re.findall("%.", time_format)
+    if time_format not in ("", *TIME_UNITS, *ORDERS) and not 0 < len(directives) == len(set(directives)):
         raise ValueError(f"time_format must be a unit such as h, {', '.join(ORDERS)}, or a pattern such as %Y-%m-%d")
     columns = [file.column(name) for name in names] or _find_columns(file.columns)
     first = columns[0]
     named = TIME_NAME.fullmatch(first.name)
     unit = (first.unit or (named and named[1]) or first.name).lower()
     unit = time_format if time_format in TIME_UNITS else unit
-    is_number = re.fullmatch(r"[-+]?[\d., ]*([eE][-+]?\d+)?", first.cells[0]) and (
-        unit in TIME_UNITS or not _date(first)
-    )
-    if is_number and len(columns) == 1 and "%" not in time_format:
+    is_number = NUMBER.fullmatch(first.cells[0]) and (unit in TIME_UNITS or not _date(first))
+    if is_number and len(columns) == 1 and not directives:
         return _read_numbers(file, first, unit, is_chosen=bool(names))
     # Year, month and day may each have a column, and so may hour, minute and second.
     split = 3 if is_number else 1
     texts = first.cells
     if len(columns) > 1:
-        rows = zip(*(map(str.strip, column.cells) for column in columns), strict=True)
+        rows = zip(*([cell.strip().removesuffix(".0") for cell in one.cells] for one in columns), strict=True)
         joined = (f"{'-'.join(row[:split])} {':'.join(row[split:])}" for row in rows)
-        texts = list(map(" ".join, rows) if "%" in time_format else joined)
-    if "%" in time_format:
+        texts = list(map(" ".join, rows) if directives else joined)
+    if directives:
         dates = pd.to_datetime(texts, format=time_format, errors="coerce", utc=True).tz_localize(None)
-        offsets = pd.Timedelta(0) if "%z" in time_format else None
+        offsets = pd.Timedelta(0) if "%z" in directives else None
     else:
         dates, offsets = _read_stamps(texts, time_format if time_format in ORDERS else "")
     moments = dates if offsets is None else dates - offsets
@@ -71,7 +71,7 @@ def read_times(file: CsvFile, names: list[str], time_format: str, zone: str) -> 
         remedy = f"it does not exist in {zone}" if not dates.hasnans else 'set time_format, such as "%Y-%m-%d %H:%M"'
         raise ValueError(f"line {file.lines[row]}: cannot read the time {excerpt(texts[row])!r}; {remedy}")
     seconds = (moments - moments.min()).to_numpy("timedelta64[us]").astype(np.int64) / 1e6
-    is_dated = "%" in time_format or not _is_clock(first)
+    is_dated = bool(directives) or not _is_clock(first)
     return Times(columns, seconds, dates.to_numpy() if is_dated else None, bool(zone) or offsets is not None)
 
 
@@ -112,8 +112,10 @@ def _read_numbers(file: CsvFile, column: Column, unit: str, *, is_chosen: bool) 
     # So large a number counts from 1970, and only one unit makes it a date between 1973 and 5138.
     since_1970 = [one for one in ("s", "ms", "us", "ns") if 1e8 <= numbers[0] * TIME_UNITS[one] < 1e11]
     if unit not in TIME_UNITS:
-        has_unit = column.unit.lower() not in ("", "utc")
-        if has_unit or not (since_1970 or is_chosen or column.name.lower() in ("t", "time")):
+        # A spreadsheet counts days from 1900.
+        may_be_days = 40_000 < numbers.min() <= numbers.max() < min(50_000, numbers.min() + len(numbers))
+        is_seconds = (is_chosen or column.name.lower() in ("t", "time")) and not may_be_days
+        if column.unit.lower() not in ("", "utc") or not (since_1970 or is_seconds):
             raise ValueError(f'the unit of {column.name} is unknown; set time_format = "ms", "s", "min", "h" or "d"')
         unit = since_1970[0] if since_1970 else "s"
     seconds = numbers * TIME_UNITS[unit]
@@ -122,9 +124,9 @@ def _read_numbers(file: CsvFile, column: Column, unit: str, *, is_chosen: bool) 
 
 def _read_stamps(texts: list[str], order: str) -> tuple[Any, Any]:
     """Return the dates with their clocks, and any offsets from UTC. Each distinct day and clock is parsed once."""
-    stamps = np.array(STAMP.findall("\n".join(text.replace("\n", " ") for text in texts)), object)
-    day_of_row, days = pd.factorize(stamps[:, 0])
-    clock_of_row, clocks = pd.factorize(stamps[:, 1])
+    pieces = np.array(STAMP.split("\0".join(texts).replace("\n", " ").replace("\0", "\n")), object)
+    day_of_row, days = pd.factorize(pieces[1::3])
+    clock_of_row, clocks = pd.factorize(pieces[2::3])
     clock = pd.Series(clocks, dtype=object).str.extract(CLOCK)
     parts = clock[["hour", "minute", "second", "zone_hour", "zone_minute"]].replace(",", ".", regex=True)
     hour, minute, second, zone_hour, zone_minute = parts.astype(float).fillna(0).to_numpy().T

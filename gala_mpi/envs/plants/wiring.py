@@ -34,7 +34,7 @@ UNIT_SPELLINGS = {
     **dict.fromkeys(("f", "fahrenheit", "degreef", "degreesf"), "degf"),
     **dict.fromkeys(("degree", "degrees"), "deg"),
     **dict.fromkeys(("kelvin", "degk"), "k"),
-    **{"sec": "s", "hr": "h", "percent": "%", "watt": "w", "rev/min": "rpm", "-": "1"},
+    **{"sec": "s", "hr": "h", "percent": "%", "watt": "w", "rev/min": "rpm"},
 }
 
 
@@ -95,6 +95,7 @@ class Task:
                     "appears in a formula; rename them in the header"
                 )
             with file.series.reading():
+                self._check_column_names()
                 for name in self.driven:
                     _check_column(file.series, name, self.variables[name])
         self._check_series_length()
@@ -192,13 +193,11 @@ class Task:
 
     def warnings(self) -> Iterator[str]:
         """What is allowed, but probably not meant."""
-        given = {self.variables[name].alias_of or name for name in self._set_names}
-        for name, variable in self.variables.items():
-            if variable.role == "input" and variable.type != "text" and not variable.alias_of and name not in given:
-                yield (
-                    f"the input {name} stays at {variable.start:g}; list it in [actions] or [parameters], or give the "
-                    "series a column of that name"
-                )
+        for name in self._unset_inputs:
+            yield (
+                f"the input {name} stays at {self.variables[name].start:g}; list it in [actions] or [parameters], or "
+                "give the series a column of that name"
+            )
 
     @functools.cached_property
     def digests(self) -> dict[str, str]:
@@ -230,6 +229,15 @@ class Task:
     def _set_names(self) -> list[str]:
         """The variables of the plant that the task sets."""
         return [*self.file.actions, *self.file.parameters, *self.file.random, *self.driven]
+
+    @property
+    def _unset_inputs(self) -> list[str]:
+        given = {self.variables[name].alias_of or name for name in self._set_names}
+        return [
+            name
+            for name, variable in self.variables.items()
+            if variable.role == "input" and variable.type != "text" and not variable.alias_of and name not in given
+        ]
 
     def _role(self, name: str) -> str | None:
         return self.variables[name].role if name in self.variables else None
@@ -277,6 +285,13 @@ class Task:
             if (first := set_as.setdefault(self.variables[name].alias_of or name, name)) != name:
                 raise ValueError(f"{first} and {name} are two names of one variable of the plant; set only one")
 
+    def _check_column_names(self) -> None:
+        """Refuse an unused column that only its case keeps from driving an input."""
+        unset = {name.lower(): name for name in self._unset_inputs}
+        for name in self._columns.keys() - {*self.driven, *(one.name for one in self.from_series)}:
+            if meant := unset.get(name.lower()):
+                raise ValueError(f"the column {name} drives nothing; rename it {meant}, or set {meant} in [parameters]")
+
     def _checked_references(self) -> Iterator[Reference]:
         file = self.file
         numeric = [name for name, variable in self.variables.items() if variable.type != "text"]
@@ -308,7 +323,7 @@ class Task:
 def _check_column(series: Series, name: str, variable: Variable) -> None:
     """Refuse a column whose unit or values the input that it drives cannot take."""
     unit = series.units[name]
-    if unit and variable.unit and _plain_unit(unit) != _plain_unit(variable.unit):
+    if unit not in ("", "-") and variable.unit and _plain_unit(unit) != _plain_unit(variable.unit):
         raise ValueError(
             f"the column {name} is in {excerpt(unit)}, but the plant takes {variable.unit}; convert its values if "
             f"those differ, and name it {name} [{variable.unit}]"
