@@ -105,6 +105,10 @@ class Formula:
         """The signals that it uses, each once, from left to right."""
         return list(dict.fromkeys(_references(self.tree)))
 
+    def renamed(self, names: Mapping[str, str]) -> Formula:
+        """Return the formula with other signals in place of these. Its text stays."""
+        return Formula(self.text, _renamed(self.tree, names))
+
     def evaluator(self, positions: Mapping[Reference, int]) -> Evaluator:
         """A function of a list of values, in which each reference has its position.
 
@@ -132,6 +136,14 @@ def _references(node: Node) -> Iterator[Reference]:
     elif isinstance(node, Operation):
         for argument in node.arguments:
             yield from _references(argument)
+
+
+def _renamed(node: Node, names: Mapping[str, str]) -> Node:
+    if isinstance(node, Reference):
+        return Reference(names.get(node.name, node.name), node.shift_s)
+    if isinstance(node, Operation):
+        return Operation(node.name, tuple(_renamed(argument, names) for argument in node.arguments))
+    return node
 
 
 def _evaluator(node: Node, positions: Mapping[Reference, int]) -> Evaluator:

@@ -1,7 +1,7 @@
 """The part of a task's reward that follows from what a policy sees and does, for a learner that imagines steps. Local.
 
 Observations and the reward are computed from the same values, those at a period's end. So a signal in the reward is the
-next observation's, however the plant has averaged it.
+next observation's.
 """
 
 from __future__ import annotations
@@ -44,6 +44,9 @@ class _Translation:
         """Say what would make the whole formula known."""
         if not self._missing:
             return "a comparison has no gradient, so write it with min, max or clip"
+        missing = {reference.name for reference in self._missing}
+        if averaged := [name for name, mean in self._task.file.model.means.items() if mean in missing]:
+            return f"it must do without {excerpt(', '.join(averaged), 200)}, whose means over a period are not observed"
         return f"add {excerpt(', '.join(dict.fromkeys(map(str, self._missing))), 200)} to observe"
 
     def of(self, node: Node) -> tuple[Term | None, bool]:

@@ -100,6 +100,7 @@ def read_task_file(path: Path, condition: Condition | None = None) -> TaskFile:
         conditions=conditions,
         max_rates={name: _max_rate(name, value, actions) for name, value in top.named("max_rates").items()},
     )
+    file = _with_means(file)
     if "series" not in top:
         return file
     wanted = {name for name, variable in file.model.variables.items() if variable.role == "input"}
@@ -112,10 +113,19 @@ def read_sampling(text: str) -> tuple[bool, list[str]]:
 
     It opens none of the files that the `text` names.
     """
-    top = _top_table(text, Path())
-    kind, section = _plant_section(top)
-    observed = {one.name for formula in _observed(top) for one in formula.references}
-    return kind.ramps_inputs, [name for name in kind.averaged_outputs(section) if name in observed]
+    kind, _ = _plant_section(_top_table(text, Path()))
+    return kind.ramps_inputs, []
+
+
+def _with_means(file: TaskFile) -> TaskFile:
+    """Let the formulas that judge a period read its means. A policy observes its end, as it does once exported."""
+    means = file.model.means
+    return replace(
+        file,
+        reward=file.reward.renamed(means),
+        fail_when=file.fail_when and file.fail_when.renamed(means),
+        end_when=file.end_when and file.end_when.renamed(means),
+    )
 
 
 def _parse(text: str) -> dict[str, Any]:
