@@ -298,6 +298,7 @@ DESCRIBES = {
     "cylinder.md": ("gala_mpi/envs/plants/**/*.py",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
     "edge-cases.md": ("gala_mpi/learning/algorithms/off_policy/*.py", "gala_mpi/learning/algorithms/sac/*.py"),
+    "fmu.md": ("gala_mpi/envs/plants/**/*.py",),
     "formats.md": (
         "gala_mpi/commands/export/*.py",
         "gala_mpi/learning/algorithms/ppo/interleaved.py",

@@ -246,13 +246,18 @@ class TaskFileKind(Kind):
         changed = self._changed_parts(run, trained)
         if not changed and (before := stored_conditions(run)) and before.keys() != {one.name for one in trained}:
             changed = f"the conditions of training ({', '.join(before)})"
-        for task in self._tasks_in(trained).values():
-            limits = task.file.model.step_limits
-            if not changed and limits and limits.fixed and _stored_substeps(run, task) not in (None, limits.fixed):
-                changed = "the solver step"
+        steps = [
+            (limits, _stored_substeps(run, task))
+            for task in self._tasks_in(trained).values()
+            if (limits := task.file.model.step_limits)
+        ]
+        if not changed and any(limits.fixed and stored not in (None, limits.fixed) for limits, stored in steps):
+            changed = "the solver step"
         if changed:
             remedy = f"undo that, or start a new run from its policy with --init-from {shlex.quote(str(run))}"
             raise ConfigError.because("resume", f"{changed} changed since the run began; {remedy}")
+        if any(stored is None for _, stored in steps):
+            return ["the run has stored no solver step: if it had another one, earlier returns are not comparable"]
         return []
 
     def warn_of_changes(self, run: Path, trained: EnvironmentConfig) -> None:

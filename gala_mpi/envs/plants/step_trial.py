@@ -23,11 +23,12 @@ from gala_mpi.user_code import SimulatorError
 PERIODS = 40
 PERIODS_PER_EPISODE = 20
 MOST_EPISODES = 8
-# The episodes' random actions cover these shares of their ranges in turn.
-ACTION_SPREADS = (0.5, 1.0)
+# The episodes' random actions cover these shares of their ranges in turn, around the initial actions. The small ones
+# are reached if the plant fails early under the others.
+ACTION_SPREADS = (0.5, 1.0, 0.1, 0.01)
 MOST_SUBSTEPS = 2**15
-# The share of its range by which a signal may change with a quarter of the step. Euler's error is then 1 %.
-TOLERANCE = 0.0075
+# The share of its range by which a signal may change with a quarter of the step. Euler's error is 4/3 of that.
+TOLERANCE = 0.005
 # A step that the task names is its author's balance of speed and accuracy, so only a larger error overrules it.
 NAMED_STEP_TOLERANCE = 0.05
 # The largest difference between two noisy runs seldom exceeds this multiple of that between two others.
@@ -216,12 +217,17 @@ class _Trial:
 def _play_episode(env: PlantEnv, seed: int) -> Iterator[list[float]]:
     """Take random actions, and yield the observation and reward of each period until the episode fails or ends."""
     generator = np.random.default_rng(seed)
-    low, high = np.array(list(env.task.file.actions.values())).T
+    file = env.task.file
+    low, high = np.array(list(file.actions.values())).T
+    largest_changes = np.array([file.max_rates.get(name, np.inf) for name in file.actions]) * file.timing.period_s
+    initial = np.array([env.task.initial_action(name) for name in file.actions])
+    action = initial
     spread = ACTION_SPREADS[seed % len(ACTION_SPREADS)]
     env.reset(seed=seed)
     for _ in range(PERIODS_PER_EPISODE):
-        shares = 0.5 + spread * generator.uniform(-0.5, 0.5, len(low))
-        observation, reward, terminated, truncated, info = env.step(low + shares * (high - low))
+        wanted = initial + spread * (generator.uniform(low, high) - initial)
+        action = np.clip(wanted, action - largest_changes, action + largest_changes)
+        observation, reward, terminated, truncated, info = env.step(action)
         if info.get(FAILED):
             return
         yield [*observation, reward]

@@ -89,6 +89,14 @@ def test_a_step_is_refined_beyond_those_that_diverge():
     assert played() == pytest.approx(3, rel=0.01)
 
 
+@pytest.mark.parametrize("top", ["", "max_rates = { u = 0.02 }"])
+def test_a_step_is_refined_for_a_plant_that_bears_only_gentle_actions(top):
+    write_probe()
+    write_task(top=f'fail_when = "abs(u - u(-1)) > 0.021"\n{top}')
+    (found,) = gala_mpi.evaluate(env="task.toml", baseline=0.01, episodes=1).returns
+    assert found == pytest.approx(0.01 * EXACT, rel=0.02)
+
+
 def test_noise_does_not_keep_a_step_from_converging():
     write_probe()
     assert played(quirk="noisy") == pytest.approx(EXACT + 0.075, abs=0.25)

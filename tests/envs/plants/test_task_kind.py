@@ -158,6 +158,8 @@ def test_a_changed_plant_is_noticed_by_a_resume_and_by_a_simulator_that_is_made_
     kind.store(tmp_path)
     assert Path("trained-task.toml").read_text() == Path("task.toml").read_text()
     write_task(Path(), "# a comment", **TASK)
+    assert "no solver step" in kind.check_resume(tmp_path)[0]
+    make_simulators(config, 1, site=Site(root=tmp_path)).close()
     assert kind.check_resume(tmp_path) == []
     write_fmu("tank.fmu", version=3)
     with pytest.raises(ConfigError, match=r"--resume: the plant tank.fmu changed.*--init-from"):
