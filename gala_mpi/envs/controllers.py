@@ -1,17 +1,17 @@
 """A user's controller, such as a PID: code that maps observations to actions, in the environment's own terms. Local.
 
-A controller is a function `observation -> action`, or has state: a class that is instantiated without arguments, or a
-callable object or closure that is copied. Each row (a simulator, or one of its agents) has an instance of its own. At
-the start of each episode its `reset()` is called if it has one; otherwise it is made anew.
+A controller is a function `observation -> action`, a class that is instantiated without arguments, or a callable
+object. Each row (a simulator, or one of its agents) has an instance of its own, with its own copy of the globals, class
+attributes and closures that it uses. At the start of each episode its `reset()` is called if it has one; otherwise it
+is made anew.
 
-State in a global or a class attribute cannot be copied. To notice it, one more instance, the twin, gets the first
-observations of row 0 too: the two must answer alike.
+State in compiled code cannot be copied. If a controller may have any, one more instance, the twin, gets the first
+observations of row 0 too. Unless the two answer alike, the controller is refused.
 """
 
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -20,7 +20,7 @@ import numpy as np
 import numpy.typing as npt
 from gymnasium import spaces
 
-from gala_mpi.envs.closures import copy_with_state
+from gala_mpi.envs.isolation import Original
 from gala_mpi.envs.seeding import save_globals
 from gala_mpi.envs.spaces import KINDS, Actions, Array, Observations
 from gala_mpi.errors import ConfigError
@@ -30,7 +30,6 @@ Controller = Callable[..., Any]
 ALL = slice(None)
 # Enough for a controller to leave a saturated start, or a start at its set point.
 TWIN_CALLS = 100
-log = logging.getLogger(__name__)
 
 
 def find_controller(setting: str, name: str) -> Controller:
@@ -48,11 +47,20 @@ def find_controller(setting: str, name: str) -> Controller:
 
 def instantiate(setting: str, name: str, pattern: Controller) -> Controller:
     """A new instance of what `find_controller` gave. Raises ConfigError."""
-    is_class = isinstance(pattern, type)
-    with _running(
-        setting, name, "cannot be made without arguments" if is_class else "cannot be copied; give its class"
-    ):
-        made: Controller = pattern() if is_class else copy_with_state(pattern)
+    return _new_instance(setting, name, _original(name, pattern))
+
+
+def _original(name: str, pattern: Controller) -> Original:
+    # The name of a callable from Python may be that of a library's class, such as functools:partial.
+    return Original(pattern, "" if provided(name) else name.partition(":")[0].partition(".")[0])
+
+
+def _new_instance(setting: str, name: str, original: Original) -> Controller:
+    with _running(setting, name, "cannot be copied; give its class"):
+        made: Controller = original.copy()
+    if isinstance(made, type):
+        with _running(setting, name, "cannot be made without arguments"):
+            made = made()
     if not callable(made):
         raise ConfigError.because(setting, f"{name} cannot be called; add __call__(self, observation)")
     return made
@@ -119,7 +127,6 @@ class Controllers:
 
     Disjoint slices of rows may be used from different threads. Raises ConfigError if there is no such controller, or
     if it cannot be instantiated or copied. `found` is what `find_controller` gave, if the name may no longer hold.
-    If `checked`, a warning tells of state that the instances share.
     """
 
     def __init__(
@@ -130,19 +137,18 @@ class Controllers:
         actions: Actions,
         count: int,
         found: Controller | None = None,
-        *,
-        checked: bool = False,
     ) -> None:
         self.name, self._setting, self._observations, self._actions = name, setting, observations, actions
-        self._pattern = find_controller(setting, name) if found is None else found
+        self._original = _original(name, find_controller(setting, name) if found is None else found)
         self._rows = range(count)
+        self._instances = [self._make() for _ in range(count)]
+        # A lone row may keep its state anywhere, if its `reset` clears it. A twin would disturb that state.
+        is_alone = count == 1 and hasattr(self._instances[0], "reset")
+        self._twin_calls_left = TWIN_CALLS if self._original.may_share_state and not is_alone else 0
         # The twin follows the rows. Only the thread of row 0 touches it.
         self._twin = count
-        self._instances = [self._make() for _ in range(count + 1 if checked else count)]
-        self._twin_calls_left = TWIN_CALLS if checked else 0
-        if checked and count == 1 and hasattr(self._instances[0], "reset"):
-            # A lone row may keep its state anywhere, if its `reset` clears it. A later call would disturb that state.
-            self._twin_calls_left = 1
+        if self._twin_calls_left:
+            self._instances.append(self._make())
         self._begins = np.ones(count, np.bool_)
         self._used = np.zeros(len(self._instances), np.bool_)
         self._idle = np.clip(0, *action_bounds(actions))
@@ -151,7 +157,7 @@ class Controllers:
         """The actions (n, ...) of these `rows` for their raw `observations` (n, ...), as the environment takes them.
 
         Real numbers are clipped to their bounds. A row that is False in `where` (n,) is not asked, and gets the action
-        nearest to zero. Raises ConfigError if the controller raises, or gives no action of the space.
+        nearest to zero. Raises ConfigError if the controller raises, gives no action of the space, or shares state.
         """
         space = self._actions.space
         found = np.full((len(observations), *(space.shape or ())), self._idle, space.dtype)
@@ -176,14 +182,9 @@ class Controllers:
         restore()
         action = self._ask(row, shown, begins)
         if not np.allclose(action, expected, rtol=1e-6, atol=0):
-            self._twin_calls_left = 0
-            log.warning(
-                "--%s %s: two instances answer the same observations differently. If it keeps state outside its "
-                "instance, as in a global, a class attribute or a closure's list, all episodes share that state and "
-                "their returns are wrong: give a class that sets its state in __init__. If it is random, seed it",
-                self._setting.replace("_", "-"),
-                self.name,
-            )
+            cause = "two instances answer the same observations differently, as with state in a compiled library"
+            remedy = "keep the state in Python, or clear it in a reset() method and give --simulators 1"
+            raise ConfigError.because(self._setting, f"{self.name}: {cause}; {remedy}")
         return action
 
     def _ask(self, row: int, seen: Array, begins: bool) -> Array:
@@ -207,4 +208,4 @@ class Controllers:
         self._used[row] = True
 
     def _make(self) -> Controller:
-        return instantiate(self._setting, self.name, self._pattern)
+        return _new_instance(self._setting, self.name, self._original)

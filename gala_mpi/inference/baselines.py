@@ -39,7 +39,7 @@ def make_baseline(name: str, observations: Observations, actions: Actions, count
         return _Random(observations, actions)
     if (numbers := constant_of(name)) is not None:
         return _Constant(name, numbers, actions)
-    return _Controlled(Controllers(SETTING, name, observations, actions, count, checked=True))
+    return _Controlled(Controllers(SETTING, name, observations, actions, count))
 
 
 class _Random(Baseline):

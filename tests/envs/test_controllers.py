@@ -3,10 +3,15 @@
 import random
 import sys
 import threading
+from abc import ABC, abstractmethod
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
 
+import gymnasium
 import numpy as np
 import pytest
+import torch
 from gymnasium import spaces
 from gymnasium.utils.env_checker import data_equivalence
 
@@ -19,12 +24,10 @@ LINE, PAIR = spaces.Box(-100, 100, (1,)), spaces.Box(-2, 4, (2,))
 ONES = np.ones((4, 1), np.float32)
 
 
-def made(code, seen=LINE, taken=LINE, count=4, checked=False):
+def made(code, seen=LINE, taken=LINE, count=4):
     name = provide(code)
     try:
-        return Controllers(
-            "base_controller", name, Observations.of(seen), Actions.of(taken, scaled=True), count, checked=checked
-        )
+        return Controllers("base_controller", name, Observations.of(seen), Actions.of(taken, scaled=True), count)
     finally:
         withdraw(name)
 
@@ -51,11 +54,11 @@ class Integral:
 )
 def test_it_sees_what_the_environment_gave(space, masked):
     space.seed(0)
-    given, seen, taken = space.sample(), [], spaces.Discrete(3)
+    given, taken = space.sample(), spaces.Discrete(3)
     whole = masked_space(space, taken) if masked else space
     row = Observations.of(whole).encode((given, [1, 0, 1]) if masked else given)
-    made(lambda observation: seen.append(observation) or 0, whole, taken, 1).act(row[None])
-    assert data_equivalence(seen, [given], exact=True)
+    compare = made(lambda observation: data_equivalence(observation, given, exact=True), whole, taken, 1)
+    assert compare.act(row[None]).tolist() == [1]
 
 
 def test_it_cannot_change_the_rows():
@@ -85,22 +88,6 @@ def closure(resets=False):
     return control
 
 
-@pytest.mark.parametrize("checked", [False, True])
-@pytest.mark.parametrize(
-    "code",
-    [Integral, Integral(), Integral().__call__, closure(), closure(resets=True)],
-    ids=["class", "object", "method", "closure", "closure with reset"],
-)
-def test_each_row_has_its_own_state_until_its_episode_ends(code, checked, caplog):
-    controllers = made(code, checked=checked)
-    assert controllers.act(ONES * [[1], [2], [3], [4]]).ravel().tolist() == [1, 2, 3, 4]
-    controllers.forget(np.array([True, False]), slice(2, 4))
-    assert controllers.act(ONES[:2], slice(2, 4)).ravel().tolist() == [1, 5]
-    assert controllers.act(ONES, where=np.array([True, False, True, True])).ravel().tolist() == [2, 0, 2, 6]
-    assert controllers.act(ONES).ravel().tolist() == [3, 3, 3, 7]
-    assert not caplog.messages
-
-
 TERMS = []
 
 
@@ -127,32 +114,109 @@ def with_object():
     return lambda observation: integral(observation) + 0
 
 
-@pytest.mark.parametrize(
-    ("code", "count"),
-    [(with_global, 1), (with_global, 4), (WithAttribute, 1), (WithAttribute(), 4), (Clearing, 4), (with_object(), 4)],
-)
-def test_state_that_instances_share_gets_one_warning(code, count, caplog):
-    TERMS.clear()
-    controllers = made(code, count=count, checked=True)
-    # It begins at its set point, where the state does not show.
-    for error in (0, 0, 1, 1):
-        controllers.act(error * ONES[:count])
-    (warning,) = caplog.messages
-    assert "--base-controller" in warning and "outside its instance" in warning
+total = 0
 
 
-def test_a_lone_controller_that_clears_its_state_is_left_alone(caplog):
-    controllers = made(Clearing, count=1, checked=True)
-    assert [controllers.act(ONES[:1]).item() for _ in range(3)] == [1, 2, 3] and not caplog.messages
+def with_number(observation):
+    global total
+    total += observation[0]
+    return total
 
 
-def test_the_check_neither_suspects_nor_changes_a_random_controller(caplog):
-    def played(checked):
-        random.seed(0)
-        controllers = made(lambda _: random.random(), checked=checked)
-        return [controllers.act(ONES).tolist() for _ in range(3)]
+def with_default(observation, terms=[]):  # noqa: B006
+    terms.append(observation[0])
+    return sum(terms)
 
-    assert played(True) == played(False) and not caplog.messages
+
+@dataclass(slots=True)
+class Gains:
+    integral: float = 1
+
+
+class Summing(ABC):
+    total = 0
+
+    @classmethod
+    def add(cls, term):
+        Summing.total += term
+
+    @abstractmethod
+    def __call__(self, observation):
+        self.add(observation[0])
+
+
+class Derived(Summing):
+    gains = Gains()
+
+    @property
+    def output(self):
+        return self.gains.integral * self.total
+
+    def __call__(self, observation):
+        super().__call__(observation)
+        return self.output
+
+
+class Delegating:
+    def act(self, observation):
+        return with_number(observation)
+
+
+class Network(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+
+    @torch.no_grad()
+    def forward(self, observation):
+        return with_number(observation)
+
+
+STATEFUL = {
+    "class": Integral,
+    "object": Integral(),
+    "method": Integral().__call__,
+    "closure": closure(),
+    "closure with reset": closure(resets=True),
+    "closure with an object": with_object(),
+    "global list": with_global,
+    "global number": with_number,
+    "default": with_default,
+    "class attribute": WithAttribute,
+    "class attribute of an object": WithAttribute(),
+    "class attribute with reset": Clearing,
+    "attribute of a base class": Derived,
+    "global behind a method": Delegating().act,
+    "global behind a partial": partial(with_number),
+    "global behind a network": Network(),
+}
+
+
+@pytest.mark.parametrize("code", STATEFUL.values(), ids=STATEFUL)
+def test_each_row_has_its_own_state_until_its_episode_ends(code):
+    controllers = made(code)
+    assert controllers.act(ONES * [[1], [2], [3], [4]]).ravel().tolist() == [1, 2, 3, 4]
+    controllers.forget(np.array([True, False]), slice(2, 4))
+    assert controllers.act(ONES[:2], slice(2, 4)).ravel().tolist() == [1, 5]
+    assert controllers.act(ONES, where=np.array([True, False, True, True])).ravel().tolist() == [2, 0, 2, 6]
+    assert controllers.act(ONES).ravel().tolist() == [3, 3, 3, 7]
+    assert not TERMS and total == 0
+
+
+def test_a_random_controller_draws_new_numbers_in_each_row_and_episode():
+    generator = np.random.default_rng(0)
+    gauss = random.gauss
+    for code in (lambda _: generator.normal(), lambda _: gauss(0, 1), lambda _: LINE.sample()):
+        controllers = made(code)
+        first = controllers.act(ONES)
+        controllers.forget(np.ones(4, bool))
+        assert len(np.unique([first, controllers.act(ONES)])) == 8
+
+
+def test_a_controller_may_read_the_environment_itself():
+    env = gymnasium.Env()
+    controllers = made(lambda _: env.level, count=1)
+    for env.level in (3, 4):
+        assert controllers.act(ONES[:1]).item() == env.level
 
 
 def test_reset_is_called_at_each_start_in_place_of_a_new_instance():
@@ -172,11 +236,13 @@ def test_reset_is_called_at_each_start_in_place_of_a_new_instance():
 
 
 def test_threads_use_their_own_rows_at_the_same_time():
-    both = threading.Barrier(2, timeout=60)
+    # All instances share an environment.
+    env = gymnasium.Env()
+    env.both = threading.Barrier(2, timeout=60)
 
     class Meeting(Integral):
         def __call__(self, observation):
-            both.wait()
+            env.both.wait()
             return super().__call__(observation)
 
     controllers = made(Meeting)
