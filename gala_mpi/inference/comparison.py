@@ -24,10 +24,12 @@ from gala_mpi.user_code import is_nameless
 log = logging.getLogger(__name__)
 
 
-def store_comparison(job: Job, results: Sequence[Evaluation], *, borrowed: bool = False) -> None:
+def store_comparison(
+    job: Job, results: Sequence[Evaluation], warnings: Sequence[str] = (), *, borrowed: bool = False
+) -> None:
     """Store how the run's policies did against the baselines, if there are both. A failure is only a warning.
 
-    `borrowed`: the caller made the environment, so nothing is known of its settings.
+    The report shows the `warnings`. `borrowed`: the caller made the environment, so nothing is known of its settings.
     """
     options = job.options
     if options.run is None or not results[0].baselines:
@@ -53,6 +55,7 @@ def store_comparison(job: Job, results: Sequence[Evaluation], *, borrowed: bool 
                 changes=changes or _unfair_starts(one, baseline),
                 policy_failures=one.failures,
                 baseline_failures=baseline.failures,
+                warnings=tuple(map(job.redact, warnings)),
             )
             # If the file cannot hold all, it keeps the last ones.
             for one in reversed(results)
@@ -65,14 +68,15 @@ def store_comparison(job: Job, results: Sequence[Evaluation], *, borrowed: bool 
         log.warning("%s cannot be written (%s), so the report will lack this comparison", path, first_line(error))
 
 
-def store_stress_test(job: Job, plain: Sequence[Evaluation], test: StressTest) -> None:
+def store_stress_test(job: Job, plain: Sequence[Evaluation], test: StressTest, warnings: Sequence[str]) -> None:
     """Store a test of the players whose `plain` episodes are given. A failure is only a warning."""
     run = job.options.run
     if run is None:
         return
     try:
         changes = " ".join(_changes(job, trained_config(run, RUN).environment, plain))
-        write_stress_test(run, run_id_of(run, RUN), replace(test, checkpoints=job.checkpoints, changes=changes))
+        test = replace(test, checkpoints=job.checkpoints, changes=changes, warnings=tuple(map(job.redact, warnings)))
+        write_stress_test(run, run_id_of(run, RUN), test)
     except (OSError, ValueError, UsageError) as error:
         log.warning("%s cannot be written (%s), so the report will lack this test", run / test.file, first_line(error))
 
@@ -88,7 +92,7 @@ def _unfair_starts(found: Evaluation, baseline: Evaluation) -> str:
 
 
 def _changes(job: Job, trained: EnvironmentConfig, results: Sequence[Evaluation]) -> Iterator[str]:
-    """The options by which the episodes were played otherwise than in training. Of --env-kwargs only the keys."""
+    """The options by which the episodes were played otherwise than in training. Of arguments only the keys."""
     # It imports Gymnasium, which takes a while.
     from gala_mpi.envs.kinds.registry import kind_of
 
@@ -105,7 +109,7 @@ def _changes(job: Job, trained: EnvironmentConfig, results: Sequence[Evaluation]
             for one in value if isinstance(value, tuple) else [value]:
                 yield f"--{name.replace('_', '-')} {shlex.quote(str(one))}"
     for text in job.options.condition:
-        yield f"--condition {shlex.quote(text)}"
+        yield f"--condition {shlex.quote(text.partition('=')[0])}"
     if job.options.max_episode_steps and any(episode.cut for one in results for episode in one.episodes):
         yield f"--max-episode-steps {job.options.max_episode_steps}"
 

@@ -25,6 +25,7 @@ from gala_mpi.inference.protocol import Job, PlayOptions, prepare
 from gala_mpi.inference.results import Evaluation, caveats, summarise
 from gala_mpi.inference.trained import TrainedPolicy
 from gala_mpi.storage.run_folder import trained_config
+from gala_mpi.warning_log import WarningLog
 
 __all__ = ["Evaluation", "evaluate"]
 log = logging.getLogger(__name__)
@@ -52,7 +53,7 @@ def evaluate(
     wrapper: Codes = (),
     import_: str | Sequence[str] = (),
     env_command: str | None = None,
-    action_masks: bool = False,
+    action_masks: bool | None = None,
     log_info: str | Sequence[str] = (),
     max_episode_steps: int | None = DEFAULT_LIMIT,
     simulators: int | None = None,
@@ -80,7 +81,8 @@ def evaluate(
         wrapper: The run's wrappers in their order, as callables or "module:callable". More may be added.
         import_: Modules to import first.
         env_command: The command that starts an external solver.
-        action_masks: Without a run: have the random baseline choose only allowed actions.
+        action_masks: Without a run: have the random baseline choose only allowed actions. By default it does if the
+            first reset offers a mask.
         log_info: Info keys to report, beside the run's and `is_success`.
         max_episode_steps: Steps after which an episode is truncated, and counts with its return so far. The
             default gives way to a longer limit of the run or of its environment.
@@ -107,7 +109,10 @@ def evaluate(
         raise ConfigError.because("baseline", f"a list of numbers is ambiguous; {remedy}")
     if callable(run):
         run, baselines = None, (run, *baselines)
-    with call_from_python(run, env, env_kwargs, wrapper, import_, network, base_controller, needs_run=False) as given:
+    with (
+        call_from_python(run, env, env_kwargs, wrapper, import_, network, base_controller, needs_run=False) as given,
+        WarningLog() as warning_log,
+    ):
         given |= {"baseline": tuple(map(baseline_name, baselines)), "action_masks": action_masks}
         given |= {"episodes": episodes, "greedy": greedy, "seed": seed, "max_episode_steps": max_episode_steps}
         given |= {"simulators": simulators, "noop_max": noop_max, "sticky_actions": sticky_actions}
@@ -122,10 +127,10 @@ def evaluate(
         bare = options.run if borrowed and not wrapper else None
         if bare and (trained := trained_config(bare, RUN).environment.wrapper):
             log.warning("env is played as it is; make sure that it has the run's wrappers: %s", ", ".join(trained))
-        return _evaluate(job, borrowed=borrowed)
+        return _evaluate(job, warning_log, borrowed=borrowed)
 
 
-def _evaluate(job: Job, *, borrowed: bool) -> Evaluation:
+def _evaluate(job: Job, warning_log: WarningLog, *, borrowed: bool) -> Evaluation:
     """Play the job's plain case. A `borrowed` environment is a single one, in this process."""
     folder = job.options.record_transitions
     evaluator, case = open_evaluator(job, Monitor(), borrowed=borrowed)
@@ -142,5 +147,5 @@ def _evaluate(job: Job, *, borrowed: bool) -> Evaluation:
     results = summarise(job, [played])
     for warning in (text for one in results for text in caveats(job, one)):
         log.warning("%s", warning)
-    store_comparison(job, results, borrowed=borrowed)
+    store_comparison(job, results, warning_log.texts, borrowed=borrowed)
     return results[0]

@@ -44,6 +44,7 @@ class FreshSimulators:
         rendered: bool = False,
         kept: bool = False,
         own_process: bool = False,
+        find_masks: bool = False,
     ) -> None:
         self._config = config
         self._threads = threads
@@ -51,6 +52,8 @@ class FreshSimulators:
         self._stream = stream
         self._site = site
         self._rendered = rendered
+        self._find_masks = find_masks
+        self._isolated: bool | None = None
         self._kind = kind_of(config)
         self.kept = kept or self._kind.resets_exactly or not self._kind.can_be_remade
         self._used = False
@@ -66,9 +69,18 @@ class FreshSimulators:
     def _make(self) -> Simulators:
         seed_at_start(*self._stream)
         self._restore_generators()
-        return make_simulators(
-            self._config, self._threads, self._make_one, stream=self._stream, rendered=self._rendered, site=self._site
+        simulators = make_simulators(
+            self._config,
+            self._threads,
+            self._make_one,
+            stream=self._stream,
+            rendered=self._rendered,
+            site=self._site,
+            isolated=self._isolated,
+            find_masks=self._find_masks,
         )
+        self._isolated = simulators.isolated
+        return simulators
 
     def _make_in_worker(self) -> Simulators:
         config = self._config

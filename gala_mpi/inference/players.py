@@ -70,6 +70,7 @@ def open_evaluator(
             site=replace(site, trained_run=options.run),
             rendered=rendered,
             kept=borrowed,
+            find_masks=options.run is None and RANDOM in options.baseline,
             # A model that is used one at a time may allow no second instance in its process.
             own_process=is_remade and (options.simulators or job.config.environment.simulators) == 1,
         )
@@ -90,7 +91,7 @@ def make_players(job: Job, simulators: Simulators, warn: Callable[[str], None]) 
     seen, actions, count = simulators.observations, simulators.actions, simulators.count
     environment = job.config.environment
     if job.options.run and environment.base_controller:
-        check_unedited(job.options.run, environment.base_controller, warn)
+        check_unedited(job.options.run, environment.base_controller)
     policies = [make_again(job.config, seen, actions, one) for one in job.policies]
     shown = policy_spaces(environment, seen, actions)[0]
     try:

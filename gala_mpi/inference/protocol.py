@@ -15,6 +15,7 @@ from gala_mpi.inference.baseline_names import constant_of, label
 from gala_mpi.inference.options import RUN, RunOptions, configuration, stored_layout
 from gala_mpi.inference.parameters import AUTO, Learned, find
 from gala_mpi.storage.comparisons import checkpoints_mark
+from gala_mpi.storage.private_values import Redactor
 
 
 @dataclass(frozen=True)
@@ -47,8 +48,9 @@ class PlayOptions(RunOptions):
     simulators: int | None = None
     """Environment instances of each rank, of which at most 8 are used. By default as many as in training, in worker
     processes if the run had them."""
-    action_masks: bool = False
-    """Without a run: have the random baseline choose only actions that the environment allows."""
+    action_masks: bool | None = None
+    """Without a run: have the random baseline choose only actions that the environment allows. By default it does if
+    the first reset offers a mask."""
     log_info: Repeated = ()
     """A key of the environment's info to report, beside the run's and is_success. Repeat the option for each."""
     record_transitions: Path | None = None
@@ -111,6 +113,11 @@ class Job:
     def players(self) -> list[str]:
         """The names of the policies, and then of the baselines."""
         return [*(one.name for one in self.policies), *map(label, self.options.baseline)]
+
+    def redact(self, text: str) -> str:
+        """Remove the values of --env-kwargs and of conditions, which may be secret, from a text that is kept."""
+        arguments = [*self.config.environment.env_kwargs, *(one for own in self.conditions for one in own.changes)]
+        return Redactor(arguments)(text)
 
 
 def prepare(
@@ -181,7 +188,9 @@ def _environment(options: PlayOptions, before: EnvironmentConfig) -> Environment
     from gala_mpi.envs.kinds.registry import kind_of, other_kinds
 
     keys = (*before.log_info, *kind_of(before).default_settings().get("log_info", ()), *options.log_info)
-    found = replace(before, clip_rewards=False, log_info=keys, **changed)
+    # A crash is counted, and loses no other episode, even if the run's training was to end at one.
+    restarts = before.max_env_restarts or None
+    found = replace(before, clip_rewards=False, log_info=keys, max_env_restarts=restarts, **changed)
     kind_of(before).warn_of_settings()
     for name in changed:
         for kind in other_kinds(before):

@@ -19,7 +19,7 @@ from gala_mpi.formats import NewerFormatError, check_format
 from gala_mpi.storage.checkpoint import CheckpointError, CheckpointFolder, ranks_with_checkpoints
 
 COMPARISONS_FILE = "baselines.json"
-# Format 1 lacks the failures, and has the values of --env-kwargs.
+# Format 1 lacks the failures and the warnings, and has the values of arguments.
 FORMAT = 2
 LARGEST_BYTES = 2**24
 # The oldest give way.
@@ -27,8 +27,8 @@ MOST = 50
 BETTER, WORSE, UNDECIDED = "better", "worse", "undecided"
 EQUAL = "equal"
 FAILS_MORE = "fails more often"
-# The argument of --env-kwargs as `shlex.quote` writes it. The group is its key.
-KEYWORD = re.compile(r"""--env-kwargs (?='?([^=\s']+)=)(?:'[^']*'|"'"|[^\s'"])+""")
+# An option, and its argument key=value as `shlex.quote` writes it. The second group is the key.
+ARGUMENT = re.compile(r"""(--env-kwargs|--condition) (?='?([^=\s']+)=)(?:'[^']*'|"'"|[^\s'"])+""")
 
 
 def outcome(low: float | None, high: float | None, more_failures: int = 0) -> str:
@@ -49,8 +49,8 @@ def outcome(low: float | None, high: float | None, more_failures: int = 0) -> st
 
 
 def without_values(changes: str) -> str:
-    """Remove the values of --env-kwargs, which may be secret, from the `changes` that format 1 has stored."""
-    return KEYWORD.sub(r"--env-kwargs \1", changes)
+    """Remove the values of --env-kwargs and --condition, which may be secret, from the `changes` of format 1."""
+    return ARGUMENT.sub(r"\1 \2", changes)
 
 
 @dataclass(frozen=True)
@@ -59,7 +59,8 @@ class Comparison:
 
     `low` and `high` bound their difference with 95 % confidence; one episode has no such interval, and they are equal
     if every episode gave the same difference. `checkpoints` is the run's `checkpoints_mark` at the time. `changes`
-    names what made the environment another than the run's. The failures are numbers of episodes.
+    names what made the environment another than the run's. The failures are numbers of episodes. `warnings` are
+    those that the evaluation has printed.
     """
 
     baseline: str
@@ -76,6 +77,7 @@ class Comparison:
     changes: str
     policy_failures: int = 0
     baseline_failures: int = 0
+    warnings: tuple[str, ...] = ()
 
     @property
     def outcome(self) -> str:
@@ -112,17 +114,27 @@ def read_comparisons(run: Path, run_id: str) -> list[Comparison]:
 
 
 def _upgraded(given: Any) -> Comparison:
-    one = _checked(given | {"policy_failures": 0, "baseline_failures": 0} if isinstance(given, dict) else given)
+    added = {"policy_failures": 0, "baseline_failures": 0}
+    one = _checked(given | added if isinstance(given, dict) else given)
     return replace(one, changes=without_values(one.changes))
 
 
 def _checked(given: Any) -> Comparison:
     hints = get_type_hints(Comparison)
+    del hints["warnings"]
     for name, hint in hints.items():
         value = given.get(name, ...) if isinstance(given, dict) else ...
         if type(value) not in (get_args(hint) or (hint,)) or (type(value) is float and not math.isfinite(value)):
             raise ValueError(f"a comparison has no valid {name}")
-    return Comparison(**{name: given[name] for name in hints})
+    return Comparison(**{name: given[name] for name in hints}, warnings=read_warnings(given))
+
+
+def read_warnings(result: dict[str, Any]) -> tuple[str, ...]:
+    """Return the warnings of a stored result. Raises ValueError if they are no list."""
+    warnings = result.get("warnings", [])
+    if not isinstance(warnings, list):
+        raise ValueError("its warnings are no list")
+    return tuple(map(str, warnings))
 
 
 def add_comparisons(run: Path, run_id: str, new: Sequence[Comparison]) -> None:

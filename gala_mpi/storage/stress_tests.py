@@ -14,9 +14,9 @@ from typing import Any, ClassVar, TypeVar
 
 from gala_mpi.files import read_file, write_file
 from gala_mpi.formats import NewerFormatError, check_format
-from gala_mpi.storage.comparisons import BETTER, EQUAL, FAILS_MORE, UNDECIDED, WORSE, without_values
+from gala_mpi.storage.comparisons import BETTER, EQUAL, FAILS_MORE, UNDECIDED, WORSE, read_warnings, without_values
 
-# Format 1 lacks the outcome FAILS_MORE, and has the values of --env-kwargs.
+# Format 1 lacks the outcome FAILS_MORE and the warnings, and has the values of arguments.
 FORMAT = 2
 LARGEST_BYTES = 2**22
 UNDISTURBED = "none"
@@ -60,7 +60,7 @@ class Row:
 class StressTest:
     """The first of the `players` is judged against the last ones, its baselines. The first condition is undisturbed.
 
-    `checkpoints` and `changes` are those of a `Comparison`.
+    `checkpoints`, `changes` and `warnings` are those of a `Comparison`.
     """
 
     file: ClassVar[str] = "stress.json"
@@ -74,6 +74,7 @@ class StressTest:
     episodes: int
     checkpoints: str = ""
     changes: str = ""
+    warnings: tuple[str, ...] = ()
 
     def title(self, row: Row) -> str:
         """What a table calls the row."""
@@ -144,7 +145,7 @@ def read_test(kind: type[T], run: Path, run_id: str) -> T | None:
         conditions = tuple(_condition(one, len(players)) for one in found["conditions"])
         if not conditions[0].returns:
             raise ValueError("its first row has no returns")
-        about = str(found["checkpoints"]), without_values(str(found["changes"]))
+        about = str(found["checkpoints"]), without_values(str(found["changes"])), read_warnings(found)
         return kind(players, conditions, bool(found["greedy"]), int(found["episodes"]), *about)
     except FileNotFoundError:
         return None

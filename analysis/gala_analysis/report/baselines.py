@@ -1,7 +1,7 @@
 """What the report says and draws of the baselines that `gala-mpi eval --baseline` has compared a run with.
 
-A comparison counts only if it was played on the run's own environment, and the run has not trained since. The others
-are listed with the reason, but are neither judged nor drawn.
+A comparison counts only if it was played on the run's own environment by the run's policy, and the run has not trained
+since. The others are listed with the reason, but are neither judged nor drawn.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from gala_analysis.report.findings import Findings
 from gala_analysis.report.series import numbers
 from gala_analysis.report.wording import Verdict
 from gala_mpi.storage.comparisons import BETTER, EQUAL, FAILS_MORE, UNDECIDED, WORSE, Comparison
+from gala_mpi.storage.stress_tests import StressTest
 from gala_mpi.units import rounded
 
 AGAIN = "Run gala-mpi eval with --baseline"
@@ -28,7 +29,7 @@ HEADS = {
 
 def flaw(found: Findings, one: Comparison) -> str:
     """Why a comparison does not describe the run as it is now; empty if it does."""
-    return found.flaw_of(one.changes, one.checkpoints)
+    return found.flaw_of(one.changes, one.checkpoints, one.policy)
 
 
 def current(found: Findings) -> list[Comparison]:
@@ -63,6 +64,12 @@ def beats(found: Findings) -> Verdict:
     return Verdict(
         tone, f"{head} {_listed(judged[kind])}", more + " More episodes may decide it." * (kind == UNDECIDED)
     )
+
+
+def warnings(found: Findings) -> list[str]:
+    """List the distinct warnings of the evaluations whose results the report shows."""
+    results: list[Comparison | StressTest | None] = [*found.comparisons, found.condition_test, found.stress_test]
+    return list(dict.fromkeys(text for result in results if result for text in result.warnings))
 
 
 def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:

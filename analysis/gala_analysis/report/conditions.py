@@ -17,7 +17,7 @@ def holds(found: Findings) -> Verdict:
     test = found.condition_test
     if test is None:
         return Verdict("unknown", "No conditions were evaluated", f"{found.condition_fault} {AGAIN}".strip())
-    if why := found.flaw_of(test.changes, test.checkpoints):
+    if why := found.flaw_of(test.changes, test.checkpoints, test.players[0]):
         return Verdict("unknown", "There is no current evaluation", f"The last one does not count: {why}. {AGAIN}")
     worst = test.worst_line()
     if failures := test.failures():

@@ -20,7 +20,7 @@ COLOURS = 7
 def current(found: Findings) -> list[StressTest]:
     """The run's tests of conditions and of stress, as far as they describe the run as it is now."""
     tests = (found.condition_test, found.stress_test)
-    return [test for test in tests if test and not found.flaw_of(test.changes, test.checkpoints)]
+    return [test for test in tests if test and not found.flaw_of(test.changes, test.checkpoints, test.players[0])]
 
 
 def withstands(found: Findings) -> Verdict:
@@ -28,7 +28,7 @@ def withstands(found: Findings) -> Verdict:
     test = found.stress_test
     if test is None:
         return Verdict("unknown", "There is no stress test", f"{found.stress_fault} {AGAIN}".strip())
-    if why := found.flaw_of(test.changes, test.checkpoints):
+    if why := found.flaw_of(test.changes, test.checkpoints, test.players[0]):
         return Verdict("unknown", "There is no current stress test", f"The last one does not count: {why}. {AGAIN}")
     if failures := test.failures():
         return Verdict("bad", "Episodes fail under a disturbance", "; ".join([*failures, *test.first_defeats()]))

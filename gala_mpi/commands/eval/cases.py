@@ -59,7 +59,7 @@ def gathered(job: Job, label: str, by_rank: ByRank) -> tuple[list[Evaluation], s
     parts = [results[label] for results in by_rank if label in results]
     if errors := {number: text for part in parts for number, text in part.errors.items()}:
         names = listed([job.players[number] for number in sorted(errors)])
-        return [], f"{names}: {errors[min(errors)]}"
+        return [], f"{names}: {job.redact(errors[min(errors)])}"
     results = summarise(job, parts) if parts else []
     for warning in (text for one in results for text in plant_failures(one)):
         log.warning("%s: %s", label, warning)

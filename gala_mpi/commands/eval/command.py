@@ -20,6 +20,7 @@ from gala_mpi.exit_codes import EXIT_OK, EXIT_UNWRITTEN
 from gala_mpi.inference.protocol import Job, prepare
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.warning_log import WarningLog
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -34,12 +35,13 @@ def help_text(_args: list[str]) -> str:
 
 def run(args: list[str], comm: Intracomm) -> int:
     """Play, and report on rank 0; returns the exit code. Collective."""
-    options, job = comm.bcast(on_all_ranks(comm, lambda: _prepare(args) if comm.rank == 0 else None))
-    # Only now: torch takes seconds to import, and a bad option should be told at once.
-    from gala_mpi.commands.eval.play import play
+    with WarningLog() as warning_log:
+        options, job = comm.bcast(on_all_ranks(comm, lambda: _prepare(args) if comm.rank == 0 else None))
+        # Only now: torch takes seconds to import, and a bad option should be told at once.
+        from gala_mpi.commands.eval.play import play
 
-    watchdog = Watchdog(f"[{comm.rank}/{comm.size}]")
-    return EXIT_OK if play(options, job, comm, watchdog) else EXIT_UNWRITTEN
+        watchdog = Watchdog(f"[{comm.rank}/{comm.size}]")
+        return EXIT_OK if play(options, job, comm, watchdog, warning_log) else EXIT_UNWRITTEN
 
 
 def _prepare(args: list[str]) -> tuple[EvalOptions, Job]:

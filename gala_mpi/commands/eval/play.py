@@ -33,6 +33,7 @@ from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.storage.condition_tests import ConditionTest
 from gala_mpi.storage.stress_tests import StressTest
+from gala_mpi.warning_log import Entry, WarningLog
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -51,6 +52,7 @@ class _Setup:
     controllers: list[Policy | Baseline]
     plain: Case
     showing: Showing | None
+    warning_log: WarningLog
 
     @property
     def job_with_limit(self) -> Job:
@@ -58,14 +60,16 @@ class _Setup:
         return replace(self.job, options=replace(self.options, max_episode_steps=self.plain.max_steps))
 
 
-def play(options: EvalOptions, job: Job, comm: Intracomm, watchdog: Watchdog) -> bool:
+def play(options: EvalOptions, job: Job, comm: Intracomm, watchdog: Watchdog, warning_log: WarningLog) -> bool:
     """Play all cases, and report on rank 0. Collective. Returns False there if a file could not be written."""
     with contextlib.ExitStack() as cleanup:
-        setup = on_all_ranks(comm, lambda: _set_up(options, job, comm, watchdog, cleanup))
+        setup = on_all_ranks(
+            comm, lambda: _set_up(options, job, comm, watchdog=watchdog, warning_log=warning_log, cleanup=cleanup)
+        )
         spreads = stress.Spreads()
         began_s = time.monotonic()
         played, is_recorded = _sharing_refusals(lambda: _play_plain(setup, spreads, comm), comm)
-        parts = comm.gather(played) or []
+        parts = _gather(played, warning_log, comm)
         plain_s = time.monotonic() - began_s
         is_recorded = all(comm.allgather(is_recorded))
         # Further cases take long, so what has been measured comes out before them.
@@ -85,7 +89,13 @@ def _has_further_cases(options: EvalOptions, job: Job) -> bool:
 
 
 def _set_up(
-    options: EvalOptions, job: Job, comm: Intracomm, watchdog: Watchdog, cleanup: contextlib.ExitStack
+    options: EvalOptions,
+    job: Job,
+    comm: Intracomm,
+    *,
+    watchdog: Watchdog,
+    warning_log: WarningLog,
+    cleanup: contextlib.ExitStack,
 ) -> _Setup:
     """Make the simulators, which `cleanup` closes. Raises UsageError if the environment cannot be played or shown."""
     environment = job.config.environment
@@ -107,7 +117,7 @@ def _set_up(
         controllers = make_players(job, simulators, log.warning if comm.rank == 0 else log.debug)
         showing = Showing(options, environment.env, kind_of(plain.environment).view(simulators)) if shows else None
     plain = replace(plain, records=bool(options.plot or options.trace))
-    return _Setup(options, job, evaluator, controllers, plain, showing)
+    return _Setup(options, job, evaluator, controllers, plain, showing, warning_log)
 
 
 def _sharing_refusals(work: Callable[[], T], comm: Intracomm) -> T:
@@ -117,6 +127,15 @@ def _sharing_refusals(work: Callable[[], T], comm: Intracomm) -> T:
     except UsageError as error:
         return on_all_ranks(comm, partial(_refuse, error))
     return on_all_ranks(comm, lambda: result)
+
+
+def _gather(result: T, warning_log: WarningLog, comm: Intracomm) -> list[T]:
+    """Return the results of all ranks on rank 0, whose log also gets their warnings; elsewhere none. Collective."""
+    by_rank = comm.gather((result, warning_log.texts)) or []
+    for _, texts in by_rank[1:]:
+        for text in texts:
+            warning_log.add(Entry(text))
+    return [own for own, _ in by_rank]
 
 
 def _refuse(error: UsageError) -> NoReturn:
@@ -161,7 +180,7 @@ def _report(setup: _Setup, parts: Sequence[CaseResult]) -> tuple[list[Evaluation
         output.say(report.as_text(setup.job_with_limit, results, shown, options.video))
     elif not _has_further_cases(options, setup.job):
         output.say(report.as_json(setup.job_with_limit, results))
-    store_comparison(setup.job, results)
+    store_comparison(setup.job, results, setup.warning_log.texts)
     return results, _write(options, results) and (shown is not None or options.video is None)
 
 
@@ -202,16 +221,16 @@ def _play_further(
         with contextlib.closing(setup.evaluator) as evaluator:
             return evaluator.evaluate(setup.controllers, groups.share(cases, group), rank=place, ranks=groups.size)
 
-    by_rank = comm.gather(_sharing_refusals(play_share, comm))
-    if by_rank is None:
+    by_rank = _gather(_sharing_refusals(play_share, comm), setup.warning_log, comm)
+    if not by_rank:
         return None, None
     condition_test = conditions.as_test(job, results, by_rank) if len(job.conditions) > 1 else None
     stress_test = stress.as_test(job, plan, results, by_rank) if plan else None
     # A choice of conditions may leave out the worst, so it does not replace the test of all.
     if condition_test and not job.options.condition:
-        store_stress_test(job, results, condition_test)
+        store_stress_test(job, results, condition_test, setup.warning_log.texts)
     if stress_test:
-        store_stress_test(job, results, stress_test)
+        store_stress_test(job, results, stress_test, setup.warning_log.texts)
     return condition_test, stress_test
 
 

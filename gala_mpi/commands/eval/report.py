@@ -45,7 +45,7 @@ def protocol(job: Job) -> dict[str, Any]:
     if environment.wrapper:
         found["wrapper"] = list(environment.wrapper)
     if len(job.conditions) > 1 or environment.condition:
-        found["condition"] = list(job.conditions[0].texts)
+        found["condition"] = [text.partition("=")[0] for text in job.conditions[0].texts]
     if environment.env_command:
         found["env_command"] = environment.env_command
     if environment.base_controller:

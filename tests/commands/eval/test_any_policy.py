@@ -69,14 +69,15 @@ def test_the_way_of_gradients_and_a_setting_without_effect_are_told(runs: Path) 
 
 @pytest.mark.parametrize(("name", "best"), [("choices", 20), ("switches", 15)])
 def test_several_choices_at_once_are_learned(name: str, best: float, runs: Path, evaluate: Any) -> None:
-    (policy,) = evaluate(runs / name, "--episodes", "4", "--greedy")["policies"]
+    (policy,) = evaluate(runs / name, "--episodes", "4")["policies"]
     assert policy["mean"]["value"] == best
 
 
 def test_atari_is_played_unclipped_by_the_rules_that_are_told(runs: Path, evaluate: Any) -> None:
     """An invader is worth 5 to 30 points, and one in training."""
     rules = ("--episodes", "1", "--max-episode-steps", "300", "--noop-max", "0", "--sticky-actions", "0.25")
-    found = evaluate(runs / "atari", *rules)
+    # An untrained policy shoots only by chance.
+    found = evaluate(runs / "atari", *rules, "--no-greedy")
     assert (found["protocol"]["noop_max"], found["protocol"]["sticky_actions"]) == (0, 0.25)
     points = found["policies"][0]["mean"]["value"]
     # There are 36 of them.

@@ -220,7 +220,8 @@ def test_random_keeps_to_the_mask():
         def step(self, action):
             return 0, float(action), True, False, {}
 
-    assert set(gala_mpi.evaluate(env=Strict, baseline="random", action_masks=True).returns) == {11, 13}
+    assert set(gala_mpi.evaluate(env=Strict, baseline="random").returns) == {11, 13}
+    assert set(gala_mpi.evaluate(env=Strict, baseline="random", action_masks=False).returns) == {10, 11, 12, 13}
 
 
 def test_an_episode_is_written_and_plotted_beside_a_baselines(evaluate):
