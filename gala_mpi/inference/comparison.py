@@ -98,9 +98,14 @@ def _changes(job: Job, trained: EnvironmentConfig, results: Sequence[Evaluation]
 
     played = job.config.environment
     kind = kind_of(played)
-    if played.env == trained.env and job.options.run and kind.changed_files(job.options.run):
-        yield f"--env {shlex.quote(played.env)} (changed since training)"
+    # A task file's path has other spellings in other folders, so only its content counts.
+    is_same_env = played.env == trained.env or (played.is_task_file and trained.is_task_file)
+    if is_same_env and job.options.run and kind.changed_files(job.options.run):
+        remark = " (changed since training)" if played.env == trained.env else ""
+        yield f"--env {shlex.quote(played.env)}{remark}"
     for name in ATARI_TASK:
+        if name == "env" and is_same_env:
+            continue
         ours, theirs = (_meaning(config, name, kind.recording_keywords) for config in (played, trained))
         if name == "env_kwargs":
             changed = [key for key in ours | theirs if key not in ours or key not in theirs or ours[key] != theirs[key]]
