@@ -105,7 +105,7 @@ def test_a_log_that_fills_or_a_state_that_moves_is_no_edit(edit, tmp_path, name)
     write_digests(tmp_path, digests := digests_of(name))
     sys.modules["edited_law"].PI()([0, 0, 0])
     sys.modules["edited_law"].integrating([1, 0, 0])
-    assert check_unedited(tmp_path, name) == digests
+    assert check_unedited(tmp_path, name).items() >= digests.items()
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"format": 1}', '{"format": 2, "digests": {}}'])

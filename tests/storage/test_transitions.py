@@ -90,7 +90,7 @@ def test_spaces_are_matched_by_name_and_a_newer_format_is_refused(tmp_path):
         with pytest.raises(UsageError, match=f"--replay-from.*{named}"):
             load(tmp_path, recorded(tmp_path / named, 1, **other)[1], ALL)
     with h5py.File(*transition_files(tmp_path).values(), "r+") as file:
-        file.attrs["format"] = 2
+        file.attrs["format"] = 3
     with pytest.raises(UsageError, match="newer"):
         load(tmp_path, spaces, ALL)
 

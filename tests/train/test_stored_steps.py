@@ -151,5 +151,5 @@ def test_a_resume_leaves_a_finished_policy_alone_unless_it_has_new_data(one_mpi,
 @pytest.mark.parametrize(("unsaved", "words"), [(1, "1 step newer"), (1200, "1,200 steps newer")])
 def test_a_resume_says_how_many_steps_the_checkpoints_lack(unsaved, words):
     stored = SimpleNamespace(lines=[])
-    StoredTransitions._report(stored, SimpleNamespace(valid=2000), unsaved)
+    StoredTransitions._report(stored, SimpleNamespace(valid=2000, set_aside=0), unsaved)
     assert words in stored.lines[0]
