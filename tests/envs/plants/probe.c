@@ -12,7 +12,7 @@
 #include "fmi2Functions.h"
 
 enum { U, X, RATE, LATE, WET, WEAR, LAG, QUIRK, VARIABLES };
-enum { NONE, IGNORES_STEP, ONLY_ONE_STEP, NOISY, ERRATIC };
+enum { NONE, IGNORES_STEP, ONLY_ONE_STEP, NOISY, ERRATIC, LEAKS };
 enum { MOST_POINTS = 20000 };
 typedef struct {
     double v[VARIABLES], time, stop, noise;
@@ -48,7 +48,17 @@ fmi2Status fmi2SetupExperiment(void *c, int tolerant, double tolerance, double s
     return stops ? fmi2OK : fmi2Error;
 }
 fmi2Status fmi2EnterInitializationMode(void *c) { return fmi2OK; }
-fmi2Status fmi2ExitInitializationMode(void *c) { return fmi2OK; }
+fmi2Status fmi2ExitInitializationMode(void *c) {
+    static void *volatile lost;
+    static int leaked_mb;
+    if (P->v[QUIRK] != LEAKS) return fmi2OK;
+    lost = memset(malloc(10 << 20), 1, 10 << 20);
+    leaked_mb += 10;
+    FILE *file = fopen("leaked.txt", "a");
+    fprintf(file, "%d\n", leaked_mb);
+    fclose(file);
+    return fmi2OK;
+}
 fmi2Status fmi2Terminate(void *c) { return fmi2OK; }
 
 static double delayed(void *c) {

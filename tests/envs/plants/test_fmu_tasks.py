@@ -17,7 +17,7 @@ from gala_mpi.errors import UsageError
 
 VARIABLE_STEP = 'canHandleVariableCommunicationStepSize="true"'
 EXCHANGE = 'interface = "model-exchange"'
-QUIRKS = {"ignores step": 1, "only one step": 2, "noisy": 3, "erratic": 4}
+QUIRKS = {"ignores step": 1, "only one step": 2, "noisy": 3, "erratic": 4, "leaks": 5}
 # In the order of their value references: the name, and the attributes of the variable and of its type.
 VARIABLES = [
     ("u", 'causality="input"', 'start="0"'),
@@ -264,3 +264,15 @@ def test_a_run_keeps_its_step_whatever_its_folder_is_called_and_wherever_it_is_r
     stored.write_text('{"format": 1, "steps_per_period": 0}')
     with pytest.raises(gala_mpi.ConfigError, match=r"cannot be read.*without that file"):
         gala_mpi.evaluate(run, "task.toml", policy="mean", episodes=1)
+
+
+@pytest.mark.extended
+def test_an_fmu_that_leaks_does_not_fill_the_memory(one_mpi, tmp_path):
+    write_probe(flags="", step_size=0.5)
+    write_task(quirk="leaks")
+    small = ("--algorithm", "ppo", "--simulators", "1", "--total-steps", "300", "--out", "run")
+    done = one_mpi.run(1, "-m", "gala_mpi", "train", "--env", "task.toml", *small, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    leaked_mb = [int(line) for line in Path("leaked.txt").read_text().split()]
+    assert len(leaked_mb) >= 100
+    assert max(leaked_mb) < 600
