@@ -24,8 +24,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from harness.host import machine
 
 from gala_mpi.envs.instance import Instance
-from gala_mpi.envs.plants.openfoam.case_copy import CaseCopy
-from gala_mpi.envs.plants.openfoam.programs import Programs
+from gala_mpi.envs.plants.openfoam.case_copy import CaseCopy, copy_folder
+from gala_mpi.envs.plants.openfoam.programs import CONTROL_DICT, Programs
 from gala_mpi.envs.plants.plant_env import PlantEnv
 from gala_mpi.envs.plants.wiring import Task, load_task
 
@@ -53,10 +53,12 @@ def coupled_episode(task: Task, folder: Path, seed: int) -> tuple[float, float]:
 def plain_episode(task: Task, folder: Path) -> float:
     """The CPU seconds of the unchanged case for as long, without writing its fields."""
     case = task.file.model.path
-    copy = CaseCopy(case, folder / "plain")
+    copy = CaseCopy(case, folder / "plain", {})
+    copy.make()
+    copy_folder(case / "constant/polyMesh", copy.path / "constant/polyMesh")
     (copy.path / START).symlink_to(case / START)
     end_s = float(START) + task.file.timing.total_s + task.file.timing.period_s
-    copy.amend({"system/controlDict": [f"endTime {end_s}; writeInterval 1e6;"]})
+    copy.amend({CONTROL_DICT: f"endTime {end_s}; writeInterval 1e6;"}, {})
     before_s = solvers_s()
     with contextlib.closing(Programs(copy.path, folder)) as programs:
         programs.run(["pimpleFoam"])

@@ -139,8 +139,6 @@ class PlantModel(ABC):
     """Whether its simulators have `Plant.record`."""
     holds_out = False
     """Whether simulators for evaluation have other starts than those for training."""
-    step_may_be_coarse = False
-    """Whether its accuracy may depend on `Timing.step_s`. A trial with a shorter step then precedes training."""
     step_limits: StepLimits | None = None
     """The limits within which a trial chooses the solver step. None if the plant controls its own step."""
 

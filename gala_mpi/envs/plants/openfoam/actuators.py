@@ -6,17 +6,17 @@ A field's value on a patch is a base, plus each actuator's value times its shape
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
 
 from gala_mpi.envs.plants.openfoam.case import Snapshot
-from gala_mpi.envs.plants.openfoam.foam_file import Array, Dictionary, field_values, word, words
+from gala_mpi.envs.plants.openfoam.foam_file import Array, Dictionary, Place, field_values, sources_of, word
 from gala_mpi.envs.plants.openfoam.mesh import Faces, Patch, box_text
+from gala_mpi.envs.plants.openfoam.rotation import Frame, Rotation, find_frames, read_rotation
 from gala_mpi.envs.plants.plant import Variable
-from gala_mpi.envs.plants.tables import NUMBER, Table, as_vector, nearest, wrong
+from gala_mpi.envs.plants.tables import Table, as_vector, nearest, wrong
 from gala_mpi.text_files import excerpt
 
 KEYS_OF_TYPES = {"blowing": ("factor", "direction"), "rotation": ("factor", "origin", "axis"), "value": ()}
@@ -24,17 +24,34 @@ COMMON_KEYS = ("type", "patch", "field", "box")
 KEYS = (*COMMON_KEYS, "factor", "direction", "origin", "axis")
 # Any other condition would change the flow when it is replaced by fixed values, even without an action.
 FIXED_CONDITIONS = ("noSlip", "fixedValue", "rotatingWallVelocity", "surfaceNormalFixedValue")
+# These set no values of their own, so that an MRF zone can give them its velocity.
+CARRIED_CONDITIONS = ("noSlip", "fixedValue")
+# These pay no heed to an entry `value`.
+COMPUTED_AT_START = ("noSlip", "surfaceNormalFixedValue")
 
 
 @dataclass
 class Boundary:
-    """A field on a patch, whose faces have these `centres`. `base` and each shape are (faces, components)."""
+    """A field on a patch. All values are (faces, components).
+
+    Attributes:
+        initial: The values before the solver's first step.
+        uncontrolled: Those that the case itself holds from then on; None if its condition is no fixed one.
+        base: Those to which the actuators add.
+        shapes: What each actuator adds at a value of 1.
+        frames: The MRF zones that rotate some of the faces.
+        sources: The places in the case's files on which the base depends.
+    """
 
     patch: str
     field: str
-    centres: Array
+    faces: Faces
+    initial: Array
+    uncontrolled: Array | None
     base: Array
     shapes: dict[str, Array]
+    frames: list[Frame]
+    sources: set[Place]
 
     def values(self, actuators: Mapping[str, float]) -> Array:
         """The field (faces, components), given the value of each actuator by its name."""
@@ -54,6 +71,8 @@ class Actuators:
                 raise ValueError(f"the parts of the actuator {name} differ in their units; make several actuators")
             self.variables[name] = variables[0]
         self.boundaries = list(self._boundaries.values())
+        for boundary in self.boundaries:
+            _check_sides(boundary)
 
     def _add(self, name: str, table: Table) -> Variable:
         table.required("type", '"blowing"')
@@ -115,13 +134,39 @@ class Actuators:
             inner = field_values(self._snapshot.field(field_name), "internalField")
             base = None if inner is None else inner.mean(axis=0, keepdims=True)
         components = 1 if word(self._snapshot.field(field_name)["FoamFile"], "class") == "volScalarField" else 3
-        if base is None or base.shape not in ((1, components), (len(patch.faces), components)):
+        shapes = ((1, components), (len(patch.faces), components))
+        if base is None or base.shape not in shapes:
             raise ValueError(
                 f"{self._snapshot.folder / field_name} has no values for {patch.name} that are constant and can be "
                 "read; start from a time that the solver has written on this mesh, and make the patch fixedValue there"
             )
-        base = base + np.zeros((len(faces.centres), 1))
-        boundary = Boundary(patch.name, field_name, faces.centres, base, shapes={})
+        initial = None if kind in COMPUTED_AT_START else field_values(condition, "value")
+        if initial is None or initial.shape not in shapes:
+            initial = base
+        initial = np.broadcast_to(initial, shapes[1])
+        base = np.broadcast_to(base, shapes[1])
+        # Multiphase solvers have a velocity for each phase, such as U.air.
+        frames = find_frames(self._snapshot, patch) if field_name.partition(".")[0] == "U" else []
+        sources = sources_of(condition)
+        for frame in frames:
+            if kind not in CARRIED_CONDITIONS:
+                raise ValueError(
+                    f"{table.label('patch')}: {patch.name} is {kind}, but also rotates with the MRF zone {frame.name}; "
+                    "make it noSlip, or add it to that zone's nonRotatingPatches"
+                )
+            base = np.where(frame.carries[:, None], frame.rotation.velocity(faces), base)
+            sources |= sources_of(frame.entries)
+        boundary = Boundary(
+            patch=patch.name,
+            field=field_name,
+            faces=faces,
+            initial=initial,
+            uncontrolled=base if kind in FIXED_CONDITIONS else None,
+            base=base,
+            shapes={},
+            frames=frames,
+            sources=sources,
+        )
         self._boundaries[patch.name, field_name] = boundary
         return boundary
 
@@ -141,6 +186,17 @@ def actuator_parts(section: Table) -> dict[str, list[Table]]:
     return parts
 
 
+def _check_sides(boundary: Boundary) -> None:
+    """Refuse different values for faces that have one centre: the solver finds a face's value by that alone."""
+    front, back = boundary.faces.back_to_back.T
+    for values in (boundary.base, *boundary.shapes.values()):
+        if not np.allclose(values[front], values[back], rtol=0, atol=1e-6 * np.abs(values).max()):
+            raise ValueError(
+                f"{boundary.patch} is both sides of a wall without thickness, which cannot get different values of "
+                f"{boundary.field}; give each side a patch of its own, and the actuator a list with a table for each"
+            )
+
+
 def _fixed_values(condition: Dictionary, faces: Faces) -> Array | None:
     """A condition's values (faces or 1, components); None if they cannot be read, or change with time.
 
@@ -155,18 +211,9 @@ def _fixed_values(condition: Dictionary, faces: Faces) -> Array | None:
             return None
         return -outflow * faces.normals
     if kind == "rotatingWallVelocity":
-        omega, origin, axis = (_constant(condition, key) for key in ("omega", "origin", "axis"))
-        if (len(omega), len(origin), len(axis)) != (1, 3, 3) or not axis.any():
-            return None
-        turning: Array = omega * _turning(faces, origin, axis / math.hypot(*axis))
-        return turning
+        rotation = read_rotation(condition)
+        return rotation.sliding_velocity(faces) if rotation else None
     return field_values(condition, "value")
-
-
-def _constant(condition: Dictionary, key: str) -> Array:
-    """The numbers of an entry such as `5`, `constant 5` or `(0 0 1)`; none for anything else, such as a table."""
-    tokens = [token for token in words(condition, key) if token not in ("constant", "(", ")")]
-    return np.array(tokens if all(re.fullmatch(NUMBER, token) for token in tokens) else [], np.float64)
 
 
 def _within_box(table: Table, faces: Faces) -> Array:
@@ -197,11 +244,4 @@ def _blowing(table: Table, faces: Faces) -> Array:
 
 def _rotation(table: Table, faces: Faces) -> Array:
     axis = _direction(table, "axis")
-    return _turning(faces, np.array(table.vector("origin", "[0, 0, 0]")), axis)
-
-
-def _turning(faces: Faces, origin: Array, axis: Array) -> Array:
-    """The velocity at 1 rad/s, along the wall: faces only approximate a round body, and must let nothing through."""
-    velocity = np.cross(axis, faces.centres - origin)
-    along: Array = velocity - faces.normals * (velocity * faces.normals).sum(axis=1, keepdims=True)
-    return along
+    return Rotation(np.array(table.vector("origin", "[0, 0, 0]")), axis).sliding_velocity(faces)

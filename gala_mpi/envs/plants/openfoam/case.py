@@ -6,18 +6,25 @@ import contextlib
 import functools
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
-from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, dictionaries, exists, number, read_dictionary, words
+from gala_mpi.envs.plants.openfoam.foam_file import (
+    Dictionary,
+    dictionaries,
+    exists,
+    matches,
+    number,
+    read_dictionary,
+    words,
+)
 from gala_mpi.envs.plants.openfoam.mesh import Mesh, Patch
 from gala_mpi.envs.plants.tables import NUMBER, nearest
 from gala_mpi.text_files import excerpt
 
 BASE_UNITS = ("kg", "m", "s", "K", "mol", "A", "cd")
 DERIVED_UNITS = {"kg/(m.s2)": "Pa", "kg/s3": "W/m2"}
-# Larger files are meshes, fields, logs and results.
-LARGEST_DICTIONARY_BYTES = 2**16
+MESH = "polyMesh"
 
 
 def time_folders(folder: Path) -> dict[float, Path]:
@@ -33,7 +40,9 @@ def time_step_s(folder: Path) -> float:
 
 
 def unit_of(tokens: list[str]) -> str:
-    """The unit of dimensions such as [0 1 -1 0 0 0 0], here "m/s"; empty if the tokens have none."""
+    """The unit of dimensions such as [0 1 -1 0 0 0 0], here "m/s", or [cm^2 s^-1]; empty if the tokens have none."""
+    if named := re.search(r"\[ ([^]]*[A-Za-z][^]]*) \]", " ".join(tokens)):
+        return named[1].replace("^", "").replace(" ", ".")
     found = re.search(r"\[((?: -?[0-9]+){5,7}) \]", " ".join(tokens))
     powers = dict(zip(BASE_UNITS, map(int, found[1].split() if found else ()), strict=False))
     above, below = (
@@ -59,11 +68,30 @@ class Case:
             raise ValueError(f"{path} has no mesh in constant/polyMesh; run blockMesh, or the case's Allrun")
         self.times = time_folders(path)
         self._decomposed_times = [time_s for part in path.glob("processor*/") for time_s in time_folders(part)]
+        self._meshes: dict[tuple[Path, ...], Mesh] = {}
 
     @functools.cached_property
-    def mesh(self) -> Mesh:
-        """The mesh of all times that have none of their own."""
-        return Mesh([self.path / "constant/polyMesh"])
+    def controls(self) -> Dictionary:
+        """The entries of its controlDict, or none if only OpenFOAM can read it."""
+        return self.entries_if_readable("system/controlDict")
+
+    def entries_if_readable(self, file: str) -> Dictionary:
+        """Return a dictionary, or nothing if it is missing or only OpenFOAM can read it."""
+        with contextlib.suppress(ValueError):
+            return read_dictionary(self.path / file, self.path) if exists(self.path / file) else {}
+        return {}
+
+    def mesh_at(self, time_s: float) -> Mesh:
+        """Return the mesh that a solver reads at this time: it searches back through earlier times, then constant."""
+        folders = []
+        for folder in [*(self.times[one] for one in reversed(self.times) if one <= time_s), self.path / "constant"]:
+            if (folder / MESH).is_dir():
+                folders.append(folder / MESH)
+                if exists(folder / MESH / "faces"):
+                    break
+        if tuple(folders) not in self._meshes:
+            self._meshes[tuple(folders)] = Mesh(folders)
+        return self._meshes[tuple(folders)]
 
     def latest(self) -> Snapshot:
         """The last time."""
@@ -89,10 +117,10 @@ class Snapshot:
     """The fields that a case has stored in the `folder` of one time."""
 
     def __init__(self, case: Case, time_s: float, folder: Path) -> None:
+        self.case = case
         self.time_s = time_s
         self.folder = folder
-        has_mesh = (folder / "polyMesh").is_dir()
-        self.mesh = Mesh([folder / "polyMesh", case.path / "constant/polyMesh"]) if has_mesh else case.mesh
+        self.mesh = case.mesh_at(time_s)
         self.fields = sorted(path.name.removesuffix(".gz") for path in folder.iterdir() if path.is_file())
         self._read: dict[str, Dictionary] = {}
 
@@ -101,7 +129,7 @@ class Snapshot:
         if name not in self.fields:
             raise ValueError(f"{self.folder} has no field {excerpt(name)}; {nearest(name, self.fields)}")
         if name not in self._read:
-            self._read[name] = read_dictionary(self.folder / name)
+            self._read[name] = read_dictionary(self.folder / name, self.case.path)
         return self._read[name]
 
     def unit(self, name: str) -> str:
@@ -113,10 +141,7 @@ class Snapshot:
         conditions = dictionaries(dictionaries(self.field(field)).get("boundaryField", {}))
         latest_first = list(reversed(conditions))
         keys = [patch.name, *(key for key in latest_first if key in patch.groups)]
-        for key in latest_first:
-            with contextlib.suppress(re.error):
-                if key.startswith('"') and re.fullmatch(key.strip('"'), patch.name):
-                    keys.append(key)
+        keys += [key for key in latest_first if matches(key, patch.name)]
         for key in keys:
             if key in conditions:
                 return conditions[key]
@@ -124,28 +149,6 @@ class Snapshot:
             f"{self.folder / field} has no condition for {patch.name} that can be read; start from a time that the "
             "solver has written"
         )
-
-
-def loose_files(case: Path) -> list[Path]:
-    """The files in a case's top folder that its dictionaries might include."""
-    return sorted(path for path in case.iterdir() if _may_be_dictionary(path))
-
-
-def named_loose_files(case: Path, files: Iterable[Path]) -> list[Path]:
-    """Those of them that these `files` name in quotes, directly or through one another."""
-    others = loose_files(case)
-    found: list[Path] = []
-    waiting = list(filter(_may_be_dictionary, files))
-    while waiting:
-        names = set(re.findall(rb'([^"/\s]+)"', waiting.pop().read_bytes()))
-        named = [path for path in others if os.fsencode(path.name) in names and path not in found]
-        found += named
-        waiting += named
-    return sorted(found)
-
-
-def _may_be_dictionary(path: Path) -> bool:
-    return path.is_file() and path.stat().st_size <= LARGEST_DICTIONARY_BYTES
 
 
 def files_below(folder: Path) -> Iterator[Path]:

@@ -46,10 +46,10 @@ class Sensors:
         self._files = [GrowingFile(path, its_sensors, start_s) for path, its_sensors in by_file.items()]
 
     def read(self) -> dict[str, float]:
-        """Each sensor's mean over the time since the last call."""
+        """Each sensor's latest value, and under its `mean_name` its mean over the time since the last call."""
         values: dict[str, float] = {}
         for file in self._files:
-            values |= file.means()
+            values |= file.read()
         return values
 
     def check_reached(self, time_s: float) -> None:
@@ -73,19 +73,22 @@ class GrowingFile:
         names, cells = head_of(path)
         self._positions = [(sensor, _position(sensor, names, cells)) for sensor in sensors]
 
-    def means(self) -> dict[str, float]:
-        """The means of the new rows, each of which counts for the time since the one before."""
+    def read(self) -> dict[str, float]:
+        """The last of the new rows, and their means, for which each counts for the time since the one before."""
         with self._path.open("rb", buffering=0) as file:
             file.seek(self._offset)
             text = file.readall().rpartition(b"\n")[0]
         self._offset += len(text)
         lines = [line for line in text.decode(errors="replace").splitlines() if line.strip() and line[0] != "#"]
         rows = [_flat(CELL.findall(line)) if "(" in line else line.split() for line in lines]
-        means = {sensor.name: self._mean(sensor, position, rows) for sensor, position in self._positions}
+        values = {}
+        for sensor, position in self._positions:
+            values[sensor.name], values[sensor.mean_name] = self._last_and_mean(sensor, position, rows)
         self.last_s = float(rows[-1][0])
-        return means
+        return values
 
-    def _mean(self, sensor: Sensor, position: int, rows: list[list[str]]) -> float:
+    def _last_and_mean(self, sensor: Sensor, position: int, rows: list[list[str]]) -> tuple[float, float]:
+        value = 0.0
         total = 0.0
         last_s = self.last_s
         for row in rows:
@@ -93,7 +96,8 @@ class GrowingFile:
                 continue
             time_s = float(row[0])
             if time_s > last_s:
-                total += (time_s - last_s) * float(row[position])
+                value = float(row[position])
+                total += (time_s - last_s) * value
                 last_s = time_s
             elif last_s > self.last_s:
                 raise ValueError(
@@ -106,7 +110,7 @@ class GrowingFile:
                 f"the sensor {sensor.name}: {sensor.function} has written no row{which} in the period after "
                 f"{last_s:.9g} s; check its timeStart, timeEnd and the sensor's row"
             )
-        return total / (last_s - self.last_s)
+        return value, total / (last_s - self.last_s)
 
 
 def _flat(cells: Sequence[str]) -> list[str]:

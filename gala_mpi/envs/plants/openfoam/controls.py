@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 
-from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, dictionaries, number, word
+from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, dictionaries, is_on, number, word
 from gala_mpi.envs.plants.openfoam.sensors import Sensor
 from gala_mpi.envs.plants.plant import Timing
 from gala_mpi.envs.plants.tables import ROUNDING, nearest
@@ -21,7 +21,10 @@ BARRIER = "galaBarrier"
 STEP_GUARD = "galaStepGuard"
 COLLAPSED_SHARE = 1e-3
 NEVER = 2**31 - 1
-SWITCHED_ON = ("yes", "on", "true", "y", "t", "1")
+# Function objects that act on the flow, the run or the machine. When they do so is part of the case.
+ACTING = ("scalarTransport", "energyTransport", "setFlow", "setTimeStep", "runTimeControl", "abort", "systemCall")
+SCHEDULE_KEYS = frozenset(["executeControl", "executeInterval"])
+WINDOW_KEYS = frozenset(["timeStart", "timeEnd", "controlMode"])
 
 
 def time_name(time_s: float) -> str:
@@ -46,7 +49,7 @@ class Controls:
         if not isinstance(self._functions, dict):
             raise ValueError("the functions of system/controlDict are a list; put them in { } in place of ( )")
         for name, function in dictionaries(self._functions).items():
-            if word(function, "type") == "timeActivatedFileUpdate" and word(function, "enabled") in ("", *SWITCHED_ON):
+            if word(function, "type") == "timeActivatedFileUpdate" and is_on(function, "enabled", default=True):
                 raise ValueError(
                     f"the function {name} of system/controlDict changes files, which an episode does not read again; "
                     "disable it, and give the case the files that hold after the snapshots"
@@ -62,7 +65,7 @@ class Controls:
         # With an adjusted step, deltaT is often only a tiny first one.
         self.shortest_step_s = max(self._step_s, min(developed_step_s, timing.step_s)) * COLLAPSED_SHARE
         self._longest_step_s = min(number(entries, "maxDeltaT") or math.inf, timing.step_s)
-        self._adjusts_step = word(entries, "adjustTimeStep") in SWITCHED_ON
+        self._adjusts_step = is_on(entries, "adjustTimeStep", default=False)
         units_s = own_step_s if word(entries, "writeControl") in ("", "timeStep") else 1.0
         self._write_interval_s = (number(entries, "writeInterval") or math.inf) * units_s
 
@@ -108,10 +111,18 @@ functions
                     yield f"{name} {{ {self._each_period(verb)} }}"
 
     def _derived_fields(self) -> Iterator[str]:
-        """Those that execute only when fields are written would never do so, and a sensor may need their results."""
+        """Make functions execute at every step of an episode, since a sensor may read a field that they derive."""
+        read_by_sensors = {sensor.function for sensor in self._sensors}
         for name, entries in dictionaries(self._functions).items():
-            if word(entries, "executeControl") in ("writeTime", "outputTime"):
+            kind = word(entries, "type")
+            may_derive = name not in read_by_sensors and kind not in ACTING
+            # An episode has no write times, so such a function would never execute.
+            waits_for_writing = word(entries, "executeControl") in ("writeTime", "outputTime")
+            if waits_for_writing or (may_derive and SCHEDULE_KEYS & entries.keys()):
                 yield f"{name} {{ executeControl timeStep; executeInterval 1; }}"
+            # The times of an average say what it is the average of.
+            if may_derive and WINDOW_KEYS & entries.keys() and kind != "fieldAverage":
+                yield f"{name} {{ controlMode time; timeStart -1e30; timeEnd 1e30; }}"
 
     def _probes(self) -> Iterator[str]:
         probes = [sensor for sensor in self._sensors if sensor.point]

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import re
+import tomllib
 from collections.abc import Iterator
 
 from gala_mpi.envs.plants.drafts import as_key, joined, quoted
-from gala_mpi.envs.plants.openfoam.actuators import FIXED_CONDITIONS
-from gala_mpi.envs.plants.openfoam.case import Case, Snapshot, time_folders
+from gala_mpi.envs.plants.openfoam.actuators import FIXED_CONDITIONS, KEYS, Actuators
+from gala_mpi.envs.plants.openfoam.case import Case, Snapshot, time_folders, time_step_s
 from gala_mpi.envs.plants.openfoam.columns import head_of
 from gala_mpi.envs.plants.openfoam.entries import ENTRY_KEYS, read_entry
-from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, exists, number, read_dictionary, word
+from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, number, word
 from gala_mpi.envs.plants.openfoam.mesh import Patch, box_text, point_text
+from gala_mpi.envs.plants.openfoam.rotation import find_axis
+from gala_mpi.envs.plants.openfoam.versions import check_case
 from gala_mpi.envs.plants.tables import Table
 from gala_mpi.envs.plants.task_file import TASK_FORMAT
 
@@ -24,8 +27,9 @@ PROPERTIES = "constant/transportProperties"
 
 def draft_task(case: Case) -> str:
     """The draft. What the case cannot tell, such as the reward and the actuators, is left in comments."""
+    controls = case.controls
+    check_case(controls)
     snapshot = case.latest()
-    controls = _entries_of(case, "system/controlDict")
     fields = _volume_fields(snapshot)
     return joined(
         _head(controls, snapshot),
@@ -34,13 +38,6 @@ def draft_task(case: Case) -> str:
         _actuators(snapshot, fields),
         _entries(case),
     )
-
-
-def _entries_of(case: Case, file: str) -> Dictionary:
-    """A dictionary, or nothing if it is missing or only OpenFOAM can read it."""
-    with contextlib.suppress(ValueError):
-        return read_dictionary(case.path / file) if exists(case.path / file) else {}
-    return {}
 
 
 def _volume_fields(snapshot: Snapshot) -> dict[str, str]:
@@ -54,16 +51,17 @@ def _volume_fields(snapshot: Snapshot) -> dict[str, str]:
 
 
 def _head(controls: Dictionary, snapshot: Snapshot) -> Iterator[str]:
-    step_s = number(controls, "deltaT") or 1.0
-    yield f"# {word(controls, 'application') or 'OpenFOAM'}, deltaT {step_s:g} s, latest time {snapshot.folder.name}"
+    step_s = number(controls, "deltaT") or time_step_s(snapshot.folder)
+    step = f"deltaT {step_s:g} s" if step_s else "deltaT could not be read"
+    yield f"# {word(controls, 'application') or 'OpenFOAM'}, {step}, latest time {snapshot.folder.name}"
     yield "# Fill in the lines marked TODO. Paths start at this file's folder."
     yield f"format = {TASK_FORMAT}"
-    yield f"period = {STEPS_IN_PERIOD * step_s:.12g}  # TODO: seconds from one action to the next"
-    yield f"duration = {PERIODS * STEPS_IN_PERIOD * step_s:.12g}  # TODO: seconds of an episode"
+    for key, periods, meaning in (("period", 1, "from one action to the next"), ("duration", PERIODS, "of an episode")):
+        line = f"{key} = {periods * STEPS_IN_PERIOD * step_s:.12g}" if step_s else f"# {key} = SECONDS"
+        yield f"{line}  # TODO: seconds {meaning}"
     yield '# observe = ["SENSOR"]  # TODO: sensors from below, or formulas'
     yield '# reward = "-abs(SENSOR)"  # TODO: a formula, evaluated at the end of each period'
     yield '# fail_when = "abs(SENSOR) > 1000"  # ends an episode before the solver overflows'
-    yield "# failure_reward = -1000  # TODO: the reward if the solver diverges; keep it below any episode's return"
     yield ""
     yield "[actions]  # TODO: [low, high] for each actuator that the policy sets"
     yield "# ACTUATOR = [-1, 1]"
@@ -75,7 +73,7 @@ def _case(case: Case, controls: Dictionary) -> Iterator[str]:
     names = [f"{time_s:.15g}" for time_s in case.times][-MOST_LISTED:]
     others = f"; the case also has {', '.join(names[:-1])}" if len(names) > 1 else ""
     yield f"snapshots = [{names[-1]}]  # each episode starts from one of these times{others}"
-    ranks = int(number(_entries_of(case, "system/decomposeParDict"), "numberOfSubdomains") or 4)
+    ranks = int(number(case.entries_if_readable("system/decomposeParDict"), "numberOfSubdomains") or 4)
     command = f"mpirun -n {ranks} {word(controls, 'application') or 'SOLVER'} -parallel"
     yield f"# command = {quoted(command)}  # decomposes the case; give the full path of OpenFOAM's own mpirun"
 
@@ -91,7 +89,7 @@ def _sensors(case: Case, controls: Dictionary, snapshot: Snapshot, fields: dict[
         yield f"# {line}{_unit(snapshot.unit(name))}"
     functions = controls.get("functions")
     for function in functions if isinstance(functions, dict) else ():
-        yield f"# Columns of {function}, as means over a period."
+        yield f"# Columns of {function}. The reward reads their means over a period."
         lines = list(_columns(case, function))
         yield from lines or [f'# {_name(function)} = {{ function = {quoted(function)}, column = "NAME" }}']
 
@@ -130,25 +128,39 @@ def _actuators(snapshot: Snapshot, fields: dict[str, str]) -> Iterator[str]:
 
 
 def _actuators_of(snapshot: Snapshot, patch: Patch, field: str, kind: str) -> Iterator[str]:
+    """Yield a line for each actuator that a task could have for this field."""
     if word(snapshot.condition(field, patch), "type") not in FIXED_CONDITIONS:
         return
     place = f"patch = {quoted(patch.name)}"
+    offers = {}
     if kind == "volScalarField":
-        line = f'{_name(patch.name, field)} = {{ type = "value", {place}, field = {quoted(field)} }}'
-        yield f"# {line}{_unit(snapshot.unit(field))}"
+        offers[field] = f'type = "value", {place}, field = {quoted(field)}'
     elif field == "U":
-        yield f'# {_name(patch.name, "jet")} = {{ type = "blowing", {place} }}  # [m/s]'
-        faces = snapshot.mesh.faces(patch)
-        # The normals of a body that the fluid surrounds point away from its middle.
-        middle = faces.centres.mean(axis=0)
-        if patch.type == "wall" and (((faces.centres - middle) * faces.normals).sum(axis=1) > 1e-9).all():
-            rotation = f'type = "rotation", {place}, origin = {point_text(middle)}, axis = [0, 0, 1]'
-            yield f"# {_name(patch.name, 'spin')} = {{ {rotation} }}  # [rad/s]"
+        offers["jet"] = f'type = "blowing", {place}'
+        if axis := _axis(snapshot, patch):
+            offers["spin"] = f'type = "rotation", {place}, {axis}'
+    for suffix, keys in offers.items():
+        with contextlib.suppress(ValueError):
+            table = Table("", tomllib.loads(f"offer = {{ {keys} }}")["offer"], KEYS, snapshot.case.path)
+            unit = Actuators({suffix: [table]}, snapshot).variables[suffix].unit
+            yield f"# {_name(patch.name, suffix)} = {{ {keys} }}{_unit(unit)}"
+
+
+def _axis(snapshot: Snapshot, patch: Patch) -> str:
+    """Return the keys `origin` and `axis` of a round wall that the fluid surrounds, or nothing."""
+    # In a wedge, a round outline is the section of a sphere or a ring.
+    if patch.type != "wall" or any(other.type == "wedge" for other in snapshot.mesh.patches.values()):
+        return ""
+    faces = snapshot.mesh.faces(patch)
+    rotation = find_axis(faces)
+    if rotation is None or ((faces.centres - rotation.origin) * faces.normals).sum() <= 0:
+        return ""
+    return f"origin = {point_text(rotation.origin)}, axis = {point_text(rotation.axis)}"
 
 
 def _entries(case: Case) -> Iterator[str]:
     yield "[openfoam.entries]  # numbers in the case's dictionaries, for [parameters] and [random]"
-    for key in _entries_of(case, PROPERTIES):
+    for key in case.entries_if_readable(PROPERTIES):
         with contextlib.suppress(ValueError):
             variable = read_entry(Table("", {"file": PROPERTIES, "entry": key}, ENTRY_KEYS, case.path), case).variable
             line = f"{_name(key)} = {{ file = {quoted(PROPERTIES)}, entry = {quoted(key)} }}"

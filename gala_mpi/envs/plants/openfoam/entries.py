@@ -1,13 +1,18 @@
-"""The section [openfoam.entries]: numbers in the case's dictionaries, as parameters of the task. Local."""
+"""The section [openfoam.entries]: numbers in the case's dictionaries, as parameters of the task.
+
+A number is replaced where it is written, so that OpenFOAM derives all that depends on it from the new one.
+"""
 
 from __future__ import annotations
 
-import re
+from collections.abc import Iterable
 from dataclasses import dataclass
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 
+from gala_mpi.envs.plants.openfoam.actuators import Boundary
 from gala_mpi.envs.plants.openfoam.case import Case, unit_of
-from gala_mpi.envs.plants.openfoam.foam_file import content_of, exists, number, read_dictionary, words
+from gala_mpi.envs.plants.openfoam.foam_file import Place, exists, leaves, number, read_dictionary, sources_of, words
+from gala_mpi.envs.plants.openfoam.named_files import relative_name
 from gala_mpi.envs.plants.plant import Variable
 from gala_mpi.envs.plants.tables import Table, nearest, wrong
 from gala_mpi.text_files import excerpt
@@ -15,27 +20,42 @@ from gala_mpi.text_files import excerpt
 ENTRY_KEYS = ("file", "entry")
 # The coupling appends its own values for these to the controlDict.
 REPLACED = ("startTime", "endTime", "deltaT", "maxDeltaT")
+# Only utilities read these, before any episode.
+PREPARING = ("blockMeshDict", "snappyHexMeshDict", "decomposeParDict", "setFieldsDict", "topoSetDict")
 
 
 @dataclass(frozen=True)
 class Entry:
-    """The number that these nested `keys` lead to in a `file` of the case."""
+    """A number at a `place` of the `file` of this name in the case, after the words of any `dimensions`."""
 
-    file: str
-    keys: tuple[str, ...]
+    file: Path
+    place: Place
+    dimensions: tuple[str, ...]
     variable: Variable
 
     def setting(self, value: float) -> str:
-        """The text that gives it this value if it is appended to the file."""
-        return f"{' { '.join(self.keys)} {value:.17g};{' }' * (len(self.keys) - 1)}"
+        """Return the statement that gives it this value, if it stands in its place."""
+        keys = self.place.keys
+        return f" {' { '.join(keys)} {' '.join(self.dimensions)} {value:.17g};{' }' * (len(keys) - 1)} "
 
 
-def read_entries(section: Table, case: Case) -> dict[str, Entry]:
-    """All entries by name. Raises ValueError."""
-    return {
-        name: read_entry(Table(f"{section.title}.entries.{name}", values, ENTRY_KEYS, section.folder), case)
-        for name, values in section.section("entries").items()
-    }
+def read_entries(section: Table, case: Case, boundaries: Iterable[Boundary]) -> dict[str, Entry]:
+    """All entries by name, for a task whose actuators have these `boundaries`. Raises ValueError."""
+    patches = {place: boundary.patch for boundary in boundaries for place in boundary.sources}
+    entries: dict[str, Entry] = {}
+    for name, values in section.section("entries").items():
+        table = Table(f"{section.title}.entries.{name}", values, ENTRY_KEYS, section.folder)
+        entry = read_entry(table, case)
+        if entry.place in patches:
+            raise ValueError(
+                f"{table.label('entry')}: the actuated patch {patches[entry.place]} would keep the values that follow "
+                "from the old number; make a case for each value, and name them in conditions"
+            )
+        for other in entries:
+            if entries[other].place == entry.place:
+                raise ValueError(f"{table.label('entry')}: {other} is the same number; keep one of the two")
+        entries[name] = entry
+    return entries
 
 
 def read_entry(table: Table, case: Case) -> Entry:
@@ -44,11 +64,9 @@ def read_entry(table: Table, case: Case) -> Entry:
     if file.parts[:1] not in (("constant",), ("system",)) or ".." in file.parts or not exists(case.path / file):
         raise wrong(table.label("file"), str(file), "a file in the case's constant or system folder")
     keys = tuple(table.text("entry", '"nu"').split("/"))
-    if str(file) == "system/controlDict" and keys[0] in REPLACED:
-        raise ValueError(
-            f"{table.label('entry')}: {keys[0]} would have no effect; use snapshots, duration or solver_step"
-        )
-    parent = entries = read_dictionary(case.path / file)
+    if file.name in PREPARING:
+        raise ValueError(f"{table.label('file')}: no solver reads {file.name}; make a case for each value instead")
+    parent = entries = whole = read_dictionary(case.path / file, case.path)
     for key in keys:
         known = list(entries) if isinstance(entries, dict) else []
         if key not in known:
@@ -58,8 +76,17 @@ def read_entry(table: Table, case: Case) -> Entry:
     start = number(parent, keys[-1])
     if start is None:
         raise ValueError(f"{table.label('entry')}: {keys[-1]} in {file} is no single number; name one, as in a/b/c")
-    if re.search(rf"\$\S*\b{re.escape(keys[-1])}\b", content_of(case.path / file).decode(errors="replace")):
+    place = parent[keys[-1]].place
+    for key in REPLACED:
+        if key in case.controls and place in sources_of({key: case.controls[key]}):
+            raise ValueError(
+                f"{table.label('entry')}: a new {key} would have no effect; use snapshots, duration or solver_step"
+            )
+    if sum(tokens.place == place for tokens in leaves(whole)) > 1:
         raise ValueError(
-            f"{table.label('entry')}: the entries of {file} that use ${keys[-1]} would keep its old value; name those"
+            f"{table.label('entry')}: {file} includes {place.path.name} several times, and all would change; repeat "
+            f"{keys[-1]} after the #include that you mean"
         )
-    return Entry(str(file), keys, Variable("parameter", unit_of(words(parent, keys[-1])), start=start))
+    tokens = words(parent, keys[-1])
+    variable = Variable("parameter", unit_of(tokens), start=start)
+    return Entry(relative_name(place.path, case.path), place, tuple(tokens[:-1]), variable)

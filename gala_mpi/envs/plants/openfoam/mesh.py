@@ -9,11 +9,27 @@ from pathlib import Path
 
 import numpy as np
 
-from gala_mpi.envs.plants.openfoam.foam_file import Array, Reader, content_of, dictionaries, exists, number, word, words
+from gala_mpi.envs.plants.openfoam.foam_file import (
+    Array,
+    Block,
+    Dictionary,
+    Reader,
+    content_of,
+    dictionaries,
+    exists,
+    listed_words,
+    matches,
+    number,
+    word,
+)
 
 # The mesh decides the condition on these, so they cannot be given values.
 CONSTRAINED = ("empty", "wedge", "symmetry", "cyclic", "processor", "overset", "nonuniformTransformCyclic")
 LARGEST_M = 1e30
+# Faces coincide if their centres are closer than this share of the patch's largest coordinate.
+COINCIDENT = 1e-9
+# A direction along which the faces of no regular mesh line up.
+OBLIQUE = np.sqrt([2.0, 3.0, 5.0])
 
 
 @dataclass(frozen=True)
@@ -30,6 +46,10 @@ class Patch:
         """Whether it can be an actuator."""
         return bool(self.faces) and not self.type.startswith(CONSTRAINED)
 
+    def is_named_by(self, key: str) -> bool:
+        """Whether a name or a pattern in quotes means it, or one of its groups."""
+        return any(matches(key, name) for name in (self.name, *self.groups))
+
 
 @dataclass(frozen=True)
 class Faces:
@@ -38,21 +58,30 @@ class Faces:
     centres: Array
     normals: Array
 
+    @functools.cached_property
+    def back_to_back(self) -> Array:
+        """The pairs (pairs, 2) of faces that have one centre, as the two sides of a wall without thickness do."""
+        order = np.argsort(self.centres @ OBLIQUE)
+        pairs = np.column_stack([order[:-1], order[1:]])
+        gaps = np.linalg.norm(self.centres[pairs[:, 0]] - self.centres[pairs[:, 1]], axis=1)
+        coincident: Array = pairs[gaps <= COINCIDENT * np.abs(self.centres).max()]
+        return coincident
+
 
 class Mesh:
-    """The mesh whose files lie in these `folders`. Of each file the first counts, as a moved mesh has only points."""
+    """The mesh whose files lie in these `folders`. Of each file the first counts, as a moved mesh has only points.
+
+    The last folder has the faces.
+    """
 
     def __init__(self, folders: Sequence[Path]) -> None:
-        self._folders = folders
+        self.folders = folders
         self._faces: dict[str, Faces] = {}
-        reader = self._open("boundary")
-        reader.expect("[0-9]+")
-        reader.expect(r"\(")
         self.patches: dict[str, Patch] = {}
-        for name, entries in dictionaries(reader.entries()).items():
+        for name, entries in self._named_parts("boundary").items():
             first = int(number(entries, "startFace") or 0)
             faces = range(first, first + int(number(entries, "nFaces") or 0))
-            groups = [token for token in words(entries, "inGroups") if token.isidentifier()]
+            groups = listed_words(entries, "inGroups")
             kind = word(entries, "type")
             self.patches[name] = Patch(name, kind, (*groups, *(["wall"] if kind == "wall" else [])), faces)
 
@@ -77,11 +106,31 @@ class Mesh:
             self._faces[patch.name] = Faces(centres, normals)
         return self._faces[patch.name]
 
+    def borders_zone(self, patch: Patch, zone: str) -> Array:
+        """Return whether each face of a patch belongs to a cell of the cell zone of this name."""
+        zones = self._named_parts("cellZones") if exists(self.folders[-1] / "cellZones") else {}
+        if "cellLabels" not in zones.get(zone, {}):
+            raise ValueError(
+                f"the mesh in {self.folders[-1]} has no cell zone {zone}; run topoSet, or the case's Allrun"
+            )
+        block = zones[zone]["cellLabels"][-1]
+        cells = block.array() if isinstance(block, Block) else np.array(listed_words(zones[zone], "cellLabels"), int)
+        owners = self._open("owner").block("label").array()[patch.faces.start : patch.faces.stop, 0]
+        return np.isin(owners, cells)
+
+    def _named_parts(self, name: str) -> dict[str, Dictionary]:
+        """Read a list of named dictionaries, which may lack its count."""
+        reader = self._open(name)
+        if reader.peek().isdigit():
+            reader.token()
+        reader.expect(r"\(")
+        return dictionaries(reader.entries())
+
     def _damaged(self) -> ValueError:
-        return ValueError(f"the mesh in {self._folders[0]} is damaged; run checkMesh")
+        return ValueError(f"the mesh in {self.folders[0]} is damaged; run checkMesh")
 
     def _open(self, name: str) -> Reader:
-        paths = [folder / name for folder in self._folders]
+        paths = [folder / name for folder in self.folders]
         path = next(filter(exists, paths), paths[-1])
         return Reader(content_of(path), path)
 

@@ -10,6 +10,9 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
+from gala_mpi.envs.plants.openfoam.case import time_folders
+from gala_mpi.envs.plants.openfoam.foam_file import Dictionary, Reader
+from gala_mpi.envs.plants.openfoam.versions import check_installation
 from gala_mpi.envs.plants.plant import PlantFailedError
 from gala_mpi.envs.solvers.solver_log import MARK, LogLimit, log_of, open_log, quoted
 from gala_mpi.envs.workers.child_process import ProcessTree, child_environment
@@ -22,6 +25,7 @@ NOT_INSTALLED = (
 )
 # OpenFOAM stops if the name of its working folder has one of these.
 NOT_IN_FILE_NAMES = re.compile(r"""[\s"']""")
+CONTROL_DICT = Path("system/controlDict")
 WRONG_LAUNCHER = "attempt to run parallel on 1 processor"
 
 
@@ -57,6 +61,30 @@ class Programs:
         """Run a utility to its end. Raises ValueError."""
         if self.start(words, output).wait():
             raise ValueError(str(self.failure()))
+
+    def read_controls(self) -> Dictionary:
+        """Return the case's controlDict, expanded as only OpenFOAM can. Raises ValueError, also for its version."""
+        output = self._case / "controlDict.expanded"
+        self.run(["foamDictionary", "-help"], output)
+        check_installation(output.read_text(errors="replace"))
+        self.run(["foamDictionary", "-expand", str(CONTROL_DICT)], output)
+        return Reader(output.read_bytes(), CONTROL_DICT).entries()
+
+    def decompose(self, *options: str) -> None:
+        """Decompose a time, and the mesh unless the case has parts already. Raises ValueError."""
+        only_fields = ["-fields"] if any(self._case.glob("processor*/")) else []
+        self.run(["decomposePar", *options, *only_fields])
+        # v1912 seeks boundaryData through processorN/.., even where the parts are collated into one folder.
+        for collated in self._case.glob("processors[0-9]*/"):
+            for rank in range(int(collated.name.removeprefix("processors").partition("_")[0])):
+                (self._case / f"processor{rank}").mkdir(exist_ok=True)
+
+    def latest_time(self) -> Path:
+        """End the solver, and return the folder of the last time that it has written, whole. Raises ValueError."""
+        self.stop()
+        if any(self._case.glob("processor*/")):
+            self.run(["reconstructPar", "-latestTime"])
+        return list(time_folders(self._case).values())[-1]
 
     def is_running(self) -> bool:
         """Whether the last program is still running."""

@@ -43,6 +43,11 @@ class Sensor:
     unit: str = ""
     point: tuple[float, ...] | None = None
 
+    @property
+    def mean_name(self) -> str:
+        """The name of its mean over a period."""
+        return f"mean({self.name})"
+
 
 def read_sensors(section: Table, snapshot: Snapshot) -> dict[str, Sensor]:
     """All sensors by name. The probes of one field share a function object."""

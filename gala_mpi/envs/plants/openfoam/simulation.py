@@ -3,26 +3,27 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
 from gala_mpi.envs.instance import Instance
-from gala_mpi.envs.plants.openfoam.actuators import Actuators
+from gala_mpi.envs.plants.openfoam.actuators import Boundary
 from gala_mpi.envs.plants.openfoam.case import Snapshot, time_step_s
 from gala_mpi.envs.plants.openfoam.case_copy import LATENESS, CaseCopy
 from gala_mpi.envs.plants.openfoam.columns import Sensors
 from gala_mpi.envs.plants.openfoam.controls import ARRIVAL, DEPARTURE, GATE_FIELD, Controls, time_name
+from gala_mpi.envs.plants.openfoam.disk import naming_full_disk, working_folder
 from gala_mpi.envs.plants.openfoam.entries import Entry
-from gala_mpi.envs.plants.openfoam.foam_file import Reader
+from gala_mpi.envs.plants.openfoam.foam_file import Place
 from gala_mpi.envs.plants.openfoam.gate import Gate
-from gala_mpi.envs.plants.openfoam.programs import Programs
+from gala_mpi.envs.plants.openfoam.programs import CONTROL_DICT, Programs
+from gala_mpi.envs.plants.openfoam.rotation import MRF_PROPERTIES
 from gala_mpi.envs.plants.openfoam.sensors import Sensor
 from gala_mpi.envs.plants.plant import Plant, PlantFailedError, Timing, Value
-
-CONTROL_DICT = "system/controlDict"
+from gala_mpi.envs.workers.reaper import own_reaper
 
 
 @dataclass(frozen=True)
@@ -30,12 +31,20 @@ class Start:
     """A snapshot from which episodes start, and what the actuators do to it."""
 
     snapshot: Snapshot
-    actuators: Actuators
+    boundaries: Sequence[Boundary]
 
 
 @dataclass(frozen=True)
 class Coupling:
-    """All that a task says of a case. An empty `command` stands for the case's application."""
+    """All that a task says of a case.
+
+    Attributes:
+        command: Empty for the case's application.
+        named_files: Those of `find_named_files`.
+        defaults: The value of each actuator and entry unless it is set, whichever snapshot is drawn.
+        gate_field: Any field that the solver has.
+        settings: Entries that follow the user's in the controlDict, as if they were its own.
+    """
 
     case: Path
     command: tuple[str, ...]
@@ -43,6 +52,10 @@ class Coupling:
     evaluation_starts: tuple[Start, ...]
     sensors: Mapping[str, Sensor]
     entries: Mapping[str, Entry]
+    named_files: Mapping[Path, Path]
+    defaults: Mapping[str, float]
+    gate_field: str
+    settings: str = ""
 
 
 class FoamPlant(Plant):
@@ -69,15 +82,15 @@ class FoamPlant(Plant):
         self._gate: Gate | None = None
         self._sensors: Sensors | None = None
         with contextlib.ExitStack() as cleanup:
-            self._copy = CaseCopy(coupling.case, instance.folder / "case")
-            cleanup.callback(self._copy.remove)
-            self._programs = Programs(self._copy.path, instance.folder)
+            folder = cleanup.enter_context(working_folder(instance))
+            self._copy = CaseCopy(coupling.case, folder / "case", coupling.named_files)
+            cleanup.enter_context(own_reaper().removing(folder / "case"))
+            self._copy.make()
+            self._programs = Programs(self._copy.path, folder)
             cleanup.callback(self._programs.close)
             cleanup.callback(self._end_episode)
             self._controls = self._read_controls(timing)
-            self._command = coupling.command or (self._controls.application,)
-            if not self._command[0]:
-                raise ValueError('system/controlDict names no application; add command = "SOLVER" to [openfoam]')
+            self._command = solver_command(coupling, self._controls.application)
             try:
                 self._begin(self._start, {})
             except (PlantFailedError, RuntimeError) as error:
@@ -88,20 +101,30 @@ class FoamPlant(Plant):
     def start(self, parameters: Mapping[str, Value], inputs: Sequence[float], generator: np.random.Generator) -> None:
         """Start the solver from one of the snapshots, and play a period with these inputs."""
         given = {name: float(value) for name, value in parameters.items()}
-        self._begin(self._choose_start(generator), given | dict(zip(self._inputs, inputs, strict=True)))
+        given.update(zip(self._inputs, inputs, strict=True))
+        writes_fields = self._record is not None and not self._record.exists()
+        self._begin(self._choose_start(generator), given, writes_fields=writes_fields)
 
     def advance(self, inputs: Sequence[list[float]]) -> bool:
         """Ramp to the last row of `inputs` during one period."""
         assert self._gate, "an episode has begun"
         self._values.update(zip(self._inputs, inputs[-1], strict=True))
-        self._write_tables(self._played + 1)
-        self._gate.release()
-        self._finish_period(self._gate)
+        with naming_full_disk(self._copy.path):
+            self._write_tables(self._played + 1)
+            self._gate.release()
+            self._finish_period(self._gate)
         return False
 
     def read(self) -> list[float]:
-        """The probes at the period's end, and the columns' means over it."""
+        """The sensors at the period's end, or their means over it."""
         return [self._values[name] for name in self._outputs]
+
+    def run_uncontrolled(self) -> Path:
+        """Run an episode from the first snapshot without setting anything, and return the last time that it writes."""
+        self._begin(self._starts[0], {}, writes_fields=True)
+        while self._played < self._periods:
+            self.advance([[]])
+        return self._programs.latest_time()
 
     def record(self, folder: Path) -> None:
         """From now on the solver writes its fields, as often as the case's controlDict says."""
@@ -125,26 +148,21 @@ class FoamPlant(Plant):
         return self._starts[self._turn % len(self._starts)]
 
     def _read_controls(self, timing: Timing) -> Controls:
-        """Only OpenFOAM can expand all that a controlDict may include."""
-        expanded = self._copy.path / "controlDict.expanded"
-        self._programs.run(["foamDictionary", "-expand", CONTROL_DICT], expanded)
-        entries = Reader(expanded.read_bytes(), self._coupling.case / CONTROL_DICT).entries()
+        self._copy.amend({CONTROL_DICT: self._coupling.settings}, {})
+        entries = self._programs.read_controls()
         sensors = list(self._coupling.sensors.values())
-        field = self._start.actuators.boundaries[0].field
-        return Controls(entries, timing, sensors, field, time_step_s(self._start.snapshot.folder))
+        return Controls(entries, timing, sensors, self._coupling.gate_field, time_step_s(self._start.snapshot.folder))
 
-    def _begin(self, start: Start, given: Mapping[str, float]) -> None:
+    def _begin(self, start: Start, given: Mapping[str, float], *, writes_fields: bool = False) -> None:
         self._end_episode()
         self._start = start
         self._played = 0
-        self._values = {name: entry.variable.start for name, entry in self._coupling.entries.items()}
-        # An action's start is that of the first snapshot, whichever is drawn.
-        self._values |= {name: one.start for name, one in self._coupling.starts[0].actuators.variables.items()}
-        self._values |= given
-        self._prepare_case(start, given)
-        self._gate = Gate(self._pipe_of(ARRIVAL), self._pipe_of(DEPARTURE), self._programs.is_running)
-        self._programs.start(self._command)
-        self._finish_period(self._gate)
+        self._values = {**self._coupling.defaults, **given}
+        with naming_full_disk(self._copy.path):
+            self._prepare_case(start, given, writes_fields=writes_fields)
+            self._gate = Gate(self._pipe_of(ARRIVAL), self._pipe_of(DEPARTURE), self._programs.is_running)
+            self._programs.start(self._command)
+            self._finish_period(self._gate)
 
     def _pipe_of(self, function: str) -> Path:
         """Where a function object of the gate writes. v2412 names the folder by the start, v1912 by the first row."""
@@ -154,26 +172,30 @@ class FoamPlant(Plant):
         folder.with_name(time_name(start_s + self._period_s)).symlink_to(folder.name)
         return folder / GATE_FIELD
 
-    def _prepare_case(self, start: Start, given: Mapping[str, float]) -> None:
+    def _prepare_case(self, start: Start, given: Mapping[str, float], *, writes_fields: bool) -> None:
         start_s = start.snapshot.time_s
-        writes_fields = self._record is not None and not self._record.exists()
-        additions = {CONTROL_DICT: [self._controls.text(start_s, self._periods, writes_fields=writes_fields)]}
+        controls = self._controls.text(start_s, self._periods, writes_fields=writes_fields)
+        additions = {CONTROL_DICT: self._coupling.settings + controls}
+        if releases := "\n".join(_frame_releases(start.boundaries)):
+            additions[Path(MRF_PROPERTIES)] = releases
+        replacements: dict[Path, dict[Place, str]] = {}
         for name, entry in self._coupling.entries.items():
             if name in given:
-                additions.setdefault(entry.file, []).insert(0, entry.setting(given[name]))
+                replacements.setdefault(entry.file, {})[entry.place] = entry.setting(given[name])
         self._copy.clear()
-        self._copy.amend(additions)
-        self._copy.lay_tables(start.actuators.boundaries, start_s, self._period_s, self._periods)
+        is_new = not self._copy.restore(start.snapshot)
+        if is_new:
+            self._copy.add(start.snapshot, start.boundaries)
+        self._copy.add_named_files()
+        self._copy.amend(additions, replacements)
+        self._copy.lay_tables(start.boundaries, start_s, self._period_s, self._periods)
         self._write_tables(0)
         self._write_tables(1)
-        if not self._copy.restore(start.snapshot):
-            self._copy.add(start.snapshot, start.actuators)
-            if "-parallel" in self._command:
-                only_fields = ["-fields"] if any(self._copy.path.glob("processor*/")) else []
-                self._programs.run(["decomposePar", "-time", time_name(start_s), *only_fields])
+        if is_new and "-parallel" in self._command:
+            self._programs.decompose("-time", time_name(start_s))
 
     def _write_tables(self, index: int) -> None:
-        for boundary in self._start.actuators.boundaries:
+        for boundary in self._start.boundaries:
             self._copy.write_table(boundary, index, boundary.values(self._values))
 
     def _finish_period(self, gate: Gate) -> None:
@@ -209,3 +231,16 @@ class FoamPlant(Plant):
                 self._copy.save(self._record)
         self._gate = None
         self._sensors = None
+
+
+def solver_command(coupling: Coupling, application: str) -> tuple[str, ...]:
+    """Return the words that start the solver of a case with this `application`. Raises ValueError."""
+    if not (coupling.command or application):
+        raise ValueError('system/controlDict names no application; add command = "SOLVER" to [openfoam]')
+    return coupling.command or (application,)
+
+
+def _frame_releases(boundaries: Sequence[Boundary]) -> Iterator[str]:
+    frames = {frame.name: frame for boundary in boundaries for frame in boundary.frames}
+    for name, frame in frames.items():
+        yield frame.releasing([one.patch for one in boundaries if any(other.name == name for other in one.frames)])

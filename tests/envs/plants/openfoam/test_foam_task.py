@@ -160,7 +160,7 @@ def test_a_file_that_includes_itself_is_refused(tmp_path):
         ({"section": 'entries.x = { file = "../case/system/controlDict", entry = "deltaT" }'}, "constant or system"),
         ({"section": 'entries.x = { file = "constant/transportProperties", entry = "Nu" }'}, "did you mean nu"),
         ({"section": 'entries.x = { file = "constant/transportProperties", entry = "fluid" }'}, "no single number"),
-        ({"section": 'entries.x = { file = "constant/transportProperties", entry = "a" }'}, "keep its old value"),
+        ({"section": 'command = "foamRun -solver fluid"'}, "OpenFOAM Foundation"),
         ({"section": 'command = "/usr/bin/mpirun -n 2 icoFoam"'}, "add -parallel"),
         ({"case": "case/system"}, "is no OpenFOAM case"),
     ],
@@ -179,8 +179,11 @@ def test_a_case_that_has_only_been_run_in_parallel_is_not_started_from_an_older_
 
 def test_the_digest_follows_all_that_decides_an_episode(tmp_path):
     case = channel(tmp_path / "case")
+    write(case / "2/uniform/functionObjectProperties", 'file "<case>/postProcessing/plane.vtp";')
     digests = [load(tmp_path, JET).digests]
     (case / "log.icoFoam").write_text("End")
+    write(case / "postProcessing/plane.vtp", "")
+    assert case / "postProcessing/plane.vtp" not in load(tmp_path, JET).file.model.files()
     append(case / "0.5/U", "// no episode starts here")
     assert load(tmp_path, JET, section='command = "nice icoFoam"').digests == digests[0]
     digests.append(load(tmp_path, JET.replace("floor", "lid")).digests)
@@ -201,8 +204,6 @@ def test_the_digest_follows_the_solver_but_not_its_launcher(tmp_path):
     solvers = [
         ["icoFoam", "/opt/bin/mpirun -n 4 --bind-to none icoFoam -parallel"],
         ["pisoFoam", "srun --mpi pmix /opt/bin/pisoFoam -fileHandler collated -parallel"],
-        ["foamRun -solver fluid", "nice foamRun -solver fluid"],
-        ["foamRun -solver incompressibleFluid"],
         ["/opt/mine", "mpiexec -np 2 /opt/mine -parallel"],
         ["mpiexec -np 2 /opt/other -parallel"],
     ]
@@ -240,7 +241,7 @@ def test_every_line_of_the_draft_can_be_used(tmp_path):
     (case / "postProcessing/forces/0/force.dat").write_text("# Time\t(total_x total_y total_z)\n1\t(1 2 3)\n")
     draft = report([str(case)])
     assert tomllib.loads(draft)["openfoam"]["snapshots"] == [2]
-    for hidden in ("observe", "reward", "failure_reward", "ACTUATOR"):
+    for hidden in ("observe", "reward", "ACTUATOR"):
         draft = draft.replace(f"# {hidden} =", f"{hidden} =")
     lines = [line[2:] if " = { " in line else line for line in draft.splitlines()]
     path = tmp_path / "draft.toml"
@@ -301,7 +302,7 @@ def test_a_column_is_its_mean_over_time_or_an_error(tmp_path, keys, expected):
         with pytest.raises(ValueError, match=expected):
             sensors_of(tmp_path, **keys).read()
     else:
-        assert sensors_of(tmp_path, **keys).read() == {"s": pytest.approx(expected)}
+        assert sensors_of(tmp_path, **keys).read()["mean(s)"] == pytest.approx(expected)
 
 
 def test_only_new_and_whole_rows_count(tmp_path):
@@ -309,7 +310,7 @@ def test_only_new_and_whole_rows_count(tmp_path):
     sensors.read()
     with (tmp_path / "probes/0/p").open("a") as file:
         file.write("3 8 0\n4 1")
-    assert sensors.read() == {"s": 8}
+    assert sensors.read() == {"s": 8, "mean(s)": 8}
     with pytest.raises(ValueError, match="has written no row"):
         sensors.read()
 

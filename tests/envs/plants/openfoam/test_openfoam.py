@@ -18,7 +18,7 @@ from gala_mpi.envs.plants.plant_env import PlantEnv
 from gala_mpi.envs.workers.descendants import numbered
 from gala_mpi.errors import ConfigError
 
-TOP = 'period = 0.025\nduration = 0.1\nobserve = ["drag", "lift"]\nreward = "-drag"\nfailure_reward = -99\n'
+TOP = 'period = 0.025\nduration = 0.1\nobserve = ["drag", "lift"]\nreward = "-drag"\nfailure_reward = -9999\n'
 FORCES = """
 drag = { function = "coefficients", column = "Cd" }
 lift = { function = "coefficients", column = "Cl" }
@@ -54,6 +54,13 @@ def solvers_in(folder):
     return found
 
 
+def wait_until(happened, complaint):
+    deadline_s = time.monotonic() + 30 * PATIENCE
+    while not happened():
+        assert time.monotonic() < deadline_s, complaint
+        time.sleep(0.1)
+
+
 def contents(folder):
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
@@ -70,13 +77,13 @@ def test_an_episode_is_the_plain_solvers_run_and_leaves_the_case_alone(openfoam,
 
     append(case / "system/controlDict", "endTime 5.125; writeInterval 100;")
     openfoam.run(case, "pimpleFoam")
-    np.testing.assert_allclose(idle, coefficients(case, 5).reshape(5, 5, 2).mean(axis=1), atol=1e-8)
+    np.testing.assert_allclose(idle, coefficients(case, 5)[4::5], atol=1e-8)
     shutil.rmtree(case / "postProcessing")
     rotating = "type rotatingWallVelocity; origin (0.2 0.2 0); axis (0 0 1); omega 5; value uniform (0 0 0);"
     append(case / "5/U", f"boundaryField {{ cylinder {{ {rotating} }} }}")
     append(case / "constant/transportProperties", "nu 0.002;")
     openfoam.run(case, "pimpleFoam")
-    np.testing.assert_allclose(turning, coefficients(case, 5).reshape(5, 5, 2).mean(axis=1), atol=1e-6)
+    np.testing.assert_allclose(turning, coefficients(case, 5)[4::5], atol=1e-6)
     assert abs(turning - idle).min() > 0.01
 
 
@@ -125,7 +132,7 @@ def test_divergence_costs_the_failure_reward_and_the_next_episode_is_whole(cylin
         first = observed(env, [[0.1]])
         files = len(list(tmp_path.rglob("*")))
         outcomes = (env.step(np.array([1e9]))[1:] for _ in range(39))
-        assert next(one for one in outcomes if one[1]) == (-99, True, False, {"failed": 1})
+        assert next(one for one in outcomes if one[1]) == (-9999, True, False, {"failed": 1})
         np.testing.assert_array_equal(observed(env, [[0.1]]), first)
         assert len(list(tmp_path.rglob("*"))) == files
     assert ("time step fell" if settings else "sigFpe") in caplog.text
@@ -214,7 +221,4 @@ def test_no_solver_outlives_its_rank(openfoam, cylinder, one_mpi, tmp_path, work
     wait_while_running(job, lambda: len(solvers_in(tmp_path / "run")) >= 3, "the solver's ranks")
     os.kill(int((tmp_path / "pid").read_text()), signal.SIGKILL)
     finish(job, 60)
-    deadline_s = time.monotonic() + 30 * PATIENCE
-    while solvers_in(tmp_path / "run"):
-        assert time.monotonic() < deadline_s, "the solver lives on"
-        time.sleep(0.1)
+    wait_until(lambda: not solvers_in(tmp_path / "run"), "the solver lives on")

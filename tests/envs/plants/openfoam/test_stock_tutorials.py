@@ -59,7 +59,9 @@ def spun_up(openfoam, folder, tutorial, solver, end_s, task):
     openfoam.run(case, "blockMesh")
     openfoam.run(case, solver)
     (folder / "task.toml").write_text(task)
-    return load_task(folder / "task.toml")
+    task = load_task(folder / "task.toml")
+    assert task.file.model.verify(task.file.timing, Instance(root=folder))
+    return task
 
 
 def last_observations(task, *actions):
