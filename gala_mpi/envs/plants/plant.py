@@ -174,11 +174,6 @@ class PlantModel(ABC):
         return []
 
     @classmethod
-    def averaged_outputs(cls, section: Table) -> list[str]:
-        """The outputs that may be means over a period, by its section alone. Raises ValueError."""
-        return []
-
-    @classmethod
     @abstractmethod
     def draft(cls, path: Path) -> str | None:
         """A commented task file for the plant at `path`, or None if that is of another kind. Raises ValueError."""

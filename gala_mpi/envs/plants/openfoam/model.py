@@ -18,7 +18,7 @@ from gala_mpi.envs.plants.openfoam.draft import draft_task
 from gala_mpi.envs.plants.openfoam.entries import read_entries
 from gala_mpi.envs.plants.openfoam.foam_file import word
 from gala_mpi.envs.plants.openfoam.named_files import find_named_files, relative_name
-from gala_mpi.envs.plants.openfoam.sensors import column_sensors, read_sensors
+from gala_mpi.envs.plants.openfoam.sensors import read_sensors
 from gala_mpi.envs.plants.openfoam.simulation import Coupling, FoamPlant, Start
 from gala_mpi.envs.plants.openfoam.verification import compare_with_case
 from gala_mpi.envs.plants.openfoam.versions import check_case
@@ -114,11 +114,6 @@ class FoamModel(PlantModel):
     def verify(self, timing: Timing, instance: Instance) -> list[str]:
         """Run a copy without any action beside the case itself."""
         return [compare_with_case(self._coupling, timing, instance)]
-
-    @classmethod
-    def averaged_outputs(cls, section: Table) -> list[str]:
-        """The sensors that read the case's own function objects."""
-        return column_sensors(section)
 
     @classmethod
     def draft(cls, path: Path) -> str | None:

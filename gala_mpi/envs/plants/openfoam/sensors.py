@@ -73,11 +73,6 @@ def read_sensors(section: Table, snapshot: Snapshot) -> dict[str, Sensor]:
     return sensors
 
 
-def column_sensors(section: Table) -> list[str]:
-    """The names of those that are no probes."""
-    return [name for name, table in _tables(section).items() if "function" in table]
-
-
 def _tables(section: Table) -> dict[str, Table]:
     return {
         name: Table(f"{section.title}.sensors.{name}", values, KEYS, section.folder)
