@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import logging
 import math
 import shutil
@@ -217,6 +218,8 @@ def _try_two(make: Callable[[Group], Vector], site: Site, numbers: range) -> Non
     folders = [folder_path(site.instance(number)) for number in numbers[:2]]
     new_folders = [folder for folder in folders if not folder.exists()]
     is_shared = disturb_each_other(lambda place: make(Group(numbers[place : place + 1], site)))
+    # A model may free its port or licence only when it is collected.
+    gc.collect()
     for folder in new_folders:
         shutil.rmtree(folder, ignore_errors=True)
     if is_shared:

@@ -52,6 +52,7 @@ class Allowance:
     def __init__(self, simulators: int) -> None:
         self.steps = 0
         self._episodes = 0
+        self._simulators = simulators
         # The first episodes of all simulators are at risk before any of them has earned a restart.
         self._left = FIRST_RESTARTS + simulators / EPISODES_PER_RESTART
         # One outage, as of a licence server, may hit them all.
@@ -72,7 +73,8 @@ class Allowance:
         self._failures_in_a_row[number] += 1
         if self._failures_in_a_row[number] == MOST_FAILURES_IN_A_ROW:
             return f"it has failed {MOST_FAILURES_IN_A_ROW} times without finishing an episode"
-        if self._left < 1 + waiting:
+        all_fail_at_once = not self.steps and 0 < waiting == self._simulators - 1
+        if all_fail_at_once or self._left < 1 + waiting:
             work = f"{count_of(self.steps, 'step')} and {count_of(self._episodes, 'whole episode')}"
             return f"the simulators fail too often to be restarted, after {work}"
         self._left -= 1

@@ -19,7 +19,9 @@ import mmap
 import os
 import pickle
 import signal
+import socket
 import subprocess
+import time
 import weakref
 from collections.abc import Collection, Sequence
 from multiprocessing.connection import Pipe
@@ -112,8 +114,7 @@ class Worker:
                     found, error = pickle.loads(self._pipe.recv_bytes())
                     if not isinstance(found, Logged):
                         break
-                    extra = output.event(found.event) if found.event else None
-                    logging.getLogger(found.logger).log(found.level, "%s", found.text, extra=extra)
+                    found.relay()
                 note_progress()
                 if calls != (calls := self._progress.calls):
                     deadline_s = _native.running_s() + timeout_s
@@ -146,13 +147,24 @@ class Worker:
         self.end(within_s)
 
     def close(self) -> None:
-        """Let the process end."""
-        self._pipe.close()
+        """Let the process end. It reads no further request, but can still send what it logs as it closes."""
+        if not self._pipe.closed:
+            with contextlib.suppress(OSError), socket.socket(fileno=os.dup(self._pipe.fileno())) as pipe:
+                pipe.shutdown(socket.SHUT_WR)
 
     def end(self, within_s: float = CLOSE_WITHIN_S) -> None:
         """Wait for its end, or bring it about."""
+        deadline_s = time.monotonic() + within_s
+        with contextlib.suppress(EOFError, OSError):
+            # A child of its own may hold the pipe open.
+            while time.monotonic() < deadline_s and (self._process.poll() is None or self._pipe.poll()):
+                if self._pipe.poll(STACK_WITHIN_S):
+                    found, _ = pickle.loads(self._pipe.recv_bytes())
+                    if isinstance(found, Logged):
+                        found.relay()
+        self._pipe.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(within_s)
+            self._process.wait(max(deadline_s - time.monotonic(), 0))
         self.tree.kill()
         self._process.wait()
 

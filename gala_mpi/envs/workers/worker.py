@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gala_mpi import output, user_code
+from gala_mpi import output, user_code, warning_log
 from gala_mpi.envs.rows import Info, SharedStateError, Stepped
 from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.envs.spaces import Array, Observations, Space
@@ -63,6 +63,10 @@ class Logged(NamedTuple):
     level: int
     text: str
     event: str | None
+
+    def relay(self) -> None:
+        """Log it in the rank."""
+        warning_log.relay(self.logger, self.level, self.text, output.event(self.event) if self.event else None)
 
 
 class Channel(logging.Handler):

@@ -127,9 +127,6 @@ def assemble(config: TrainConfig, setup: Setup, controls: Controls) -> Rank:
                 undo.callback(file.close)
             for part in (rank.journal, rank.gauges):
                 undo.callback(part.close)
-            # Later ones reach the journal as warnings.
-            for restart in simulators.take_restarts():
-                rank.journal.log("env_restart", restart.reason)
             _warn_of_spaces(config, comm, simulators)
             keep_layout(config, comm, setup.info, simulators)
             keep_controller(comm, setup.info, digests)
