@@ -9,22 +9,6 @@
 
 #include "policy.h"
 
-namespace
-{
-
-// A policy with memory takes its state as a further argument.
-int act(int (*policy)(const double*, double*), const double* observation, float*, double* action)
-{
-    return policy(observation, action);
-}
-
-int act(int (*policy)(const double*, float*, double*), const double* observation, float* state, double* action)
-{
-    return policy(observation, state, action);
-}
-
-}
-
 namespace Foam
 {
 namespace functionObjects
@@ -41,9 +25,7 @@ class policyControl : public fvMeshFunctionObject
     vectorField shape_;
 
     scalar periodBegin_;
-    double previous_ = 0;
-    double action_ = 0;
-    float state_[POLICY_STATE + 1] = {};
+    float state_[POLICY_STATE] = {};
 
     void chooseAction()
     {
@@ -53,8 +35,8 @@ class policyControl : public fvMeshFunctionObject
         {
             observation[i] = returnReduce(cells_[i] < 0 ? -GREAT : p[cells_[i]], maxOp<scalar>());
         }
-        previous_ = action_;
-        if (act(policy_act, observation, state_, &action_))
+        double target;
+        if (policy_act(observation, &target, state_))
         {
             FatalErrorInFunction << "A probe is not finite" << exit(FatalError);
         }
@@ -105,8 +87,10 @@ public:
             chooseAction();
         }
         const scalar share = (time_.value() + step - periodBegin_)/POLICY_PERIOD_S;
+        double action;
+        policy_ramp(state_, share, &action);
         volVectorField& U = mesh_.lookupObjectRef<volVectorField>("U");
-        U.boundaryFieldRef(false)[patch_] == (previous_ + share*(action_ - previous_))*shape_;
+        U.boundaryFieldRef(false)[patch_] == action*shape_;
         return true;
     }
 
