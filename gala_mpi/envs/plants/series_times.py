@@ -20,7 +20,7 @@ DATE = rf"(?:\d{{1,4}}|{MONTH})[-/. ](?:\d\d?|{MONTH})(?:[-/.]|,? )\d{{1,4}}(?![
 STAMP = re.compile(rf"^ *({DATE}|)[ T_:,]*(.*)$", re.IGNORECASE | re.MULTILINE)
 # pandas takes neither 24:00 nor 13.15, and reads the end of 13:00-14:00 as an offset from UTC.
 CLOCK = r"""(?ix) ^(?:(?P<hour>\d\d?|\d+(?=:))
-    (?:(?P<mark>[:.]?)(?P<minute>[0-5]\d|(?<=:)\d) (?:(?P=mark)(?P<second>[0-5]?\d(?:[.,]\d+)?))?)?)?
+    (?:(?P<mark>[:.]?)(?P<minute>[0-5]\d|(?<=:)\d) (?:(?P=mark)(?P<second>[0-5]?\d(?:\.\d+)?))?)?)?
     \ *(?P<half>[ap]m)? \ *(?P<zone>Z|[a-z]{3,4}|\(.*\))?
     \ *(?:(?P<sign>[-+])(?P<zone_hour>\d\d?):?(?P<zone_minute>\d\d)?)? (?:(?:\ -\ |\u2013|/).*)? \ *(?P<end>)$"""
 CERTAIN_DATES = ("%Y-%m-%d", "%Y%m%d", "%Y-%m", "%Y-%b-%d", "%d-%b-%Y", "%b-%d-%Y", "%d-%b-%y")
@@ -127,9 +127,9 @@ def _read_stamps(texts: list[str], order: str) -> tuple[Any, Any]:
     pieces = np.array(STAMP.split("\0".join(texts).replace("\n", " ").replace("\0", "\n")), object)
     day_of_row, days = pd.factorize(pieces[1::3])
     clock_of_row, clocks = pd.factorize(pieces[2::3])
-    clock = pd.Series(clocks, dtype=object).str.extract(CLOCK)
-    parts = clock[["hour", "minute", "second", "zone_hour", "zone_minute"]].replace(",", ".", regex=True)
-    hour, minute, second, zone_hour, zone_minute = parts.astype(float).fillna(0).to_numpy().T
+    clock = pd.Series(clocks, dtype=object).str.replace(",", ".").str.extract(CLOCK)
+    parts = clock[["hour", "minute", "second", "zone_hour", "zone_minute"]].astype(float).fillna(0)
+    hour, minute, second, zone_hour, zone_minute = parts.to_numpy().T
     hour = np.where(clock["half"].isna(), hour, hour % 12 + 12 * clock["half"].isin(["pm", "PM"]))
     is_valid = clock["end"].notna() & (hour <= 24 if days[0] else clock["mark"] == ":")
     elapsed_us = np.where(is_valid, np.round((hour * 3600 + minute * 60 + second) * 1e6), np.nan)[clock_of_row]
