@@ -48,7 +48,7 @@ train("first", "Follow", 1000, {"unit": 1e5})
 train("second", "Follow", 1000, {"load": 1.1}, init_from="first")
 if rank == 0:
     shutil.copytree("first", "resumed")
-train("resumed", "Follow", 2000, {"load": 1.1})
+train("resumed", "Follow", 2000, {"load": 1.1, "unit": 1})
 if rank == 0:
     train("sure", "Follow", 8000, {"unit": 1e5}, comm=MPI.COMM_SELF, epochs=8)
     train("reversed", "Follow", 8000, {"sign": -0.5}, comm=MPI.COMM_SELF, epochs=8, init_from="sure")
