@@ -88,7 +88,7 @@ def test_a_failure_is_penalised_and_quoted_and_the_models_own_end_is_not(version
         assert env.reset()[0] == [1]
         assert not env.step([1])[2]
     assert re.search("printed, the tank is dry.*fmu.log", caplog.text)
-    assert capfd.readouterr().out == ""
+    assert capfd.readouterr() == ("", "")
 
 
 def test_a_failure_names_no_log_in_a_temporary_folder(tmp_path, caplog):

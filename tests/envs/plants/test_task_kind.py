@@ -43,10 +43,10 @@ from gala_mpi.config.algorithms import ALGORITHMS
 for algorithm in ALGORITHMS:
     small = dict(algorithm=algorithm, simulators=2, hidden=(8,), eval_every=200, eval_episodes=2)
     gala_mpi.train("task.toml", **small, base_controller="pump:steady", total_steps=200, out=algorithm)
-    gala_mpi.train("./task.toml", resume=algorithm, base_controller="pump:steady", total_steps=300)
+    gala_mpi.train("task.toml", resume=algorithm, base_controller="pump:steady", total_steps=300)
 
 code = dict(env="task.toml", base_controller="pump:steady")
-found = gala_mpi.evaluate("sac", **code, episodes=2, baseline=["pump:steady"])
+found = gala_mpi.evaluate("sac", **code | {"env": "./task.toml"}, episodes=2, baseline=["pump:steady"])
 # From 1 the level approaches 3 in Euler's steps, and evaluation has the series' part in which shift is 1.
 expected = -sum(2 * 0.95 ** (10 * period) + 1 for period in range(1, 11))
 assert found.baselines["pump:steady"].returns == pytest.approx([expected] * 2)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from fmpy.fmi1 import FMICallException
-from fmpy.sundials import CV_ROOT_RETURN, CVode, CVodeSolver
+from fmpy.sundials import CV_ROOT_RETURN, CVode, CVodeSolver, SUNContext_PushErrHandler
 from fmpy.sundials.libraries import sundials_core, sundials_cvode
 
 from gala_mpi.envs.plants.fmu.access import DISCARD
@@ -38,6 +38,9 @@ class Integrator(CVodeSolver):  # type: ignore[misc]
             maxStep=longest_step_s,
             relativeTolerance=tolerance,
         )
+        # SUNDIALS's own handler would print each failure, beside FMPy's, which keeps it for our message.
+        sundials_core.SUNContext_ClearErrHandlers(ctypes.cast(self.sunctx, ctypes.c_void_p))
+        SUNContext_PushErrHandler(self.sunctx, self.ehfun_, None)
 
     def take_step(self, until_s: float) -> tuple[bool, float]:
         """Take one step towards this time, and leave the FMU at its end.
