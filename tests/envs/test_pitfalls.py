@@ -99,8 +99,8 @@ def test_eval_and_export_scale_actions_alike(run, evaluate, tmp_path, caplog):
     assert f"the file lacks the wrappers {', '.join(WRAPPERS)}" in said
     action, mean, _ = torch.export.load(tmp_path / "p.pt2").module()(torch.tensor([[2.0, 1.0]]))
     assert action.item() == pytest.approx(22 + 6 * mean.item())
-    assert evaluate("--greedy") == pytest.approx(action.item())
-    assert "episodes repeat: only 1 of 11" in caplog.text
+    assert evaluate() == pytest.approx(action.item())
+    assert not caplog.text
 
 
 @pytest.mark.parametrize(("given", "said"), [(WRAPPERS[1:], ":unchanged is missing"), (WRAPPERS[::-1], "out of order")])
