@@ -171,7 +171,8 @@ def test_instances_have_their_own_identity_and_a_broken_episode_is_replaced(scri
     def fragile(g):
         made.append(instance := gala_mpi.current_instance())
         assert instance.folder.is_dir()
-        rewards = iter([1.0] * (3 if len(made) == 1 else 99))
+        is_fragile = instance.index == made[0].index and not instance.restarts
+        rewards = iter([1.0] * (3 if is_fragile else 99))
         return gymnasium.wrappers.TransformReward(pendulum(g), lambda _: next(rewards, np.nan))
 
     assert gala_mpi.evaluate(scripted, fragile, network=network, episodes=2, max_episode_steps=8).returns == [8, 8]

@@ -55,7 +55,9 @@ def test_readers_see_all_of_it_and_the_comparison_still_counts(run, tmp_path):
     assert stored["comparisons"][0].items() <= dataclasses.asdict(comparison).items()
     assert comparison.checkpoints == checkpoints_mark(run)
     done = analyse("report", run, "--out", tmp_path)
-    assert done.returncode == 0 and "baseline zero" in done.stdout, done
+    # It is of rank 0, and the run's policy is the mean. Otherwise it counts.
+    assert done.returncode == 0 and "of another policy" in done.stdout, done
+    assert "rank 0, update" in (tmp_path / "report.html").read_text()
     assert contents(run) == before
 
 
