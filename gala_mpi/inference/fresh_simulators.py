@@ -65,6 +65,10 @@ class FreshSimulators:
         self.no_worker = ""
         needs_worker = own_process and not config.workers and self._kind.may_share_state
         self.current = self._make_in_worker() if needs_worker else self._make()
+        shares_workers = 0 < config.workers < config.simulators and not self._isolated
+        if shares_workers and self._kind.may_share_state and not self.kept:
+            # The trial for shared state has stepped in these workers, which later controllers will not find.
+            self._remake(config)
 
     def _make(self) -> Simulators:
         seed_at_start(*self._stream)

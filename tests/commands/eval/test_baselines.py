@@ -115,7 +115,9 @@ def test_the_interval_of_a_difference_is_students(count):
 
 
 @pytest.mark.parametrize("kind", ["Tank", "Pair", "paid", "paid agents"])
-def test_no_step_and_no_reset_is_computed_in_vain(evaluate, solver, kind):
+def test_no_step_and_no_reset_is_computed_in_vain(evaluate, solver, kind, monkeypatch):
+    # The steps of the trial for shared state belong to no episode.
+    monkeypatch.setattr("gala_mpi.envs.making.disturb_each_other", lambda make: False)
     python = "--env", f"ledgers:{kind}", "--env-kwargs", "ledger=paid"
     env = ("--env-command", f"{solver} {kind}") if "paid" in kind else python
     evaluate(*env, "--baseline", 50, "--episodes", 10, "--max-episode-steps", 8, "--csv", "all.csv")
@@ -133,7 +135,7 @@ def test_a_trace_keeps_a_small_signal_on_a_large_offset(evaluate, solver):
 
 def test_simulators_in_workers_rest_too_and_record_only_their_episodes(tmp_path):
     config = EnvironmentConfig("ledgers:Tank", (f"ledger={tmp_path / 'paid'}",), simulators=4, workers=2)
-    simulators, kept = make_simulators(config, 2), []
+    simulators, kept = make_simulators(config, 2, isolated=False), []
     spaces = simulators.observations, simulators.actions
     simulators.transcriber = Transcriber(transition_type(*spaces), 4)
     simulators.transcriber.keep = kept.extend
@@ -149,7 +151,9 @@ def test_simulators_in_workers_rest_too_and_record_only_their_episodes(tmp_path)
 
 def test_a_restart_begins_the_controller_and_the_trajectory_anew(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    simulators = make_simulators(EnvironmentConfig("ledgers:Leaky", simulators=3, max_env_restarts=1), 1)
+    simulators = make_simulators(
+        EnvironmentConfig("ledgers:Leaky", simulators=3, max_env_restarts=1), 1, isolated=False
+    )
     counter = make_baseline("ledgers:Counter", simulators.observations, simulators.actions, 3)
     try:
         first, second = play(counter, simulators, range(2), records=True)

@@ -263,6 +263,7 @@ def test_a_sensor_that_is_steady_within_an_episode_gets_noise_by_all_episodes(ev
     make_plan = stress_command.make_plan
     shown = []
     plans = []
+    monkeypatch.setattr("gala_mpi.envs.making.disturb_each_other", lambda make: False)
     monkeypatch.setattr(ramps.Ramp, "step", steady)
     monkeypatch.setattr(stress_command, "make_plan", plan)
     evaluate(*RAMP, "--baseline", "4", "--simulators", "2")
