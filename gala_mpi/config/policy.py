@@ -20,9 +20,10 @@ class PolicyConfig:
 
     network: str = "auto"
     """The network that turns observations into features. auto: mlp for numbers, gala-cnn for images of at least 36 x 36
-    pixels, small-cnn for smaller ones; mlp: hidden layers alone; gala-cnn: three convolutions, as in the GALA paper's
-    experiments; nature-cnn: those of Mnih et al. 2015; small-cnn: one convolution; impala: the residual network of
-    Espeholt et al. 2018; or module:function, your own function that makes an nn.Module for an observation space."""
+    pixels, small-cnn for smaller ones, but mlp for a board whose planes could be taken for a side; mlp: hidden layers
+    alone; gala-cnn: three convolutions, as in the GALA paper's experiments; nature-cnn: those of Mnih et al. 2015;
+    small-cnn: one convolution; impala: the residual network of Espeholt et al. 2018; or module:function, your own
+    function that makes an nn.Module for an observation space."""
     hidden: tuple[int, ...] = (64, 64)
     """Widths of the hidden layers, for observations that are numbers or have several parts."""
     activation: Literal["tanh", "relu"] = "tanh"

@@ -86,23 +86,6 @@ ADDED_IN_FORMAT_4: dict[str, dict[str, Any]] = {
 }
 ADDED_IN_FORMAT_5: dict[str, dict[str, Any]] = {"environment": {"float32_history": True}}
 ADDED_SINCE = {1: ADDED_IN_FORMAT_2, 2: ADDED_IN_FORMAT_3, 3: ADDED_IN_FORMAT_4, 4: ADDED_IN_FORMAT_5}
-# The built-in presets that each revision has retuned, and in which sections. A run that began under an earlier revision
-# keeps these sections if its job repeats the preset. Runs of format 1 began under revision 1.
-RETUNED = {
-    2: (
-        "acrobot atari bipedalwalker cartpole-ppo halfcheetah hopper lunarlander minatar minatar-long pendulum ppo "
-        "walker2d",
-        "environment policy learner",
-    ),
-    3: (
-        "acrobot atari bipedalwalker cartpole-ppo halfcheetah hopper lunarlander minatar minatar-long pendulum ppo "
-        "walker2d",
-        "environment policy learner",
-    ),
-    4: ("acrobot bipedalwalker cartpole-ppo hopper pendulum ppo", "policy learner"),
-}
-# A comment, so that all readers of format 2 take it. A configuration of that format without it has revision 2.
-REVISION_MARK = "# Revision of the built-in presets: "
 ADDED_IN_FORMAT_1: dict[str, dict[str, Any]] = {
     "environment": {
         "env_kwargs": [],

@@ -7,6 +7,7 @@ import tomllib
 from dataclasses import replace
 from pathlib import Path
 
+import gymnasium
 import pytest
 
 import gala_mpi
@@ -137,3 +138,19 @@ def test_a_run_keeps_the_arguments_and_the_algorithm_that_it_began_with(one_mpi,
         with pytest.raises(UsageError, match=r"^--algorithm: .*a2c.*ppo"):
             values(**{start: "run"}, algorithm="ppo")
     assert values(init_from="run", env="FrozenLake-v1", env_kwargs="map_name=8x8")["interleave"] == "on"
+
+
+class Board(gymnasium.Env):
+    action_space = gymnasium.spaces.Discrete(2)
+
+    def __init__(self, shape):
+        self.observation_space = gymnasium.spaces.Box(0, 1, shape)
+
+
+@pytest.mark.parametrize(
+    ("shape", "network"),
+    [((6, 7, 12), "mlp"), ((12, 6, 7), "mlp"), ((6, 7, 2), "auto"), ((8, 8, 12), "auto"), ((6, 84, 96), "auto")],
+    ids=str,
+)
+def test_a_board_whose_planes_could_be_a_side_gets_no_convolutions(shape, network):
+    assert values(env=f"{__name__}:Board", env_kwargs=f"shape={shape}")["network"] == network

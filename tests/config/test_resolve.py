@@ -208,13 +208,13 @@ def test_a_lambda_that_is_not_the_presets_is_left_alone():
 
 
 @pytest.mark.parametrize("start", ["resume", "init_from"])
-def test_a_run_whose_budget_outgrows_its_lambda_says_so(start):
-    def notes(**more):
-        return " ".join(read_settings({start: Path("unborn"), **more}, 1).notes)
+def test_the_lambda_of_a_run_follows_a_larger_budget_unless_it_is_given(start):
+    def lambda_with(**more):
+        return read_settings({start: Path("unborn"), **more}, 1).settings.values["gae_lambda"]
 
     begin("--env Pendulum-v1 --total-steps 50k")
-    assert "give --gae-lambda 0.96" in notes(total_steps=200_000)
-    assert "give --gae-lambda" not in notes(total_steps=60_000) + notes(total_steps=200_000, gae_lambda=0.9)
+    assert lambda_with(total_steps=200_000) == 0.96
+    assert lambda_with(total_steps=60_000) == lambda_with(total_steps=200_000, gae_lambda=0.9) == 0.9
 
 
 def test_evaluation_on_own_simulators_takes_one_a_rank_unless_a_number_is_given():

@@ -167,7 +167,7 @@ def test_the_trial_keeps_the_rate_limit_of_a_task_file(task, monkeypatch):
     taken = [1.0]
     plain_step = PlantEnv.step
     monkeypatch.setattr(PlantEnv, "step", step)
-    write_task(Path(), duration="50", actions="{ inflow = [1, 5] }", max_rates="{ inflow = 0.1 }")
+    write_task(Path(), "fixed_step = 0.5", duration="50", actions="{ inflow = [1, 5] }", max_rates="{ inflow = 0.1 }")
     read(env="task.toml", total_steps=500, workers=0)
     assert len(taken) == 13 and 0 < np.abs(np.diff(taken)).max() <= 0.05
 

@@ -22,9 +22,11 @@ import numpy.typing as npt
 
 from gala_mpi.config import LearnerConfig
 from gala_mpi.envs.environments import Episode, Simulators, Step
+from gala_mpi.envs.history import HistoryLayout
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.outliers import ObservationOutliers, RewardOutliers, Warnings
 from gala_mpi.learning.policies.reward_centring import RewardCentring, fits
+from gala_mpi.learning.policies.rounding import ZeroInputs, floor_changes
 from gala_mpi.learning.policies.running_statistics import RunningStatistics
 
 Array = npt.NDArray[Any]
@@ -52,7 +54,8 @@ class Normaliser:
 
     shape: of one observation. gamma: the discount of returns. columns: those of a flat observation that are normalised,
     if not all. further: columns of `moments`, behind its own, that others keep. floor: as --variance-floor.
-    centre: as --centre-rewards. warnings: what names inputs with outliers.
+    centre: as --centre-rewards. warnings: what names inputs with outliers. history: the layout of an observation, if
+    it is a window.
     """
 
     def __init__(
@@ -68,6 +71,7 @@ class Normaliser:
         floor: str = "absolute",
         centre: bool = False,
         warnings: Warnings | None = None,
+        history: HistoryLayout | None = None,
     ) -> None:
         self._size = math.prod(shape)
         self._columns = slice(None) if columns is None or len(columns) == self._size else columns
@@ -87,6 +91,8 @@ class Normaliser:
         self._inherited: Array | None = None
         self.warnings = warnings
         self._observation_outliers = ObservationOutliers(self._seen, warnings) if self._seen else None
+        self._zero_inputs = ZeroInputs(self._seen, history) if self._seen else None
+        self._history = history
         self._reward_outliers = RewardOutliers(warnings)
         # The steps of each simulator's episode so far.
         self._ages = np.zeros(simulators, np.int64)
@@ -107,14 +113,17 @@ class Normaliser:
 
     def observe(self, observations: Array, present: Array | None = None) -> Array:
         """Take in what the simulators show, (N, *shape), where an agent is `present`; give all of it normalised."""
-        if self._observation_outliers is not None:
-            rows = observations.reshape(-1, self._size)[:, self._columns]
-            self._observation_outliers.update(rows if present is None else rows[present])
-        return self._normalised(observations, False)
+        if self._seen is None or self._zero_inputs is None or self._observation_outliers is None:
+            return observations
+        rows = self._zero_inputs.without_residues(observations.reshape(-1, self._size)[:, self._columns])
+        self._observation_outliers.update(rows if present is None else rows[present])
+        if self._history and self._history.changes:
+            floor_changes(self._seen, self._history)
+        return self._normalised(observations, hide_constants=bool(len(self._zero_inputs.columns)))
 
     def normalise(self, observations: Array) -> Array:
         """The same without taking it in, for any number of observations: final ones, say. float32."""
-        return self._normalised(observations, True)
+        return self._normalised(observations, hide_constants=True)
 
     def linear_form(self) -> tuple[Array, Array, float]:
         """Return the means and factors of flat observations, and a bound: `normalise` clips (x - means) * factors.
@@ -129,7 +138,7 @@ class Normaliser:
         factors[self._columns] = ~self._seen.constant / self._seen.deviation
         return means, factors, FARTHEST
 
-    def _normalised(self, observations: Array, unseen: bool) -> Array:
+    def _normalised(self, observations: Array, *, hide_constants: bool) -> Array:
         if self._seen is None:
             return observations
         rows = observations.reshape(-1, self._size)
@@ -137,7 +146,7 @@ class Normaliser:
         with np.errstate(over="ignore"):
             numbers = (rows[:, self._columns] - self._seen.mean).astype(np.float32)
             numbers *= (1 / self._seen.deviation).astype(np.float32)
-        if unseen:
+        if hide_constants:
             numbers[:, self._seen.constant] = 0
         found = rows.astype(np.float32)
         found[:, self._columns] = _clipped(numbers)
@@ -297,12 +306,16 @@ class NormalisedSimulators(Simulators):
 
 
 def normalised(
-    simulators: Simulators, config: LearnerConfig, further: int = 0, is_first: Callable[[str], bool] = lambda key: True
+    simulators: Simulators,
+    config: LearnerConfig,
+    further: int = 0,
+    is_first: Callable[[str], bool] = lambda key: True,
+    history: HistoryLayout | None = None,
 ) -> Simulators:
     """The simulators, normalised as the configuration asks for; their moments have `further` columns for others.
 
-    `is_first` is that of `Warnings`. Raises ConfigError if observations are to be normalised, and all they show is
-    images.
+    `is_first` is that of `Warnings`, and `history` that of `Normaliser`. Raises ConfigError if observations are to be
+    normalised, and all they show is images.
     """
     observations = config.normalise_observations
     rewards = config.normalise_rewards
@@ -324,6 +337,7 @@ def normalised(
         floor=config.variance_floor,
         centre=config.centre_rewards,
         warnings=Warnings(lambda column: simulators.observations.element(columns[column]), is_first),
+        history=history,
     )
     return NormalisedSimulators(simulators, made)
 

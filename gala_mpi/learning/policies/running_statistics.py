@@ -52,6 +52,11 @@ class RunningStatistics:
         return found
 
     @property
+    def variance(self) -> npt.NDArray[np.float64]:
+        """The variances (n,), without a floor."""
+        return self._squares / np.maximum(self.count, 1)
+
+    @property
     def constant(self) -> npt.NDArray[np.bool_]:
         """Which values (n,) have never varied. A policy has seen them as 0, and its weights on them are untrained."""
         found: npt.NDArray[np.bool_] = self._squares <= self.count * (ROUNDING * self.mean) ** 2
@@ -69,6 +74,11 @@ class RunningStatistics:
         _native.update_moments(rows, self.count, self.mean, self._squares)
         if self._guarded_updates:
             self._guard(rows)
+
+    def raise_variance(self, columns: slice, least: Array) -> None:
+        """Raise the variances of some columns to at least `least`. A constant stays one."""
+        wanted = least * self.count[columns] * ~self.constant[columns]
+        np.maximum(self._squares[columns], wanted, out=self._squares[columns])
 
     def restart(self, columns: Array | list[int], rows: Array | None = None) -> None:
         """Forget the statistics of some columns, which outliers have spoiled, and begin with `rows` (N, n) if given."""

@@ -13,6 +13,7 @@ import torch
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import spec_for
 from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.history import HistoryLayout
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import refused
 from gala_mpi.envs.seeding import seeds_of
@@ -76,7 +77,10 @@ def with_statistics(
     """
     pixels = pixels_of(config.environment, simulators.observations)
     means = spec_for(config.learner.algorithm).statistics(config.learner, policy)
-    shown = normalised(simulators, config.learner, pixels + means, lambda key: info is None or _is_first(info, key))
+    history = HistoryLayout.of(config.environment, simulators.observations, simulators.actions)
+    shown = normalised(
+        simulators, config.learner, pixels + means, lambda key: info is None or _is_first(info, key), history
+    )
     own = moments_of(shown).shape[1] - pixels - means
     _, of_pixels, of_layers = np.split(moments_of(shown), [own, own + pixels], axis=1)
     if pixels:

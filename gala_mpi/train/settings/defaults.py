@@ -12,7 +12,7 @@ from gymnasium import spaces
 from gala_mpi.config import TrainConfig
 from gala_mpi.config.algorithms import ALGORITHMS, spec_for
 from gala_mpi.config.policy import MLP
-from gala_mpi.envs.spaces import Actions, Observations, Space
+from gala_mpi.envs.spaces import LEAST_SIDE, Actions, Observations, Part, Space
 
 # The presets' learning rates suit hidden layers of this width. Adam moves a unit in proportion to its inputs.
 REFERENCE_WIDTH = 64
@@ -20,6 +20,8 @@ REFERENCE_WIDTH = 64
 LARGE_WIDTH = 256
 DISCRETE_ENTROPY_WEIGHT = 0.01
 DENSE_EPOCHS, DENSE_MINIBATCHES = 12, 8
+# The ratio of its sides.
+LONGEST_BOARD = 1.5
 # With more inputs than these an actor fits the noise of its advantages. It slows in proportion, up to a limit.
 FEW_INPUTS, MOST_SLOWING = 16, 4
 # Of actor and critic. With more, a full relay group reads over 12 MB per rank and step.
@@ -59,6 +61,9 @@ def lambda_for(total_steps: int) -> float:
 def for_spaces(config: TrainConfig, observations: Observations, actions: Actions) -> TrainConfig:
     """The configuration with the settings that `from_spaces` names chosen, and that list empty."""
     policy, learner = config.policy, config.learner
+    is_new = config.run.resume is None and config.run.init_from is None
+    if is_new and policy.network == "auto" and any(map(_may_be_misread, observations.parts)):
+        policy = replace(policy, network=MLP)
     custom, images = ":" in policy.network, any(part.sides is not None for part in observations.parts)
     # Most pixels of boolean planes are rarely set. On many ranks a dense network learns little from them as they are.
     dense_planes = images and policy.network == MLP
@@ -88,7 +93,20 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
         "gae_lambda": lambda_for(config.run.total_steps) if is_presets_lambda else learner.gae_lambda,
     }
     named = {name: chosen[name] for name in learner.from_spaces}
-    return replace(config, learner=replace(learner, from_spaces=(), **named))
+    return replace(config, policy=policy, learner=replace(learner, from_spaces=(), **named))
+
+
+def _may_be_misread(part: Part) -> bool:
+    """Whether an image may be a board with more planes than rows, so that convolutions would run along its planes."""
+    if part.sides is None or len(part.shape) != 3:
+        return False
+    channels, middle = part.channels_first[0], part.shape[1]
+    outer_side = part.size // (channels * middle)
+
+    def elongation(side: int) -> float:
+        return max(side / middle, middle / side)
+
+    return channels >= LEAST_SIDE and elongation(channels) < min(elongation(outer_side), LONGEST_BOARD)
 
 
 def _is_discrete(space: Space) -> bool:

@@ -101,7 +101,7 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
     for name, largest in (("batch_steps", largest_batch(budget)), ("cautious_steps", longest_caution(budget))):
         if of_preset(name) and (now.values[name] or 0) > largest:
             now.take({name: largest}, "derived from total_steps")
-    _note_short_lambda(found)
+    _follow_budget(found)
     return found
 
 
@@ -112,18 +112,16 @@ def with_file(given: Mapping[str, Any]) -> dict[str, Any]:
     return preset.values | {name: value for name, value in given.items() if name != "preset"}
 
 
-def _note_short_lambda(found: Resolution) -> None:
-    """A run keeps its lambda when its budget grows, although a new run of that budget would get a higher one."""
+def _follow_budget(found: Resolution) -> None:
+    """Raise a lambda that an earlier run's budget chose. With it, the steps of a larger one can make a policy worse."""
     now = found.settings
-    if now.sources["gae_lambda"] not in (RESUMED, TRAINED) or "gae_lambda" in now.values["from_spaces"]:
+    is_inherited = now.sources["gae_lambda"] in (RESUMED, TRAINED) and "gae_lambda" not in now.values["from_spaces"]
+    if not (is_inherited and now.values["interleave"]):
         return
     earlier = found.saved or _trained(now.values["init_from"])
-    kept, suited = now.values["gae_lambda"], lambda_for(now.values["total_steps"])
-    if kept == lambda_for(earlier.run.total_steps) < suited:
-        found.notes.append(
-            f"warning: the run keeps --gae-lambda {kept:g}, with which more steps can make a policy worse; "
-            f"for this budget give --gae-lambda {suited:g}"
-        )
+    suited = lambda_for(now.values["total_steps"])
+    if now.values["gae_lambda"] == lambda_for(earlier.run.total_steps) < suited:
+        now.take({"gae_lambda": suited}, "derived from total_steps")
 
 
 def _check_networks(now: Sourced) -> None:

@@ -12,15 +12,15 @@ import torch
 
 from gala_mpi.envs.history import HistoryLayout
 from gala_mpi.envs.spaces import Actions, Array
+from gala_mpi.learning.policies.rounding import LEAST_CHANGE
 
 # This share of the values at each end is no part of their range, so that a diverged step cannot spoil the units.
 OUTLYING_SHARE = 0.002
 # In the model's units, what is farther out is as good as that.
 FARTHEST = 30.0
-# Values that vary by less than this share of their size count as constant.
+# Values that vary by less than this share of their size count as constant: in float32, and in float64.
 ROUNDING = 1e-6
-# A sensor's unit of change is at least this share of its deviation.
-LEAST_CHANGE = 0.01
+FINE_ROUNDING = 1e-12
 
 
 def tensor(values: Array) -> torch.Tensor:
@@ -42,11 +42,11 @@ def _without_outliers(values: Array) -> Array:
     return clipped
 
 
-def _deviation(values: Array) -> Array:
+def _deviation(values: Array, rounding: float = ROUNDING) -> Array:
     """Return the standard deviation over the first axis. That of a constant is its size, or 1."""
     size = np.abs(values).max(0)
     deviation = values.std(0)
-    return np.where(deviation > ROUNDING * size, deviation, np.where(size > 0, size, 1))
+    return np.where(deviation > rounding * size, deviation, np.where(size > 0, size, 1))
 
 
 def _changes(rows: Array, sensors: int) -> Array:
@@ -69,7 +69,7 @@ class Units(NamedTuple):
         """Measure them on transitions (n,)."""
         sensors = layout.observation_size
         observations = _without_outliers(rows["observation"][:, :sensors].astype(np.float64))
-        deviations = _deviation(observations)
+        deviations = _deviation(observations, FINE_ROUNDING if rows["observation"].dtype == np.float64 else ROUNDING)
         typical_change = np.sqrt(np.square(_without_outliers(_changes(rows, sensors))).mean(0))
         change = np.maximum(typical_change, LEAST_CHANGE * deviations)
         centres = np.zeros(layout.size)

@@ -19,7 +19,7 @@ from gala_mpi.learning.algorithms.model_based.experience import Experience, Unit
 from gala_mpi.learning.algorithms.model_based.program import Program, compile_term
 from gala_mpi.learning.algorithms.model_based.world import Reward
 
-# Windows are rounded to float32, so a reward may be missed by this share of their deviation, plus this of its size.
+# Windows may be rounded to float32, so a reward may be missed by this share of their deviation, plus this of its size.
 TOLERANCE = 0.02
 ROUNDING = 1e-5
 
@@ -114,8 +114,10 @@ class FormulaGuard:
         sensors = layout.observation_size
         windows = rows["observation"].astype(np.float64)
         changes = rows["next_observation"][:, :sensors] - windows[:, :sensors]
-        features = torch.from_numpy(np.hstack([windows, self._actions.encode(rows["action"]), changes]))
-        raw = Units(np.zeros(layout.size), np.ones(layout.size), np.ones(sensors), 1.0)
+        centres = np.zeros(layout.size)
+        centres[:sensors] = windows[:1, :sensors].sum(0)
+        features = torch.from_numpy(np.hstack([windows - centres, self._actions.encode(rows["action"]), changes]))
+        raw = Units(centres, np.ones(layout.size), np.ones(sensors), 1.0)
         computed: Array = compile_term(term, layout, self._actions, raw).values(features).numpy()
         return computed
 

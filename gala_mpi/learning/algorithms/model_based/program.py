@@ -84,8 +84,37 @@ def compile_term(term: Term, layout: HistoryLayout, actions: Actions, units: Uni
     return Program(torch.tensor(compiler.codes), torch.tensor(compiler.numbers, dtype=torch.float32))
 
 
+class _Linear(NamedTuple):
+    """A sum of features, each times its entry in `factors`, plus an `offset`."""
+
+    factors: dict[int, float]
+    offset: float
+
+    def times(self, factor: float) -> _Linear:
+        return _Linear({feature: factor * own for feature, own in self.factors.items()}, factor * self.offset)
+
+    def plus(self, other: _Linear) -> _Linear:
+        added = {feature: self.factors.get(feature, 0.0) + factor for feature, factor in other.factors.items()}
+        return _Linear(self.factors | added, self.offset + other.offset)
+
+
+def _combined(name: str, left: _Linear, right: _Linear) -> _Linear | None:
+    """Apply an operation, if its result is linear."""
+    if name in ("+", "-"):
+        return left.plus(right if name == "+" else right.times(-1))
+    if name == "*" and not (left.factors and right.factors):
+        return left.times(right.offset) if left.factors else right.times(left.offset)
+    if name == "/" and not right.factors and right.offset:
+        return left.times(1 / right.offset)
+    return None
+
+
 class _Compiler:
-    """Each method appends instructions, and returns the number of the last."""
+    """Appends instructions. `compile` and `apply` return the number of the last.
+
+    A program computes in float32, in which millipascals on 101325 Pa are lost. So linear terms are collected in float64
+    first, where a sensor's offset cancels against its set point.
+    """
 
     def __init__(self, layout: HistoryLayout, actions: Actions, units: Units) -> None:
         scaling = actions.scaling or (np.zeros(actions.count), np.ones(actions.count))
@@ -96,12 +125,13 @@ class _Compiler:
         self.numbers: list[tuple[float, float]] = []
 
     def compile(self, term: Term) -> int:
-        if isinstance(term, Sensor):
-            return self._sensor(term.index % self._layout.observation_size, term.age)
-        if isinstance(term, Action):
-            return self._action(term.index, term.age)
-        if not isinstance(term, Applied):
-            return self._load(0, 0.0, term)
+        if (linear := self._linear(term)) is not None:
+            (feature, factor), *further = linear.factors.items() or [(0, 0.0)]
+            value = self._load(feature, factor, linear.offset)
+            for feature, factor in further:
+                value = self.apply("+", value, self._load(feature, factor))
+            return value
+        assert isinstance(term, Applied)
         if term.name == "^" and term.arguments[1] == 2:
             base = self.compile(term.arguments[0])
             return self.apply("*", base, base)
@@ -113,20 +143,34 @@ class _Compiler:
     def apply(self, name: str, left: int, right: int) -> int:
         return self._append((NAMES.index(name), left, right), (0.0, 0.0))
 
-    def _sensor(self, index: int, age: int) -> int:
-        layout = self._layout
-        units = self._units
-        value = self._load(index, units.scales[index], units.centres[index])
-        if age == 0:
-            return self.apply("+", value, self._load(layout.size + layout.action_size + index, units.change[index]))
-        for older in range(1, age):
-            value = self.apply("-", value, self._load(older * layout.observation_size + index, units.change[index]))
-        return value
+    def _linear(self, term: Term) -> _Linear | None:
+        if isinstance(term, Sensor):
+            return self._sensor(term.index % self._layout.observation_size, term.age)
+        if isinstance(term, Action):
+            return self._action(term.index, term.age)
+        if not isinstance(term, Applied):
+            return _Linear({}, float(term))
+        result, *others = map(self._linear, term.arguments)
+        if not others:
+            return result.times(-1) if result is not None and term.name == "negative" else None
+        for other in others:
+            result = None if result is None or other is None else _combined(term.name, result, other)
+        return result
 
-    def _action(self, index: int, age: int) -> int:
+    def _sensor(self, index: int, age: int) -> _Linear:
+        layout = self._layout
+        change = float(self._units.change[index])
+        factors = {index: float(self._units.scales[index])}
+        if age == 0:
+            factors[layout.size + layout.action_size + index] = change
+        for older in range(1, age):
+            factors[older * layout.observation_size + index] = -change
+        return _Linear(factors, float(self._units.centres[index]))
+
+    def _action(self, index: int, age: int) -> _Linear:
         layout = self._layout
         first = layout.action_columns.start + (age - 1) * layout.action_size if age else layout.size
-        return self._load(first + index, self._half_ranges[index], self._action_centres[index])
+        return _Linear({first + index: float(self._half_ranges[index])}, float(self._action_centres[index]))
 
     def _load(self, feature: int, factor: float, offset: float = 0.0) -> int:
         return self._append((LOAD, feature, 0), (float(factor), float(offset)))
