@@ -110,7 +110,7 @@ def test_first_resets_overlap_behind_a_wrapper_without_a_reset_of_its_own(probe,
 def test_a_fault_gives_one_line(probe, tmp_path, command, said):
     open_files = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
     refusal = pytest.raises((SimulatorError, ConfigError), match=said)
-    with refusal as caught, started(command.format(probe), tmp_path) as simulators:
+    with refusal as caught, started(command.format(probe), tmp_path, max_env_restarts=0) as simulators:
         simulators.reset(0)
         simulators.step(STILL)
         simulators.step(STILL)
