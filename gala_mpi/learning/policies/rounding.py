@@ -49,7 +49,7 @@ class ZeroInputs:
             return rows
         sizes = np.ones(rows.shape[1])
         if (layout := self._history) and layout.changes:
-            of_sensors = np.maximum(np.abs(self._statistics.mean[layout.observation_columns]), 1)
+            of_sensors = np.abs(rows[:, layout.observation_columns]).max(0, initial=1)
             sizes[layout.change_columns] = np.tile(of_sensors, layout.changes)
         rows = rows.copy()
         rows[:, self.columns] = np.where(is_residue(values, sizes[self.columns]), 0, values)
