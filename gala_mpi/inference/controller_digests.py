@@ -16,7 +16,7 @@ import logging
 import sys
 import sysconfig
 import textwrap
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -56,7 +56,7 @@ def edited_parts(stored: dict[str, str], now: dict[str, str]) -> list[str]:
     return [part for part, digest in now.items() if stored.get(part, digest) != digest]
 
 
-def check_unedited(run: Path, name: str, warn: Callable[[str], None] | None = None) -> dict[str, str]:
+def check_unedited(run: Path, name: str) -> dict[str, str]:
     """Return the digests of the base controller, if it is the one that the run has trained with.
 
     Raises ConfigError if it is not or cannot be made, and UsageError if the run's record cannot be read.

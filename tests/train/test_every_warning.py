@@ -2,12 +2,15 @@
 
 import logging
 import warnings
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+import gala_mpi
 from gala_analysis.report import verdicts
 from gala_analysis.report.findings import find
+from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
 from gala_mpi import output
 from gala_mpi.storage.late_warnings import FOLDER, read_late_warnings, write_late_warnings
@@ -51,6 +54,18 @@ def test_warnings_of_processes_without_metrics(one_mpi, tmp_path, size, option, 
     assert done.returncode == 0, done.stderr
     events = reported(tmp_path)
     assert ranks_of(events, f"{place} has logged in") == ranks_of(events, f"{place} has logged out") == [0]
+
+
+@pytest.mark.extended
+def test_warnings_of_an_evaluation_that_the_report_shows(one_mpi, tmp_path):
+    done = one_mpi.run(1, *TRAIN, "--out", str(tmp_path), env=PATH)
+    assert done.returncode == 0, done.stderr
+    with pytest.warns(UserWarning, match="logged"):
+        arguments = {"noisy": True, "token": "s3cret"}
+        gala_mpi.evaluate(tmp_path, "gated_plant:Gated", env_kwargs=arguments, baseline="random", episodes=2)
+    found = find(read_run(tmp_path), "run")
+    assert verdicts.wrong(replace(found, events=found.events[:0])).tone == "look"
+    assert "has logged in with" in (text := page([found])) and "s3cret" not in text
 
 
 def test_a_log_hears_each_warning_once_and_hides_none(caplog, capsys):

@@ -32,6 +32,8 @@ from gala_mpi.units import count_of, legible, rounded
 HERE = files(__package__)
 LIBRARIES = ("d3.min.js", "plot.umd.min.js")
 UNKNOWN = "\N{EN DASH}"
+# Listed beside the first events of all kinds.
+MOST_WARNINGS = 200
 
 
 def page(all_found: Sequence[Findings]) -> str:
@@ -172,12 +174,15 @@ def signals(all_found: Sequence[Findings]) -> dict[str, dict[str, str]]:
 
 
 def happened(found: Findings, unit_s: float) -> list[tuple[str, str, str, str]]:
-    """The first events in words: when, who, kind and what."""
+    """The first events and the warnings in words, those of `eval` last: when, who, kind and what."""
+    lines = list(told(found.events))
+    warnings = [line for line in lines if line[3] == "warning"][:MOST_WARNINGS]
+    others = foremost(line for line in lines if line[3] != "warning")
     rows = []
-    for begin_s, end_s, who, kind, what in foremost(told(found.events)):
+    for begin_s, end_s, who, kind, what in sorted([*others, *warnings], key=lambda line: line[0]):
         until = f" to {end_s / unit_s:,.1f}" if end_s > begin_s else ""
         rows.append((f"{begin_s / unit_s:,.1f}{until}", who, kind, what))
-    return rows
+    return rows + [(UNKNOWN, "eval", "warning", text) for text in baselines.warnings(found)]
 
 
 def begun(started: str) -> str:

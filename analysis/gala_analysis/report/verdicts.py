@@ -11,6 +11,7 @@ from collections.abc import Callable
 import numpy as np
 import pandas as pd
 
+from gala_analysis.report import baselines
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.learning import learned
 from gala_analysis.report.wording import BEGINS_LATE, NAMED, TOO_EARLY, Verdict, clock_time, lasting, listed
@@ -259,14 +260,14 @@ def wrong(found: Findings) -> Verdict:
         more = "".join(f" {text}." for text in kills)
         return Verdict(end.tone, end.head, f"The metrics do not say why; see the job's output.{more}")
     said += kills
-    warnings = found.events[found.events["kind"] == "warning"]
-    if said == kills and kills and len(warnings):
-        said.append(f"The first warning: {warnings['what'].iloc[0]}")
+    warnings = [*found.events["what"][found.events["kind"] == "warning"], *baselines.warnings(found)]
+    if said == kills and kills and warnings:
+        said.append(f"The first warning: {warnings[0]}")
     if not said:
-        if warnings.empty:
+        if not warnings:
             return Verdict("good", "No errors or warnings were recorded")
         count = f"{len(warnings)} warnings" if len(warnings) > 1 else "a warning"
-        return Verdict("look", f"Nothing but {count}", f"The first: {warnings['what'].iloc[0]}")
+        return Verdict("look", f"Nothing but {count}", f"The first: {warnings[0]}")
     grave = {"missing", "failed", "silent", "diverged"} & set(found.events["kind"])
     return Verdict("bad" if grave else "look", said[0], "".join(f"{text}. " for text in said[1:]).rstrip())
 
