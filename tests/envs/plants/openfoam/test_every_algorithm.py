@@ -48,8 +48,8 @@ def test_divergence_is_told_from_a_fault(openfoam, once, tmp_path, monkeypatch, 
         text = text.replace("[openfoam]", f'[openfoam]\ncommand = "{openfoam.launcher} -n 2 pimpleFoam -parallel"')
     else:
         monkeypatch.setenv("FOAM_SIGFPE", "false")
-    path.write_text(text)
+    path.write_text(f"failure_reward = -9999\n{text}")
     with PlantEnv(load_task(path), Instance(root=tmp_path)) as env:
         env.reset(seed=0)
         outcomes = (env.step(np.array([1e9]))[1:] for _ in range(80))
-        assert next(one for one in outcomes if one[1]) == (-200, True, False, {"failed": 1})
+        assert next(one for one in outcomes if one[1]) == (-9999, True, False, {"failed": 1})

@@ -227,7 +227,7 @@ def test_a_copy_is_private_and_ends_with_a_rank_that_is_killed(cavity, one_mpi):
     arguments = ["train", "--env", "task.toml", "--algorithm", "ppo", "--out", "run"]
     job = one_mpi.start(1, "-c", program, *arguments, cwd=cavity.folder, forked=True)
     copy = cavity.folder / "run/simulators/00000/case"
-    wait_while_running(job, lambda: any(copy.glob("postProcessing/own/*/U")), "an episode")
+    wait_while_running(job, (copy / "postProcessing/own").exists, "an episode")
     modes = [stat.S_IMODE((copy / name).stat().st_mode) for name in (".", "system/controlDict", "system/fvSchemes")]
     os.kill(int((cavity.folder / "pid").read_text()), signal.SIGKILL)
     finish(job, 60)
