@@ -59,7 +59,7 @@ def test_no_observation_traps_or_passes_the_guard(build, case, tmp_path):
     assert refused[:, 0].tolist() == [1] * len(invalid) * len(places) and not refused[:, 1:].any()
     signs = np.random.default_rng(0).choice([-1, 1], (8, len(places)))
     large = np.concatenate([size * signs for size in (1e3, 1e15)]).astype(seen.dtype)
-    expected = np.array([[0, *policy.predict(row)[0].ravel()] for row in large])
+    expected = np.array([[0, *policy.predict(row, None)[0].ravel()] for row in large])
     np.testing.assert_allclose(answers(tmp_path, large), expected, rtol=1e-3, atol=1e-3)
     # PyTorch overflows here. The network is saturated, or else linear, long before.
     growth = LARGEST_FLOAT / 1e15 if case == "relu" else 1
