@@ -163,7 +163,7 @@ class Stages:
         if self._rounds:
             applied = self._rounded(applied)
         space = self.applied.space
-        applied = cast(applied, space.dtype).reshape(-1, *(space.shape or ()))
+        applied = cast(applied, np.dtype(space.dtype)).reshape(-1, *(space.shape or ()))
         if self.ramp:
             ramp_states = self.ramp.after(ramp_states, applied)
         return applied, side_by_side([states[:, self.history_columns], limit_states, ramp_states])

@@ -142,7 +142,8 @@ def test_nothing_builds_on_a_run_whose_sensors_have_another_order(one_mpi, tmp_p
 @pytest.mark.parametrize(
     "damage",
     [
-        {"format": 2},
+        {"format": 99},
+        {"actions": [{"name": "jet", "unit": "", "ramp_from": "0"}]},
         {"period_s": 0},
         {"period_s": "1"},
         {"period_s": 10**400},

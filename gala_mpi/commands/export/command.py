@@ -119,6 +119,8 @@ def report(args: list[str]) -> str:
         lines = _write_program(out, config, policy, stages)
         lines += _signal_notes(observations, actions, signals.period_s)
         lines += _stage_notes(config, stages, "base_actions", "move linearly from ramp_from to actions in each period")
+    if sampling:
+        notes.insert(0, "given --env and the task file, the export ramps wherever training did")
     if learned.reason:
         lines.append(f"{learned.name} is the run's policy: {learned.reason}")
     title = f"{', '.join(map(str, paths))}: {learned.name}, update {learned.update:,}"
@@ -207,7 +209,9 @@ def _stored(config: TrainConfig, options: ExportOptions, signals: Signals) -> tu
     if wrappers and not (signals.observations and signals.actions):
         remedy = "if it changes only rewards, name the environment and the wrapper again; else"
         _refuse_wrappers(options, wrappers, remedy)
-    return observations, actions, [*notes, "the file has no wrappers: apply any that training had to the environment"]
+    if wrappers:
+        notes.append(f"the file lacks the wrappers {', '.join(wrappers)}: apply them to the environment, in this order")
+    return observations, actions, notes
 
 
 def _refuse_wrappers(options: ExportOptions, wrappers: Sequence[str], remedy: str = "") -> None:

@@ -89,9 +89,11 @@ class Onnx(Format):
 
     def make(self, program: Program, inputs: Arrays) -> bytes:
         """By torch's exporter."""
-        names = {"input_names": program.input_names, "output_names": program.output_names}
         with _silence():
-            made = torch.onnx.export(_traced(program, inputs), dynamo=True, **names)
+            traced = _traced(program, inputs)
+            made = torch.onnx.export(
+                traced, input_names=program.input_names, output_names=program.output_names, dynamo=True
+            )
         assert made is not None
         model = made.model_proto
         # It precedes the graph in the file.

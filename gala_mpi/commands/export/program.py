@@ -79,7 +79,11 @@ class Program(nn.Module):
     def _unpacked(self, given: Mapping[str, Rows]) -> tuple[Rows, Rows, Rows | None]:
         """Return the recurrent states, those of the stages, and the base actions within their bounds."""
         observations = given[OBSERVATIONS]
-        state = given[STATE] if self.state_size else cast(observations.reshape(observations.shape[0], -1), "f")[:, :0]
+        state = (
+            given[STATE]
+            if self.state_size
+            else cast(observations.reshape(observations.shape[0], -1), np.float32)[:, :0]
+        )
         correction = self._stages.correction
         base = correction.clipped(given[BASE_ACTIONS]) if correction else None
         return state[:, : self._policy.state_size], state[:, self._policy.state_size :], base
@@ -167,7 +171,7 @@ def _decode(actions: Actions, modes: torch.Tensor) -> torch.Tensor:
             centre, half_range = (constant(values.astype(dtype), rows) for values in actions.scaling)
             rows = rows * half_range + centre
         rows = between(rows, space.low.astype(dtype), space.high.astype(dtype))
-    decoded: torch.Tensor = cast(rows, space.dtype)
+    decoded: torch.Tensor = cast(rows, np.dtype(space.dtype))
     return decoded
 
 

@@ -110,10 +110,17 @@ def test_a_solver_alone(build, tmp_path):
         assert "bounds" in run(tmp_path, *solver(high=high), code=2).stderr
 
 
+def test_a_solver_alone_declares_its_own_bounds_under_a_rate_limit(tmp_path):
+    given = {"env": "solver", "max_action_change": (0.1,), "normalise_observations": False}
+    exported(tmp_path, Box(-1, 1, (1,), float), Box(-1, 1, (1,), float), given)
+    run(tmp_path, "cc", "-DGALA_ALONE", "-I.", f"-I{LIBRARY}", HERE / "trapping.c", "p.c", "-lm")
+    assert "return 3" in run(tmp_path, *solver(high=1)).stderr
+
+
 def test_a_solver_in_training(build, tmp_path, monkeypatch):
     def step(**values):
         command = f"{tmp_path}/{' '.join(solver(high=1, **values))}"
-        with started(command, tmp_path, simulators=1) as simulators:
+        with started(command, tmp_path, simulators=1, max_env_restarts=0) as simulators:
             simulators.reset(0)
             return simulators.step(np.zeros((1, 1), np.float32))
 

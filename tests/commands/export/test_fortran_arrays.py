@@ -23,6 +23,13 @@ failed = {call}(observation, action)
 print *, failed, action
 end
 """
+CORRECTED = """
+use Jet_module
+double precision :: observation(3) = 0, action(4), base(2, 2) = reshape([1, 2, 3, 4], [2, 2])
+if (Jet_act(observation, action, base) /= 0) error stop
+print *, action
+end
+"""
 SHAPED = "Jet_act_shaped"
 GRID_SOLVER = """
 use gala_solver
@@ -88,6 +95,15 @@ def test_a_square_array_has_the_indices_of_its_space(tmp_path):
     observation, action = export(tmp_path, (3, 3), (2, 2))
     assert_acts(tmp_path, observation, action)
     assert_acts(tmp_path, observation.ravel(), action.ravel())
+
+
+def test_a_base_action_has_the_indices_of_its_space(tmp_path):
+    require_fortran()
+    given = {"base_controller": "unused:unused", "max_correction": 1e-6, "normalise_observations": False}
+    exported(tmp_path, Box(-1, 1, (3,)), Box(-9, 9, (2, 2)), given)
+    (tmp_path / "main.f90").write_text(CORRECTED)
+    run(tmp_path, "gfortran", "-fcheck=all", *STRICT, "p.c", "p_module.f90", "main.f90")
+    assert np.array(run(tmp_path, "./a.out").stdout.split(), float) == pytest.approx([1, 3, 2, 4], abs=1e-3)
 
 
 def test_export_names_the_order_of_flat_arrays_where_it_matters():

@@ -19,6 +19,7 @@ from conftest import either
 from rigs import PERIOD_S, STEPS, VALVE_START, Rig
 from several import train_all
 from solver_programs import STRICT, require_fortran
+from tank_fmu import write_fmu, write_task
 from test_c_source import run
 from test_sampled import Imported, simulated
 
@@ -352,12 +353,29 @@ def test_summed_times_and_status_queries_leave_an_fmu_running(runs, tmp_path):
     assert not fmu.messages
 
 
-def test_a_history_keeps_a_faint_signal_on_a_large_offset(runs):
+def test_a_history_keeps_a_faint_signal_unless_it_was_trained_in_float32(runs, tmp_path):
     """Float32 has steps of 8 mPa here."""
-    policy = load(runs / "moves")
 
-    def valve_after(pressure):
-        _, state = policy.predict(np.array([pressure, 0]), None)
-        return policy.predict(np.array([101325.0, 0]), state)[0][0]
+    def response(folder):
+        policy = gala_mpi.load_policy(folder)
+        states = [policy.predict(np.array([pressure, 0]), None)[1] for pressure in (101325.001, 101324.999)]
+        higher, lower = (policy.predict(np.array([101325.0, 0]), state)[0][0] for state in states)
+        return abs(higher - lower)
 
-    assert abs(valve_after(101325.001) - valve_after(101324.999)) > 0.1
+    old = shutil.copytree(runs / "moves", tmp_path / "old")
+    settings = old / "config.toml"
+    settings.write_text(settings.read_text().replace("float32_history = false", "float32_history = true"))
+    assert response(runs / "moves") > 0.1 and response(old) == 0
+
+
+def test_the_integer_and_boolean_inputs_of_a_plant_get_whole_numbers(tmp_path):
+    write_fmu(tmp_path / "tank.fmu")
+    write_task(tmp_path, actions="{ inflow = [0, 3], gear = [1, 4], shut = [0, 1] }")
+    options = ["--env", str(tmp_path / "task.toml"), "--algorithm", "ppo", "--total-steps", "64", "--simulators", "1"]
+    train_all(either(), 1, {"run": options}, tmp_path)
+    command.report([str(tmp_path / "run"), "--out", str(tmp_path / "p.fmu")])
+    fmu = Imported(tmp_path / "p.fmu").begin()
+    assert [one.type for one in fmu.outputs] == ["Real", "Integer", "Integer"]
+    action, _ = gala_mpi.load_policy(tmp_path / "run").predict(np.array([1.5]))
+    assert action[0] % 1 and action[1] in (1, 2, 3, 4) and action[2] in (0, 1)
+    assert fmu.step([1.5], 0, 0.5) == pytest.approx(action, abs=1e-4)
