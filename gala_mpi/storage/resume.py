@@ -48,7 +48,7 @@ FIXED = (
     *("scale_actions", "variance_floor", "image_scale", "action_masks"),
     *("base_controller", "max_correction", "history", "action_history"),
     *("max_action_change", "initial_action"),
-    "optimiser",
+    *("algorithm", "optimiser"),
     "seed",
     *("sketch_every_s", "sketch_dimension"),
 )

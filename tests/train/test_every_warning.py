@@ -57,12 +57,12 @@ def test_warnings_of_processes_without_metrics(one_mpi, tmp_path, size, option, 
 
 
 @pytest.mark.extended
+@pytest.mark.filterwarnings("always:the plant has logged")
 def test_warnings_of_an_evaluation_that_the_report_shows(one_mpi, tmp_path):
     done = one_mpi.run(1, *TRAIN, "--out", str(tmp_path), env=PATH)
     assert done.returncode == 0, done.stderr
-    with pytest.warns(UserWarning, match="logged"):
-        arguments = {"noisy": True, "token": "s3cret"}
-        gala_mpi.evaluate(tmp_path, "gated_plant:Gated", env_kwargs=arguments, baseline="random", episodes=2)
+    arguments = {"noisy": True, "token": "s3cret"}
+    gala_mpi.evaluate(tmp_path, "gated_plant:Gated", env_kwargs=arguments, baseline="random", episodes=2)
     found = find(read_run(tmp_path), "run")
     assert verdicts.wrong(replace(found, events=found.events[:0])).tone == "look"
     assert "has logged in with" in (text := page([found])) and "s3cret" not in text

@@ -95,6 +95,9 @@ def test_gossip_runs_to_the_end_of_the_shared_budget(mpi: Mpi, size: int, once: 
         fresh = neighbours[neighbours["staleness"] == 0]
         assert len(fresh) == mixed and (fresh["weight"] == 0.5).all() and (fresh["message_update"] > 0).all()
         events = rows(run, rank, "events")
+        warnings = events["text"][events["kind"] == b"warning"]
+        assert all(f"warning: {text.decode()}" in (run.parent / "output").read_text() for text in warnings)
+        events = events[events["kind"] != b"warning"]
         assert events["kind"].tolist() == [b"checkpoint", b"checkpoint", b"ended"] and set(events["rank"]) == {rank}
         assert events["update"].tolist() == [0, len(table), len(table)] and events["text"][-1] == b"exit code 0"
         assert len(rows(run, rank, "memory")) >= 2
