@@ -54,7 +54,8 @@ class RunningStatistics:
     @property
     def variance(self) -> npt.NDArray[np.float64]:
         """The variances (n,), without a floor."""
-        return self._squares / np.maximum(self.count, 1)
+        found: npt.NDArray[np.float64] = self._squares / np.maximum(self.count, 1)
+        return found
 
     @property
     def constant(self) -> npt.NDArray[np.bool_]:
