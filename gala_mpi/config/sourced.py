@@ -53,11 +53,12 @@ class Sourced:
         """Take a user's values, and switch off whatever would derive them. Raises ConfigError.
 
         On a `built_in` preset, a learning rate or clip range is also exempt from scaling by the ranks, the rate holds
-        for the critic too, and a discount holds from the start. The environment's arguments are merged by key.
+        for the critic too, and a discount holds from the start. The environment's arguments are merged by key, unless
+        an empty list drops them.
         """
         arguments = merged_keywords(self.values["env_kwargs"], values.get("env_kwargs", ()))
         self.take(values, source)
-        if "env_kwargs" in values:
+        if values.get("env_kwargs"):
             self.values["env_kwargs"] = arguments
         self.chosen |= values.keys()
         fixed = set(values)

@@ -44,16 +44,16 @@ def checked_config(config: object, given: Mapping[str, Any]) -> tuple[TrainConfi
     )
     if only_named or given.get("preset") is not None:
         raise ConfigError.because("preset", "a config replaces the preset; build it from gala_mpi.load_preset(name)")
-    algorithm = config.learner.algorithm
-    if algorithm != LearnerConfig.algorithm and config.learner == LearnerConfig(algorithm=algorithm):
-        remedy = f"build the config from gala_mpi.load_preset({spec_for(algorithm).preset!r}), or pass keywords"
-        raise ConfigError.because("algorithm", f"the defaults of LearnerConfig are A2C's; {remedy}")
     try:
         checked = read_config(as_toml(config), "CONFIG", "TrainConfig")
     except TypeError as error:
         raise UsageError(
             f"config: it must hold plain numbers and strings ({error}); pass others as keywords"
         ) from error
+    algorithm = config.learner.algorithm
+    if algorithm != LearnerConfig.algorithm and config.learner == LearnerConfig(algorithm=algorithm):
+        remedy = f"build the config from gala_mpi.load_preset({spec_for(algorithm).preset!r}), or pass keywords"
+        raise ConfigError.because("algorithm", f"the defaults of LearnerConfig are A2C's; {remedy}")
     folders = {} if given.keys() & {"out", "resume"} else {"out": config.record.out, "resume": config.run.resume}
     run = replace(checked.run, preset=name, time_limit_s=config.run.time_limit_s)
     return replace(checked, run=run), {**folders, **given}
