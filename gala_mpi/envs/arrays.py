@@ -41,14 +41,17 @@ def flat(rows: Rows, width: int, dtype: npt.DTypeLike) -> Rows:
 
 def side_by_side(parts: Sequence[Rows]) -> Rows:
     """Join the columns of arrays (n, ...) of one type. Empty ones are left out, as some ONNX runtimes refuse them."""
-    return library(parts[0]).concatenate([part for part in parts if part.shape[1]] or parts[:1], 1)
+    filled = [part for part in parts if part.shape[1]] or parts[:1]
+    return filled[0] if len(filled) == 1 else library(filled[0]).concatenate(filled, 1)
 
 
 def between(rows: Rows, low: Rows, high: Rows) -> Rows:
     """Clip the rows to bounds, which may be NumPy arrays in either library."""
-    # This takes a third of the time of np.clip.
+    if isinstance(rows, np.ndarray):
+        # This takes a third of the time of np.clip.
+        return np.minimum(np.maximum(rows, low), high)
     low, high = (constant(bound, rows) if isinstance(bound, np.ndarray) else bound for bound in (low, high))
-    return library(rows).minimum(library(rows).maximum(rows, low), high)
+    return rows.maximum(low).minimum(high)
 
 
 def to_pairs(rows: Rows) -> Rows:

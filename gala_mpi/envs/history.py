@@ -54,22 +54,22 @@ class HistoryLayout:
         observed = math.prod(windows.unmasked.shape) - past_actions * action_size
         return cls(observed // (1 + changes), action_size, changes, past_actions)
 
-    @property
+    @cached_property
     def observation_columns(self) -> slice:
         """The D columns of the newest observation."""
         return slice(0, self.observation_size)
 
-    @property
+    @cached_property
     def change_columns(self) -> slice:
         """The N * D columns of the changes."""
         return slice(self.observation_size, (1 + self.changes) * self.observation_size)
 
-    @property
+    @cached_property
     def action_columns(self) -> slice:
         """The M * A columns of the actions."""
         return slice(self.change_columns.stop, self.size)
 
-    @property
+    @cached_property
     def size(self) -> int:
         """The numbers of a window."""
         return (1 + self.changes) * self.observation_size + self.actions * self.action_size
@@ -174,14 +174,19 @@ class History:
         centre, half_range = (np.ravel(values) * ones for values in self.actions.scaling or (0, 1))
         return centre, np.where(half_range > 0, half_range, 1)
 
+    @cached_property
+    def _action_bounds(self) -> list[Array]:
+        space = self.actions.space
+        assert isinstance(space, Box)
+        return [bound.ravel().astype(np.float64) for bound in (space.low, space.high)]
+
     def encode(self, taken: Rows) -> Rows:
         """The environment's actions (n, ...) as they stand in a window: (n, A), float32."""
         space = self.actions.space
         count = self.actions.count
         if isinstance(space, Box):
             centre, unit = (constant(values, taken) for values in self.action_scaling)
-            low, high = (bound.ravel().astype(np.float64) for bound in (space.low, space.high))
-            return cast((between(flat(taken, count, np.float64), low, high) - centre) / unit, np.float32)
+            return cast((between(flat(taken, count, np.float64), *self._action_bounds) - centre) / unit, np.float32)
         # For each column of the one-hot code: its action dimension, and the value that it stands for.
         dimensions = np.repeat(np.arange(count), self.actions.choices)
         starts = np.broadcast_to(np.ravel(getattr(space, "start", 0)), count)

@@ -58,6 +58,7 @@ class RateLimit:
         self.most = np.where(most < self.high - self.low, most, UNLIMITED)
         self.rounding = max(float(np.finfo(box.dtype).eps), STATE_ROUNDING)
         self._check_resolution()
+        self._reach_at_zero = self.most - self.rounding * (self.most + np.abs(self.initial))
         self.moves = self._moves()
 
     @classmethod
@@ -91,8 +92,7 @@ class RateLimit:
     def towards(self, states: Rows, targets: Rows) -> Rows:
         """Return the environment's actions (n, ...) that come nearest to the `targets` (n, ...)."""
         last = self.last(states)
-        reach_at_zero = constant(self.most - self.rounding * (self.most + np.abs(self.initial)), states)
-        reach = reach_at_zero - constant(np.array([self.rounding]), states) * abs(last)
+        reach = constant(self._reach_at_zero, states) - constant(np.array([self.rounding]), states) * abs(last)
         reach = library(states).maximum(reach, constant(np.zeros(1), states))
         allowed = between(flat(targets, len(self.most), np.float64), self.low, self.high)
         return cast(between(allowed, last - reach, last + reach), self._box.dtype).reshape(-1, *self._box.shape)

@@ -41,6 +41,25 @@ class Rig(gymnasium.Env):
         return self.observe(), -(self.level**2), False, over, {}
 
 
+class FaintVessel(gymnasium.Env):
+    """Its pressure varies by about 1 mPa. No control earns about -17, and the best controller about -2.3."""
+
+    observation_space = Box(-np.inf, np.inf, (1,), np.float64)
+    action_space = Box(-2, 2, (1,), np.float64)
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        self.level = self.np_random.uniform(-2, 2)
+        self.steps = 0
+        return np.array([101325 + 1e-3 * self.level]), {}
+
+    def step(self, action):
+        self.level = 0.95 * self.level + action[0] / 2 + self.np_random.uniform(-0.2, 0.2)
+        self.steps += 1
+        reward = -(self.level**2) - action[0] ** 2 / 2
+        return np.array([101325 + 1e-3 * self.level]), reward, False, self.steps == 50, {}
+
+
 def base(observation):
     """It has no state, and leaves the bounds."""
     return [50 + 60 * observation[1], 2.4 + 2 * observation[1]]

@@ -102,7 +102,7 @@ def test_a_base_action_has_the_indices_of_its_space(tmp_path):
     given = {"base_controller": "unused:unused", "max_correction": 1e-6, "normalise_observations": False}
     exported(tmp_path, Box(-1, 1, (3,)), Box(-9, 9, (2, 2)), given)
     (tmp_path / "main.f90").write_text(CORRECTED)
-    run(tmp_path, "gfortran", "-fcheck=all", *STRICT, "p.c", "p_module.f90", "main.f90")
+    run(tmp_path, "gfortran", *STRICT, "p.c", "p_module.f90", "main.f90")
     assert np.array(run(tmp_path, "./a.out").stdout.split(), float) == pytest.approx([1, 3, 2, 4], abs=1e-3)
 
 

@@ -43,13 +43,13 @@ RUNS = {
     "moves": [*COMMON, *LIMIT, "--algorithm", "model-based", "--total-steps", "150", "--replay-ratio", "0.5"],
     "all": [*PPO, *BASE, *LIMIT, "--history", "2", "--core", "gru", "--core-size", "4", "--disturb"],
 }
+FIND_RIGS = f"import sys; sys.path.insert(0, {str(Path(__file__).parent)!r})\n"
 NAMES = ["p.onnx", "p.pt2", "p.c", "p.fmu", "P.mo"]
 
 
 @pytest.fixture
 def runs(once):
-    first = f"import sys; sys.path.insert(0, {str(Path(__file__).parent)!r})\n"
-    return once("rigs", lambda folder: train_all(either(), 1, RUNS, folder, first=first))
+    return once("rigs", lambda folder: train_all(either(), 1, RUNS, folder, first=FIND_RIGS))
 
 
 def export(folder, out, *flags):
@@ -366,6 +366,22 @@ def test_a_history_keeps_a_faint_signal_unless_it_was_trained_in_float32(runs, t
     settings = old / "config.toml"
     settings.write_text(settings.read_text().replace("float32_history = false", "float32_history = true"))
     assert response(runs / "moves") > 0.1 and response(old) == 0
+
+
+def test_the_model_based_learner_controls_a_faint_signal_and_so_does_its_export(tmp_path):
+    env = ["--env", "rigs:FaintVessel"]
+    options = [*env, "--algorithm", "model-based", "--total-steps", "600"]
+    train_all(either(), 1, {"run": options}, tmp_path, first=FIND_RIGS)
+    command.report([str(tmp_path / "run"), *env, "--out", str(tmp_path / "p.fmu"), "--period-s", "1"])
+    fmu, vessel, total = Imported(tmp_path / "p.fmu"), rigs.FaintVessel(), 0
+    for seed in range(10):
+        observation, _ = vessel.reset(seed=seed)
+        fmu.begin()
+        for step in range(50):
+            observation, reward, *_ = vessel.step(fmu.step(observation, step, 1))
+            total += reward
+        fmu.fmu.reset()
+    assert total / 10 > -5 and gala_mpi.evaluate(tmp_path / "run", rigs.FaintVessel).mean_return > -5
 
 
 def test_the_integer_and_boolean_inputs_of_a_plant_get_whole_numbers(tmp_path):
