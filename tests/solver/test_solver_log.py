@@ -35,7 +35,7 @@ def test_each_log_has_the_lines_of_its_instance_over_all_starts(once, tmp_path, 
 @pytest.mark.parametrize(("fault", "settings"), [("crash", {}), ("nan", {}), ("crash", {"workers": 1})])
 def test_an_error_quotes_the_line_before_the_failure(once, tmp_path, fault, settings):
     with pytest.raises(SimulatorError, match=r'00000/solver\.log ends with ".*instance 0, step 2"'):
-        play(f"{built_jets(once)} 1 {fault}", tmp_path, **settings)
+        play(f"{built_jets(once)} 1 {fault}", tmp_path, max_env_restarts=0, **settings)
 
 
 @pytest.mark.parametrize("fault", ["crash", "nan"])

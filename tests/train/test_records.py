@@ -12,6 +12,7 @@ from test_scaling import TRAIN, table
 from gala_mpi.storage.run_folder import rank_file
 
 SMALL = ("--preset", "cartpole", "--simulators", "2", "--rollout-steps", "5", "--learning-rate-decay", "none")
+CRASHES_ONCE = ("--wrapper", "crashing:Fails", "--max-env-restarts", "0")
 CRASHING = """
 import gymnasium
 class Fails(gymnasium.Wrapper):
@@ -35,7 +36,7 @@ def test_rows_are_of_the_first_and_last_update_and_come_by_count_and_by_time(one
 
 def test_an_error_of_a_simulator_leaves_a_checkpoint_of_the_last_whole_update(one_mpi, tmp_path):
     (tmp_path / "crashing.py").write_text(CRASHING)
-    done = one_mpi.run(1, *TRAIN, *SMALL, "--wrapper", "crashing:Fails", "--out", "broken", cwd=tmp_path)
+    done = one_mpi.run(1, *TRAIN, *SMALL, *CRASHES_ONCE, "--out", "broken", cwd=tmp_path)
     assert done.returncode == 1 and "the solver crashed" in done.stderr
     train_all(one_mpi, 1, {"sound": (*SMALL, "--total-steps", "190")}, tmp_path)
     (broken,), (sound,) = ends(tmp_path / "broken", 1), ends(tmp_path / "sound", 1)
@@ -46,7 +47,7 @@ def test_an_error_of_a_simulator_leaves_a_checkpoint_of_the_last_whole_update(on
 
 def test_a_small_budget_with_default_settings_keeps_its_training_too(one_mpi, tmp_path):
     (tmp_path / "crashing.py").write_text(CRASHING)
-    args = ("--env", "CartPole-v1", "--wrapper", "crashing:Fails", "--simulators", "2", "--total-steps", "300")
+    args = ("--env", "CartPole-v1", *CRASHES_ONCE, "--simulators", "2", "--total-steps", "300")
     assert one_mpi.run(1, *TRAIN, *args, "--out", "run", cwd=tmp_path).returncode == 1
     assert ends(tmp_path / "run", 1)[0].facts.agent_steps == 192
 

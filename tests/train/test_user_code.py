@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -19,6 +20,7 @@ from gala_mpi.user_code import END_OF_PROCESS, EndedProgramError, let_go, log_er
 
 TRAIN = ("-m", "gala_mpi", "train", "--env", "tasks:Task-v0", "--simulators", "4")
 SHORT, LONG = ("--total-steps", "4000"), ("--total-steps", "1_000_000_000")
+NO_RESTARTS = ("--max-env-restarts", "0")
 
 
 def doing(task: str, rank: int | None = None) -> dict[str, str]:
@@ -91,9 +93,9 @@ def test_a_program_that_is_ended_before_the_first_step_leaves_nothing(one_mpi: M
 @pytest.mark.parametrize("task", ["step:sys.exit", "step:interrupt"])
 def test_a_program_that_is_ended_in_a_step_can_be_gone_on_with(one_mpi: Mpi, task: str, tmp_path: Path) -> None:
     run = tmp_path / "run"
-    done = one_mpi.run(1, *TRAIN, *SHORT, "--out", str(run), env=doing(task), timeout_s=90)
+    done = one_mpi.run(1, *TRAIN, *SHORT, *NO_RESTARTS, "--out", str(run), env=doing(task), timeout_s=90)
     assert done.returncode == 1, done.stderr
-    assert "simulator 3 of this rank would have ended the program" in done.stderr
+    assert re.search(r"simulator \d of this rank would have ended the program", done.stderr)
     assert "in here" in done.stderr and "ended by an error: rank 0" in done.stdout
     assert "stopped (rank 0 ended by an error, see above): " in done.stdout
     again = one_mpi.run(1, *TRAIN[:3], "--env", TRAIN[4], "--resume", str(run), env=doing(""), timeout_s=90)
@@ -110,7 +112,7 @@ def test_an_exit_within_c_is_told_with_the_stack(one_mpi: Mpi, tmp_path: Path) -
 @pytest.mark.check
 def test_one_rank_whose_task_ends_the_program_ends_all_in_order(mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
-    done = mpi.run(3, *TRAIN, *LONG, "--out", str(run), env=doing("step:sys.exit", rank=1), timeout_s=90)
+    done = mpi.run(3, *TRAIN, *LONG, *NO_RESTARTS, "--out", str(run), env=doing("step:sys.exit", rank=1), timeout_s=90)
     assert done.returncode == 1, done.stderr
     assert "[1/3] SystemExit: 0" in done.stderr and "ended by an error: rank 1" in done.stdout
     for rank in (0, 2):
@@ -144,7 +146,7 @@ ENDS_SOON = (
 @pytest.mark.parametrize(("task", "code"), [("reset:leave a thread and fail", 2), ("step:leave a thread and exit", 1)])
 def test_threads_that_are_left_do_not_hold_the_end_up(one_mpi: Mpi, task: str, code: int, tmp_path: Path) -> None:
     """Python would wait for them, and the launcher for Python. Ranks that are forked end in another way."""
-    args = ("-c", ENDS_SOON, *TRAIN[3:], *LONG, "--out", str(tmp_path / "run"))
+    args = ("-c", ENDS_SOON, *TRAIN[3:], *LONG, *NO_RESTARTS, "--out", str(tmp_path / "run"))
     done = finish(one_mpi.start(2, *args, env=doing(task)), 90)
     assert done.returncode == code, done.stderr
 
