@@ -27,7 +27,7 @@ from gala_mpi.episode_means import WINDOW
 from gala_mpi.files import first_line, read_file, regular_file, sync_folder, write_file
 from gala_mpi.formats import NewerFormatError, check_format
 from gala_mpi.legacy.migration import CHECKPOINT_FORMAT, upgrade_settings, upgrade_tensors
-from gala_mpi.storage.comparable import task_of
+from gala_mpi.storage.comparable import A_TASK_FILE, environment_of, task_of
 from gala_mpi.storage.private_values import concealed, plain_arguments, read_key
 
 FOLDER = "checkpoints"
@@ -81,6 +81,19 @@ class Facts:
     neighbours: dict[str, int]
     """The update of the last message of each in-neighbour."""
     config: dict[str, Any]
+    version: int = dataclasses.field(default=CHECKPOINT_FORMAT, compare=False)
+    """The format of the file that this was read from."""
+
+    @property
+    def has_old_failure_cost(self) -> bool:
+        """Whether its returns are a task file's from before format 5, in which a failure of the plant could pay."""
+        return self.version < 5 and A_TASK_FILE in environment_of(self.config)
+
+    @property
+    def task(self) -> str:
+        """What must be equal for the `best_return` of two checkpoints to be comparable."""
+        task = task_of(self.config)
+        return f"{task} with the old cost of a failure" if self.has_old_failure_cost else task
 
     @classmethod
     def from_json(cls, text: str) -> Facts:
@@ -92,7 +105,7 @@ class Facts:
         if not isinstance(values, dict):
             raise ValueError("its metadata is not a JSON object")
         version = check_format(values.pop("format", None), CHECKPOINT_FORMAT)
-        expected = [field.name for field in dataclasses.fields(cls)]
+        expected = [field.name for field in dataclasses.fields(cls) if field.name != "version"]
         if sorted(values) != sorted(expected):
             raise ValueError(f"the facts are not {', '.join(expected)}")
         _check(values, str, "run_id")
@@ -126,11 +139,13 @@ class Facts:
             _check_number("neighbours", value, int)
             if not re.fullmatch(r"[0-9]{1,7}", key):
                 raise ValueError(f"neighbours: {key!r} is not a rank")
-        return cls(**values | {"config": upgrade_settings(values["config"], version)})
+        return cls(**values | {"config": upgrade_settings(values["config"], version), "version": version})
 
     def to_json(self) -> str:
         """What `from_json` reads."""
-        return json.dumps({"format": CHECKPOINT_FORMAT, **dataclasses.asdict(self)})
+        values = dataclasses.asdict(self)
+        del values["version"]
+        return json.dumps({"format": CHECKPOINT_FORMAT, **values})
 
 
 def _check(values: dict[str, Any], kind: type, *names: str) -> None:
@@ -288,7 +303,7 @@ class CheckpointFolder:
         path = self.path / BEST
         with contextlib.suppress(CheckpointError):
             former = read_facts(path)
-            if task_of(former.config) != task_of(facts.config):
+            if former.task != facts.task:
                 path.replace(self.path / FORMER_BEST.format(former.segment))
         write_file(path, data)
 

@@ -13,6 +13,7 @@ ATARI_RULES = ("frame_skip", "noop_max", "sticky_actions", "max_frames")
 ATARI_TASK = (*TASK, *ATARI_RULES)
 # No other environment reads these.
 OF_ATARI = (*ATARI_RULES, "episodic_life", "clip_rewards", "normalise_frames")
+A_TASK_FILE = "a task file"
 
 
 def task_settings(env: str) -> tuple[str, ...]:
@@ -46,7 +47,7 @@ def environment_of(config: dict[str, Any]) -> str:
         return "[]"
     # A resume may name a task file by another path, and has compared its content.
     if str(environment.get("env")).lower().endswith(".toml"):
-        environment = environment | {"env": "a task file"}
+        environment = environment | {"env": A_TASK_FILE}
     if isinstance(arguments := environment.get("env_kwargs"), list | tuple):
         environment = environment | {"env_kwargs": sorted(arguments, key=lambda text: str(text).partition("=")[0])}
     return describe_environment(environment)

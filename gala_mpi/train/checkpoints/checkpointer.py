@@ -270,7 +270,7 @@ class Checkpointer:
 
         def check(best: Checkpoint) -> None:
             expect(parts.flat, parts.algorithm, self._identity.run_id, best, parts.moments)
-            if task_of(best.facts.config) != task:
+            if best.facts.task != task:
                 raise CheckpointError(f"{best.path}: is of another task")
 
         self._best_return = self._folder.best_return(largest_bytes(parts.flat), check)
@@ -285,7 +285,7 @@ class Checkpointer:
                 setattr(counters, field.name, kind(value))
         parts.stopwatch.seconds.update({p: s for p, s in facts.seconds.items() if p in parts.stopwatch.seconds})
         self._episodes = self._judged = facts.episodes
-        recent = facts.recent if same else []
+        recent = facts.recent if same and not facts.has_old_failure_cost else []
         self._recent.restore(recent, reset=not continues)
         parts.run_table.resume_from(resumption.agent_steps, facts.episodes, recent, not continues)
         return continues
