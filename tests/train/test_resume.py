@@ -166,7 +166,7 @@ def test_all_reduce_goes_on_to_the_bit(mpi: Mpi, tmp_path: Path) -> None:
 def test_ranks_that_average_the_gradients_of_ppo_stay_one(one_mpi: Mpi, tmp_path: Path) -> None:
     """Their epochs end together, whoever's policy has moved far enough; statistics are those of all."""
     args = (*CARTPOLE[3:], "--exchange", "allreduce", *PPO, *REMEMBERING, "--total-steps", "12_800")
-    args += ("--simulators", "8", "--rollout-steps", "8")
+    args += ("--simulators", "8", "--rollout-steps", "8", "--learning-rate", "3e-3")
     done = one_mpi.run(2, *TRAIN, *args, "--target-divergence", "0.002", "--out", str(tmp_path / "run"))
     assert done.returncode == 0, done.stderr
     one, other = (newest(tmp_path / "run", rank) for rank in range(2))

@@ -59,8 +59,11 @@ class StopAfter(gala_mpi.Callback):
 
     def __init__(self, steps):
         self.left = steps
+        self.paid_before = len(ledger)
 
     def on_start(self, state):
+        # A start first tries whether its simulators disturb each other. Those steps are not of training.
+        del ledger[self.paid_before :]
         tally = state._rank.parts.algorithm._context.controls.tally
         count = tally.count
 

@@ -113,7 +113,7 @@ def process_is_given_back():
         before = state()
         small(cartpole, core="gru")
         with raises(TrainingError, match="ZeroDivisionError") as failure:
-            small(lambda: Stepping(lambda step: 1 / (40 - step)))
+            small(lambda: Stepping(lambda step: 1 / (40 - step)), max_env_restarts=0)
         assert isinstance(failure.value.__cause__, ZeroDivisionError) and newest(failure.value.result).facts.update == 2
         with raises(TrainingInterrupted, match="SIGINT") as stop:
             small(cartpole, callbacks=At(3, lambda _: signal.raise_signal(signal.SIGINT)))
@@ -166,7 +166,7 @@ def refusals():
         ({"env_kwargs": {"grid": np.zeros(2)}}, "bind it in the factory"),
         ({"callbacks": [print]}, "gala_mpi.Callback"),
         ({"comm": MPI.COMM_NULL}, "intracommunicator"),
-        ({"config": TrainConfig(learner=LearnerConfig(algorithm="dqn"))}, "algorithm must be"),
+        ({"config": TrainConfig(learner=LearnerConfig(algorithm="dqn"))}, "--algorithm: invalid value"),
         ({"config": TrainConfig(run=RunConfig(preset="pendulum"))}, "load_preset"),
         ({"init_from": "nowhere"}, "--init-from"),
     ]:
