@@ -298,6 +298,12 @@ DESCRIBES = {
     "cylinder.md": ("gala_mpi/envs/plants/**/*.py",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
     "edge-cases.md": ("gala_mpi/learning/algorithms/off_policy/*.py", "gala_mpi/learning/algorithms/sac/*.py"),
+    "export.md": (
+        "gala_mpi/commands/export/*.py",
+        "gala_mpi/commands/export/templates/*.f90.in",
+        "gala_mpi/signals.py",
+    ),
+    "fault-tolerance.md": ("gala_mpi/train/callbacks/base.py",),
     "fmu.md": ("gala_mpi/envs/plants/**/*.py",),
     "formats.md": (
         "gala_mpi/commands/export/*.py",
