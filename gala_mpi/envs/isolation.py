@@ -191,13 +191,13 @@ class Original:
         return namespace.get("__spec__") is None or "__path__" in namespace
 
     def _fill_function(self, function: FunctionType, memo: Memo) -> None:
-        made = memo[id(function)]
+        made: FunctionType = memo[id(function)]
         for cell in function.__closure__ or ():
             for value in _contents(cell):
                 memo[id(cell)].cell_contents = self._copy_variable(value, memo)
         made.__defaults__ = self._copy_variable(function.__defaults__, memo)
         made.__kwdefaults__ = self._copy_variable(function.__kwdefaults__, memo)
-        vars(made).update({name: self._copy_variable(value, memo) for name, value in vars(function).items()})
+        made.__dict__.update({name: self._copy_variable(value, memo) for name, value in vars(function).items()})
 
     def _copy_variable(self, value: Any, memo: Memo) -> Any:
         """Return a deep copy, or the value itself if it is to be shared or cannot be copied."""
