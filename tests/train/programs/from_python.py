@@ -166,7 +166,7 @@ def refusals():
         ({"env_kwargs": {"grid": np.zeros(2)}}, "bind it in the factory"),
         ({"callbacks": [print]}, "gala_mpi.Callback"),
         ({"comm": MPI.COMM_NULL}, "intracommunicator"),
-        ({"config": TrainConfig(learner=LearnerConfig(algorithm="dqn"))}, "--algorithm: invalid value"),
+        ({"config": TrainConfig(learner=LearnerConfig(algorithm="dqn"))}, "algorithm must be"),
         ({"config": TrainConfig(run=RunConfig(preset="pendulum"))}, "load_preset"),
         ({"init_from": "nowhere"}, "--init-from"),
     ]:
