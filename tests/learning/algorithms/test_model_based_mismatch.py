@@ -33,7 +33,7 @@ def episodes(swings):
     free, bounded = generator.standard_normal((2, STEPS + 1, len(swings)))
     counter = np.indices(free.shape)[0]
     sensors = np.stack([swings * free, np.minimum(300.5 + bounded, HIGHEST), counter], -1).astype(np.float32)
-    windows = LAYOUT.windows(np.zeros((len(swings), LAYOUT.state_size)), sensors[0])
+    windows = LAYOUT.windows(np.zeros((len(swings), 1 + LAYOUT.size), np.float32), sensors[0])
     for step in range(STEPS):
         actions = generator.uniform(-0.5, 0.5, (len(swings), 2)).astype(np.float32)
         rows["observation"][:, step] = windows
