@@ -45,6 +45,7 @@ class FreshSimulators:
         kept: bool = False,
         own_process: bool = False,
         find_masks: bool = False,
+        isolated: bool | None = None,
     ) -> None:
         self._config = config
         self._threads = threads
@@ -53,7 +54,7 @@ class FreshSimulators:
         self._site = site
         self._rendered = rendered
         self._find_masks = find_masks
-        self._isolated: bool | None = None
+        self._isolated = isolated
         self._kind = kind_of(config)
         self.kept = kept or self._kind.resets_exactly or not self._kind.can_be_remade
         self._used = False
@@ -66,7 +67,7 @@ class FreshSimulators:
         needs_worker = own_process and not config.workers and self._kind.may_share_state
         self.current = self._make_in_worker() if needs_worker else self._make()
         shares_workers = 0 < config.workers < config.simulators and not self._isolated
-        if shares_workers and self._kind.may_share_state and not self.kept:
+        if isolated is None and shares_workers and self._kind.may_share_state and not self.kept:
             # The trial for shared state has stepped in these workers, which later controllers will not find.
             self._remake(config)
 

@@ -62,10 +62,10 @@ def make_evaluator(config: TrainConfig, setup: Setup, simulators: Simulators, un
     made: Evaluator | None = None
     if comm.size > 1 and not kind_of(environment).calls_mpi:
         try:
-            made = ChildEvaluator(config, site, layout)
+            made = ChildEvaluator(config, site, layout, isolated=simulators.isolated)
         except Exception as error:
             log.warning("this rank pauses for evaluations, as a child process cannot play them (%s)", one_line(error))
-    made = made or InlineEvaluator(config, site, layout, setup)
+    made = made or InlineEvaluator(config, site, layout, setup, isolated=simulators.isolated)
     undo.callback(made.close)
     return made
 
@@ -77,13 +77,13 @@ class _CancelledError(Exception):
 class InlineEvaluator:
     """Plays when it is asked for the result. Training draws the same random numbers as without it."""
 
-    def __init__(self, config: TrainConfig, site: Site, layout: Layout, setup: Setup) -> None:
+    def __init__(self, config: TrainConfig, site: Site, layout: Layout, setup: Setup, *, isolated: bool) -> None:
         timeout_s = config.environment.simulator_timeout_s
         complaint = f"a step of an evaluation takes longer than {timeout_s:g} s (--simulator-timeout-s)"
         self._limit = setup.watchdog.limit(timeout_s, complaint, renewed=True)
         self._tensors: Tensors = {}
         with kept_generators():
-            self._evaluator = SnapshotEvaluator(config, site, layout, setup.make)
+            self._evaluator = SnapshotEvaluator(config, site, layout, setup.make, isolated=isolated)
         if reason := self._evaluator.simulators.no_worker:
             log.warning(
                 "--eval-every puts a second simulator into this process, as a worker cannot hold it (%s); if the "

@@ -45,10 +45,12 @@ log = logging.getLogger(__name__)
 class ChildEvaluator:
     """A `SnapshotEvaluator` in a child process. Raises what pickling the user's callables raises, or SimulatorError."""
 
-    def __init__(self, config: TrainConfig, site: Site, layout: Layout) -> None:
+    def __init__(self, config: TrainConfig, site: Site, layout: Layout, *, isolated: bool | None = None) -> None:
         # The script may have registered the id.
         specs = {name: spec for name, spec in gymnasium.registry.items() if name == config.environment.env}
-        request = cloudpickle.dumps((PROVIDED, specs, partial(SnapshotEvaluator, config, site, layout)))
+        request = cloudpickle.dumps(
+            (PROVIDED, specs, partial(SnapshotEvaluator, config, site, layout, isolated=isolated))
+        )
         self._timeout_s = BLOCK_SIZE * config.environment.simulator_timeout_s + 1
         self._pipe, theirs = Pipe()
         with theirs:

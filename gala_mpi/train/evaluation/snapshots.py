@@ -41,12 +41,15 @@ class SnapshotEvaluator(Monitor):
         site: Where its simulators stand in the job.
         layout: That of the simulators of training.
         make: Makes one simulator.
+        isolated: Whether the simulators of training need a process each, which spares the trial for shared state.
 
     Raises:
         ConfigError: The simulators cannot be made.
     """
 
-    def __init__(self, config: TrainConfig, site: Site, layout: Layout, make: MakeEnv = make_one) -> None:
+    def __init__(
+        self, config: TrainConfig, site: Site, layout: Layout, make: MakeEnv = make_one, *, isolated: bool | None = None
+    ) -> None:
         self._config = config
         self._evaluations = 0
         self._before_step: Callable[[], None] = lambda: None
@@ -62,6 +65,7 @@ class SnapshotEvaluator(Monitor):
                 # The other ranks of such a simulator make their parts only at the start.
                 kept=kind_of(environment).calls_mpi,
                 own_process=config.environment.simulators == 1,
+                isolated=isolated,
             )
         except UsageError as error:
             raise ConfigError.because("eval_every", f"its simulators cannot be made ({error})") from error
