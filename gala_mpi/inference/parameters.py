@@ -21,8 +21,8 @@ from gala_mpi.inference.choice import BEST_ONE, MEAN, choose, current_comparison
 from gala_mpi.inference.stored_policies import list_best, list_members, none_usable, read_newest, read_usable
 from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Checkpoint, Facts, Tensors, ranks_with_checkpoints
 from gala_mpi.storage.comparable import evaluates
-from gala_mpi.storage.comparisons import WORSE
 from gala_mpi.storage.outcome import is_final
+from gala_mpi.storage.stress_tests import DEFEATS
 from gala_mpi.units import count_of
 
 AUTO, MEMBERS = "auto", "members"
@@ -83,8 +83,10 @@ def refuse_unfit(run: Path, learned: Learned) -> None:
         raise ConfigError.because("RUN", f"{run} has stored only an untrained policy; resume the run, {override}")
     comparisons = [one for one in current_comparisons(run) if choice.is_named(one.policy)]
     for one in comparisons:
-        if _is_no_control(one.baseline) and one.outcome == WORSE:
+        if _is_no_control(one.baseline) and one.outcome in DEFEATS:
             returns = f"{one.policy_return:.4g} against {one.baseline_return:.4g} for baseline {one.baseline}"
+            if one.policy_failures:
+                returns += f", and {one.policy_failures} failures against {one.baseline_failures}"
             cause = f"eval found its policy worse than no control, {returns}"
             raise ConfigError.because("RUN", f"{run}: {cause}; train for longer, {override}")
     if choice.got_worse and not any(_is_no_control(one.baseline) for one in comparisons):

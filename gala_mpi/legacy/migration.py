@@ -125,8 +125,8 @@ ADDED_IN_FORMAT_1: dict[str, dict[str, Any]] = {
     },
     "record": {"sketch_gradients": False, "machine_every_s": 10.0, "tensorboard": False},
 }
-# The default before format 5. A run that has it gets today's, which loses less work.
-OLD_CHECKPOINT_EVERY_S = 300.0
+# Defaults before format 5, by section and name. A run that has one gets today's, which loses less work.
+LOSSY_DEFAULTS = {("record", "checkpoint_every_s"): 300.0, ("environment", "max_env_restarts"): 0}
 HEADS = {"actor": "heads.0", "critic": "heads.1", "head": "heads.0.0"}
 OLD_TENSOR = re.compile(r"\A(parameters\.|optimiser\.mean_square\.)(actor|critic|head)(?=\.)")
 
@@ -161,13 +161,13 @@ def upgrade_settings(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
         sections["policy"] = policy | {"hidden": learner.pop("hidden")}
     if version == 1:
         _keep_meaning(sections)
-    record = sections.get("record")
-    if version < 5 and isinstance(record, dict) and record.get("checkpoint_every_s") == OLD_CHECKPOINT_EVERY_S:
-        record["checkpoint_every_s"] = None
     for last_without, added in ((1, ADDED_IN_FORMAT_1), *ADDED_SINCE.items()):
         for name, values in added.items() if version <= last_without else ():
             if isinstance(given := sections.get(name, {}), dict):
                 sections[name] = values | given
+    for (name, key), lossy in LOSSY_DEFAULTS.items() if version < 5 else ():
+        if isinstance(section := sections.get(name), dict) and section.get(key) == lossy:
+            section[key] = None
     return sections
 
 

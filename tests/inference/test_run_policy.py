@@ -1,6 +1,7 @@
 """A run has one policy, which all commands use: the best on its evidence. An unfit one is not exported."""
 
 import dataclasses
+import json
 import shutil
 from pathlib import Path
 
@@ -92,6 +93,16 @@ def test_a_policy_that_is_worse_than_no_control_is_exported_only_by_name(runs):
         export_c(run)
     assert not (run / "policy.c").exists()
     assert "rank 0" in export_c(run, "--policy", "0")
+
+
+def test_a_policy_that_fails_more_often_than_no_control_is_refused_whatever_its_return(runs):
+    run = runs / "rising"
+    assert gala_mpi.evaluate(run, Target, baseline="zero").differences["zero"].low > 0
+    stored = json.loads((run / "baselines.json").read_text())
+    stored["comparisons"][0]["policy_failures"] = 3
+    (run / "baselines.json").write_text(json.dumps(stored))
+    with pytest.raises(ConfigError, match="3 failures against 0"):
+        export_c(run)
 
 
 @pytest.mark.parametrize(("name", "cause"), [("untrained", "untrained"), ("sinking", "returns fell")])

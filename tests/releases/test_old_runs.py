@@ -208,6 +208,13 @@ def test_a_run_of_format_2_or_3_keeps_its_settings_as_a_preset_and_when_requeued
     assert (now.environment, now.policy, now.learner) == (before.environment, before.policy, before.learner)
 
 
+def test_an_old_run_loses_no_work_by_its_old_defaults_and_as_a_preset_rounds_no_history(run):
+    resumed = parse(["--resume", str(run)])
+    assert resumed.environment.max_env_restarts is resumed.record.checkpoint_every_s is None
+    assert resumed.environment.float32_history
+    assert not parse(["--preset", str(run / "config.1.toml"), "--history", "2"]).environment.float32_history
+
+
 def test_a_repeated_preset_keeps_the_rate_of_independent_ranks(first):
     assert parse(["--resume", str(first), "--preset", "gala-atari"]).learner.learning_rate_scaling == "sqrt-all"
 

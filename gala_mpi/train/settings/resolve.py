@@ -74,6 +74,9 @@ def resolve(given: Mapping[str, Any], base: TrainConfig | None = None) -> Resolu
     if found.saved is None:
         _check_networks(now)
         _check_made_for(made_for, now.values["algorithm"], found.preset)
+        if now.values["float32_history"] and not now.values["init_from"]:
+            # It belongs to the weights of an old run, whose settings may serve as a preset.
+            now.take({"float32_history": False}, "default")
     else:
         # Before the new algorithm finds fault with settings that were made for the old one.
         check_algorithm(found.saved.learner.algorithm, now.values["algorithm"], given["resume"])
