@@ -23,7 +23,6 @@ from gala_mpi.storage.checkpoint import (
     read,
     read_facts,
 )
-from gala_mpi.storage.comparable import task_of
 from gala_mpi.storage.run_folder import run_id_of
 
 # Above any policy: what is larger is no checkpoint.
@@ -54,12 +53,12 @@ def list_members(run: Path) -> list[Facts]:
 def list_best(run: Path, members: list[Facts]) -> list[tuple[Path, Facts]]:
     """List the ranks' best checkpoints in the task of the newest `members`, the highest return first."""
     # A run may have resumed in another environment, in which some rank is not the best yet.
-    scoring = task_of(max(members, key=lambda one: one.segment).config)
+    scoring = max(members, key=lambda one: one.segment).task
     candidates: list[tuple[Path, Facts]] = []
     for rank in ranks_with_checkpoints(run):
         for path in CheckpointFolder(run, rank).best_files():
             try:
-                if task_of((facts := read_facts(path)).config) == scoring:
+                if (facts := read_facts(path)).task == scoring:
                     candidates.append((path, facts))
             except NewerCheckpointError:
                 read_usable(run, path)
