@@ -184,7 +184,8 @@ def load_policy(
 
     Args:
         run: The run's folder. It may still be training.
-        policy: "mean" of all ranks, "best", or a rank's number. "auto" is the mean, or the best without exchange.
+        policy: "mean" of all ranks, "best", or a rank's number. "auto" is the run's policy, as in `eval` and
+            `export`: the mean, or the best checkpoint if the evidence favours it.
         network: The network factory, or "module:function", if the run was trained with one.
         base_controller: Likewise the controller that the policy corrects.
         seed: Seeds sampled actions. By default they differ from load to load.

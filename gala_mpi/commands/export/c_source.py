@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from importlib import resources
 from pathlib import Path
 from string import Template
@@ -46,11 +46,10 @@ def write_sources(
     policy: Policy,
     stages: Stages,
     period_s: float | None = None,
-    sampling: Sequence[str] = (),
 ) -> None:
     """Write the three files of `source_paths`. Raises ConfigError, rather than replace the user's code."""
     fields, source = policy_source(prefix, config, policy, stages)
-    fields.update(signal_fields(prefix, stages, period_s, sampling))
+    fields.update(signal_fields(prefix, stages, period_s))
     fields["c_ramp"] = filled("ramp.h", fields) if stages.ramp else ""
     fields["fortran_ramp"] = filled("ramp.f90", fields) if stages.ramp else ""
     header, alone, module = (filled(name, fields) for name in ("policy.h", "alone.c", "policy.f90"))

@@ -6,6 +6,7 @@ C source makes that comparison in its self-test, so that the export needs no com
 
 from __future__ import annotations
 
+import json
 import math
 import re
 from collections.abc import Sequence
@@ -21,7 +22,7 @@ from gala_mpi.errors import ConfigError, UsageError, at_home
 from gala_mpi.inference.options import ANONYMOUS, RUN, RunOptions, configuration
 from gala_mpi.inference.parameters import MEMBERS, find, refuse_unfit
 from gala_mpi.storage.run_folder import trained_config
-from gala_mpi.storage.signals import Signals, read_signals
+from gala_mpi.storage.signals import SIGNALS_FILE, Signals, read_signals
 from gala_mpi.storage.spaces_file import read_description
 from gala_mpi.user_code import kind_and_text
 
@@ -95,7 +96,6 @@ def report(args: list[str]) -> str:
     from gala_mpi.commands.export.controller import Controller
     from gala_mpi.commands.export.fortran_module import order_notes
     from gala_mpi.commands.export.sampled import write_block, write_fmu
-    from gala_mpi.envs.kinds.registry import kind_of
     from gala_mpi.envs.stages import Stages
     from gala_mpi.inference.policy import make_again
 
@@ -103,8 +103,6 @@ def report(args: list[str]) -> str:
     observations, actions, notes = _stored(config, options, signals) if stored else _environment(config, options)
     policy = make_again(config, observations, actions, learned)
     stages = Stages(config.environment, observations, actions, ramps=True)
-    # A run from before signals could declare a ramp knows of one only by its task file.
-    sampling = [] if stages.ramp else kind_of(trained).sampling_notes(options.run)
     if suffix in (FMU, MODELICA):
         assert signals.period_s is not None
         sampled = Controller.of(config, policy, stages, signals.period_s)
@@ -112,19 +110,17 @@ def report(args: list[str]) -> str:
     elif suffix == C:
         # The stored spaces do without the wrappers, but a solver that is to run alone cannot.
         as_trained = replace(config, environment=trained) if stored else config
-        write_sources(out, options.prefix, as_trained, policy, stages, signals.period_s, sampling)
+        write_sources(out, options.prefix, as_trained, policy, stages, signals.period_s)
         lines = _stage_notes(config, stages, "base_action", f"call {options.prefix}_ramp at every time step")
         lines += order_notes(options.prefix, observations, actions)
     else:
         lines = _write_program(out, config, policy, stages)
         lines += _signal_notes(observations, actions, signals.period_s)
         lines += _stage_notes(config, stages, "base_actions", "move linearly from ramp_from to actions in each period")
-    if sampling:
-        notes.insert(0, "given --env and the task file, the export ramps wherever training did")
     if learned.reason:
         lines.append(f"{learned.name} is the run's policy: {learned.reason}")
     title = f"{', '.join(map(str, paths))}: {learned.name}, update {learned.update:,}"
-    return "\n  ".join([title, *lines, *sampling, *notes])
+    return "\n  ".join([title, *lines, *notes])
 
 
 def _write_program(out: Path, config: TrainConfig, policy: Policy, stages: Stages) -> list[str]:
@@ -202,6 +198,7 @@ def _stored(config: TrainConfig, options: ExportOptions, signals: Signals) -> tu
     """As `_environment`, from the run's files alone."""
     from gala_mpi.inference.policy import stored_spaces
 
+    _refuse_unknown_actuators(options.run, signals)
     observations, actions = stored_spaces(options.run, config)
     notes = [] if observations.plain else [f"a row of observations: {observations.contents}"]
     wrappers = trained_config(options.run, RUN).environment.wrapper
@@ -212,6 +209,18 @@ def _stored(config: TrainConfig, options: ExportOptions, signals: Signals) -> tu
     if wrappers:
         notes.append(f"the file lacks the wrappers {', '.join(wrappers)}: apply them to the environment, in this order")
     return observations, actions, notes
+
+
+def _refuse_unknown_actuators(run: Path, signals: Signals) -> None:
+    """Raise ConfigError for a plant's run whose signals, of format 1, do not tell of rounding and ramps."""
+    from gala_mpi.envs.kinds.registry import kind_of
+
+    trained = trained_config(run, RUN).environment
+    if not signals.actions or kind_of(trained).starts_anywhere:
+        return
+    if json.loads((run / SIGNALS_FILE).read_bytes())["format"] == 1:
+        fault = "this run of an earlier release has not stored which actions its plant rounds or ramps"
+        raise ConfigError.because("env", f"{fault}; name its task file, as in --env {Path(trained.env).name}")
 
 
 def _refuse_wrappers(options: ExportOptions, wrappers: Sequence[str], remedy: str = "") -> None:

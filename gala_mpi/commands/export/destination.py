@@ -27,7 +27,7 @@ def check_destinations(paths: Iterable[Path]) -> None:
     for path in paths:
         with reaching("out", str(path)):
             if os.path.lexists(path) and not _is_export(path):
-                reason = f"{path} is not from an earlier export; move it, or choose another name"
+                reason = f"{path} is not marked as an earlier export; move it, or choose another name"
                 raise ConfigError.because("out", reason)
             first_missing = next(one for one in (path, *path.parents) if os.path.lexists(one.parent))
         check_writable("out", first_missing)

@@ -2,6 +2,7 @@
 
 import ctypes
 import io
+import json
 import os
 import re
 import shutil
@@ -310,7 +311,7 @@ def test_export_makes_its_folder_and_replaces_only_its_own_files(runs, name, tmp
         archive.writestr("controller", exported)
         archive.writestr("plant", 70_000 * " ")
     plant = out.read_bytes()
-    with pytest.raises(ConfigError, match="not from an earlier export"):
+    with pytest.raises(ConfigError, match="not marked as an earlier export"):
         export(runs / "plain", out)
     assert out.read_bytes() == plant
 
@@ -395,3 +396,14 @@ def test_the_integer_and_boolean_inputs_of_a_plant_get_whole_numbers(tmp_path):
     action, _ = gala_mpi.load_policy(tmp_path / "run").predict(np.array([1.5]))
     assert action[0] % 1 and action[1] in (1, 2, 3, 4) and action[2] in (0, 1)
     assert fmu.step([1.5], 0, 0.5) == pytest.approx(action, abs=1e-4)
+
+    # Release 0.4.0 stored only names and units.
+    path = tmp_path / "run" / "signals.json"
+    stored = json.loads(path.read_text())
+    actions = [{"name": one["name"], "unit": one["unit"]} for one in stored["actions"]]
+    path.write_text(json.dumps(stored | {"format": 1, "actions": actions}))
+    arguments = [str(tmp_path / "run"), "--out", str(tmp_path / "old.fmu")]
+    with pytest.raises(ConfigError, match=r"--env task\.toml"):
+        command.report(arguments)
+    command.report([*arguments, "--env", str(tmp_path / "task.toml")])
+    assert Imported(tmp_path / "old.fmu").begin().step([1.5], 0, 0.5) == pytest.approx(action, abs=1e-4)

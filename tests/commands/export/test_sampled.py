@@ -236,7 +236,7 @@ def test_the_period_is_the_runs_or_the_flags(once, tmp_path):
     assert "every 3 s" in said
     (tmp_path / "Plant.mo").write_text("model Plant end Plant;")
     for name, said in {
-        "Plant.mo": "not from an earlier export",
+        "Plant.mo": "not marked as an earlier export",
         "my-block.mo": "named like",
         "block.mo": "named like",
     }.items():
