@@ -12,6 +12,7 @@ from typing import Any
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line
+from gala_mpi.inference.eval_warnings import EVAL_WARNINGS_FILE, add_eval_warnings
 from gala_mpi.inference.options import RUN
 from gala_mpi.inference.protocol import Job
 from gala_mpi.inference.results import Evaluation
@@ -24,12 +25,10 @@ from gala_mpi.user_code import is_nameless
 log = logging.getLogger(__name__)
 
 
-def store_comparison(
-    job: Job, results: Sequence[Evaluation], warnings: Sequence[str] = (), *, borrowed: bool = False
-) -> None:
+def store_comparison(job: Job, results: Sequence[Evaluation], *, borrowed: bool = False) -> None:
     """Store how the run's policies did against the baselines, if there are both. A failure is only a warning.
 
-    The report shows the `warnings`. `borrowed`: the caller made the environment, so nothing is known of its settings.
+    `borrowed`: the caller made the environment, so nothing is known of its settings.
     """
     options = job.options
     if options.run is None or not results[0].baselines:
@@ -55,7 +54,6 @@ def store_comparison(
                 changes=changes or _unfair_starts(one, baseline),
                 policy_failures=one.failures,
                 baseline_failures=baseline.failures,
-                warnings=tuple(map(job.redact, warnings)),
             )
             # If the file cannot hold all, it keeps the last ones.
             for one in reversed(results)
@@ -68,17 +66,29 @@ def store_comparison(
         log.warning("%s cannot be written (%s), so the report will lack this comparison", path, first_line(error))
 
 
-def store_stress_test(job: Job, plain: Sequence[Evaluation], test: StressTest, warnings: Sequence[str]) -> None:
+def store_stress_test(job: Job, plain: Sequence[Evaluation], test: StressTest) -> None:
     """Store a test of the players whose `plain` episodes are given. A failure is only a warning."""
     run = job.options.run
     if run is None:
         return
     try:
         changes = " ".join(_changes(job, trained_config(run, RUN).environment, plain))
-        test = replace(test, checkpoints=job.checkpoints, changes=changes, warnings=tuple(map(job.redact, warnings)))
+        test = replace(test, checkpoints=job.checkpoints, changes=changes)
         write_stress_test(run, run_id_of(run, RUN), test)
     except (OSError, ValueError, UsageError) as error:
         log.warning("%s cannot be written (%s), so the report will lack this test", run / test.file, first_line(error))
+
+
+def store_warnings(job: Job, warnings: Sequence[str]) -> None:
+    """Store an evaluation's warnings for the run's report, if there are both. A failure is only a warning."""
+    run = job.options.run
+    if run is None or not warnings:
+        return
+    try:
+        add_eval_warnings(run, job.checkpoints, [job.redact(text) for text in warnings])
+    except (OSError, ValueError) as error:
+        path = run / EVAL_WARNINGS_FILE
+        log.warning("%s cannot be written (%s), so the report will lack these warnings", path, first_line(error))
 
 
 def _unfair_starts(found: Evaluation, baseline: Evaluation) -> str:

@@ -85,6 +85,21 @@ def shortfalls(episodes: Sequence[PlayedEpisode]) -> Iterator[tuple[str, str]]:
             yield key, f"the mean of info[{key!r}] covers the {covered} that gave it"
 
 
+def cap_failures(
+    episodes: Sequence[PlayedEpisode], rivals: Sequence[PlayedEpisode], config: EnvironmentConfig
+) -> list[PlayedEpisode]:
+    """Lower the return of each episode in which the plant failed to the lowest of the `rivals` in which it did not.
+
+    A plant charges a failure by the worst reward of the episode so far, which may be 0 if it fails at once.
+    """
+    has_failed = kind_of(config).has_failed
+    lowest = min((one.episode_return for one in rivals if not has_failed(one.values)), default=math.inf)
+    return [
+        replace(one, episode_return=min(one.episode_return, lowest)) if has_failed(one.values) else one
+        for one in episodes
+    ]
+
+
 def rounds(episodes: int, simulators: int) -> list[range]:
     """Divide the numbers of the episodes into rounds, each of which lies within one block and fits the simulators."""
     numbers = range(episodes)

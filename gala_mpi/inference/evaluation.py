@@ -15,7 +15,7 @@ import gymnasium
 from gala_mpi.datasets.recording import check_unused, record_evaluation
 from gala_mpi.errors import ConfigError
 from gala_mpi.inference.calls import Code, Codes, baseline_name, call_from_python, one_policy, several
-from gala_mpi.inference.comparison import store_comparison
+from gala_mpi.inference.comparison import store_comparison, store_warnings
 from gala_mpi.inference.episodes import LONGEST_EPISODE
 from gala_mpi.inference.evaluator import Monitor
 from gala_mpi.inference.options import RUN
@@ -147,5 +147,6 @@ def _evaluate(job: Job, warning_log: WarningLog, *, borrowed: bool) -> Evaluatio
     results = summarise(job, [played])
     for warning in (text for one in results for text in caveats(job, one)):
         log.warning("%s", warning)
-    store_comparison(job, results, warning_log.texts, borrowed=borrowed)
+    store_comparison(job, results, borrowed=borrowed)
+    store_warnings(job, warning_log.texts)
     return results[0]

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.episode_means import info_means
 from gala_mpi.inference.actuation import Actuator, actuators_of
-from gala_mpi.inference.episodes import PlayedEpisode, shortfalls
+from gala_mpi.inference.episodes import PlayedEpisode, cap_failures, shortfalls
 from gala_mpi.inference.estimates import Estimate, difference, estimate
 from gala_mpi.inference.evaluator import CaseResult
 from gala_mpi.inference.protocol import Job
@@ -109,9 +109,11 @@ def summarise(job: Job, parts: Sequence[CaseResult]) -> list[Evaluation]:
     """
     names = job.options.baseline
     updates = [*(one.update for one in job.policies), *(None for _ in names)]
+    everyones = [one for part in parts for own in part.episodes.values() for one in own]
     results = []
     for number, (name, update) in enumerate(zip(job.players, updates, strict=True)):
         episodes = sorted((one for part in parts for one in part.episodes.get(number, ())), key=lambda one: one.number)
+        episodes = cap_failures(episodes, everyones, job.config.environment)
         estimates = estimate([one.episode_return for one in episodes], job.options.seed, count_distinct(episodes))
         results.append(Evaluation(name, update, episodes, estimates))
     compared = len(job.policies) or 1

@@ -19,7 +19,7 @@ from gala_mpi.formats import NewerFormatError, check_format
 from gala_mpi.storage.checkpoint import CheckpointError, CheckpointFolder, ranks_with_checkpoints
 
 COMPARISONS_FILE = "baselines.json"
-# Format 1 lacks the failures and the warnings, and has the values of arguments.
+# Format 1 lacks the failures, and has the values of arguments.
 FORMAT = 2
 LARGEST_BYTES = 2**24
 # The oldest give way.
@@ -59,8 +59,7 @@ class Comparison:
 
     `low` and `high` bound their difference with 95 % confidence; one episode has no such interval, and they are equal
     if every episode gave the same difference. `checkpoints` is the run's `checkpoints_mark` at the time. `changes`
-    names what made the environment another than the run's. The failures are numbers of episodes. `warnings` are
-    those that the evaluation has printed.
+    names what made the environment another than the run's. The failures are numbers of episodes.
     """
 
     baseline: str
@@ -77,7 +76,6 @@ class Comparison:
     changes: str
     policy_failures: int = 0
     baseline_failures: int = 0
-    warnings: tuple[str, ...] = ()
 
     @property
     def outcome(self) -> str:
@@ -121,20 +119,11 @@ def _upgraded(given: Any) -> Comparison:
 
 def _checked(given: Any) -> Comparison:
     hints = get_type_hints(Comparison)
-    del hints["warnings"]
     for name, hint in hints.items():
         value = given.get(name, ...) if isinstance(given, dict) else ...
         if type(value) not in (get_args(hint) or (hint,)) or (type(value) is float and not math.isfinite(value)):
             raise ValueError(f"a comparison has no valid {name}")
-    return Comparison(**{name: given[name] for name in hints}, warnings=read_warnings(given))
-
-
-def read_warnings(result: dict[str, Any]) -> tuple[str, ...]:
-    """Return the warnings of a stored result. Raises ValueError if they are no list."""
-    warnings = result.get("warnings", [])
-    if not isinstance(warnings, list):
-        raise ValueError("its warnings are no list")
-    return tuple(map(str, warnings))
+    return Comparison(**{name: given[name] for name in hints})
 
 
 def add_comparisons(run: Path, run_id: str, new: Sequence[Comparison]) -> None:
@@ -154,6 +143,7 @@ def add_comparisons(run: Path, run_id: str, new: Sequence[Comparison]) -> None:
 
 
 def _outdates(new: Comparison, old: Comparison) -> bool:
-    """Whether both have the same baseline, actions and environment, and `old` is of the same or an earlier policy."""
-    is_same_trial = (new.baseline, new.greedy, new.changes) == (old.baseline, old.greedy, old.changes)
-    return is_same_trial and (new.policy == old.policy or new.checkpoints != old.checkpoints)
+    """Whether both are the same trial, and `old` is of an earlier policy, or of the same one on no more episodes."""
+    if (new.baseline, new.greedy, new.changes) != (old.baseline, old.greedy, old.changes):
+        return False
+    return new.checkpoints != old.checkpoints or (new.policy == old.policy and new.episodes >= old.episodes)

@@ -29,12 +29,14 @@ class ConditionTest(StressTest):
 
     @property
     def worst(self) -> Row | None:
-        """The first condition in which an episode failed, or else that of the first player's lowest mean return.
+        """The first condition with an error, else that of the first player's most failures, else its lowest return.
 
         Returns of different durations name none, not even per step: a start's transient weighs more in a short episode.
         """
         if failed := [one for one in self.conditions if one.failure or not one.returns]:
             return failed[0]
+        if (most := max(self.conditions, key=lambda one: one.failed_episodes)).failed_episodes:
+            return most
         return min(self.conditions, key=lambda one: one.returns[0]) if len(self._durations) <= 1 else None
 
     @property
@@ -47,7 +49,7 @@ class ConditionTest(StressTest):
         if worst is None:
             span = f"{self._durations[0]:,} to {self._durations[-1]:,} steps"
             return f"The conditions differ in duration ({span}), so their returns do not tell which is the worst."
-        if worst.failure or not worst.returns:
+        if worst.failure or worst.failed_episodes or not worst.returns:
             return f"The worst condition is {self.title(worst)}, where an episode failed."
         return f"The worst condition is {self.title(worst)}, with a mean return of {rounded(worst.returns[0])}."
 

@@ -14,9 +14,9 @@ from typing import Any, ClassVar, TypeVar
 
 from gala_mpi.files import read_file, write_file
 from gala_mpi.formats import NewerFormatError, check_format
-from gala_mpi.storage.comparisons import BETTER, EQUAL, FAILS_MORE, UNDECIDED, WORSE, read_warnings, without_values
+from gala_mpi.storage.comparisons import BETTER, EQUAL, FAILS_MORE, UNDECIDED, WORSE, without_values
 
-# Format 1 lacks the outcome FAILS_MORE and the warnings, and has the values of arguments.
+# Format 1 lacks the outcome FAILS_MORE and `failed_episodes`, and has the values of arguments.
 FORMAT = 2
 LARGEST_BYTES = 2**22
 UNDISTURBED = "none"
@@ -43,7 +43,7 @@ class Row:
     Both are empty if it was `skipped`, which says why. Those of a `family` follow each other, the mildest first.
     `failure` names the players that met an error, and the first error. Both are empty then too, except in
     format 1. `steps` is the duration of an operating condition's episodes, or 0 if that is not known. A `note` is what
-    its label leaves unsaid.
+    its label leaves unsaid. `failed_episodes` counts those of the first player in which the plant failed.
     """
 
     family: str
@@ -54,13 +54,14 @@ class Row:
     failure: str = ""
     steps: int = 0
     note: str = ""
+    failed_episodes: int = 0
 
 
 @dataclass(frozen=True)
 class StressTest:
     """The first of the `players` is judged against the last ones, its baselines. The first condition is undisturbed.
 
-    `checkpoints`, `changes` and `warnings` are those of a `Comparison`.
+    `checkpoints` and `changes` are those of a `Comparison`.
     """
 
     file: ClassVar[str] = "stress.json"
@@ -74,7 +75,6 @@ class StressTest:
     episodes: int
     checkpoints: str = ""
     changes: str = ""
-    warnings: tuple[str, ...] = ()
 
     def title(self, row: Row) -> str:
         """What a table calls the row."""
@@ -145,7 +145,7 @@ def read_test(kind: type[T], run: Path, run_id: str) -> T | None:
         conditions = tuple(_condition(one, len(players)) for one in found["conditions"])
         if not conditions[0].returns:
             raise ValueError("its first row has no returns")
-        about = str(found["checkpoints"]), without_values(str(found["changes"])), read_warnings(found)
+        about = str(found["checkpoints"]), without_values(str(found["changes"]))
         return kind(players, conditions, bool(found["greedy"]), int(found["episodes"]), *about)
     except FileNotFoundError:
         return None
@@ -164,4 +164,5 @@ def _condition(given: Any, players: int) -> Row:
         raise ValueError("a condition's results do not fit the players")
     steps = int(given.get("steps", 0))
     note = str(given.get("note", ""))
-    return Row(str(given["family"]), str(given["label"]), returns, outcomes, skipped, failure, steps, note)
+    failed = int(given.get("failed_episodes", 0))
+    return Row(str(given["family"]), str(given["label"]), returns, outcomes, skipped, failure, steps, note, failed)

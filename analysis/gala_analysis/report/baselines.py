@@ -12,8 +12,9 @@ from typing import Any
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.series import numbers
 from gala_analysis.report.wording import Verdict
-from gala_mpi.storage.comparisons import BETTER, EQUAL, FAILS_MORE, UNDECIDED, WORSE, Comparison
-from gala_mpi.storage.stress_tests import StressTest
+from gala_mpi.files import first_line
+from gala_mpi.inference.eval_warnings import EVAL_WARNINGS_FILE, read_eval_warnings
+from gala_mpi.storage.comparisons import BETTER, EQUAL, FAILS_MORE, UNDECIDED, WORSE, Comparison, checkpoints_mark
 from gala_mpi.units import rounded
 
 AGAIN = "Run gala-mpi eval with --baseline"
@@ -33,8 +34,10 @@ def flaw(found: Findings, one: Comparison) -> str:
 
 
 def current(found: Findings) -> list[Comparison]:
-    """One comparison for each baseline. That of greedy actions is preferred, since export writes those."""
-    valid = sorted((one for one in found.comparisons if not flaw(found, one)), key=lambda one: one.greedy)
+    """One comparison for each baseline. Greedy actions, which export writes, count first; then more episodes."""
+    valid = sorted(
+        (one for one in found.comparisons if not flaw(found, one)), key=lambda one: (one.greedy, one.episodes)
+    )
     return list({one.baseline: one for one in valid}.values())
 
 
@@ -67,9 +70,12 @@ def beats(found: Findings) -> Verdict:
 
 
 def warnings(found: Findings) -> list[str]:
-    """List the distinct warnings of the evaluations whose results the report shows."""
-    results: list[Comparison | StressTest | None] = [*found.comparisons, found.condition_test, found.stress_test]
-    return list(dict.fromkeys(text for result in results if result for text in result.warnings))
+    """List the warnings of the evaluations since the run last trained."""
+    run = found.run.folder
+    try:
+        return read_eval_warnings(run, checkpoints_mark(run))
+    except (OSError, ValueError) as error:
+        return [f"{EVAL_WARNINGS_FILE} cannot be read ({first_line(error)})"]
 
 
 def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:

@@ -69,4 +69,5 @@ def gathered(job: Job, label: str, by_rank: ByRank) -> tuple[list[Evaluation], s
 def as_row(family: str, label: str, results: Sequence[Evaluation], failure: str = "") -> Row:
     """Return the mean returns of all players, and how the first one compares with its baselines."""
     outcomes = tuple(results[0].outcomes.values()) if results else ()
-    return Row(family, label, tuple(one.mean_return for one in results), outcomes, failure=failure)
+    returns = tuple(one.mean_return for one in results)
+    return Row(family, label, returns, outcomes, failure=failure, failed_episodes=results[0].failures if results else 0)

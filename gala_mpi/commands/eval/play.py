@@ -22,7 +22,7 @@ from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line, write_file
 from gala_mpi.inference.baselines import Baseline
-from gala_mpi.inference.comparison import store_comparison, store_stress_test
+from gala_mpi.inference.comparison import store_comparison, store_stress_test, store_warnings
 from gala_mpi.inference.episodes import PlayedEpisode
 from gala_mpi.inference.evaluator import Case, CaseResult, Evaluator, Observer
 from gala_mpi.inference.players import make_players, open_evaluator
@@ -180,8 +180,10 @@ def _report(setup: _Setup, parts: Sequence[CaseResult]) -> tuple[list[Evaluation
         output.say(report.as_text(setup.job_with_limit, results, shown, options.video))
     elif not _has_further_cases(options, setup.job):
         output.say(report.as_json(setup.job_with_limit, results))
-    store_comparison(setup.job, results, setup.warning_log.texts)
-    return results, _write(options, results) and (shown is not None or options.video is None)
+    store_comparison(setup.job, results)
+    is_written = _write(options, results) and (shown is not None or options.video is None)
+    store_warnings(setup.job, setup.warning_log.texts)
+    return results, is_written
 
 
 def _play_further(
@@ -228,9 +230,10 @@ def _play_further(
     stress_test = stress.as_test(job, plan, results, by_rank) if plan else None
     # A choice of conditions may leave out the worst, so it does not replace the test of all.
     if condition_test and not job.options.condition:
-        store_stress_test(job, results, condition_test, setup.warning_log.texts)
+        store_stress_test(job, results, condition_test)
     if stress_test:
-        store_stress_test(job, results, stress_test, setup.warning_log.texts)
+        store_stress_test(job, results, stress_test)
+    store_warnings(job, setup.warning_log.texts)
     return condition_test, stress_test
 
 

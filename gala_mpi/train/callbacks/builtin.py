@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from gala_mpi import output
 from gala_mpi.config.algorithms import spec_for
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.errors import ConfigError
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.decline import DeclineWarning
@@ -210,8 +211,8 @@ class StopAtReturn(_OfRank):
             self._judge(state, "mean", seen.mean_return)
 
     def on_evaluation(self, state: TrainingState, score: Score) -> None:
-        """With evaluations, they alone decide. The return of an episode that was cut short is not known."""
-        if not score.cut:
+        """With evaluations, they alone decide. One whose episodes were cut short or have failed ends no run."""
+        if not score.cut and not kind_of(state.config.environment).has_failed(score.values):
             self._judge(state, "evaluation", score.mean_return)
 
     def _judge(self, state: TrainingState, kind: str, value: float) -> None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 from statistics import fmean
 
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.episode_means import SUCCESS, info_means
-from gala_mpi.inference.episodes import PlayedEpisode, shortfalls
+from gala_mpi.inference.episodes import PlayedEpisode, cap_failures, shortfalls
 from gala_mpi.storage.checkpoint import Checkpoint
 from gala_mpi.train.callbacks.base import Dispatcher
 from gala_mpi.train.rank import STUCK_FILES, Rank
@@ -23,6 +24,7 @@ class Scorer:
         self._events = events
         self._scores = scores
         self._warned: set[str] = set()
+        self._best_failure_share = 1.0
 
     def warn_once(self, subject: str, text: str) -> None:
         """Log the first warning on each subject."""
@@ -34,6 +36,10 @@ class Scorer:
         """Take at least one episode of the policy that the run had after so many steps."""
         rank = self._rank
         facts = snapshot.facts
+        environment = rank.config.environment
+        has_failed = kind_of(environment).has_failed
+        failure_share = fmean(one.failed or has_failed(one.values) for one in episodes)
+        episodes = cap_failures(episodes, episodes, environment)
         returns = tuple(one.episode_return for one in episodes)
         lengths = [one.length for one in episodes]
         means = info_means([one.values for one in episodes])
@@ -45,6 +51,10 @@ class Scorer:
             self.warn_once(subject, f"evaluation: {text}")
         with rank.handover.locked(), rank.limit(STUCK_FILES):
             rank.metrics.note_evaluation(facts.time_s, facts.update, total_steps, returns, lengths, values)
-            rank.checkpointer.keep_if_best(snapshot, score.mean_return)
+            # If all episodes have failed, nothing bounds their returns, and no sound policy might ever beat them.
+            if failure_share < 1 and failure_share <= self._best_failure_share:
+                rank.checkpointer.keep_if_best(snapshot, score.mean_return)
+                if rank.checkpointer.best_return == score.mean_return:
+                    self._best_failure_share = failure_share
         self._scores.append(score)
         self._events.emit_directly("on_evaluation", score)

@@ -104,6 +104,7 @@ def test_failures_of_a_plant_show_without_a_run_for_each_player_and_condition(ev
         "condition leaky: baseline 1: the plant failed in 2 of 2 episodes",
         "condition leaky: baseline -1: the plant failed in 2 of 2 episodes",
     ]
+    assert found["conditions"]["worst"] == "leaky"
     assert "mean failed" in evaluate(*options, "--max-episode-steps", "1").out
     assert "--log-info" not in caplog.text
 

@@ -160,7 +160,7 @@ def test_a_controller_that_fails_more_often_is_never_better(evaluate, task):
     options = "--env", path, "--episodes", 2, "--stress"
     printed = json.loads(evaluate(*options, "--baseline", "-1", "--baseline", "1", "--json").out)
     (gain,) = printed["differences"]
-    assert gain["low"] > 0 and gain["outcome"] == "fails more often"
+    assert gain["low"] == 0 and gain["outcome"] == "fails more often"
     assert [one["failures"] for one in printed["baselines"]] == [2, 0]
     rows = printed["conditions"]["conditions"] + printed["stress"]["conditions"][:1]
     assert [row["outcomes"] for row in rows] == [["fails more often"]] * 3
@@ -198,13 +198,29 @@ def test_values_of_arguments_reach_no_result(run, evaluate, tmp_path):
     assert not any(SECRET in text for text in texts) and "sutton_barto_reward" in texts[-1]
 
 
+def test_a_warning_without_a_baseline_reaches_the_report_until_the_run_trains_on(run, evaluate):
+    evaluate(run, "--episodes", 1, "--log-info", "lift")
+    gala_mpi.evaluate(run, episodes=1, log_info="drag")
+    text = page([find(read_run(run), "run")])
+    assert "lift" in text and "drag" in text and "No errors or warnings" not in text
+    max((run / "checkpoints" / "rank-00001").glob("segment-*")).unlink()
+    assert not baselines.warnings(find(read_run(run), "run"))
+
+
+def test_fewer_episodes_do_not_erase_a_comparison(run):
+    for episodes, kept in (4, [4]), (1, [4, 1]), (5, [5]):
+        gala_mpi.evaluate(run, baseline="random", episodes=episodes)
+        assert [one.episodes for one in read_comparisons(run, run_id_of(run))] == kept
+        assert [one.episodes for one in baselines.current(find(read_run(run), "run"))] == kept[:1]
+
+
 def test_results_of_format_1_are_read_without_the_values_of_arguments(run, evaluate):
     evaluate(run, "--episodes", 2, "--baseline", "random", "--stress")
     changes = shlex.join(
         ["--env-kwargs", f"token={SECRET}", "--env-kwargs", f"words=it's {SECRET}", "--wrapper", "a:b"]
     )
     (new,) = read_comparisons(run, run_id_of(run))
-    old = {name: value for name, value in asdict(new).items() if not name.endswith(("_failures", "warnings"))}
+    old = {name: value for name, value in asdict(new).items() if not name.endswith("_failures")}
     for name, fields in (
         ("baselines", {"comparisons": [old, old | {"changes": changes}]}),
         ("stress", {"changes": changes}),
