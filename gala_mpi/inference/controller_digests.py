@@ -36,24 +36,46 @@ MOST_VALUES = 100_000
 # Another machine may round a derived gain differently.
 DIGITS = 10
 MOST_NAMED = 3
+WHOLE = "the controller"
 INSTALLED = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 
 
-def digests_of(name: str) -> dict[str, str]:
-    """A digest for each part of the base controller `name`, such as "PI.__call__" or "GAIN". Raises ConfigError."""
+def digests_of(name: str, *, reset: bool | None = None) -> dict[str, str]:
+    """A digest for each part of the base controller `name`, such as "PI.__call__" or "GAIN". Raises ConfigError.
+
+    `reset`: whether to call a copy's reset() first. By default that is done for an object, which may have been used.
+    """
     pattern = find_controller(SETTING, name)
+    if reset is None:
+        reset = not isinstance(pattern, type)
     restore = save_globals()
     try:
         seed_globals(0)
-        return _Parts(instantiate(SETTING, name, pattern)).digests
+        controller = instantiate(SETTING, name, pattern)
+        if reset and callable(clear := getattr(controller, "reset", None)):
+            # The first episode reports an error of reset().
+            with contextlib.suppress(Exception):
+                clear()
+        return _Parts(controller).digests
     finally:
         restore()
 
 
-def edited_parts(stored: dict[str, str], now: dict[str, str]) -> list[str]:
-    """The names of the parts whose digests differ."""
+def edited_parts(stored: dict[str, str], name: str) -> list[str]:
+    """Name the parts of a controller that differ from the `stored` digests, both before and after its reset()."""
+    if not stored:
+        return []
+    edited = _differing(stored, digests_of(name, reset=False))
+    after_reset = _differing(stored, digests_of(name, reset=True)) if edited else []
+    return [part for part in edited if part in after_reset]
+
+
+def _differing(stored: dict[str, str], now: dict[str, str]) -> list[str]:
+    # An object's attributes are compared one by one, since a call may add some.
+    has_attributes = any(part.startswith("self.") for part in now)
+    compared = {part: digest for part, digest in now.items() if part != WHOLE or not has_attributes}
     # Code that was given to `python -c` has no source, so a missing part is no sign of an edit.
-    return [part for part, digest in now.items() if stored.get(part, digest) != digest]
+    return [part for part, digest in compared.items() if stored.get(part, digest) != digest]
 
 
 def check_unedited(run: Path, name: str) -> dict[str, str]:
@@ -61,16 +83,14 @@ def check_unedited(run: Path, name: str) -> dict[str, str]:
 
     Raises ConfigError if it is not or cannot be made, and UsageError if the run's record cannot be read.
     """
-    stored = read_digests(run)
-    now = digests_of(name)
-    if edited := edited_parts(stored, now):
+    if edited := edited_parts(read_digests(run), name):
         parts = ", ".join(edited[:MOST_NAMED]) + (", ..." if len(edited) > MOST_NAMED else "")
         raise ConfigError.because(
             SETTING,
             f"{name} has changed since the run last trained ({parts}), but the policy has learned to correct the old "
             f"one; restore it, or train a new run; if it acts exactly as before, delete {run / CONTROLLER_FILE}",
         )
-    return now
+    return digests_of(name)
 
 
 class _Parts:
@@ -81,7 +101,7 @@ class _Parts:
         self._seen: set[int] = set()
         self._values_left = MOST_VALUES
         self._module = getattr(getattr(controller, "func", controller), "__module__", None)
-        self._add("the controller", controller)
+        self._add(WHOLE, controller)
         if not inspect.isroutine(controller):
             for name, value in _attributes(controller).items():
                 self._add(f"self.{name}", value)

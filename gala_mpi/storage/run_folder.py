@@ -247,6 +247,8 @@ def _reopen(config: TrainConfig) -> RunInfo:
     except OSError as error:
         raise ConfigError("resume", str(folder), f"a folder that can be written ({error.strerror})") from error
     _tidy_up(folder, last)
+    if _is_private(config):
+        _hide_earlier_configs(folder)
     return RunInfo(folder.resolve(), [], run_id, _now(), segment, before, key)
 
 
@@ -255,6 +257,15 @@ def _held(folder: Path, reason: str) -> ConfigError:
     error = ConfigError.because("resume", f"{folder}: {reason}")
     error.exit_code = EXIT_HELD
     return error
+
+
+def _hide_earlier_configs(folder: Path) -> None:
+    """Before format 5, configurations with private values were readable by all."""
+    for path in folder.glob("config*.toml"):
+        # Only a file's owner can change its mode.
+        with contextlib.suppress(OSError):
+            if SEGMENT_OF.fullmatch(path.name) and not path.is_symlink():
+                path.chmod(0o600)
 
 
 def _tidy_up(folder: Path, last: int) -> None:

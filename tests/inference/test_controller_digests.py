@@ -5,6 +5,7 @@ import re
 import sys
 from contextlib import nullcontext
 from dataclasses import replace
+from importlib import import_module
 
 import pytest
 from learned import Alone
@@ -44,6 +45,17 @@ def make(gain):
 closure = make(0.75)
 bound = functools.partial(lambda gain, observation: gain, 0.375)
 tuned = PI(0.0625)
+class Integrator:
+    def __init__(self):
+        self.gain = 0.875
+        self.reset()
+    def reset(self):
+        self.total = 0.0
+    def __call__(self, observation):
+        self.total += observation[0]
+        self.last = observation
+        return self.gain * self.total
+integrator = Integrator()
 TOTAL = 0.0
 def integrating(observation):
     global TOTAL
@@ -100,12 +112,23 @@ def test_only_an_edit_of_what_it_uses_is_named(edit, tmp_path, name, old, new, p
         check_unedited(tmp_path, f"edited_law:{name}")
 
 
-@pytest.mark.parametrize("name", ["edited_law:PI", "edited_law:integrating"])
+@pytest.mark.parametrize("name", ["edited_law:PI", "edited_law:integrating", "edited_law:integrator"])
 def test_a_log_that_fills_or_a_state_that_moves_is_no_edit(edit, tmp_path, name):
-    write_digests(tmp_path, digests := digests_of(name))
+    write_digests(tmp_path, digests_of(name))
     sys.modules["edited_law"].PI()([0, 0, 0])
     sys.modules["edited_law"].integrating([1, 0, 0])
-    assert check_unedited(tmp_path, name).items() >= digests.items()
+    sys.modules["edited_law"].integrator([1, 0, 0])
+    assert check_unedited(tmp_path, name) == digests_of(name)
+
+
+def test_an_object_that_was_used_before_training_matches_a_new_one_but_not_another_gain(edit, tmp_path):
+    import_module("edited_law").integrator([1, 0, 0])
+    write_digests(tmp_path, digests_of("edited_law:integrator"))
+    edit()
+    check_unedited(tmp_path, "edited_law:integrator")
+    import_module("edited_law").integrator.gain = 2
+    with pytest.raises(UsageError, match=r"self\.gain"):
+        check_unedited(tmp_path, "edited_law:integrator")
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"format": 1}', '{"format": 2, "digests": {}}'])

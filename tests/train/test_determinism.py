@@ -38,9 +38,11 @@ def same(first: Checkpoint, second: Checkpoint) -> bool:
 
 def make_runs(mpi: Mpi, size: int, runs: Mapping[str, tuple[str, ...]], folder: Path) -> None:
     """Each run with one seed in two launches, `first` and `again`; in the second with another seed too."""
+    # Runs of several ranks must keep their first checkpoint.
+    interval = ("--checkpoint-every-s", "1e6") if size > 1 else ()
     for launch, seeds in (("first", (5,)), ("again", (5, 6))):
         seeded = {
-            f"{name} {seed}": (*CARTPOLE, *args, "--seed", str(seed), "--checkpoint-every-s", "1e6")
+            f"{name} {seed}": (*CARTPOLE, *args, "--seed", str(seed), *interval)
             for name, args in runs.items()
             for seed in seeds
         }

@@ -84,6 +84,7 @@ def test_a_resume_keeps_replay_and_best_of_an_old_run_until_the_environment_chan
     first = read_facts(folder.path / "best.safetensors")
     printed = train(one_mpi, "--resume", old_run, "--env-kwargs", "leak=0.625", "--total-steps", 120)
     assert "refilled from 60 " in printed and "set aside" not in printed and len(folder.best_files()) == 1
+    assert stat.S_IMODE((old_run / "config.toml").stat().st_mode) == 0o600
     best = (folder.path / "best.safetensors").read_bytes()
     assert read_facts(folder.path / "best.safetensors").best_return >= first.best_return
 

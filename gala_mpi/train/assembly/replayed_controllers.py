@@ -8,7 +8,7 @@ from pathlib import Path
 from gala_mpi.config import EnvironmentConfig
 from gala_mpi.datasets.loading import run_of
 from gala_mpi.errors import UsageError
-from gala_mpi.inference.controller_digests import digests_of, edited_parts
+from gala_mpi.inference.controller_digests import edited_parts
 from gala_mpi.storage.controller_file import read_digests
 from gala_mpi.storage.run_folder import saved_config
 
@@ -17,15 +17,14 @@ def controller_differences(source: Path, own: EnvironmentConfig) -> str:
     """Say how the base controller of a source of transitions differs from the `own` one; empty if it does not."""
     if own.base_controller is None:
         return ""
-    digests = digests_of(own.base_controller)
     try:
-        return "; ".join(_differences(run_of(source), own, digests))
+        return "; ".join(_differences(run_of(source), own))
     except (UsageError, OSError):
         # Transitions need no other file of their run, and their loading reports its own faults.
         return ""
 
 
-def _differences(run: Path, own: EnvironmentConfig, digests: dict[str, str]) -> Iterator[str]:
+def _differences(run: Path, own: EnvironmentConfig) -> Iterator[str]:
     if (config := saved_config(run, "replay_from")) is None:
         return
     theirs = config.environment
@@ -33,5 +32,5 @@ def _differences(run: Path, own: EnvironmentConfig, digests: dict[str, str]) -> 
         yield f"--max-correction is {theirs.max_correction} there, but {own.max_correction} here"
     if theirs.base_controller != own.base_controller:
         yield f"--base-controller is {theirs.base_controller or 'not given'} there, but {own.base_controller} here"
-    elif edited_parts(read_digests(run), digests):
+    elif own.base_controller and edited_parts(read_digests(run), own.base_controller):
         yield f"--base-controller {own.base_controller} has been edited since"
