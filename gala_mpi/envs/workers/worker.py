@@ -110,6 +110,8 @@ def serve() -> None:
     pipe_fd, memory_fd, progress_fd, parent = map(int, sys.argv[1:5])
     if not follow_parent(parent):
         return
+    # A crash in native code, and a hang, then show which call it was.
+    faulthandler.enable()
     faulthandler.register(signal.SIGRTMAX)
     pipe = Connection(pipe_fd)
     channel = Channel(pipe)

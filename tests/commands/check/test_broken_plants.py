@@ -87,6 +87,7 @@ def test_check_says_where_the_plant_has_failed(start, fault, options, said):
     out, errors = process.communicate(timeout=240)
     assert process.returncode == 1 and said in errors, errors
     assert "failed under random actions, in step 2" in out
+    assert options.startswith("--time-limit-s") or re.search(r'plant.py", line \d+ in fail', errors), errors
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=["Ctrl-C", "SIGKILL"])
