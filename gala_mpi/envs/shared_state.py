@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import time
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 
@@ -21,6 +22,9 @@ from gala_mpi.envs.seeding import keeping_globals
 from gala_mpi.envs.spaces import Array
 
 STEPS = 3
+# A plant with dead time may start at rest. The trial then lasts until it moves, within these limits.
+MOST_STEPS = 50
+LONGEST_WAIT_S = 1.0
 # A difference must show so often: an unseeded choice between two starts then passes for one in 1 of 2,000 trials.
 CONFIRMATIONS = 10
 ABOVE_NOISE = 10
@@ -41,11 +45,13 @@ def disturb_each_other(make: Callable[[int], Vector]) -> bool:
     try:
         with keeping_globals(), _without_warnings(), contextlib.ExitStack() as opened:
             first = opened.enter_context(contextlib.closing(Simulators(make(0), scale_actions=True)))
-            alone = [_replay(first), _replay(first)]
+            opening = _until_it_moves(first)
+            steps = len(opening) - 1
+            alone = [np.concatenate(opening), _replay(steps, first)]
             second = opened.enter_context(contextlib.closing(Simulators(make(1), scale_actions=True)))
             beside: list[Array] = []
             for _ in range(CONFIRMATIONS):
-                beside.append(_replay(first, second))
+                beside.append(_replay(steps, first, second))
                 if not _stand_apart(alone, beside):
                     return False
             return True
@@ -67,13 +73,23 @@ def _without_warnings() -> Iterator[None]:
         logging.disable(before)
 
 
-def _replay(first: Simulators, second: Simulators | None = None) -> Array:
-    """Return all numbers of the `first` simulator's opening steps, before each of which the `second` moves."""
+def _until_it_moves(simulator: Simulators) -> list[Array]:
+    """Return the numbers of a reset and of at least STEPS steps, up to one step after the first that differs."""
+    calls = _opening(simulator, seed=0, sign=1)
+    numbers = list(itertools.islice(calls, STEPS + 1))
+    deadline_s = time.monotonic() + LONGEST_WAIT_S
+    while np.array_equal(numbers[1], numbers[-2]) and len(numbers) <= MOST_STEPS and time.monotonic() < deadline_s:
+        numbers.append(next(calls))
+    return numbers
+
+
+def _replay(steps: int, first: Simulators, second: Simulators | None = None) -> Array:
+    """Return all numbers of the `first` simulator's opening `steps`, before each of which the `second` moves."""
     others = _opening(second, seed=1, sign=-1) if second else iter(())
     numbers = []
-    for call, values in enumerate(_opening(first, seed=0, sign=1)):
+    for call, values in enumerate(itertools.islice(_opening(first, seed=0, sign=1), steps + 1)):
         numbers.append(values)
-        if call < STEPS:
+        if call < steps:
             # Drawing from the global generators is no fault, so the first must not notice it.
             with keeping_globals():
                 next(others, None)
@@ -81,12 +97,12 @@ def _replay(first: Simulators, second: Simulators | None = None) -> Array:
 
 
 def _opening(simulator: Simulators, seed: int, sign: int) -> Iterator[Array]:
-    """Yield the numbers (n,) of a reset and of the first steps. The `sign` chooses between two actions."""
+    """Yield the numbers (n,) of a reset and of each step. The `sign` chooses between two actions."""
     # It then pauses at the end of its episode, and spares a reset.
     simulator.rest(np.zeros(1, np.bool_))
     observations = simulator.reset(seed)
     yield observations.astype(np.float64).ravel()
-    for _ in range(STEPS):
+    while True:
         step = simulator.step(_actions(simulator, observations, sign))
         observations = step.observations
         yield np.concatenate([observations.ravel(), step.rewards, step.over], dtype=np.float64)

@@ -23,9 +23,12 @@ class Flaky(gymnasium.Env):
     observation_space = Box(0, np.inf, (2,), np.float64)
     action_space = Box(-1, 1, (1,))
 
-    def __init__(self, every=np.inf, at=0, length=10, leak_mb=0, warns=False):
+    def __init__(self, every=np.inf, at=0, length=10, leak_mb=0, warns=False, log=None):
         vars(self).update(every=every, at=at, length=length, leak_mb=leak_mb, leaked=[])
         self.luck = np.random.default_rng(gala_mpi.current_instance().seed)
+        if log:
+            logging.basicConfig(filename=log, level=logging.INFO)
+            logging.getLogger("plant").info("the mesh is read")
         if warns:
             logging.getLogger("plant").warning("the mesh is coarse")
             warnings.warn("the table is short", stacklevel=1)
@@ -98,6 +101,12 @@ def test_the_warnings_of_a_worker_are_logged_once_in_the_rank(caplog):
     with flaky(1, workers=1, warns=True):
         assert [record.levelname for record in caplog.records] == ["WARNING"] * 2
     assert "the mesh is coarse" in caplog.messages[0] and "the table is short" in caplog.messages[1]
+
+
+@pytest.mark.extended
+def test_a_simulator_in_a_worker_may_set_up_its_own_log(tmp_path):
+    with flaky(1, workers=1, log=tmp_path / "plant.log"):
+        assert "the mesh is read" in (tmp_path / "plant.log").read_text()
 
 
 @pytest.mark.extended

@@ -67,6 +67,18 @@ class OneFile(Level):
         np.save(f"{self.folder}/level.npy", value)
 
 
+class Delayed(Level):
+    """Starts at rest. Its actions arrive 8 steps late, through a pipe that all instances share."""
+
+    def reset(self, *, seed=None, options=None):
+        COMMON["pipe"] = [0.0] * 8
+        return np.zeros(1), {}
+
+    def step(self, action):
+        COMMON["pipe"].append(float(action[0]))
+        return np.array([COMMON["pipe"].pop(0)]), 0.0, False, False, {}
+
+
 class Switch(Level):
     action_space = Discrete(2)
 
@@ -113,9 +125,10 @@ def test_state_in_one_file_is_refused(tmp_path):
         gala_mpi.evaluate(env=OneFile, env_kwargs={"folder": str(tmp_path)}, baseline="zero", episodes=2)
 
 
-def test_what_cannot_leave_the_process_is_refused():
+@pytest.mark.parametrize("plant", [CommonBlock, Delayed])
+def test_what_shares_state_and_cannot_leave_the_process_is_refused(plant):
     lock = threading.Lock()
-    name = provide(lambda: lock and CommonBlock())
+    name = provide(lambda: lock and plant())
     with pytest.raises(gala_mpi.ConfigError, match=r"share state.*--simulators 1"):
         make_simulators(EnvironmentConfig(name, simulators=2), 1)
     withdraw(name)

@@ -73,7 +73,7 @@ class Channel(logging.Handler):
     """Sends the worker's answers and log records to the rank. Any thread may log, so one lock guards both."""
 
     def __init__(self, pipe: Connection) -> None:
-        super().__init__()
+        super().__init__(logging.WARNING)
         self._pipe = pipe
         self._pid = os.getpid()
         self._sending = threading.RLock()
@@ -115,7 +115,11 @@ def serve() -> None:
     faulthandler.register(signal.SIGRTMAX)
     pipe = Connection(pipe_fd)
     channel = Channel(pipe)
-    logging.getLogger().addHandler(channel)
+    # Not on the root logger, where a handler would make the user's `logging.basicConfig` do nothing.
+    for name in ("gala_mpi", "py.warnings"):
+        logging.getLogger(name).addHandler(channel)
+        logging.getLogger(name).propagate = False
+    logging.lastResort = channel
     logging.captureWarnings(True)
     requests = Requests(memory_fd, channel)
     user_code.PROGRESS = Progress.of(progress_fd)
