@@ -27,8 +27,6 @@ from gala_mpi.errors import ConfigError, at_home
 
 DURATION = "duration"
 RECORD = "record"
-# Of --simulator-timeout-s. A trial of the solver step then explains itself before its worker counts as hung.
-TRIAL_SHARE = 0.8
 log = logging.getLogger(__name__)
 
 
@@ -175,7 +173,7 @@ class TaskFileKind(Kind):
         if made_later and (changed := self._changed_parts(instance.root, [condition])):
             raise ConfigError.because("env", f"{changed} changed during the run; undo that, and resume it")
         with about_task(task.file.path):
-            substeps = settle_substeps(task, instance, TRIAL_SHARE * self.config.simulator_timeout_s)
+            substeps = settle_substeps(task, instance)
         return PlantEnv(self._as_played(task), instance, substeps, record=_record_folder(options))
 
     def verify(self, instance: Instance) -> list[str]:

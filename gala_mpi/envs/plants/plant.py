@@ -83,11 +83,13 @@ class StepLimits:
         fixed: The only number at which it runs rightly.
         most: The number of its internal steps, which any other number must divide.
         preferred: The number that its maker recommends.
+        unfit_step_s: The step that its maker recommends, if that does not divide the period.
     """
 
     fixed: int | None = None
     most: int | None = None
     preferred: int | None = None
+    unfit_step_s: float | None = None
 
 
 class Plant(ABC):
@@ -108,6 +110,13 @@ class Plant(ABC):
     @abstractmethod
     def read(self) -> list[float]:
         """The outputs now."""
+
+    def add_calls(self, count: int) -> None:
+        """If the model has `step_limits`: from the next start on, begin each solver step with very short ones.
+
+        A plant that draws random numbers at each call then draws others. One that cannot vary its step does nothing.
+        """
+        raise TypeError(f"{type(self).__name__} controls its own steps")
 
     def record(self, folder: Path) -> None:
         """If the model `can_record`: keep what the first episode writes in `folder`, unless that exists by then."""

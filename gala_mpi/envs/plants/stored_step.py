@@ -10,9 +10,13 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import logging
+import tomllib
 from pathlib import Path
 
+from gala_mpi.config.files import CONFIG_BYTES
 from gala_mpi.envs.instance import Instance
+from gala_mpi.envs.plants.plant import StepLimits
 from gala_mpi.envs.plants.step_trial import NoStepError, find_substeps
 from gala_mpi.envs.plants.task_file import MOST_STEPS
 from gala_mpi.envs.plants.wiring import Task
@@ -22,13 +26,18 @@ from gala_mpi.formats import check_format
 FOLDER = "solver-steps"
 FORMAT = 1
 LARGEST_BYTES = 2**10
+# Runs that began with an earlier format of config.toml were trained without a trial.
+CONFIG_FORMAT_WITH_TRIAL = 5
+# In a simulator's folder while it plays the trial for such a run. Only that simulator and its successors use it.
+BEGUN_FILE = "trial-begun"
+log = logging.getLogger(__name__)
 
-# By the task's file name in the folder, and the trial's time limit.
-_outcomes: dict[tuple[str, float], int | NoStepError] = {}
+# By the task's file name in the folder.
+_outcomes: dict[str, int | NoStepError] = {}
 
 
-def settle_substeps(task: Task, instance: Instance, limit_s: float) -> int:
-    """Return the number of solver steps in a period for this simulator. A trial may take up to `limit_s`.
+def settle_substeps(task: Task, instance: Instance) -> int:
+    """Return the number of solver steps in a period for this simulator.
 
     Raises:
         ValueError: If the plant does not converge, or the run's file is damaged.
@@ -42,20 +51,56 @@ def settle_substeps(task: Task, instance: Instance, limit_s: float) -> int:
         if stored and limits.fixed in (None, stored):
             return stored
     path = _path(instance.root, task)
-    # A process may make a task's simulators many times, under several roots, and even after a refusal.
-    key = path.name, limit_s
-    if not limits.fixed and key not in _outcomes:
-        try:
-            _outcomes[key] = find_substeps(task, limits, instance, limit_s)
-        except NoStepError as error:
-            _outcomes[key] = error
-    substeps = limits.fixed or _outcomes[key]
-    if isinstance(substeps, NoStepError):
-        raise substeps
+    if limits.fixed:
+        substeps = limits.fixed
+    elif _began_without_trial(instance.trained_run or instance.root):
+        substeps = _find_or_keep(task, limits, instance)
+    else:
+        substeps = _find_once(task, limits, instance)
     path.parent.mkdir(parents=True, exist_ok=True)
     with contextlib.suppress(FileExistsError):
         write_new_file(path, json.dumps({"format": FORMAT, "steps_per_period": substeps}).encode())
     return limits.fixed or stored_substeps(instance.root, task) or substeps
+
+
+def _find_once(task: Task, limits: StepLimits, instance: Instance) -> int:
+    """Play the trial, unless this process has: it may make a task's simulators many times, even after a refusal."""
+    key = _path(instance.root, task).name
+    if key not in _outcomes:
+        try:
+            _outcomes[key] = find_substeps(task, limits, instance)
+        except NoStepError as error:
+            _outcomes[key] = error
+    outcome = _outcomes[key]
+    if isinstance(outcome, NoStepError):
+        raise outcome
+    return outcome
+
+
+def _find_or_keep(task: Task, limits: StepLimits, instance: Instance) -> int:
+    """Play the trial, and keep the task's own step if it finds none, or has cost this simulator a worker."""
+    begun = instance.folder / BEGUN_FILE
+    reason = "the plant has crashed or hung in the trial"
+    try:
+        if not begun.exists():
+            begun.touch()
+            return _find_once(task, limits, instance)
+    # The shorter steps may provoke any error. One that the run's own step has too shows in the episodes.
+    except Exception as error:
+        reason = first_line(error).partition(";")[0]
+    finally:
+        begun.unlink(missing_ok=True)
+    log.warning("the run keeps its solver step of %g s, which is unverified: %s", task.file.timing.step_s, reason)
+    return task.file.timing.substeps
+
+
+def _began_without_trial(run: Path) -> bool:
+    """Tell by the configuration of the run's first start, which no resume changes."""
+    try:
+        document = tomllib.loads(read_file(run / "config.toml", CONFIG_BYTES).decode())
+        return bool(document.get("format", 1) < CONFIG_FORMAT_WITH_TRIAL)
+    except (OSError, ValueError, TypeError):
+        return False
 
 
 def stored_substeps(run: Path, task: Task) -> int | None:

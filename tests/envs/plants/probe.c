@@ -4,18 +4,22 @@
  * It needs a stop time and ends itself there, and reads its resources without decoding their URI. It fails for u < -0.9.
  * Co-simulation takes one Euler step, and `quirk` varies that.
  */
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/random.h>
+#include <unistd.h>
 
 #include "fmi2Functions.h"
 
 enum { U, X, RATE, LATE, WET, WEAR, LAG, QUIRK, VARIABLES };
 enum { NONE, IGNORES_STEP, ONLY_ONE_STEP, NOISY, ERRATIC, LEAKS };
+enum { SEEDED = LEAKS + 1, ONLY_SEEDED, LATE_INPUT, SLOW, HANGS, CRASHES, CRASHES_IF_SHORT };
 enum { MOST_POINTS = 20000 };
 typedef struct {
-    double v[VARIABLES], time, stop, noise;
+    double v[VARIABLES], time, stop, noise, last_u;
+    unsigned seed;
     double times[MOST_POINTS], states[MOST_POINTS];
     int points, logs_errors, logs_calls;
     fmi2CallbackLogger log;
@@ -88,8 +92,19 @@ fmi2Status fmi2DoStep(void *c, double time, double step, int no) {
     if (v[U] < -0.9 || time + step > P->stop || (v[QUIRK] == ONLY_ONE_STEP && step != 0.2)) return fmi2Error;
     unsigned char byte = 0;
     if (v[QUIRK] == NOISY) getrandom(&byte, 1, 0);
+    if (v[QUIRK] == SEEDED || v[QUIRK] == ONLY_SEEDED) byte = rand_r(&P->seed);
+    if (v[QUIRK] == SLOW) {
+        usleep(100000);
+        FILE *file = fopen("calls.txt", "a");
+        fputc('.', file);
+        fclose(file);
+    }
+    while (v[QUIRK] == HANGS && time >= 2) pause();
+    if ((v[QUIRK] == CRASHES && time >= 2) || (v[QUIRK] == CRASHES_IF_SHORT && step < 1)) raise(SIGSEGV);
     P->noise = v[QUIRK] == ERRATIC ? (1e-3 / step) : byte * 2e-4;
-    v[X] += (v[QUIRK] == IGNORES_STEP ? 0.01 : step) * (v[U] - v[X]) / v[LAG];
+    double u = v[QUIRK] == LATE_INPUT ? P->last_u : v[QUIRK] == ONLY_SEEDED ? 0 : v[U];
+    P->last_u = v[U];
+    v[X] += (v[QUIRK] == IGNORES_STEP ? 0.01 : step) * (u - v[X]) / v[LAG];
     wear += step;
     P->time = time + step;
     return P->time < P->stop ? fmi2OK : fmi2Discard;

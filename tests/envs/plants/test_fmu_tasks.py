@@ -2,6 +2,8 @@
 
 import json
 import math
+import re
+import shutil
 import zipfile
 from pathlib import Path
 
@@ -12,12 +14,23 @@ from toy_plant import play
 
 import gala_mpi
 from gala_mpi.commands import inspect
+from gala_mpi.envs.instance import Instance
+from gala_mpi.envs.plants.step_trial import NoStepError, find_substeps
 from gala_mpi.envs.plants.wiring import load_task
 from gala_mpi.errors import UsageError
 
 VARIABLE_STEP = 'canHandleVariableCommunicationStepSize="true"'
 EXCHANGE = 'interface = "model-exchange"'
 QUIRKS = {"ignores step": 1, "only one step": 2, "noisy": 3, "erratic": 4, "leaks": 5}
+QUIRKS |= {
+    "seeded": 6,
+    "only seeded": 7,
+    "late input": 8,
+    "slow": 9,
+    "hangs": 10,
+    "crashes": 11,
+    "crashes if short": 12,
+}
 # In the order of their value references: the name, and the attributes of the variable and of its type.
 VARIABLES = [
     ("u", 'causality="input"', 'start="0"'),
@@ -97,9 +110,15 @@ def test_a_step_is_refined_for_a_plant_that_bears_only_gentle_actions(top):
     assert found == pytest.approx(0.01 * EXACT, rel=0.02)
 
 
-def test_noise_does_not_keep_a_step_from_converging():
+@pytest.mark.parametrize(("quirk", "signal"), [("noisy", EXACT), ("seeded", EXACT), ("only seeded", 0)])
+def test_noise_does_not_keep_a_step_from_converging(quirk, signal):
     write_probe()
-    assert played(quirk="noisy") == pytest.approx(EXACT + 0.075, abs=0.25)
+    assert played(quirk=quirk) == pytest.approx(signal + 0.075, abs=0.25)
+
+
+def test_an_input_that_is_a_call_late_is_not_taken_for_noise():
+    write_probe()
+    assert played(quirk="late input") == pytest.approx(EXACT, rel=0.01)
 
 
 def test_a_step_that_the_task_names_is_kept():
@@ -127,6 +146,7 @@ def test_an_fmu_that_accepts_only_its_preferred_step_gets_it():
     ("fmu", "task", "phrase"),
     [
         ({}, {"quirk": "ignores step"}, "however long a step is.*fixed_step"),
+        ({"step_size": 0.3}, {"quirk": "ignores step", "top": "solver_step = 0.1"}, "0.3 s does not divide"),
         ({}, {"quirk": "erratic"}, "does not converge.*fixed_step"),
         ({"flags": "", "step_size": 0.3}, {}, "fixed steps of 0.3 s"),
         ({"flags": "", "step_size": 0.1}, {"top": "solver_step = 0.01"}, "delete the shorter solver_step"),
@@ -140,11 +160,46 @@ def test_an_fmu_without_a_right_step_is_refused(fmu, task, phrase):
         played(**task)
 
 
-def test_a_trial_that_outlasts_the_time_limit_says_what_to_do(monkeypatch):
-    monkeypatch.setattr("gala_mpi.envs.kinds.task_file.TRIAL_SHARE", 0)
+@pytest.mark.extended
+def test_a_slow_fmu_gets_a_short_trial_of_which_each_call_has_the_whole_timeout(one_mpi, tmp_path):
+    write_probe(lag=1000)
+    write_task(quirk="slow")
+    options = ("--time-limit-s", "0.1", "--simulator-timeout-s", "5")
+    done = one_mpi.run(1, "-m", "gala_mpi", "check", "--env", "task.toml", *options, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    # The whole trial has 120 calls of 0.1 s. Of those at a quarter of the step, 5 s allow 52 of 96.
+    assert len(Path("calls.txt").read_text()) <= 24 + 52 + 4
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("quirk", "expected"), [("ignores step", 0.059601), ("crashes if short", 3)])
+def test_a_run_from_before_the_trial_keeps_its_step_if_the_trial_finds_none(quirk, expected, one_mpi, tmp_path):
+    def train(*words):
+        done = one_mpi.run(1, "-m", "gala_mpi", "train", "--env", "task.toml", *words, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
     write_probe()
-    with pytest.raises(gala_mpi.ConfigError, match=r"not converged within.*--simulator-timeout-s.*fixed_step"):
-        played()
+    write_task(quirk=quirk, section="fixed_step = 1")
+    train("--algorithm", "ppo", "--simulators", "1", "--batch-steps", "16", "--total-steps", "16", "--out", "run")
+    write_task(quirk=quirk)
+    shutil.rmtree("run/solver-steps")
+    config = Path("run/config.toml")
+    config.write_text(re.sub(r"(?m)^format = \d+", "format = 4", config.read_text()))
+
+    evaluation = gala_mpi.evaluate("run", "task.toml", policy="mean", baseline="1", episodes=1)
+    assert evaluation.baselines["1"].returns[0] == pytest.approx(expected)
+    assert "solver step: 1 s" in train("--resume", "run", "--total-steps", "32")
+
+
+def test_a_refinement_that_takes_too_long_says_what_to_do(monkeypatch):
+    monkeypatch.setattr("gala_mpi.envs.plants.step_trial.REFINEMENT_S", 0)
+    monkeypatch.setattr("gala_mpi.envs.plants.step_trial.REFINEMENT_FACTOR", 0)
+    write_probe(lag=1.5)
+    write_task()
+    task = load_task(Path("task.toml"))
+    with pytest.raises(NoStepError, match=r"not converged within.*solver_step below 0.5 s.*fixed_step"):
+        find_substeps(task, task.file.model.step_limits, Instance())
 
 
 def test_the_draft_fits_a_fixed_step():

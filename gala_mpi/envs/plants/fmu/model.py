@@ -91,8 +91,9 @@ def _step_limits(archive: Archive, interface: str, section: Table, timing: Timin
     if most and timing.substeps > most:
         raise ValueError(f"{declares} fixed steps of {timing.period_s / most:g} s; delete the shorter solver_step")
     preferred_s = archive.preferred_step_s()
+    preferred = count_steps(preferred_s) if preferred_s else most
     return StepLimits(
-        fixed=most if fixed_s else None, most=most, preferred=count_steps(preferred_s) if preferred_s else most
+        fixed=most if fixed_s else None, most=most, preferred=preferred, unfit_step_s=None if preferred else preferred_s
     )
 
 

@@ -15,7 +15,7 @@ from gala_mpi.envs.plants.fmu.access import Access
 from gala_mpi.envs.plants.fmu.archive import CO_SIMULATION, Archive
 from gala_mpi.envs.plants.fmu.library import Library
 from gala_mpi.envs.plants.fmu.messages import Messages, fmi2_callbacks, log_message
-from gala_mpi.envs.plants.fmu.stepping import CoSimulation, ModelExchange
+from gala_mpi.envs.plants.fmu.stepping import CoSimulation, ModelExchange, SplitCoSimulation
 from gala_mpi.envs.plants.plant import Plant, PlantFailedError, Timing, Value
 from gala_mpi.user_code import SimulatorError
 
@@ -55,8 +55,10 @@ class FmuPlant(Plant):
         last_end_s = self._start_s + (self._episode_steps - 1) * self._step_s + self._step_s
         self._stop_s = max(self._start_s + timing.total_s, last_end_s)
         self._steps = 0
+        self._extra_calls = 0
         self._last_inputs: list[float] = []
         self._initialised = False
+        self._stepper: CoSimulation | ModelExchange
         with contextlib.ExitStack() as cleanup:
             self._messages = Messages(instance.folder / LOG_FILE)
             cleanup.callback(self._messages.close)
@@ -70,6 +72,8 @@ class FmuPlant(Plant):
         """Initialise a fresh instance. Raises SimulatorError if the FMU ignores one of the `parameters`."""
         self._renew()
         fmu = self._library.fmu
+        if self._extra_calls:
+            self._stepper = SplitCoSimulation(fmu, self._archive, self._step_s, self._extra_calls)
         variables = self._archive.variables
         numbers = {name: value for name, value in parameters.items() if not isinstance(value, str)}
         held = {name: value for name, value in parameters.items() if variables[name].role == "input"}
@@ -109,6 +113,13 @@ class FmuPlant(Plant):
                     # Many FMUs end themselves at the stop time, which is only the episode's time limit.
                     return self._steps < self._episode_steps
         return False
+
+    def add_calls(self, count: int) -> None:
+        """Split the steps of co-simulation, if the FMU takes steps of any length."""
+        if self._options.interface != CO_SIMULATION or self._archive.internal_step_s():
+            return
+        if self._archive.interfaces[CO_SIMULATION].canHandleVariableCommunicationStepSize:
+            self._extra_calls = count
 
     def read(self) -> list[float]:
         """The outputs."""
@@ -156,7 +167,6 @@ class FmuPlant(Plant):
                 ) from error
             self._log_only_complaints()
         self._outputs = Access(fmu, archive, self._output_names)
-        self._stepper: CoSimulation | ModelExchange
         if self._options.interface == CO_SIMULATION:
             self._stepper = CoSimulation(fmu, archive, self._step_s)
         else:

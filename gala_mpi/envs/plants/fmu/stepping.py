@@ -21,6 +21,8 @@ MOST_EVENTS = 10_000
 MOST_CVODE_STEPS = 100_000
 # Times this close, relative to their size, are the same. CVode refuses to step less than a few roundings.
 SAME_TIME = 1e-13
+# The share of a solver step that each extra call takes.
+EXTRA_CALL_SHARE = 1e-6
 
 
 class CoSimulation:
@@ -54,6 +56,27 @@ class CoSimulation:
 
     def close(self) -> None:
         """Free what the episode has needed."""
+
+
+class SplitCoSimulation(CoSimulation):
+    """Begins each step with `extra_calls` that take almost no time."""
+
+    def __init__(self, fmu: Any, archive: Archive, step_s: float, extra_calls: int) -> None:
+        super().__init__(fmu, archive, step_s)
+        self._whole_s = step_s
+        short_s = EXTRA_CALL_SHARE * step_s
+        self._lengths_s = [*[short_s] * extra_calls, step_s - extra_calls * short_s]
+
+    def advance(self, time_s: float) -> bool:
+        """Take the parts of one step from this time, and return whether the model has ended itself."""
+        end_s = time_s + self._whole_s
+        for length_s in self._lengths_s:
+            # Rounding must not take the last part beyond the stop time.
+            self._step_s.value = min(length_s, math.nextafter(end_s, -math.inf) - time_s)
+            if super().advance(time_s):
+                return True
+            time_s += length_s
+        return False
 
 
 class ModelExchange:
