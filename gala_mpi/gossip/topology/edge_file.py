@@ -17,6 +17,7 @@ from gala_mpi.text_files import excerpt, read_text
 
 # The complete graph over 1,024 ranks fits, with weights of 18 digits.
 LARGEST_BYTES = 2**27
+MOST_EDGES = 2**20
 HEAD_LINES = 20
 COLUMNS = {
     **dict.fromkeys(("source", "src", "from", "sender", "origin", "u", "i", "1"), "source"),
@@ -35,8 +36,11 @@ def edge_rows(path: Path) -> Iterator[tuple[str, list[str]]]:
         titles = itertools.takewhile(lambda line: not re.match(r"[\d.]+[\s,;]+\d", line), head)
         headers = ((number, _names(line)) for number, line in enumerate(titles, start=1))
         start, header = next((one for one in headers if {"source", "target"} <= set(one[1])), (0, []))
+        edge_count = itertools.count(1)
         for number, line in enumerate(io.StringIO(text), start=1):
             if number > start and any(cells := _cells(line.rstrip())):
+                if next(edge_count) > MOST_EDGES:
+                    raise ConfigError.because("topology", f"{path} has more than {MOST_EDGES:,} edges; use fewer")
                 place = f"{path}, line {number}: {excerpt(line.strip())}"
                 yield place, _by_name(place, cells, header) if header else " ".join(cells).split()
     except (OSError, ValueError, csv.Error) as error:
