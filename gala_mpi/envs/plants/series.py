@@ -7,7 +7,7 @@ import contextlib
 import hashlib
 import re
 from array import array
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
 
@@ -39,38 +39,36 @@ class Series:
         lines: The number of each row's line in the file.
     """
 
-    def __init__(self, section: Table, wanted: Collection[str]) -> None:
-        # These import pandas, which a task without a series can do without.
-        from gala_mpi.envs.plants.csv_file import TIME_NAME, CsvFile
-        from gala_mpi.envs.plants.series_times import read_times
+    def __init__(self, section: Table, wanted: set[str]) -> None:
+        # This imports pandas, which a task without a series can do without.
+        from gala_mpi.envs.plants.csv_file import TIME_NAME, CsvFile, find_time, read_times
 
         self.path: Path = section.path("file", '"demand.csv"')
         self._section = section
         self._holds = section.choice("interpolation", ("linear", "hold")) == "hold"
         decimal = section.choice("decimal", (".", ","))
-        time_format = section.text("time_format", '"day first"') if "time_format" in section else ""
+        time_format = section.text("time_format", '"%d/%m/%Y %H:%M"') if "time_format" in section else ""
         zone = section.text("time_zone", '"Europe/Berlin"') if "time_zone" in section else ""
         given = section.values.get("time", [])
         time_names = [str(name) for name in (given if isinstance(given, list) else [given])]
         with self.reading():
             file = CsvFile(self.path, wanted, decimal)
-            times = read_times(file, time_names, time_format, zone)
+            time_names = time_names or find_time(file)
+            seconds, dates, has_zone = read_times(file, time_names, time_format, zone)
             # Of several columns that make the time, the hour may also be a signal.
-            hidden = [one for one in times.columns if len(times.columns) == 1 or TIME_NAME.fullmatch(one.name)]
-            self.units = {one.name: one.unit for one in file.columns if one.name and one not in hidden}
-            is_newest_first = times.dates is not None and np.mean(np.diff(times.seconds) < 0) > 0.5
+            hidden = [name for name in time_names if len(time_names) == 1 or TIME_NAME.fullmatch(name)]
+            self.units = {name: unit for name, unit in file.units.items() if name and name not in hidden}
+            is_newest_first = dates is not None and np.mean(np.diff(seconds) < 0) > 0.5
             order = slice(None, None, -1 if is_newest_first else 1)
             used = [name for name in self.units if name in wanted]
-            self.columns: dict[str, array[float]] = {
-                name: array("d", file.numbers(file.column(name))[order]) for name in used
-            }
+            self.columns: dict[str, array[float]] = {name: array("d", file.numbers(name)[order]) for name in used}
             self.lines = array("l", file.lines[order])
-            self._times: array[float] = array("d", times.seconds[order].tobytes())
-            self._dates = None if times.dates is None else times.dates[order].astype("datetime64[us]")
+            self._times: array[float] = array("d", seconds[order].tobytes())
+            self._dates = None if dates is None else dates[order].astype("datetime64[us]")
             self._steps_s = np.diff(self._times)
             forward_s = np.sort(self._steps_s[self._steps_s > 0])
             self._usual_step_s = float(forward_s[(len(forward_s) - 1) // 2]) if len(forward_s) else 0.0
-            if not times.has_zone:
+            if not has_zone:
                 self._check_clock_changes()
             self._check_order()
         self._slack_s = ROUNDING * (self._times[-1] - self._times[0])
@@ -197,7 +195,8 @@ class Series:
         changes = np.any([np.diff(values) != 0 for values in self.columns.values()], axis=0)
         jumps = np.flatnonzero((self._steps_s == 0) & changes)
         lost = jumps[1:][np.diff(np.asarray(self._times)[jumps]) == 0]
-        if self._dates is not None and not self._steps_s[::2].any():
+        # Dates that all come in pairs lack a part, unless the values make a staircase.
+        if self._dates is not None and not self._steps_s[::2].any() and (changes & (self._steps_s > 0)).any():
             lost = jumps
         if len(lost):
             raise ValueError(f"line {self.lines[lost[0] + 1]}: too many rows have the same time for a jump; {remedy}")

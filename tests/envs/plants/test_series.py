@@ -9,6 +9,7 @@ from gala_mpi.errors import ConfigError
 
 HOURLY = {"period": "3600", "duration": "7200", "observe": '"x"', "reward": '"x"'}
 ZONE = 'time_zone = "Europe/Berlin"'
+DAY_FIRST = 'time_format = "%d/%m/%Y %H:%M"'
 
 
 def rows(header, *times, separator=","):
@@ -32,15 +33,17 @@ EXPORTS = [
     "x\ttime\r1\t0\r2\t3.6e3\r4\t7 200\r".encode("utf-16"),
     "# time   x\n   0  1\n3600  2  \n7200 4",
     "Time,x\n1,true\n3601,2\n7201,4",
+    rows("x,5\n,x", *(f"2024-01-01 0{h}:00" for h in range(3))),
     rows("time,x\ns,kW", 0, 3600, 7200),
     rows("time,x\n#h,kW", 0, 1, 2),
     rows("time,x\n# measured, roughly", 0, 3600, 7200),
     rows("# time, in hours\ntime [h],x", 0, 1, 2),
-    rows("Zeit [min];x", 0, 60, 120, separator=";"),
-    rows("time,x", 1704067200000, 1704070800000, 1704074400000),
-    rows("timestamp,x", 1704067200, 1704070800, 1704074400),
-    rows("time,x", 202312312300, 202401010000, 202401010100),
-    rows("STATIONS_ID;MESS_DATUM;x", " 44;2023123123", " 44;2024010100", " 44;2024010101", separator=";"),
+    rows("time,x", 1704067200, 1704070800, 1704074400),
+    rows("t,x", 15724800, 15728400, 15732000),
+    rows("time,x", "01.02.2024 00:00+01:00", "01.02.2024 01:00+01:00", "01.02.2024 03:00+02:00"),
+    rows("time;x", *(f"2024-02-01 0{h}:00:00,5" for h in range(3)), separator=";"),
+    rows("time,x", "01.02.2024 00:00:00.0", "01.02.2024 01:00:00", "01.02.2024 02:00"),
+    rows("Date,Hour,x", "2024-01-31,2300", "2024-01-31,2400", "2024-02-01,100"),
     rows("time,x", "00:00", "01:00", "02:00"),
     rows("time,x", "99:00:00", "100:00:00", "101:00:00"),
     rows(",x", "2023-05-01 23:00:00", "2023-05-02", "2023-05-02 01:00:00"),
@@ -50,17 +53,16 @@ EXPORTS = [
     rows("time,x", "2024-11-03 00:00-04:00", "2024-11-03 01:00-04:00", "2024-11-03 01:00-05:00"),
     rows("time,x", "2024-01-01 13:00-14:00", "2024-01-01 14:00-15:00", "2024-01-01 15:00-16:00"),
     rows("MTU (CET),x", *(f"01.02.2024 0{hour}:00 - 01.02.2024 0{hour + 1}:00" for hour in range(3))),
-    rows("time;x", "01.02.2024 23.15", "2.2.2024 00.15", "2024/02/02 01:15", separator=";"),
     rows("time,x", "31/01/2024 23:00", "01/02/2024 00:00", "01/02/2024 01:00"),
     rows("time,x", "1/30/1981 11:00 PM", "1/31/1981 12:00 AM", "1/31/1981 1:00 AM"),
     rows("time,x", "31-Jan-2024 23:00:00", "01-Feb-2024 00:00:00", "01-Feb-2024 01:00:00"),
-    rows("time,x", '"January 31, 2024 11:00 am"', '"January 31, 2024 12:00 pm"', '"January 31, 2024 1:00 pm"'),
+    rows("time;x", "31.01.2024 23:00:00", "01.02.2024", "01.02.2024 01:00:00", separator=";"),
+    rows("Date,Time,x", "01/31/2024,23:00", "01/31/2024,24:00", "02/01/2024,01:00"),
+    rows("time,x", *(f"01/01/2024 {h}:00 CET" for h in range(3))),
+    "time,sunrise,x\n2024-01-01 00:00,8:10,1\n2024-01-01 01:00,8:10,2\n2024-01-01 02:00,8:10,4",
     rows("\\\\Hourly Report,,\nDate,Hour,x", "2023-05-01,23", "2023-05-01,24.0", "2023-05-02,1"),
     rows("Datum;Uhrzeit;x", "31.01.24;23:00", "01.02.24;00:00", "01.02.24;01:00", separator=";"),
-    rows("# STN,YYYYMMDD,HH,x", "260,20240131,   23", "260,20240131,   24", "260,20240201,    1"),
-    rows("Source,Time Zone\nSatellite,-7\nYear,Month,Day,Hour,Minute,x", *(f"2020,1,2,{h},30" for h in range(3))),
     rows('"TOA5","Station"\n"TIMESTAMP","x"\n"TS","kW"\n"","Avg"', *(f'"2024-01-01 0{h}:00:00"' for h in range(3))),
-    rows("Latitude:\t45.0\n\ntime,x", *(f"20200101:0{h}10" for h in range(3))) + "\nx: Load, in kW\nOffice, 2001-2024",
     rows("# Period;x", *(f"2005-01-01T0{h}:00:00.0/2005-01-01T0{h + 1}:00:00.0" for h in range(3)), separator=";"),
     "Date,x\n2024-01-01 02:00,4\n2024-01-01 01:00,2\n2024-01-01 00:00,1\nTotal,7",
     "time,x\n0,1\n3600,2\n3600,2\n3600,2\n7200,4",
@@ -70,8 +72,45 @@ AMBIGUOUS = [
     (rows("Elapsed,T,x", "0,20", "3600,180", "7200,450"), "set time =", 'time = "Elapsed"'),
     (rows("from,to,x", *(f"2024-01-01 {h}:00,2024-01-01 {h + 1}:00" for h in range(3))), "set time =", 'time = "from"'),
     (rows("Date,Slot,x", *(f"2024-01-01,{h}" for h in range(3))), "same time", 'time = ["Date", "Slot"]'),
+    (rows("Zeit [min];x", 0, 60, 120, separator=";"), "set time =", 'time = "Zeit"'),
+    (rows("time,x", 1704067200000, 1704070800000, 1704074400000), "set time_format", 'time_format = "ms"'),
+    (rows("timestamp,x", 1704067200, 1704070800, 1704074400), "set time_format", 'time_format = "s"'),
+    (rows("time,x", 2401312300, 2402010000, 2402010100), "set time_format", 'time_format = "%y%m%d%H%M"'),
+    (rows("time,x", 125800, 135800, 145800), "set time_format", 'time_format = "%H%M%S"'),
+    (
+        rows("time;x", "01.02.2024 23.15", "2.2.2024 00.15", "2024/02/02 01:15", separator=";"),
+        "set time_format",
+        'time_format = "%d.%m.%Y %H.%M"',
+    ),
     (rows("date,x", 45321, 45322, 45323), "set time_format", 'time_format = "h"'),
-    (rows("time,x", *(f"01/02/2024 {h}:00" for h in range(3))), "'day first' or 'month", 'time_format = "day first"'),
+    (rows("time,x", *(f"01/02/2024 {h}:00" for h in range(3))), "'%d/%m/%Y %H:%M' or '%m/%d", DAY_FIRST),
+    (rows("time,x", 202312312300, 202401010000, 202401010100), "set time_format", 'time_format = "%Y%m%d%H%M"'),
+    (
+        rows("STATIONS_ID;MESS_DATUM;x", " 44;2023123123", " 44;2024010100", " 44;2024010101", separator=";"),
+        "set time_format",
+        'time_format = "%Y%m%d%H"',
+    ),
+    (
+        rows("Latitude:\t45.0\n\ntime,x", *(f"20200101:0{h}10" for h in range(3)))
+        + "\nx: Load, in kW\nOffice, 2001-2024",
+        "set time_format",
+        'time_format = "%Y%m%d:%H%M"',
+    ),
+    (
+        rows("time,x", '"January 31, 2024 11:00 am"', '"January 31, 2024 12:00 pm"', '"January 31, 2024 1:00 pm"'),
+        "set time_format",
+        'time_format = "%B %d, %Y %I:%M %p"',
+    ),
+    (
+        rows("# STN,YYYYMMDD,HH,x", "260,20240131,   23", "260,20240131,   24", "260,20240201,    1"),
+        "same time",
+        'time = ["YYYYMMDD", "HH"]',
+    ),
+    (
+        rows("Source,Time Zone\nSatellite,-7\nYear,Month,Day,Hour,Minute,x", *(f"2020,1,2,{h},30" for h in range(3))),
+        "set time =",
+        'time = ["Year", "Month", "Day", "Hour", "Minute"]',
+    ),
     (
         rows("time,x", *(f"Mon 2024 day 31 at {h}" for h in range(3))),
         "time_format",
@@ -91,6 +130,12 @@ WRONG = [
     (rows("Date,Hour,x", "2024-01-01,1", "2024-01-01,24", "2024-01-01,48"), "", "line 4: cannot read the time"),
     (rows("time,x", *(f"2024-03-31 0{h}:00" for h in (1, 2, 3))), ZONE, "line 3: .*does not exist in Europe/Berlin"),
     (rows("time,x", *(f"2024-01-01 0{h}:00" for h in range(3))), 'time_zone = "Berlin"', "'Berlin' is unknown"),
+    (rows("Date,Hour,x", "01.02.2024,0.00", "01.02.2024,0.50", "01.02.2024,1.00"), "", "time '01.02.2024 0.00'"),
+    (rows("time,x", 202411, 202412, 202501), "", "unit of time is unknown; set"),
+    (rows("time,x", 2024001, 2024002, 2024003), "", "unit of time is unknown; set time_format"),
+    ("x,time\n1,0\n2,7200\nNaN,9000", "", "line 4: x is 'NaN'"),
+    (rows("Date,Clock,x", "2024-01-01,8:10", "2024-01-02,17:30", "2024-01-03,6:00"), "", "cannot tell which column"),
+    (rows("time,x", "01.01.2024 00:00", "01.01.2024 0x:00", "01.01.2024 02:00"), "", "line 3: .*time '01.01.2024 0x"),
     ("date,x\n2024-01-01,1\n2024-01-01,2\n2024-01-02,3\n2024-01-02,4", "", "same time"),
     (rows("time,x", 45321.25, 45321.5, 45321.75), "", "unit of time is unknown"),
     ("time,x,Outflow\n0,1,0\n7200,1,0", "", "Outflow drives nothing; rename it outflow"),
@@ -112,7 +157,7 @@ def test_an_ordinary_export_needs_no_key(task, content):
 
 
 @pytest.mark.parametrize(("content", "phrase", "key"), AMBIGUOUS, ids=[key for _, _, key in AMBIGUOUS])
-def test_what_can_be_read_in_two_ways_needs_one_key(task, content, phrase, key):
+def test_an_ambiguous_or_rare_layout_needs_one_key(task, content, phrase, key):
     with pytest.raises(ConfigError, match=phrase):
         task(content, **HOURLY)
     assert observed(task(content, series=section(key), **HOURLY)) == [1, 2, 4]
@@ -134,6 +179,16 @@ def test_what_cannot_be_right_is_refused(task, content, key, phrase):
 )
 def test_the_numbers_show_their_decimal_mark(task, content, values):
     assert observed(task(content, **HOURLY)) == values
+
+
+def test_seconds_may_count_from_noon(task):
+    loaded = task("x,time\n" + "".join(f"{s},{43200 + s}\n" for s in range(6)) + "True,43206", observe='"x"')
+    assert observed(loaded, 3) == [0, 2, 4, 1]
+
+
+def test_a_staircase_may_have_a_jump_at_every_date(task):
+    content = "time,x\n2024-01-01 00:00,0\n2024-01-01 00:00,1\n2024-01-01 02:00,1\n2024-01-01 02:00,2"
+    assert observed(task(content, **HOURLY)) == [1, 1, 2]
 
 
 def test_a_header_may_name_elements_and_spell_units_in_other_ways(task):
