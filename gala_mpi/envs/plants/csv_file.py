@@ -27,7 +27,7 @@ ROW = re.compile(r"\d\d|^\W*\d|(?<![\w^-])[02-9]")
 COMMENT = re.compile(r"#(?!N/A|NV\b|[A-Z/0]+[!?]|#+[,;\t])")
 GROUPED = re.compile(r"[-+]?[1-9][0-9]{0,2}(?:[,' \u00a0\u202f\u2019][0-9]{3})+(?:\.[0-9]*)?")
 DAY = re.compile(r"\d{1,4}[-/. ](\d\d?|[A-Za-z]{3})[-/. ]\d{2,4}|(19|20)\d\d[01]\d[0-3]\d(?=(\d\d){0,3}\b(?![.,]))")
-CLOCK = re.compile(r"\d+:\d\d")
+CLOCK = re.compile(r"\d{1,5}:\d\d")
 # Whole numbers that may be YYYYMM, YYYYDDD, HHMMSS, YYMMDD or YYMMDDHHMM.
 COMPACT = re.compile(r"(19|20)\d\d([01]\d|[0-3]\d\d)|[0-2]\d([0-5]\d){2}|\d\d[01]\d[0-3]\d([0-2]\d[0-5]\d)?")
 OFFSET = r"[-+Z ](?<=.{13})[-+Z]?[\d:]*$"  # From UTC. A hyphen within the first 12 characters belongs to the day.
