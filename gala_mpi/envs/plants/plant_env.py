@@ -132,11 +132,13 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         actions = self._allowed(np.asarray(action, np.float64).ravel().tolist())
         try:
             ended = self._advance(actions)
-            self._observation, reward, ends = self._evaluate(self._values(actions), rewarded=True)
+            self._observation, reward, terminated = self._evaluate(self._values(actions), rewarded=True)
+            self._worst_reward = min(self._worst_reward, reward)
+            # Otherwise a policy could escape its costs by driving the model to its end.
+            if ended and not terminated and self._period < self._timing.periods:
+                raise PlantFailedError("the model ended itself; if that is no failure, state its condition in end_when")
         except PlantFailedError as error:
             return np.array(self._observation), self._failure_reward(error), True, False, {FAILED: 1.0}
-        self._worst_reward = min(self._worst_reward, reward)
-        terminated = ended or ends
         truncated = not terminated and self._period >= self._timing.periods
         info = {FAILED: 0.0} if terminated or truncated else {}
         return np.array(self._observation), reward, terminated, truncated, info

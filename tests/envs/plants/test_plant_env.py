@@ -77,7 +77,14 @@ def test_failures_cost_their_reward_and_other_ends_do_not(task, caplog):
     assert play(task(failure_reward="-999", parameters="{ gear = 1e40 }"), [[1]])[1] == [(-999, True, False)]
     assert play(task(failure_reward="-999", reward='"exp(300 * level)"'), [[1]])[1] == [(-999, True, False)]
     assert play(task(end_when='"time >= 6"'), [[0]] * 3)[1][1:] == [(-1, False, False), (-1, True, False)]
-    assert play(task(parameters="{ gear = 6 }"), [[5]])[1] == [(-61, True, False)]
+
+
+def test_a_models_own_early_end_is_a_failure_unless_it_is_stated(task, caplog):
+    overflowing = {"parameters": "{ gear = 6 }"}
+    assert play(task(**overflowing), [[5]])[1] == [(-61 * (3 + 100), True, False)]
+    assert "state its condition in end_when" in caplog.text
+    assert play(task(**overflowing, end_when='"level > 50"'), [[5]])[1] == [(-61, True, False)]
+    assert play(task(**overflowing), [[0], [0], [5]])[1][-1] == (-61, False, True)
 
 
 def returns(env, actions, seed=None, gamma=0.99):
