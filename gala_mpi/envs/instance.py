@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import math
 import re
 import tempfile
 import uuid
@@ -79,6 +80,8 @@ class Site:
     evaluation: bool = False
     trained_run: Path | None = None
     discount: float = DEFAULT_DISCOUNT
+    trial_limit_s: float = math.inf
+    """After this time, a call in a plant's trial counts as hung if it takes far longer than any before."""
 
     def instance(self, number: int, restarts: int = 0) -> Instance:
         """The rank's simulator of this number, after so many restarts."""

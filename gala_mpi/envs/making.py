@@ -288,6 +288,7 @@ def _vector(kind: Kind, group: Group, stream: tuple[int, ...], tries: bool) -> V
         config.simulator_timeout_s,
         tolerant=tolerant,
         replaces_grown=tolerant and kind.forgets_episodes,
+        trial_limit_s=group.site.trial_limit_s,
     )
 
 

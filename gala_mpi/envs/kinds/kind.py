@@ -94,15 +94,12 @@ class Kind:
     def canonical_settings(self, resumed_env: str | None) -> dict[str, Any]:
         """Values that replace the user's, such as the usual spelling of `env`. Raises ConfigError.
 
-        `resumed_env` is the name that the run has stored, if one is resumed.
+        `resumed_env` is the name that the run has stored, if one is resumed. They include the `limit_settings`.
         """
-        return {}
+        return self.limit_settings()
 
     def limit_settings(self) -> dict[str, Any]:
-        """`max_action_change` and `initial_action`, if the environment declares them. Raises ConfigError.
-
-        A kind that has any gives them among its `canonical_settings` too.
-        """
+        """`max_action_change` and `initial_action`, if the environment declares them. Raises ConfigError."""
         return {}
 
     def canonical_name(self, env: str) -> str:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import math
 import mmap
 import os
 import pickle
@@ -99,15 +100,18 @@ class Worker:
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):
             self._pipe.send_bytes(pickle.dumps((method, *arguments)))
 
-    def answer(self, timeout_s: float) -> Any:
+    def answer(self, timeout_s: float, trial_limit_s: float = math.inf) -> Any:
         """What the worker answers. Raises SimulatorError: its own, or if it has ended, or is late.
 
-        Each call of a simulator may take `timeout_s`. Time for which the job was stopped does not count.
+        Each call of a simulator may take `timeout_s`. Time for which the job was stopped does not count. For
+        `trial_limit_s`, see `Site`.
         """
         note_progress()
         calls = self._progress.calls
+        trial = self._progress.trial
+        began_s = called_s = _native.running_s()
         # Before its first call of a simulator, a worker only imports.
-        deadline_s = _native.running_s() + timeout_s + (0 if calls else IMPORTS_WITHIN_S)
+        deadline_s = began_s + timeout_s + (0 if calls else IMPORTS_WITHIN_S)
         try:
             while True:
                 if self._pipe.poll(min(timeout_s / 10, LOOK_EVERY_S)):
@@ -117,22 +121,29 @@ class Worker:
                     found.relay()
                 note_progress()
                 if calls != (calls := self._progress.calls):
-                    deadline_s = _native.running_s() + timeout_s
+                    called_s = _native.running_s()
+                    deadline_s = called_s + timeout_s
                 # A child of its own may hold the pipe open.
                 if self._process.poll() is not None and not self._pipe.poll():
                     raise EOFError
                 # A call that the job was stopped in ends early.
-                if _native.running_s() >= deadline_s:
-                    # It prints its stack.
-                    self._process.send_signal(signal.SIGRTMAX)
-                    raise LostWorkerError(f"{self.name}: no answer in time (--simulator-timeout-s)")
+                now_s = _native.running_s()
+                if now_s >= deadline_s:
+                    raise self._late("no answer in time (--simulator-timeout-s)")
+                if now_s - began_s >= trial_limit_s and trial.hangs(now_s - called_s):
+                    raise self._late(f"it hangs: no answer within {now_s - called_s:.0f} s (--time-limit-s)")
         except (EOFError, ConnectionResetError) as end:
             code = self._process.wait(CLOSE_WITHIN_S)
             how = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
-            raise LostWorkerError(f"{self.name}: the worker has ended {how}") from end
+            raise LostWorkerError(trial.locate(f"{self.name}: the worker has ended {how}")) from end
         if error is not None:
             raise _unpacked(error)
         return found
+
+    def _late(self, fault: str) -> LostWorkerError:
+        """Have the worker print its stack, and return the error to raise."""
+        self._process.send_signal(signal.SIGRTMAX)
+        return LostWorkerError(self._progress.trial.locate(f"{self.name}: {fault}"))
 
     def growth(self) -> float:
         """Its memory's growth since the first call, as a multiple of the growth that is worth a new worker."""
@@ -187,9 +198,11 @@ class WorkerVectorEnv(RowVectorEnv):
         *,
         tolerant: bool = False,
         replaces_grown: bool = False,
+        trial_limit_s: float = math.inf,
     ) -> None:
         self._first, self._timeout_s, self._make, self.tolerant = numbers.start, SHARE * timeout_s, make, tolerant
         self._replaces_grown = replaces_grown
+        self._trial_limit_s = trial_limit_s
         self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
         edges = np.linspace(numbers.start, numbers.stop, min(workers, len(numbers)) + 1).astype(int).tolist()
         self._memory_fd = os.memfd_create("simulators")
@@ -216,7 +229,7 @@ class WorkerVectorEnv(RowVectorEnv):
         worker = self._workers[place]
         made: Made
         try:
-            made = worker.answer(self._timeout_s)
+            made = worker.answer(self._timeout_s, self._trial_limit_s)
         except LostWorkerError as error:
             # One with several simulators may have been lost in its trial for shared state, which it now leaves out.
             if not self.tolerant and len(worker.numbers) == 1:
@@ -224,7 +237,7 @@ class WorkerVectorEnv(RowVectorEnv):
             worker.abandon()
             restarts = [0] * len(worker.numbers)
             worker = self._workers[place] = Worker(self._make, worker.numbers, self._memory_fd, restarts)
-            made = worker.answer(self._timeout_s)
+            made = worker.answer(self._timeout_s, self._trial_limit_s)
             log.warning("simulator restart at the start: %s", error, extra=output.event("env_restart"))
         return made
 

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gala_mpi import output, user_code, warning_log
+from gala_mpi.envs import trial_progress
 from gala_mpi.envs.rows import Info, SharedStateError, Stepped
 from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.envs.spaces import Array, Observations, Space
@@ -40,7 +41,7 @@ Packed = tuple[type[SimulatorError], str, str]
 class Progress(ctypes.Structure):
     """The calls that a worker has made of its simulators, in memory that its rank reads: each has its own deadline."""
 
-    _fields_ = (("calls", ctypes.c_uint64),)
+    _fields_ = (("calls", ctypes.c_uint64), ("trial", trial_progress.TrialProgress))
 
     @classmethod
     def of(cls, fd: int) -> Progress:
@@ -123,6 +124,7 @@ def serve() -> None:
     logging.captureWarnings(True)
     requests = Requests(memory_fd, channel)
     user_code.PROGRESS = Progress.of(progress_fd)
+    trial_progress.CURRENT = user_code.PROGRESS.trial
     with contextlib.suppress(EOFError, BrokenPipeError, ConnectionResetError):
         while True:
             method, *arguments = pickle.loads(pipe.recv_bytes())
