@@ -16,15 +16,19 @@ from gala_mpi.envs.plants.openfoam.foam_file import (
     matches,
     number,
     read_dictionary,
+    word,
     words,
 )
-from gala_mpi.envs.plants.openfoam.mesh import Mesh, Patch
+from gala_mpi.envs.plants.openfoam.mesh import CONSTRAINED, Mesh, Patch
 from gala_mpi.envs.plants.tables import NUMBER, nearest
 from gala_mpi.text_files import excerpt
 
 BASE_UNITS = ("kg", "m", "s", "K", "mol", "A", "cd")
 DERIVED_UNITS = {"kg/(m.s2)": "Pa", "kg/s3": "W/m2"}
 MESH = "polyMesh"
+DERIVED_CONDITIONS = ("calculated", "extrapolatedCalculated")
+# A solver keeps these current, though they may have no condition of their own.
+SOLVER_FIELDS = ("p", "phi", "rho")
 
 
 def time_folders(folder: Path) -> dict[float, Path]:
@@ -53,6 +57,12 @@ def unit_of(tokens: list[str]) -> str:
     if below:
         unit = f"{unit or 1}/{below[0] if len(below) == 1 else '(' + '.'.join(below) + ')'}"
     return DERIVED_UNITS.get(unit, unit)
+
+
+def has_own_condition(field: Dictionary) -> bool:
+    """Whether any patch has a condition for this field, as it must if the field is solved for."""
+    conditions = dictionaries(dictionaries(field).get("boundaryField", {})).values()
+    return any(not word(one, "type").startswith((*DERIVED_CONDITIONS, *CONSTRAINED)) for one in conditions)
 
 
 class Case:
@@ -131,6 +141,13 @@ class Snapshot:
         if name not in self._read:
             self._read[name] = read_dictionary(self.folder / name, self.case.path)
         return self._read[name]
+
+    def is_solved(self, name: str) -> bool:
+        """Whether a field is known to be the solver's, and no function object's: it has initial and boundary values."""
+        if name in SOLVER_FIELDS:
+            return True
+        first = next((one for one in self.case.times.values() if any(map(Path.is_file, one.iterdir()))), self.folder)
+        return name in self.fields and exists(first / name) and has_own_condition(self.field(name))
 
     def unit(self, name: str) -> str:
         """A field's unit; empty if it has none, or only the running solver has the field."""

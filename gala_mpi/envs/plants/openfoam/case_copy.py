@@ -56,9 +56,7 @@ class CaseCopy:
         self._root.mkdir(mode=0o700)
         for name in ("constant", "system"):
             copy_folder(self._source / name, self.path / name, without=MESH)
-        for loose in self._source.iterdir():
-            if loose.is_file() and loose.stat().st_size <= LARGEST_LOOSE_BYTES:
-                copy_file(loose, self.path / loose.name)
+        copy_loose_files(self._source, self.path)
         self.add_named_files()
 
     def add_named_files(self) -> None:
@@ -168,6 +166,14 @@ def copy_folder(source: Path, target: Path, without: str = "") -> None:
     for file in files_below(source):
         if (name := file.relative_to(source)).parts[0] != without:
             copy_file(file, target / name)
+
+
+def copy_loose_files(case: Path, target: Path) -> None:
+    """Copy the small files of a case's top folder, such as scripts and includes. Others may delete theirs meanwhile."""
+    for loose in case.iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            if loose.is_file() and loose.stat().st_size <= LARGEST_LOOSE_BYTES:
+                copy_file(loose, target / loose.name)
 
 
 def copy_file(source: Path, target: Path) -> None:

@@ -151,7 +151,7 @@ class FoamPlant(Plant):
         self._copy.amend({CONTROL_DICT: self._coupling.settings}, {})
         entries = self._programs.read_controls()
         sensors = list(self._coupling.sensors.values())
-        return Controls(entries, timing, sensors, self._coupling.gate_field, time_step_s(self._start.snapshot.folder))
+        return Controls(entries, timing, sensors, self._coupling.gate_field, [one.snapshot for one in self._starts])
 
     def _begin(self, start: Start, given: Mapping[str, float], *, writes_fields: bool = False) -> None:
         self._end_episode()

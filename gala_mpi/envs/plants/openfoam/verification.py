@@ -1,8 +1,8 @@
 """Runs a simulator without any action beside the user's own case, and compares their fields. Errors are ValueError.
 
-The solver must not write into the user's folder, so the case runs in a replica. That shares none of the simulator's
-choices: OpenFOAM itself finds the mesh and the files, and no condition or function object is changed. Both get the same
-fixed time step, since an adjusted one would differ between them.
+The solver must not write into the user's folders, so the case runs in a replica, which has no link to them. It shares
+few of the simulator's choices: OpenFOAM itself finds the mesh, the files whose names it computes are there, and no
+condition or schedule is changed. Both get the same fixed time step, since an adjusted one would differ between them.
 """
 
 from __future__ import annotations
@@ -13,26 +13,31 @@ import os
 import shutil
 from collections.abc import Iterator
 from dataclasses import replace
-from fnmatch import fnmatch
 from pathlib import Path
 
 import numpy as np
 
 from gala_mpi.envs.instance import Instance
-from gala_mpi.envs.plants.openfoam.case import MESH, Snapshot, files_below, time_step_s
-from gala_mpi.envs.plants.openfoam.case_copy import LATEST_START_PERIODS, appended, copy_file, copy_folder, rewrite
+from gala_mpi.envs.plants.openfoam.case import MESH, Snapshot, files_below, has_own_condition, time_step_s
+from gala_mpi.envs.plants.openfoam.case_copy import (
+    LATEST_START_PERIODS,
+    appended,
+    copy_file,
+    copy_folder,
+    copy_loose_files,
+    rewrite,
+)
 from gala_mpi.envs.plants.openfoam.foam_file import (
     Array,
-    Dictionary,
     content_of,
-    dictionaries,
     field_values,
     is_on,
     number,
     read_dictionary,
     word,
 )
-from gala_mpi.envs.plants.openfoam.mesh import CONSTRAINED
+from gala_mpi.envs.plants.openfoam.functions import redirections
+from gala_mpi.envs.plants.openfoam.named_files import find_possible_files
 from gala_mpi.envs.plants.openfoam.programs import CONTROL_DICT, Programs
 from gala_mpi.envs.plants.openfoam.simulation import Coupling, FoamPlant, Start, solver_command
 from gala_mpi.envs.plants.plant import PlantFailedError, Timing
@@ -43,13 +48,8 @@ STEPS_IN_PERIOD = 2
 # A field may differ by this share of its range, and by rounding errors.
 TOLERANCE = 1e-5
 ROUNDING = 1e-10
-DERIVED_CONDITIONS = ("calculated", "extrapolatedCalculated")
-# The replica has links to all that lies beside the case, and beside so many of its parents.
-PARENTS = 3
-# What solvers and utilities write into a case.
-RESULTS = ("processor*", "postProcessing", "dynamicCode", "VTK", "EnSight", "log", "log.*", ".*")
-# Of files outside constant, system and the snapshot that no dictionary is known to name.
-LARGEST_OTHER_BYTES = 2**24
+# The replica lies at least this many folders deep, so that what a function writes beside it is removed with it.
+LEAST_DEPTH = 4
 
 
 def compare_with_case(coupling: Coupling, timing: Timing, instance: Instance) -> str:
@@ -60,7 +60,7 @@ def compare_with_case(coupling: Coupling, timing: Timing, instance: Instance) ->
         root = instance.folder / "original"
         root.mkdir(mode=0o700)
         cleanup.callback(shutil.rmtree, root, ignore_errors=True)
-        replica = _replicate(coupling, snapshot, root)
+        replica = _replicate(snapshot, root)
         programs = cleanup.enter_context(contextlib.closing(Programs(replica, instance.folder)))
         controls = programs.read_controls()
         step_s = number(controls, "deltaT") or timing.step_s
@@ -75,6 +75,7 @@ def compare_with_case(coupling: Coupling, timing: Timing, instance: Instance) ->
             ours = plant.run_uncontrolled()
         except (PlantFailedError, RuntimeError) as error:
             raise ValueError(f"the case fails without any action: {error}") from error
+        settings += f"functions {{ {' '.join(redirections(controls))} }}"
         rewrite(replica / CONTROL_DICT, appended(content_of(replica / CONTROL_DICT), settings.encode()))
         theirs = _run_replica(programs, solver_command(coupling, word(controls, "application")))
         steps = (1 + PERIODS) * short.substeps
@@ -112,33 +113,27 @@ writeFormat binary;
 """
 
 
-def _replicate(coupling: Coupling, snapshot: Snapshot, root: Path) -> Path:
+def _replicate(snapshot: Snapshot, root: Path) -> Path:
     """Make the replica below `root`, with the snapshot as its latest time, and return its folder."""
-    case = coupling.case.resolve()
-    replica = root
-    for source in reversed([case, *case.parents][:-1][:PARENTS]):
-        # A parent need not be readable.
-        with contextlib.suppress(PermissionError):
-            for sibling in source.parent.iterdir():
-                if sibling != source:
-                    (replica / sibling.name).symlink_to(sibling)
-        replica /= source.name
-        replica.mkdir()
-    times = {folder.name: time_s for time_s, folder in snapshot.case.times.items()}
-    for part in list(case.iterdir()):
-        if part.name in ("constant", "system", snapshot.folder.name):
-            copy_folder(part, replica / part.name)
-        elif part.name in times:
-            if times[part.name] < snapshot.time_s:
-                copy_folder(part / MESH, replica / part.name / MESH)
-        elif not any(fnmatch(part.name, pattern) for pattern in RESULTS) and not root.resolve().is_relative_to(part):
-            for file in [part] if part.is_file() else files_below(part):
-                if file.stat().st_size <= LARGEST_OTHER_BYTES and os.access(file, os.R_OK):
-                    copy_file(file, replica / file.relative_to(case))
-    for name, source in coupling.named_files.items():
-        if name.parts[0] != "..":
-            copy_file(source, replica / name)
+    case = snapshot.case.path
+    folders = [case / "constant", case / "system", snapshot.folder]
+    named = find_possible_files(case, [file for folder in folders for file in files_below(folder)])
+    depth = max([LEAST_DEPTH, *(name.parts.count("..") + 1 for name in named)])
+    replica = root.joinpath(*(["parent"] * depth + list(case.resolve().parts[1:]))[-depth:])
+    for folder in folders:
+        copy_folder(folder, replica / folder.name)
+    copy_loose_files(case, replica)
+    for file in _earlier_mesh_files(snapshot):
+        copy_file(file, replica / file.relative_to(case))
+    for name, source in named.items():
+        copy_file(source, Path(os.path.normpath(replica / name)))
     return replica
+
+
+def _earlier_mesh_files(snapshot: Snapshot) -> list[Path]:
+    """Return the latest version of each file of a mesh in the times before the snapshot, for the solver to search."""
+    meshes = [folder / MESH for time_s, folder in snapshot.case.times.items() if time_s < snapshot.time_s]
+    return list({file.relative_to(mesh): file for mesh in meshes for file in files_below(mesh)}.values())
 
 
 def _run_replica(programs: Programs, command: tuple[str, ...]) -> Path:
@@ -177,14 +172,9 @@ def _shared_fields(theirs: Path, ours: Path) -> Iterator[tuple[str, Array, Array
     names = [{file.name.removesuffix(".gz") for file in one.iterdir() if file.is_file()} for one in (theirs, ours)]
     for name in sorted(names[0] & names[1]):
         field = read_dictionary(theirs / name)
-        if _is_solved(field) and not name.endswith("_0"):
+        # A derived field, such as a heat release, may be rounding noise.
+        if has_own_condition(field) and not name.endswith("_0"):
             expected = field_values(field, "internalField")
             actual = field_values(read_dictionary(ours / name), "internalField")
             if expected is not None and actual is not None and expected.size:
                 yield name, expected, actual
-
-
-def _is_solved(field: Dictionary) -> bool:
-    """Whether a field has a condition of its own. A derived one, such as a heat release, may be rounding noise."""
-    conditions = dictionaries(dictionaries(field).get("boundaryField", {})).values()
-    return any(not word(one, "type").startswith((*DERIVED_CONDITIONS, *CONSTRAINED)) for one in conditions)

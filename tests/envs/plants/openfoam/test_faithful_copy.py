@@ -1,6 +1,7 @@
 """Real solvers: an episode is the user's own case, however that is laid out, and `check` notices if it is not."""
 
 import os
+import re
 import shutil
 import signal
 import stat
@@ -190,6 +191,52 @@ def test_a_probe_of_a_derived_field_is_never_stale(cavity, one_mpi):
     np.testing.assert_allclose(results, [results[-1]] * len(schedules), atol=1e-9)
 
 
+@both_builds
+def test_a_function_that_acts_on_the_flow_keeps_its_schedule(cavity, one_mpi):
+    limit = f"type limitFields; {FIELD_LIBRARY} fields (U); limit max; max 0.05;"
+    cavity.add("system/controlDict", f"functions {{ late {{ {limit} timeStart 100; }} }}")
+    # The probe of the case reads before this acts, and ours after it, so it acts in the middle of a period.
+    cavity.add("system/controlDict", f"functions {{ once {{ {limit} timeStart 0.75; timeEnd 0.75; }} }}")
+    double = f"type add; {FIELD_LIBRARY} fields (U U); result U; timeStart 100;"
+    cavity.add("system/controlDict", f"functions {{ double {{ {double} }} }}")
+    function, sensor = flow_through("floor")
+    cavity.add("system/controlDict", function)
+    cavity.solve()
+    task = cavity.task(sensors=f"{SPEED}\n{sensor}")
+    np.testing.assert_allclose(cavity.trace(one_mpi)["u"], cavity.own_speeds(), atol=1e-8)
+    assert verify(task)
+
+
+def with_own_function(cavity, schedule, sensors):
+    """A task whose case has a function of a type that nobody knows, which OpenFOAM skips with a warning."""
+    curl = f"curl {{ type vorticity; {FIELD_LIBRARY} timeStart 9; }}"
+    size = f"size {{ type mag; {FIELD_LIBRARY} field heat; result size; }}"
+    cavity.solve()
+    cavity.add("system/controlDict", f"functions {{ mine {{ type myOwn; {schedule} }} {curl} {size} }}")
+    return cavity.task(sensors=sensors)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "sensor", "message"),
+    [
+        ("executeControl writeTime; writeControl none;", SPEED, "mine .* at write times"),
+        ("executeInterval 3; writeControl writeTime;", SPEED, "mine .* at write times"),
+        ("writeControl writeTime;", 'u = { function = "mine", column = 1 }', "mine .* keeps its schedule"),
+        ("timeEnd 0.8;", SPEED.replace('"U"', '"heat"'), "stale: heat may come from the function mine"),
+        ("executeControl runTime; executeInterval 1;", SPEED.replace('"U"', '"size"'), "stale: size may come"),
+    ],
+)
+def test_an_unknown_function_is_refused_where_its_schedule_cannot_be_kept(cavity, one_mpi, schedule, sensor, message):
+    with_own_function(cavity, schedule, sensor)
+    assert re.search(message, cavity.command(one_mpi, "eval", "--baseline", "0", code=2))
+
+
+def test_an_unknown_function_may_pause_if_no_sensor_can_depend_on_it(cavity):
+    curl = SPEED.replace("u =", "curl =").replace('"U"', '"vorticity"')
+    task = with_own_function(cavity, "timeEnd 0.8; writeControl writeTime;", f"{SPEED}\n{curl}")
+    np.testing.assert_allclose(cavity.observe(task)[:, 0], cavity.own_speeds(), atol=1e-8)
+
+
 def test_a_policy_observes_the_end_of_a_period_and_is_rewarded_for_its_mean(cavity, one_mpi):
     function, sensor = flow_through("floor")
     cavity.add("system/controlDict", function)
@@ -216,6 +263,47 @@ def test_check_compares_the_copy_with_the_case_and_leaves_that_alone(cavity, one
     before = contents(cavity.case)
     assert "U differs by" in cavity.command(one_mpi, "check", "--time-limit-s", "0.1", code=2)
     assert contents(cavity.case) == before
+
+
+@both_builds
+def test_check_writes_into_none_of_the_users_folders(openfoam, one_mpi, tmp_path):
+    cavity = Cavity(openfoam, tmp_path / "project")
+    cavity.solve()
+    results = cavity.folder / "results"
+    results.mkdir()
+    (results / "case.vtm.series").write_text("of the user's own run")
+    library = 'libs ("libutilityFunctionObjects.so");'
+    functions = [
+        f'beside {{ type vtkWrite; {library} fields (U); directory "<case>/../results"; writeControl writeTime; }}',
+        f'absolute {{ type vtkWrite; {library} fields (U); directory "{results}"; }}',
+        f'shell {{ type systemCall; {library} executeCalls ("touch ../results/mark || true"); }}',
+    ]
+    cavity.add("system/controlDict", f"functions {{ {' '.join(functions)} }}")
+    cavity.task()
+    before = contents(cavity.folder)
+    assert "has the case's own U, p after" in cavity.command(one_mpi, "check", "--time-limit-s", "0.1")
+    assert contents(cavity.folder) == before
+
+
+def test_the_replica_has_only_what_the_solver_can_need(openfoam, tmp_path):
+    cavity = Cavity(openfoam, tmp_path / "project")
+    cavity.solve()
+    for name in ("runs/a/metrics", "backup/constant/fluid", "../results/flow", "../common/unused"):
+        cavity.add(name, "")
+    cavity.add("../common/fluid", "nu 0.06;")
+    cavity.add("constant/transportProperties", 'shared "../common"; #includeIfPresent "<case>/$shared/fluid"')
+    cavity.add("../common/of_case", "")
+    cavity.add("system/notes", 'a "../common/of_$FOAM_CASENAME"; b "$time/U"; c "../results/$anything";')
+    listing = tmp_path / "listing"
+    (script := tmp_path / "solve").write_text(f'#!/bin/sh\nfind -L .. -type f > "{listing}"\nexec pimpleFoam\n')
+    script.chmod(0o700)
+    task = cavity.task(section=f'command = "{script}"')
+    with pytest.raises(ValueError, match="U differs by"):
+        task.file.model.verify(task.file.timing, Instance(root=tmp_path / "run"))
+    # The replica is the last to run.
+    files = [Path(line) for line in listing.read_text().splitlines()]
+    assert {str(file) for file in files if file.parts[1] != "case"} == {"../common/fluid", "../common/of_case"}
+    assert {file.parts[2] for file in files if len(file.parts) > 3} == {"constant", "system", "0.5"}
 
 
 def test_a_copy_is_private_and_ends_with_a_rank_that_is_killed(cavity, one_mpi):
