@@ -78,13 +78,13 @@ def test_model_exchange_does_not_fail_beyond_the_period():
 
 @versions
 @interfaces
-def test_a_failure_is_penalised_and_quoted_and_the_models_own_end_is_not(version, section, caplog, capfd):
+def test_a_failure_and_the_models_own_early_end_are_penalised_and_quoted(version, section, caplog, capfd):
     with PlantEnv(tank(version, section, failure_reward="-999", parameters="{ gear = 2 }"), Instance()) as env:
         env.reset()
         assert env.step([-50])[1:] == (-999, True, False, {"failed": 1})
         assert env.reset()[0] == [1]
-        observation, reward, *rest = env.step([100])
-        assert (reward, *rest) == (2 - observation[0], True, False, {"failed": 0})
+        _, reward, *rest = env.step([100])
+        assert reward < -999 and rest == [True, False, {"failed": 1}]
         assert env.reset()[0] == [1]
         assert not env.step([1])[2]
     assert re.search("printed, the tank is dry.*fmu.log", caplog.text)
