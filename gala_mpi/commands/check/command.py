@@ -168,14 +168,16 @@ def _play(
     from gala_mpi.commands.check.measuring import Meter
     from gala_mpi.commands.check.report import measurements
     from gala_mpi.commands.check.trials import Trials
+    from gala_mpi.envs.instance import Site
     from gala_mpi.envs.kinds.registry import kind_of
     from gala_mpi.envs.making import make_simulators, refused
 
     config = _laid_out(trained, 1)
     timeout_s = config.simulator_timeout_s
+    site = Site(trial_limit_s=options.time_limit_s)
     began_s = clock()
     with _starting(config, watchdog):
-        simulators = make_simulators(config, 1, stream=(options.seed, 0), find_masks=True)
+        simulators = make_simulators(config, 1, stream=(options.seed, 0), site=site, find_masks=True)
     start_s = clock() - began_s
     first_call = [refused(config.env)]
 

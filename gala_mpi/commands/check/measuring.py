@@ -14,6 +14,7 @@ from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Array
+from gala_mpi.envs.trial_progress import hang_limit_s
 from gala_mpi.inference.baselines import Baseline, Bools
 from gala_mpi.inference.deployed import make_controller
 from gala_mpi.inference.episodes import Round
@@ -22,9 +23,6 @@ from gala_mpi.user_code import SimulatorError
 # From the number of the step and the observations (agents, ...) to actions (agents, ...) in the environment's units.
 Chooser = Callable[[int, Array], Array]
 AroundCall = Callable[[], contextlib.AbstractContextManager[object]]
-# Beyond the time limit a call hangs if it takes so many times as long as any before, and at least so long.
-HANG_FACTOR = 10
-SHORTEST_HANG_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -171,7 +169,7 @@ class Meter:
         if not self.step_times_s:
             yield
             return
-        within_s = max(self.end_s - self.clock(), HANG_FACTOR * self._slowest_s, SHORTEST_HANG_S)
+        within_s = max(self.end_s - self.clock(), hang_limit_s(self._slowest_s))
 
         def give_up(number: int, frame: object) -> None:
             fault = f"no answer within {within_s:.0f} s, while no call before took more than {self._slowest_s:.2g} s"

@@ -101,10 +101,6 @@ class TaskFileKind(Kind):
                 settings["total_simulators"] = 1
         return settings
 
-    def canonical_settings(self, resumed_env: str | None) -> dict[str, Any]:
-        """Those of the rate limit. A resume may name the file by any path, since `check_resume` compares contents."""
-        return self.limit_settings()
-
     def limit_settings(self) -> dict[str, Any]:
         """Those of [max_rates], from the values that the actions have during the warm-up."""
         return limit_settings(self._task, self.config)

@@ -172,6 +172,16 @@ def test_a_slow_fmu_gets_a_short_trial_of_which_each_call_has_the_whole_timeout(
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize(("quirk", "fault"), [("hangs", "it hangs.*--time-limit-s"), ("crashes", "by SIGSEGV")])
+def test_check_says_where_an_fmu_hangs_or_crashes(quirk, fault, one_mpi, tmp_path):
+    write_probe()
+    write_task(quirk=quirk)
+    done = one_mpi.run(1, "-m", "gala_mpi", "check", "--env", "task.toml", "--time-limit-s", "2", cwd=tmp_path)
+    assert done.returncode == 2
+    assert re.search(f"{fault}.*probe.fmu advanced from 2 to 3 s of an episode.*steps of 1 s", done.stderr), done.stderr
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize(("quirk", "expected"), [("ignores step", 0.059601), ("crashes if short", 3)])
 def test_a_run_from_before_the_trial_keeps_its_step_if_the_trial_finds_none(quirk, expected, one_mpi, tmp_path):
     def train(*words):
