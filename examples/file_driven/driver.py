@@ -7,7 +7,7 @@
 
 Each step writes the program's input, runs it from its restart file, and reads its output. Every simulator does so in
 a folder of its own, where `solver.log` has what the program printed in its last run. `tank.sh` stands in for your
-program. With `--max-env-restarts`, training survives its failures.
+program. Training survives its rare failures.
 """
 
 from __future__ import annotations

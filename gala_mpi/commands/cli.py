@@ -107,7 +107,7 @@ def _beside_solvers(
         # Only now: that import needs MPI.
         from gala_mpi.commands.solvers import on_learners
 
-        return on_learners(command, args, world, at_end, run)
+        return on_learners(args, world, at_end, run)
 
     return under_mpi(command, start, at_end)
 

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
 
 def on_learners(
-    command: str,
     args: list[str],
     world: Intracomm,
     at_end: list[Callable[[int], None]],

@@ -289,12 +289,21 @@ def evaluation_holds_nobody_up():
         env = gymnasium.make("CartPole-v1")
         return gymnasium.wrappers.TransformReward(env, held) if gala_mpi.current_instance().evaluation else env
 
+    # One episode needs one simulator, which takes no trial steps at its start.
     going_on = At(9, lambda _: Path("gone-on").touch())
-    result = small(make, exchange="allreduce", eval_every=64, total_steps=640, callbacks=going_on, max_env_restarts=1)
+    result = small(
+        make,
+        exchange="allreduce",
+        eval_every=64,
+        eval_episodes=1,
+        total_steps=640,
+        callbacks=going_on,
+        max_env_restarts=1,
+    )
     assert table(result, "events")["kind"].tolist().count(b"env_restart") == 1
     assert (result.evaluations[0].total_steps, result.evaluations[-1].total_steps) == (64, 640)
     [best] = result.folder.glob(f"checkpoints/*/{BEST}")
-    played = gala_mpi.evaluate(result, make, policy=0, episodes=10).mean_return
+    played = gala_mpi.evaluate(result, make, policy=0, episodes=1).mean_return
     assert result.evaluations[-1].mean_return == approx(played)
     assert read(best, 10**8).facts.best_return == max(one.mean_return for one in result.evaluations)
 
