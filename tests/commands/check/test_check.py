@@ -188,7 +188,7 @@ def test_a_task_file_whose_end_is_free_is_judged_by_its_own_duration(tmp_path, m
     monkeypatch.syspath_prepend(ROOT / "tests/envs/plants")
     tank_fmu = pytest.importorskip("tank_fmu")
     tank_fmu.write_fmu(tmp_path / "tank.fmu")
-    task = tank_fmu.write_task(tmp_path, duration="30", end_when='"level > 60"')
+    task = tank_fmu.write_task(tmp_path, duration="30", end_when='"level > 50"')
     command.check(["--env", str(task)], Patient(), lambda: 0.0)
     assert re.search(r"^level \[m\] .*^warning: failing early pays.* while 60 steps", said[0], re.M | re.S)
 
