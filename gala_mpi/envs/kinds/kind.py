@@ -397,10 +397,6 @@ class Kind:
         """What the user of an exported policy must know to feed it."""
         return []
 
-    def sampling_notes(self, run: Path) -> list[str]:
-        """How the run's training differed from sampling the signals and holding the actions."""
-        return []
-
     def c_macros(self) -> Mapping[str, int]:
         """Macros that a policy exported as C defines for this environment, in place of their defaults."""
         return {}

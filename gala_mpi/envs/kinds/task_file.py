@@ -19,7 +19,7 @@ from gala_mpi.envs.plants.known_reward import known_reward
 from gala_mpi.envs.plants.plant_env import FAILED, PlantEnv
 from gala_mpi.envs.plants.rates import check_limited, limit_settings
 from gala_mpi.envs.plants.stored_step import settle_substeps, stored_substeps
-from gala_mpi.envs.plants.stored_task import changed_parts, sampling_notes, store_task, stored_conditions
+from gala_mpi.envs.plants.stored_task import changed_parts, store_task, stored_conditions
 from gala_mpi.envs.plants.task_file import about_task
 from gala_mpi.envs.plants.wiring import Task, load_task
 from gala_mpi.envs.reward_terms import KnownReward
@@ -262,10 +262,6 @@ class TaskFileKind(Kind):
     def has_failed(self, metrics: Mapping[str, float]) -> bool:
         """Every episode has the metric `failed`."""
         return bool(metrics.get(FAILED))
-
-    def sampling_notes(self, run: Path) -> list[str]:
-        """By the run's copy of the task file, so the plant need not be there."""
-        return sampling_notes(run)
 
     def changed_files(self, run: Path) -> bool:
         """Whether the task file, its plant or its series differ from the run's."""

@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from gala_mpi.config.conditions import NOMINAL
-from gala_mpi.envs.plants.task_file import read_sampling
 from gala_mpi.envs.plants.wiring import Task
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line, read_file, write_file
@@ -56,17 +55,6 @@ def stored_conditions(run: Path) -> dict[str, object]:
     """The digests of the run's conditions of training, by name; none if it has no task. Raises UsageError."""
     stored = _read(run)
     return stored[1] if stored else {}
-
-
-def sampling_notes(run: Path) -> list[str]:
-    """How training differed from sampling the signals and holding the actions; nothing if it did not."""
-    try:
-        ramps = read_sampling(read_file(run / COPY_FILE, LARGEST_BYTES).decode())[0]
-    except (OSError, ValueError):
-        return [f"the run's {COPY_FILE} cannot be read: see your task file for whether training held or ramped actions"]
-    if not ramps:
-        return []
-    return ["training ramped linearly from the last action to the new one during each period: add that ramp"]
 
 
 def _read(run: Path) -> tuple[dict[str, object], dict[str, object]] | None:

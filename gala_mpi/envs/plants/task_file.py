@@ -108,15 +108,6 @@ def read_task_file(path: Path, condition: Condition | None = None) -> TaskFile:
     return replace(file, series=series.Series(_section(top, "series", series.KEYS), wanted - {TIME}))
 
 
-def read_sampling(text: str) -> tuple[bool, list[str]]:
-    """Whether a task's actions ramp, and which observed signals may be means over a period. Raises ValueError.
-
-    It opens none of the files that the `text` names.
-    """
-    kind, _ = _plant_section(_top_table(text, Path()))
-    return kind.ramps_inputs, []
-
-
 def _with_means(file: TaskFile) -> TaskFile:
     """Let the formulas that judge a period read its means. A policy observes its end, as it does once exported."""
     means = file.model.means
