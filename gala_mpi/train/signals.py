@@ -24,9 +24,7 @@ from gala_mpi import _native, output
 TWICE_WITHIN_S = 1.0
 # Whoever has pressed Ctrl-C learns after so long that it was heard.
 ACKNOWLEDGE_AFTER_S = 3.0
-ACKNOWLEDGEMENT = (
-    "gala-mpi: stopping after the start or the step under way; press Ctrl-C again to quit at once"
-)
+ACKNOWLEDGEMENT = "gala-mpi: stopping after the start or the step under way; press Ctrl-C again to quit at once"
 # More than any C library's struct sigaction.
 SIGACTION_BYTES = 512
 log = logging.getLogger(__name__)

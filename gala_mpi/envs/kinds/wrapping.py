@@ -46,7 +46,7 @@ def wrapped(env: Any, config: EnvironmentConfig, limit: int | None) -> Env:
                 raise TypeError(f"--wrapper {name} gave {env!r:.80}; expected an environment")
             adapt_resets(env)
         if is_parallel(env):
-            return ParallelAgents(env, limit, masks=config.action_masks, warns=instance_being_made().index == 0)
+            return ParallelAgents(env, limit, masks=bool(config.action_masks), warns=instance_being_made().index == 0)
         if config.action_masks:
             return WithMasks(env, masked_space(env.observation_space, env.action_space))
         single: Env = env
