@@ -129,8 +129,8 @@ def test_a_resume_and_stored_transitions_notice_other_conditions_of_training(tmp
     other = TrainConfig(environment=replace(GAUGE, condition=THREE[:2]))
     assert "best checkpoint is chosen anew" in check_changes(before, other, tmp_path)[-1]
     assert len(check_changes(before, TrainConfig(environment=replace(GAUGE, unseen_condition=())), tmp_path)) == 1
-    (difference,) = Origin.of(other.environment).differences(Origin.read(environment_of(before.as_dict())))
-    assert difference.startswith("--condition")
+    differences = Origin.of(other.environment).differences(Origin.read(environment_of(before.as_dict())))
+    assert list(differences) == [f"--condition poor:{key} is given only there" for key in ("bonus", "swing")]
 
 
 def test_returns_of_several_conditions_or_under_disturbances_are_not_held_against_a_stored_baseline():
