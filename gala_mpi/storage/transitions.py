@@ -89,6 +89,7 @@ class Stored:
     about: dict[str, Any]
     count: int
     skipped: int
+    format: int
 
     def before(self, share: float) -> int:
         """The number of rows before the newest `share` of them."""
@@ -120,11 +121,12 @@ def examine(path: Path) -> Stored | None:
     """What a file holds; None, with a warning, if it cannot be opened. Raises UsageError if its format is newer."""
     try:
         with growing_file(path, cut=True) as (file, _):
-            check_format(int(file.attrs["format"]), FORMAT)
+            version = int(file.attrs["format"])
+            check_format(version, FORMAT)
             skipped = 0
             with contextlib.suppress(*UNREADABLE):
                 skipped = int(file[SKIPPED][-1]["steps"])
-            return Stored(path, dict(json.loads(file.attrs["about"])), len(file[TABLE]), skipped)
+            return Stored(path, dict(json.loads(file.attrs["about"])), len(file[TABLE]), skipped, version)
     except NewerFormatError as error:
         raise UsageError(f"{path} cannot be read: {error}") from error
     except UNREADABLE as error:

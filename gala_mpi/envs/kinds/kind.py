@@ -391,6 +391,10 @@ class Kind:
         """Whether files that the settings name differ from the run's, so that returns are not those of its task."""
         return False
 
+    def observed_means_in(self, transitions_format: int) -> bool:
+        """Whether transitions of this format hold means over a period where its end is observed now."""
+        return False
+
     # Export
 
     def export_notes(self) -> list[str]:

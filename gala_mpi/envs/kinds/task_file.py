@@ -263,6 +263,12 @@ class TaskFileKind(Kind):
         """Every episode has the metric `failed`."""
         return bool(metrics.get(FAILED))
 
+    def observed_means_in(self, transitions_format: int) -> bool:
+        """In format 1, `observe` read the mean of each signal that has one."""
+        file = self._task.file
+        names = {reference.name for formula in file.observe for reference in formula.references}
+        return transitions_format == 1 and not names.isdisjoint(file.model.means)
+
     def changed_files(self, run: Path) -> bool:
         """Whether the task file, its plant or its series differ from the run's."""
         return bool(self._changed_parts(run, self.conditions()))

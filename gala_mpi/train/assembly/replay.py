@@ -187,9 +187,11 @@ def _own(
 
 def _is_of_other_settings(file: Stored, config: TrainConfig, key: bytes) -> bool:
     """Whether a file of this run may have other dynamics or rewards than the environment has now."""
+    environment = config.as_played().environment
+    if kind_of(environment).observed_means_in(file.format):
+        return True
     if (stored := Origin.read(file.about.get("environment"))) is None:
         return False
-    environment = config.as_played().environment
     recording = kind_of(environment).recording_keywords
 
     def comparable(origin: Origin) -> Origin:
