@@ -3,6 +3,7 @@
 import re
 import stat
 import tarfile
+import traceback
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from warm import analyse
 import gala_mpi
 from gala_analysis.runs import read_run
 from gala_mpi.datasets.minari import write_dataset
+from gala_mpi.errors import ConfigError
 from gala_mpi.storage.checkpoint import CheckpointFolder, read_facts
 from gala_mpi.storage.private_values import Redactor, conceal, new_key
 
@@ -44,6 +46,12 @@ def publish(run, out):
     write_dataset(run, out / "set-v0")
     # What the trackers are given.
     (out / "settings").write_text(str(read_run(run).config))
+
+
+def test_a_misspelt_argument_does_not_show_the_values_of_the_others():
+    with pytest.raises(ConfigError, match="unexpected keyword argument 'gravity'") as refusal:
+        gala_mpi.evaluate(env="Pendulum-v1", env_kwargs={"g": TOKEN, "gravity": 1}, baseline="zero")
+    assert TOKEN not in "".join(traceback.format_exception(refusal.value))
 
 
 @pytest.fixture

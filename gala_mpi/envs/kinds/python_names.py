@@ -120,6 +120,9 @@ def make_named(env: str, options: dict[str, Any]) -> Any:
         except TypeError as error:
             if "gym" in sys.modules and "gymnasium.Env" in str(error):
                 raise SpaceError(f"it is no gymnasium.Env; {OLD_GYM}") from error
+            if isinstance(cause := error.__cause__, TypeError):
+                # Gymnasium has repeated the constructor's error with all arguments, whose values are private.
+                raise cause from None
             raise
     limit = options.get("max_episode_steps")
     made = factory(**{name: value for name, value in options.items() if name != "max_episode_steps"})

@@ -114,8 +114,8 @@ def _find_rows(lines: list[str], header: int) -> list[int]:
     """Return the indices of the rows, without comments, units above them, and notes or totals below them."""
     rows = [at for at, line in enumerate(lines) if at > header and line and not COMMENT.match(line)]
     rows = list(itertools.dropwhile(lambda at: not ROW.search(lines[at]), rows))
-    begins_with_time = rows and re.match(r"(?i)\W*(time|date)", lines[header]) and re.match(r'"?\d', lines[rows[0]])
-    while begins_with_time and re.match('"?[A-Za-z]', lines[rows[-1]]):
+    is_time_first = rows and (re.match(r"(?i)\W*(time|date)", lines[header]) or DAY.match(lines[rows[0]].lstrip('"')))
+    while is_time_first and re.match(r'"?\d', lines[rows[0]]) and re.match('"?[A-Za-z]', lines[rows[-1]]):
         rows.pop()
     if len(rows) < 2:
         raise ValueError("it needs a header such as time,demand, and at least two rows below that")

@@ -65,6 +65,7 @@ EXPORTS = [
     rows('"TOA5","Station"\n"TIMESTAMP","x"\n"TS","kW"\n"","Avg"', *(f'"2024-01-01 0{h}:00:00"' for h in range(3))),
     rows("# Period;x", *(f"2005-01-01T0{h}:00:00.0/2005-01-01T0{h + 1}:00:00.0" for h in range(3)), separator=";"),
     "Date,x\n2024-01-01 02:00,4\n2024-01-01 01:00,2\n2024-01-01 00:00,1\nTotal,7",
+    rows("Datum;Uhrzeit;x", *(f"04.03.2024;0{h}:00" for h in range(3)), separator=";") + ";;\nMittelwert;;2,33\n",
     "time,x\n0,1\n3600,2\n3600,2\n3600,2\n7200,4",
 ]
 # The file, a phrase of its refusal, and the key that settles it.
