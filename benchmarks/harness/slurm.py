@@ -155,6 +155,8 @@ class Site:
         self._jobs: list[int] = []
 
     def submit(self, *command: str, **env: str) -> int:
+        # MPICH's start under srun can hang. The job then starts it again, which must come before WAIT_S has passed.
+        env = {"GALA_MPI_START_TIMEOUT_S": "180", **env}
         self._jobs.append(self.slurm.submit(self.folder, *command, env=env))
         return self._jobs[-1]
 

@@ -535,8 +535,6 @@ def with_solver(site: Site, mpi: Mpi, *options: str, **env: str) -> int:
     arguments = ("--algorithm=ppo", "--rollout-steps=8", "--eval-every=1000", "--eval-episodes=2")
     arguments += ("--progress-every-s=1", *options)
     env = {**dict(mpi.environment), "GALA_MPI_ENV": str(Path(mpi.python).parents[1]), "GALA_MPI_LEARNERS": "2", **env}
-    # MPICH's start under srun can hang. The job then starts it again, which must come before the test's deadline.
-    env["GALA_MPI_START_TIMEOUT_S"] = "180"
     return site.submit(*sizes, "jobs/train-solver.sbatch", *arguments, "--", compile_probe(folder, mpi), **env)
 
 
