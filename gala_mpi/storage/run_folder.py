@@ -40,7 +40,6 @@ from gala_mpi.files import first_line, read_file, write_file, write_new_file
 from gala_mpi.formats import RUN_FORMAT, TRANSITIONS, NewerFormatError, check_format
 from gala_mpi.legacy.metrics_names import OLD_METRICS, old_metrics_name
 from gala_mpi.legacy.migration import CONFIG_FORMAT, CONFIG_HEADER, upgrade_settings
-from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.storage.lease import LEASE_FILE, End, HeldError, LeaseError, check_free, write_lease
 from gala_mpi.storage.private_values import KEY_FILE, key_for, new_key, plain_arguments
 
@@ -149,6 +148,9 @@ def _is_private(config: TrainConfig) -> bool:
 
 
 def _shared(comm: Intracomm, make: object) -> RunInfo:
+    # It needs the C extension, and the analysis reads runs without that.
+    from gala_mpi.mpi.collective import on_all_ranks
+
     info = on_all_ranks(comm, lambda: make() if comm.rank == 0 else None)  # type: ignore[operator]
     shared: RunInfo = comm.bcast(info)
     return shared
