@@ -105,6 +105,9 @@ def _read_spaces(found: Resolution, ranks: int, done: int) -> int:
         spec.check_spaces(config, one.observations, one.actions)
         now.sources |= dict.fromkeys(config.learner.from_spaces, "derived from the spaces")
         now.derive(for_spaces(config, one.observations, one.actions), "derived from the spaces")
+        if config.environment.action_masks is None and not one.actions.choices:
+            # For discrete actions only a reset tells.
+            now.take({"action_masks": False}, "derived from the spaces")
         now.derive(for_ranks(now.config, ranks, one.agents), f"derived from batch_steps, for {one.agents} agents")
         spaces = Spaces.of(one)
         if spec.records_transitions(config):
