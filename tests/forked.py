@@ -45,8 +45,6 @@ LONGEST = 200_000  # bytes of a request, which is one message
 MOST_DESCRIPTORS = 250  # Linux takes 253 with one
 PR_SET_PDEATHSIG = 1  # of prctl
 NAMESPACES = ("net", "uts", "ipc", "mnt")
-# From malloc.h: new memory is filled with the complement of this option's value.
-M_PERTURB = -6
 
 
 class Forks:
@@ -206,10 +204,6 @@ def _become(request: dict[str, Any], received: Sequence[int]) -> list[str]:
         signal.signal(number, signal.SIG_IGN)
     os.environ.clear()
     os.environ.update(request["environment"])
-    if "SLURM_STEP_ID" in os.environ:
-        # MPICH sends PMI a buffer with bytes that it has not set. Unless they are zeros, which it packs, a line can
-        # be too long for Slurm. The server's heap is full of freed text, so have malloc clear what it gives out.
-        ctypes.CDLL(None).mallopt(M_PERTURB, 0xFF)
     platform._uname_cache = None  # type: ignore[attr-defined]
     sys.path[1:1] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     # First out of the way: one may have the number that another is to get.
