@@ -157,10 +157,6 @@ class Site:
     def submit(self, *command: str, **env: str) -> int:
         # MPICH's start under srun can hang. The job then starts it again, which must come before WAIT_S has passed.
         env = {"GALA_MPI_START_TIMEOUT_S": "180", **env}
-        if "GALA_MPI_ENV" not in env:
-            # Over UCX, MPICH sends PMI stray bytes of the heap, which can make a line too long. The tests' forked
-            # ranks have the same heap at every attempt. Jobs that name an environment keep MPICH's default.
-            env = {"MPIR_CVAR_CH4_NETMOD": "ofi", "FI_PROVIDER": "tcp", **env}
         self._jobs.append(self.slurm.submit(self.folder, *command, env=env))
         return self._jobs[-1]
 

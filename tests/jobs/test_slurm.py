@@ -26,7 +26,11 @@ from gala_mpi.tools.status import status_of
 # A stand-in for NVIDIA's.
 MPS = Path(__file__).parent / "programs" / "nvidia-cuda-mps-control"
 ENVIRONMENT = Path(sys.executable).parent.parent
-REAL = {"GALA_MPI_ENV": str(ENVIRONMENT)}
+# Over UCX, its default, MPICH sends PMI stray bytes of the heap, which can make a line too long. Forked ranks would
+# send the same at every retry, so only real ones use it.
+OVER_UCX = {"MPIR_CVAR_CH4_NETMOD": "ucx"}
+OVER_LIBFABRIC = {"MPIR_CVAR_CH4_NETMOD": "ofi", "FI_PROVIDER": "tcp"}
+REAL = {"GALA_MPI_ENV": str(ENVIRONMENT), **OVER_UCX}
 QUICK = ("--preset", "cartpole", "--total-steps", "2_000")
 ENDLESS = ("--preset", "cartpole", "--total-steps", "1_000_000_000", "--progress-every-s", "1")
 ENDLESS += ("--simulators", "1", "--wrapper", "slow:all_slow")
@@ -64,6 +68,7 @@ def slurm() -> Iterator[Slurm]:
                 pytest.fail(f"a Slurm is required: {error}")
             pytest.skip(f"no Slurm: {error}")
         made.environment["PYTHONPATH"] = str(ROOT / "tests" / "train" / "programs")
+        made.environment |= OVER_LIBFABRIC
         yield made
 
 
@@ -535,6 +540,7 @@ def with_solver(site: Site, mpi: Mpi, *options: str, **env: str) -> int:
     arguments = ("--algorithm=ppo", "--rollout-steps=8", "--eval-every=1000", "--eval-episodes=2")
     arguments += ("--progress-every-s=1", *options)
     env = {**dict(mpi.environment), "GALA_MPI_ENV": str(Path(mpi.python).parents[1]), "GALA_MPI_LEARNERS": "2", **env}
+    env |= OVER_UCX
     return site.submit(*sizes, "jobs/train-solver.sbatch", *arguments, "--", compile_probe(folder, mpi), **env)
 
 
