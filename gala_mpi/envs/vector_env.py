@@ -68,7 +68,10 @@ class SerialVectorEnv(RowVectorEnv):
         restarts: Sequence[int] = (),
     ) -> None:
         self.envs = [CLOSED] * len(makers)
-        self._makers, self._first, self._site, self.tolerant = makers, first, site or Site(), tolerant
+        self._makers = makers
+        self._first = first
+        self._site = site or Site()
+        self.tolerant = tolerant
         self._spaces: Sequence[Any] = []
         self._knows_instance = False
         self.resting: set[int] | None = None

@@ -12,7 +12,6 @@ This module reads only the headers of checkpoints, and imports no torch.
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections import defaultdict
 from dataclasses import dataclass
@@ -106,14 +105,13 @@ def _choose_by_evaluation(run: Path, newest: Choice) -> Choice | None:
 
 def _current_ending(run: Path, first: Facts) -> Ending | None:
     """Read the run's ending, unless it has trained on since. Checkpoints stand in for a damaged file."""
-    with contextlib.suppress(OSError, ValueError):
-        try:
-            ending = read_ending(run, first.run_id)
-        except NewerFormatError as error:
-            raise ConfigError.because("RUN", f"{run / FALL_FILE}: {error}") from error
-        if ending and ending.update == first.update:
-            return ending
-    return None
+    try:
+        ending = read_ending(run, first.run_id)
+    except NewerFormatError as error:
+        raise ConfigError.because("RUN", f"{run / FALL_FILE}: {error}") from error
+    except (OSError, ValueError):
+        return None
+    return ending if ending and ending.update == first.update else None
 
 
 def _has_fallen_since(best: Facts, members: list[Facts]) -> bool:

@@ -200,7 +200,10 @@ class WorkerVectorEnv(RowVectorEnv):
         replaces_grown: bool = False,
         trial_limit_s: float = math.inf,
     ) -> None:
-        self._first, self._timeout_s, self._make, self.tolerant = numbers.start, SHARE * timeout_s, make, tolerant
+        self._first = numbers.start
+        self._timeout_s = SHARE * timeout_s
+        self._make = make
+        self.tolerant = tolerant
         self._replaces_grown = replaces_grown
         self._trial_limit_s = trial_limit_s
         self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
