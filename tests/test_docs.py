@@ -199,6 +199,7 @@ def test_a_name_that_is_only_mentioned_is_not_defined(name: str, source: str, tm
     assert defined_in(tmp_path / name) == {"KEPT"}
 
 
+@pytest.mark.extended
 def test_every_variable_is_read() -> None:
     found = [(page, name) for page in PAGES for name in re.findall(r"\bGALA_MPI_\w+", page.read_text("utf-8"))]
     assert len(found) > 10

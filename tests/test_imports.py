@@ -10,6 +10,8 @@ from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+import pytest
+
 import gala_mpi
 
 PACKAGE = Path(__file__).resolve().parent.parent / "gala_mpi"
@@ -158,6 +160,7 @@ def test_no_module_imports_itself_by_way_of_others() -> None:
     assert len(list(modules)) == len(all_modules()) + 1  # with _native
 
 
+@pytest.mark.extended
 def test_gossip_knows_nothing_of_reinforcement_learning() -> None:
     """`exchange`, which starts MPI as it is imported, is left to the rule above."""
     modules = [module for module in all_modules() if package_of(module) == "gossip" and module != "gossip.exchange"]

@@ -1,7 +1,7 @@
 """Which tests `make test` leaves to `make test-rest`: those marked `extended` here, or by themselves.
 
-`make test` has 150 seconds on two cores, one MPI library, no root and no system package. To tune it, change costly.txt
-or the tables below. Tests marked `check` stay in it, whatever time they take.
+`make test` has 150 seconds on two cores, one MPI library, no root and no system package. To tune it, mark tests
+`extended` or change the tables below. Of tests that start ranks, those marked `check` stay in it.
 
 That allows about 200 CPU seconds in tests. A costly test stays only if its subsystem needs it there. Move all tests
 that share a run through `once`, or the next one pays for it. To move only some cases, mark them `extended`. If cores
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from pathlib import Path
 
 import pytest
 
@@ -28,8 +27,6 @@ NEEDY = (
     "test_convert.py::test_tensorboard",
     "test_convert.py::test_wandb",
 )
-# Left out for their time, as are those marked `slow`: files, and functions with all their cases.
-COSTLY = frozenset(Path(__file__).with_name("costly.txt").read_text("utf-8").split())
 # Of a parametrised test that starts ranks, `make test` runs so many cases.
 CASES_WITH_RANKS = 1
 
@@ -43,8 +40,7 @@ def mark_extended(items: Iterable[pytest.Item]) -> None:
             continue
         function = item.nodeid.partition("[")[0].removeprefix("tests/")
         cases[function] += item.get_closest_marker("job") is not None
-        costly = function in COSTLY or function.partition("::")[0] in COSTLY
-        long = costly or item.get_closest_marker("slow") or cases[function] > CASES_WITH_RANKS
+        long = item.get_closest_marker("slow") or cases[function] > CASES_WITH_RANKS
         if long and not item.get_closest_marker("check"):
             item.add_marker("extended")
 

@@ -32,6 +32,7 @@ def assert_png(path: Path) -> None:
     assert path.read_bytes()[:8] == b"\x89PNG\r\n\x1a\n" and path.stat().st_size > 5000
 
 
+@pytest.mark.extended
 def test_the_mean_return_and_the_total_steps_are_those_worked_out_by_hand(tmp_path: Path) -> None:
     run = tmp_path / "run"
     with_rows = [write_rank(run, rank) for rank in range(2)]
@@ -107,6 +108,7 @@ def test_sketches_give_true_distances_within_the_stated_error() -> None:
     assert abs(np.std(estimates) / stated - 1) < 4 / np.sqrt(2 * seeds)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("script", ["learning-curves", "consensus"])
 def test_a_run_without_rows_gives_an_empty_table_and_a_picture(script: str, tmp_path: Path) -> None:
     run = tmp_path / "run"
@@ -211,6 +213,7 @@ def test_a_live_run_is_read_while_its_writer_goes_on(tmp_path: Path) -> None:
     assert len(pd.read_csv(run / "learning-curve.csv")) == 1
 
 
+@pytest.mark.extended
 def test_runs_of_one_name_are_told_apart(tmp_path: Path) -> None:
     runs = [tmp_path / name for name in ("pong/seed1", "breakout/seed1", "pong/seed2")]
     for run in runs:
@@ -228,6 +231,7 @@ def test_runs_of_one_name_are_told_apart(tmp_path: Path) -> None:
     assert twice.returncode == 2 and "is given twice" in twice.stderr and len(twice.stderr.splitlines()) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("script", ["learning-curves", "consensus"])
 def test_drawings_come_out_whatever_the_environment_holds(script: str, tmp_path: Path) -> None:
     """A name that matplotlib would hide, a notebook's backend, a home, and an encoding without its letters."""
@@ -293,6 +297,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", [name for name in COMMANDS if name not in ("convert", "evidence", "robustness")])
 def test_runs_of_a_group_follow_each_other(command: str, runs: list[Path], tmp_path: Path) -> None:
     done = analyse(command, *runs, "--by", "exchange", "--out", tmp_path)
@@ -302,6 +307,7 @@ def test_runs_of_a_group_follow_each_other(command: str, runs: list[Path], tmp_p
     assert all("group" in pd.read_csv(path) for path in tmp_path.glob("*.csv"))
 
 
+@pytest.mark.extended
 def test_neither_torch_nor_mpi_is_imported() -> None:
     code = (
         "import importlib, sys; from gala_analysis.__main__ import COMMANDS\n"
@@ -316,6 +322,7 @@ def test_neither_torch_nor_mpi_is_imported() -> None:
     subprocess.run([sys.executable, "-S", "-P", "-c", code], env=environment, check=True, timeout=240)
 
 
+@pytest.mark.extended
 def test_rows_are_void_only_where_a_rank_went_on_from_before_them(tmp_path: Path) -> None:
     """Rank 1 left no checkpoint: it goes on from rank 0's update 5, counts from there, and is killed at 9, of 7."""
     run = tmp_path / "run"

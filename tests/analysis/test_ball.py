@@ -154,6 +154,7 @@ def test_a_run_with_every_update_on_record_is_followed_message_by_message(tmp_pa
         assert bound == pytest.approx(np.abs(drawn - drawn.mean(axis=0)).sum(axis=1).max(), rel=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "fault",
     [

@@ -25,6 +25,7 @@ def compared(runs, by="algorithm"):
     return scores(read_runs(options("compare", "").parse_args([*runs, "--by", by])), "steps", 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "other", [{"env_command": "./flow 100"}, {"env_kwargs": ["g=5"]}, {"wrapper": ["a:b"]}, {"max_episode_steps": 9}]
 )
@@ -39,6 +40,7 @@ def test_each_variant_of_an_environment_is_a_task(other, tmp_path, capsys):
     assert not capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["compare", "learning-curves", "report"])
 def test_groups_on_different_solvers_get_a_warning(command, tmp_path):
     runs = make(tmp_path, "sac", 2, env_command="./a"), make(tmp_path, "ppo", 100, env_command="./b")
@@ -75,6 +77,7 @@ def test_seeds_in_the_command_are_no_tasks(tmp_path, capsys):
     assert compared(runs)["score"].tolist() == [11, 12, 21, 22] and "--env-command" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["learning-curves", "efficiency"])
 def test_a_group_of_two_environments_gets_a_warning(command, tmp_path):
     runs = make(tmp_path, "ppo", 2, env="One-v0"), make(tmp_path, "ppo", 100, env="Other-v0")

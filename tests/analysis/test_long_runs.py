@@ -38,6 +38,7 @@ def size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Non
         monkeypatch.setattr(runs, "LEAST_BYTES", 500)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("size")
 def test_the_curve_of_a_long_run_has_exact_means_at_fewer_points(tmp_path: Path) -> None:
     """The return of each episode is its number, counted over all ranks. One rank has twice as many as the other."""
@@ -73,6 +74,7 @@ def test_rows_come_in_the_order_of_time_and_all_of_them(tmp_path: Path) -> None:
     assert few.groupby("rank")["update"].agg(["size", "max"]).to_numpy().tolist() == [[50, 699], [45, 89]]
 
 
+@pytest.mark.extended
 def test_a_run_of_several_starts_is_read_in_frames_as_small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of 4 starts with 2 ranks, each of which has 500 episodes a start."""
     for name in ("HELD_BYTES", "LEAST_BYTES"):
@@ -91,6 +93,7 @@ def test_a_run_of_several_starts_is_read_in_frames_as_small(tmp_path: Path, monk
     assert max(map(len, frames)) <= 120
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("size")
 def test_events_and_edges_are_the_same_in_pieces(tmp_path: Path) -> None:
     """Rank 0 diverges for 20 rows, has a dead critic for 300, misses 10 rows, and hears nothing of rank 1 for 200."""
@@ -150,6 +153,7 @@ def sketch(folder: Path, correlation: float, mixes: float, updates: int = 20, ra
         recorder.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("correlation", [0.0, 0.4, 1.0])
 @pytest.mark.parametrize("mixes", [0.0, 0.03, 0.1])
 def test_the_correlation_of_updates_is_found_in_spite_of_mixing(
@@ -167,6 +171,7 @@ def test_the_correlation_of_updates_is_found_in_spite_of_mixing(
         assert later["mixed"].mean() == pytest.approx(1 - (1 - mixes) ** 20, abs=0.03)
 
 
+@pytest.mark.extended
 def test_sketches_of_gradients_are_compared_as_they_are(tmp_path: Path) -> None:
     """Three ranks: alike, at right angles, opposed, and one of them without a gradient or not finite."""
     x, y, z, _ = np.eye(4)
@@ -184,6 +189,7 @@ def test_sketches_of_gradients_are_compared_as_they_are(tmp_path: Path) -> None:
     assert "correlation 0.18, gradient diversity 0.80, over 4 sketches of gradients" in done.stdout, done.stderr
 
 
+@pytest.mark.extended
 def test_of_a_long_run_neighbouring_sketches_are_compared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Further apart all that ranks did by themselves would be mixed away."""
     monkeypatch.setattr(sketches, "INSTANTS", 20)
@@ -224,6 +230,7 @@ def test_what_was_lost_ends_no_run_whose_last_start_wrote_nothing(tmp_path: Path
     assert sorted(set(distances(run)["instant"])) == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.extended
 def test_nothing_is_said_of_updates_that_mixing_has_hidden(tmp_path: Path) -> None:
     sketch(tmp_path / "run", 0.5, 0.5)
     done = analyse("gradients", tmp_path / "run")
@@ -232,6 +239,7 @@ def test_nothing_is_said_of_updates_that_mixing_has_hidden(tmp_path: Path) -> No
     assert pd.read_csv(tmp_path / "run" / "gradients.csv")["correlation"][5:].isna().all()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("counts", [True, False])
 def test_node_hours_and_joules_of_devices_that_ranks_share(counts: bool, tmp_path: Path) -> None:
     """4 ranks on 2 nodes for 36 s, two on the one GPU of each: 100 W there, 200 W here; 4 frames a step.
@@ -263,6 +271,7 @@ def test_node_hours_and_joules_of_devices_that_ranks_share(counts: bool, tmp_pat
     assert done.returncode == 0 and "2 ranks on each of 2 GPUs, busy 50% of the time" in done.stdout
 
 
+@pytest.mark.extended
 def test_what_a_gpu_does_for_1_2_and_4_ranks_on_it(tmp_path: Path) -> None:
     """Each run has 2 GPUs and takes 10 s. On each 1, 2 or 4 ranks make 100, 180 or 240 steps/s in all."""
     speeds, power_w = {1: 100, 2: 180, 4: 240}, {1: 100.0, 2: 120.0, 4: 150.0}
@@ -369,6 +378,7 @@ def test_efficiency_goes_by_the_ranks_that_there_were(tmp_path: Path) -> None:
     assert costs(runs)["efficiency"].to_list() == pytest.approx([1, 1])
 
 
+@pytest.mark.extended
 def test_a_group_is_the_mean_of_its_runs_within_a_band(tmp_path: Path) -> None:
     """Returns grow with time: by one setting from 0 and from 2, by the other from 10."""
     given = {"a": ("gossip", 0), "b": ("gossip", 2), "c": ("none", 10)}
@@ -422,6 +432,7 @@ def resume_after_a_kill(run: Path) -> Path:
     return run
 
 
+@pytest.mark.extended
 def test_work_that_a_kill_has_undone_was_done_all_the_same(tmp_path: Path) -> None:
     run = read_run(resume_after_a_kill(tmp_path))
     assert in_all(intervals(run, 18, ""))["steps_per_s"].to_list() == pytest.approx([40] * 18)
@@ -430,6 +441,7 @@ def test_work_that_a_kill_has_undone_was_done_all_the_same(tmp_path: Path) -> No
     assert len(speeds) > 150 and speeds.to_list() == pytest.approx([40] * len(speeds))
 
 
+@pytest.mark.extended
 def test_a_run_without_its_first_start_is_judged_by_the_rest(tmp_path: Path) -> None:
     """As it is copied by halves: steps count from the beginning, all else does not."""
     for path in resume_after_a_kill(tmp_path).glob("rank-*.h5"):

@@ -38,6 +38,7 @@ def steady(folder: Path, rank: int, size: int, update_s: float, emulator_s: floa
     recorder.close()
 
 
+@pytest.mark.extended
 def test_speed_parts_and_stragglers_and_what_more_ranks_bring(tmp_path: Path) -> None:
     """Ranks of 80 steps/s each, one of 40 whose simulators take 0.1 s more; beside a run of one rank with 100."""
     for rank in range(4):
@@ -97,6 +98,7 @@ def test_each_start_has_its_own_signal_and_a_resume_counts_once(twice_stopped, c
     assert "1 resumed" in capsys.readouterr().out.splitlines()[0]
 
 
+@pytest.mark.extended
 def test_the_report_keeps_the_preset_and_shows_no_setting_of_atari_elsewhere(twice_stopped):
     settings = find(twice_stopped, "run").settings
     assert settings["run"]["preset"] == "ppo"
@@ -123,6 +125,7 @@ def test_ranks_of_a_slower_start_are_not_slow() -> None:
     )
 
 
+@pytest.mark.extended
 def test_ages_staleness_losses_and_the_fate_of_messages(tmp_path: Path) -> None:
     """Rank 1 mixes messages of rank 0 that are 1 to 5 s old, then loses it for as long; rank 0 hears of rank 1."""
     run = tmp_path / "run"
@@ -171,6 +174,7 @@ def score(folder: Path, rate: float, value: float, task: str = "Task-v0", episod
     return folder
 
 
+@pytest.mark.extended
 def test_groups_are_compared_by_the_middle_half_of_their_runs(tmp_path: Path) -> None:
     """Returns of 1 to 8, the last an outlier, against 4.5 each."""
     low = [score(tmp_path / f"a{value}", 0.1, value if value < 8 else 800) for value in range(1, 9)]
@@ -188,6 +192,7 @@ def test_groups_are_compared_by_the_middle_half_of_their_runs(tmp_path: Path) ->
     assert_png(tmp_path / "compare.png")
 
 
+@pytest.mark.extended
 def test_tasks_are_scaled_and_a_single_run_has_no_interval(tmp_path: Path) -> None:
     """One group is best on both tasks, whose returns are of other sizes."""
     runs = [
@@ -301,6 +306,7 @@ def test_runs_are_compared_at_the_end_of_the_shortest_of_their_task(tmp_path: Pa
     assert scores(runs, "steps", window=1)["episode_return"].to_list() == [3, 3, 20, 20]
 
 
+@pytest.mark.extended
 def test_units_memory_and_errors_are_told_with_their_times(tmp_path: Path) -> None:
     """On host a ranks 0 and 1, whose memory is used up from 41 to 60 s; on b 2 and 3, which swaps from 71 s on.
 
@@ -380,6 +386,7 @@ def test_each_start_is_judged_by_its_own_settings(every: tuple[int, int], tmp_pa
     assert found["kind"].to_list() == ["resumed", "resumed"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("script", ["throughput", "efficiency", "staleness", "health", "gradients"])
 def test_a_run_that_has_just_begun_gives_a_picture(script: str, tmp_path: Path) -> None:
     write_rank(tmp_path / "run", 0, size=1, config=CONFIG).close()
@@ -388,6 +395,7 @@ def test_a_run_that_has_just_begun_gives_a_picture(script: str, tmp_path: Path) 
     assert_png(tmp_path / "run" / f"{Path(script).stem}.png")
 
 
+@pytest.mark.extended
 def test_a_damaged_file_is_named_and_the_others_are_read(tmp_path: Path) -> None:
     run = tmp_path / "run"
     for rank in range(3):

@@ -58,6 +58,7 @@ def found(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Findings]
     return of
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("story", "answer", "tone", "words"),
     [
@@ -95,6 +96,7 @@ def test_the_answer_is_the_known_one(
     assert verdict.tone == tone
 
 
+@pytest.mark.extended
 def test_a_run_without_events_went_well(found: Callable[[str], Findings]) -> None:
     well = found("well")
     assert verdicts.wrong(replace(well, events=well.events[:0])).head == "No errors or warnings were recorded"
@@ -142,6 +144,7 @@ def test_many_episodes_before_the_first_updates_are_no_failure(
     assert verdicts.learned(replace(found("well"), curve=curve)).head == head
 
 
+@pytest.mark.extended
 def test_a_drop_in_a_run_of_seconds_is_not_judged(tmp_path: Path) -> None:
     story = Story(ranks=2, minutes=0.1, episodes=40, drops_at_min={0: 0.04, 1: 0.04})
     assert verdicts.dropped(find(read_run(make(tmp_path, story)), "short")).tone == "unknown"
@@ -152,6 +155,7 @@ def test_each_answer_on_a_single_rank_can_be_read_without_its_question(tmp_path:
     assert "lag" in verdicts.slow(single).head and "one policy" in verdicts.one_policy(single).head
 
 
+@pytest.mark.extended
 def test_a_solver_is_named_by_its_command(tmp_path: Path) -> None:
     config = TrainConfig(environment=EnvironmentConfig(env_command="./vessel n=2"))
     story = Story(ranks=1, rows=24, episodes=40, about={"config": config.as_dict(), "env_id": "solver"})
@@ -379,6 +383,7 @@ def test_the_page_can_be_read_in_the_dark_and_on_paper(run: Path, browser_page: 
     browser_page.emulate_media(media="screen", color_scheme="light")
 
 
+@pytest.mark.extended
 def test_a_run_that_an_older_version_began_has_all_that_the_newer_recorded(tmp_path: Path) -> None:
     resumed = {"time_s": 10.0, "agent_steps": 80, "updates": [10, 10], "update": 10, "size": 2}
     for segment in range(2):
@@ -403,6 +408,7 @@ def test_a_run_that_an_older_version_began_has_all_that_the_newer_recorded(tmp_p
     assert "joules" not in shown
 
 
+@pytest.mark.extended
 def test_the_page_goes_to_the_folder_that_other_results_go_to(tmp_path: Path) -> None:
     write_rank(tmp_path / "run", 0, size=1, config=TrainConfig().as_dict()).close()
     for command in ("report", "learning-curves"):

@@ -34,6 +34,7 @@ def levels(found):
     return [one["y"] for one in figures([found])["learning-steps"]["series"] if one["name"].startswith("baseline")]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("stored", "tone", "drawn"),
     [
@@ -80,6 +81,7 @@ def test_the_file_keeps_the_latest_of_each_kind_for_its_own_run(tmp_path):
     assert [one.baseline for one in read_comparisons(tmp_path, "one")] == list(map(str, range(MOST)))
 
 
+@pytest.mark.extended
 def test_a_new_checkpoint_outdates_it_and_a_damaged_file_leaves_a_report(tmp_path):
     folder = make(tmp_path, SHORT) / "checkpoints" / "rank-00000"
     folder.mkdir(parents=True)

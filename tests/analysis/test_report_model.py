@@ -24,6 +24,7 @@ def plain(tmp_path_factory):
     return find(read_run(make(tmp_path_factory.mktemp("run"), Story(ranks=1, rows=24, episodes=40))), "run")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("errors", "tone"), [((0.1, 0.2), "good"), ((0.1, 0.9), "look"), ((1.2, 0.9), "bad")])
 def test_the_last_errors_give_the_verdict(plain, errors, tone):
     metrics = {

@@ -42,6 +42,7 @@ def train(folder: Path, rank: int, last: int, recorded, *, seconds=100.0, end="e
     recorder.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("updates", "end"),
     [((18, 19, 21), "event"), ((7, 8, 8), "event"), ((9, 10, 11), "episode"), ((49, 50, 58), "event")],
@@ -67,6 +68,7 @@ def test_a_resumed_segment_counts_from_its_checkpoint(tmp_path: Path) -> None:
     assert len(data) == 42 and speed(data) == pytest.approx(60) and np.allclose(data["simulators"], 10)
 
 
+@pytest.mark.extended
 def test_ranks_that_finish_their_own_budgets_are_no_drop(tmp_path: Path) -> None:
     for rank, seconds in enumerate((80, 85, 100)):
         train(tmp_path, rank, 400, range(1, 401), seconds=seconds, config={**CONFIG, "run": {"budget": "per-rank"}})
@@ -115,6 +117,7 @@ def test_the_verdict_says_whether_the_reward_threshold_was_reached(tmp_path: Pat
     assert "threshold" not in verdicts.learned(replace(found, about={})).more
 
 
+@pytest.mark.extended
 def test_no_cell_of_a_csv_is_a_formula(tmp_path: Path) -> None:
     run = tmp_path / "=1+1"
     recorder = write_rank(run, 0, size=1, config={"run": {"preset": "=1+1"}}, env_id="=1+1")
@@ -131,6 +134,7 @@ def test_no_cell_of_a_csv_is_a_formula(tmp_path: Path) -> None:
     assert as_text(pd.DataFrame({"run": list(texts)}))["run"].to_list() == list(texts.values())
 
 
+@pytest.mark.extended
 def test_a_slow_run_with_small_returns_is_not_shown_as_zero(tmp_path, capsys, monkeypatch):
     train(tmp_path, 0, 20, range(1, 21), seconds=10_000)
     recorder = write_rank(tmp_path, 1, size=3, config=SETTINGS)
@@ -148,6 +152,7 @@ def test_a_slow_run_with_small_returns_is_not_shown_as_zero(tmp_path, capsys, mo
         assert shown == pytest.approx(panel.get_yticks())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("gain", "tone"), [(4, "good"), (-4, "bad"), (0, "unknown")])
 def test_a_run_of_few_episodes_is_judged_by_its_first_and_last(gain, tone, tmp_path):
     found = None
@@ -163,6 +168,7 @@ def test_a_run_of_few_episodes_is_judged_by_its_first_and_last(gain, tone, tmp_p
         assert verdicts.learned(found).tone == tone
 
 
+@pytest.mark.extended
 def test_the_median_age_is_that_of_the_messages_of_all_edges(tmp_path, capsys):
     for rank, ages_s in enumerate(([0.01, 0.02, 0.03, 0.04, 0.05], [0.9, 1.0])):
         recorder = write_rank(tmp_path, rank, config=CONFIG)
@@ -183,6 +189,7 @@ def test_a_rank_is_alive_during_the_first_update_of_each_segment(tmp_path):
     assert events(read_run(tmp_path))[1][["from", "to"]].to_numpy().tolist() == [[0, 60], [60, 120]]
 
 
+@pytest.mark.extended
 def test_a_comparison_of_single_seeds_says_that_it_has_no_interval(tmp_path, capsys):
     for number, name in enumerate("ab"):
         recorder = write_rank(tmp_path / name, 0, size=1, run_id=name, config={"run": {"preset": name}})

@@ -99,6 +99,7 @@ def update_alone(file: h5py.File, _dtype: np.dtype) -> None:
     file.create_dataset("episodes", (1,), np.dtype([("update", "<i8")]))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "make",
     [
@@ -127,6 +128,7 @@ def test_a_table_that_is_not_the_files_own_is_refused(make: object, tmp_path: Pa
     assert not list((tmp_path / "run").glob("*.csv"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "value"),
     [
@@ -169,6 +171,7 @@ def test_sketches_that_no_run_draws_are_refused(wrong: str, tmp_path: Path) -> N
     assert len(done.stderr.splitlines()) == 1 and "sketches" in done.stderr
 
 
+@pytest.mark.extended
 def test_a_name_that_would_be_a_formula_is_drawn_as_it_is(tmp_path: Path) -> None:
     run = tmp_path / r"$\frac$"
     path = make_run(run)
@@ -214,6 +217,7 @@ def test_a_conversion_is_not_written_through_a_link(tmp_path):
 LOADERS = [fuzz.try_checkpoint, fuzz.try_facts, fuzz.try_config, fuzz.try_restore, fuzz.try_folder]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loader", LOADERS)
 def test_damaged_inputs_are_read_or_refused(loader: object, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease, "WAIT_S", 0.0)
@@ -222,6 +226,7 @@ def test_damaged_inputs_are_read_or_refused(loader: object, monkeypatch: pytest.
     assert set(found) <= {"read", "refused"} and found.count("refused") > 1000
 
 
+@pytest.mark.extended
 def test_damaged_metrics_are_read_or_refused(tmp_path: Path) -> None:
     found = fuzz.try_files(1, fuzz.whole_file(tmp_path), str(tmp_path))
     kinds = [text.partition(":")[0] for text in found]
@@ -273,6 +278,7 @@ def far_away(whole: bytes) -> bytes:
     return whole[:20] + (2**64 - 2**53).to_bytes(8, "little") + whole[28:]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("damage", [half, damaged_head, far_away])
 def test_a_damaged_file_of_a_killed_rank_is_named_and_the_others_are_read(
     damage: Callable[[bytes], bytes], tmp_path: Path

@@ -76,6 +76,7 @@ def test_values_belong_to_their_episodes(folder):
     assert run.table("evaluations")[columns].values.tolist() == [[16 * n, 2, -n, 1, 4] for n in (15, 20, 25, 30)]
 
 
+@pytest.mark.extended
 def test_curves_have_the_known_values(folder, tmp_path, monkeypatch):
     monkeypatch.setattr(runs, "HELD_BYTES", 800)
     monkeypatch.setattr(runs, "LEAST_BYTES", 800)
@@ -91,6 +92,7 @@ def test_curves_have_the_known_values(folder, tmp_path, monkeypatch):
     assert "is_success" in (tmp_path / "a-metrics.svg").read_text()
 
 
+@pytest.mark.extended
 def test_the_report_has_them_as_text_and_counts_every_restart(folder):
     found = find(runs.read_run(folder), "run")
     assert verdicts.wrong(found).head == "Rank 1 had 40 simulator restarts, from 21 s on"
@@ -105,6 +107,7 @@ def test_the_report_has_them_as_text_and_counts_every_restart(folder):
         assert verdicts.ended(replace(found, events=stop, end=found.end | {"code": 0})).head == head
 
 
+@pytest.mark.extended
 def test_other_tools_get_them(folder, tmp_path):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 

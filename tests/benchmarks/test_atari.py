@@ -44,6 +44,7 @@ def test_the_queue_stops_with_a_run_and_repeats_no_finished_one(atari, monkeypat
     assert [json.loads(line)["seed"] for line in out.read_text().splitlines()] == [1, 2]
 
 
+@pytest.mark.extended
 def test_a_return_is_the_mean_of_the_last_episodes_over_all_starts(atari, one_mpi, monkeypatch, tmp_path):
     run = tmp_path / "run"
     for place, steps in (("--out", 2000), ("--resume", 4000)):

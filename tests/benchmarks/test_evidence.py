@@ -29,6 +29,8 @@ import peer
 import zoo
 from grids import Cell
 
+pytestmark = pytest.mark.extended
+
 CARTPOLE = {"preset": "cartpole", "seed": 1, "ranks": 2, "total_steps": 6000, "activation": "relu"}
 
 

@@ -24,6 +24,7 @@ def suite(out, *words):
     return subprocess.run(command, env=clean_environment(), capture_output=True, text=True, timeout=900)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", [name for name, task in TASKS.items() if ":" in task.env])
 def test_no_control_scores_0_and_the_controller_1(name, tmp_path):
     task = TASKS[name]
@@ -45,6 +46,7 @@ def test_tables_keep_held_out_tasks_apart_and_hide_no_failure_or_gap():
     assert "hopper" not in tuning and "| **IQM** | 1.00 |" in held_out
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("words", "named"), [("--ranks 1", "--label"), ('--settings {"seed":1}', "--settings")])
 def test_results_of_other_settings_are_not_mixed(words, named, tmp_path):
     append(tmp_path / "out", RUN)
@@ -52,6 +54,7 @@ def test_results_of_other_settings_are_not_mixed(words, named, tmp_path):
     assert done.returncode == 2 and named in done.stderr and read(tmp_path / "out") == [RUN]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("words", "named"),
     [

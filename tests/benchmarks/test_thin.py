@@ -20,6 +20,8 @@ import scaling
 from simulation import FREE
 from thin import Seen, progress_thread_rest_s
 
+pytestmark = pytest.mark.extended
+
 
 def lose(kill: str, tmp_path: Path, *more: str) -> dict[str, Any]:
     """What is found of four thin ranks of which some are killed."""

@@ -43,6 +43,7 @@ def test_the_warm_up_does_not_count() -> None:
         throughput.speed([0, 4, 6], [0, 10, 20])
 
 
+@pytest.mark.extended
 def test_plain_torch_makes_updates() -> None:
     program = str(ROOT / "benchmarks" / "speed" / "peers" / "plain_a2c.py")
     options = ["--game=ALE/Pong-v5", "--simulators=1", "--rollout=2", "--network=auto"]

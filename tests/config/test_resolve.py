@@ -315,6 +315,7 @@ def without_mpi(*args):
     return subprocess.run(command, env=env, capture_output=True, text=True, timeout=240, check=False)
 
 
+@pytest.mark.extended
 def test_a_dry_run_needs_no_mpi_writes_nothing_and_foretells_the_run(one_mpi, tmp_path):
     Path("own.py").write_text("import gymnasium\ndef make(folder): return gymnasium.make('Pendulum-v1')")
     Path("mine.toml").write_text("[learner]\nalgorithm = 'ppo'")
@@ -358,6 +359,7 @@ def test_a_list_leaves_the_positional_its_argument(args):
     assert arguments.parse(EvalOptions, "eval", args.split()) == EvalOptions(Path("run"), policy=("mean", "0"))
 
 
+@pytest.mark.extended
 def test_report_is_that_of_the_analysis():
     unpack_run()
     done = without_mpi("report", "run", "--out", "page.html")

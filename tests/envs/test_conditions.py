@@ -58,6 +58,7 @@ def test_the_jobs_simulators_take_the_conditions_in_turn_and_evaluations_the_fir
     assert line.endswith("nominal (3 simulators), rich (3 simulators), poor (2 simulators); only for eval: odd")
 
 
+@pytest.mark.extended
 def test_a_solver_gets_its_condition_as_arguments(once, tmp_path):
     script = f'echo "$@" > {{folder}}/arguments; exec {built_probe(once)}'
     command = shlex.join(["sh", "-c", script, "solver"])

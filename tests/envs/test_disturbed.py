@@ -143,6 +143,7 @@ def test_a_reward_formula_does_not_hold_for_disturbed_signals(task):
     assert kind_of(replace(config, disturb=True)).known_reward().term is None
 
 
+@pytest.mark.extended
 @pytest.mark.job
 def test_every_algorithm_trains_disturbed_and_is_evaluated_without(tmp_path):
     common = "--env gauges:Gauge --disturb --simulators 2 --total-steps 120 --hidden 8 --record-transitions"

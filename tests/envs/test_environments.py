@@ -258,6 +258,7 @@ def test_a_new_start_forgets_the_games_before_it(mode: AutoresetMode) -> None:
         assert third.episodes == [Episode(0, 7.0, 3)]
 
 
+@pytest.mark.extended
 def test_breakout_ends_a_return_at_each_life_and_an_episode_at_each_game(monkeypatch: pytest.MonkeyPatch) -> None:
     simulators = make_simulators(EnvironmentConfig(env="ALE/Breakout-v5", simulators=4), threads=1)
     rng = np.random.default_rng(0)
@@ -294,6 +295,7 @@ def test_breakout_ends_a_return_at_each_life_and_an_episode_at_each_game(monkeyp
     assert lost - episodes - 4 <= invalid <= lost - episodes
 
 
+@pytest.mark.extended
 def test_atari_truncates_with_the_final_frames() -> None:
     simulators = make_simulators(EnvironmentConfig(simulators=2, max_frames=120, noop_max=1), threads=1)
     simulators.reset(seed=1)
@@ -360,6 +362,7 @@ def test_atari_settings_reach_the_emulator_and_final_frames_are_the_last_ones() 
     by_hand.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("clip", [True, False])
 def test_a_game_without_fire_plays_on_after_a_lost_life(clip: bool) -> None:
     config = EnvironmentConfig(env="ALE/MsPacman-v5", simulators=4, clip_rewards=clip, max_frames=1600)
@@ -380,6 +383,7 @@ def test_a_game_without_fire_plays_on_after_a_lost_life(clip: bool) -> None:
     assert max(step.rewards.max() for step in steps) == (1 if clip else pytest.approx(50, abs=40))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("env", ["CartPole-v1", "ALE/Pong-v5"])
 def test_the_same_seed_plays_the_same_game(env: str) -> None:
     games = []

@@ -2,6 +2,7 @@
 
 import time
 
+import pytest
 from test_restarts import assert_ended
 
 from gala_mpi.config import EnvironmentConfig, TrainConfig
@@ -13,6 +14,7 @@ from gala_mpi.storage.checkpoint import PARAMETERS
 from gala_mpi.train.evaluation.process import ChildEvaluator
 
 
+@pytest.mark.extended
 def test_a_restart_is_an_event_of_the_rank_and_a_long_step_leaves_no_process(tmp_path, caplog, monkeypatch):
     environment = EnvironmentConfig("fragile:Fragile", ("faults=['nan','hang']",), simulators=1, max_env_restarts=1)
     config, simulators = TrainConfig(environment=environment), make_simulators(environment, 1)

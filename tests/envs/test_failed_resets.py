@@ -90,6 +90,7 @@ def brittle(fault, *more):
     return {"env": "test_failed_resets:Brittle", "env_kwargs": (f"fault='{fault}'", *more)}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("settings", "said", "stored"),
     [
@@ -119,6 +120,7 @@ def test_a_solver_that_aborts_in_a_reset(tmp_path):
             step_all(simulators)
 
 
+@pytest.mark.extended
 def test_a_replaced_worker_keeps_the_step_that_ended_an_episode(tmp_path):
     with after_two_steps(tmp_path, **brittle("die"), workers=1, max_env_restarts=1) as (simulators, trajectories):
         assert trajectories == [1]

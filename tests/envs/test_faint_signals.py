@@ -35,6 +35,7 @@ class Gauge(gymnasium.Env):
         return shown, 0.0, False, False, {"action_mask": [1, 1]}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("masks", [False, True])
 @pytest.mark.parametrize(
     ("space", "scale", "given", "normalised", "said"),

@@ -142,6 +142,7 @@ def test_images_are_refused():
             History.of(CART, Observations.of(space), Actions.of(Discrete(2)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("stored", [(0, 0), (2, 3), (3, 1)])
 @pytest.mark.parametrize("wanted", [(0, 0), (2, 3)])
 def test_stored_transitions_get_the_windows_that_training_would_have_made(stored, wanted, tmp_path):

@@ -106,6 +106,7 @@ def test_a_kind_that_takes_no_communicator_refuses_several_ranks(room, env):
         read_settings({"env": env or room, "ranks_per_simulator": 2}, 2)
 
 
+@pytest.mark.extended
 def test_simulators_that_cannot_share_a_process_get_workers(room, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
     config = EnvironmentConfig(env=room, simulators=3)

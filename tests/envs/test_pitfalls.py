@@ -95,6 +95,7 @@ def test_eval_plays_and_records_with_the_one_instance_of_training(evaluate, tmp_
     assert "every frame is black" in caplog.text and "bounds 16 to 30, but the run has 16 to 28" in caplog.text
 
 
+@pytest.mark.extended
 def test_eval_and_export_scale_actions_alike(run, evaluate, tmp_path, caplog):
     said = export([str(run), *CODE, "--policy", "0", "--out", str(tmp_path / "p.pt2")])
     assert f"the file lacks the wrappers {', '.join(WRAPPERS)}" in said
@@ -117,6 +118,7 @@ def test_no_process_of_eval_holds_more_simulators_than_in_training(tmp_path):
         assert played.workers == played.simulators == min(asked or simulators, 8)
 
 
+@pytest.mark.extended
 def test_workers_agree_on_the_order_and_render(tmp_path):
     simulators = make_simulators(config_of("disagreeing", f"mark={tmp_path / 'a'}", workers=2), 2)
     first, second = simulators.reset(0).tolist()
@@ -193,6 +195,7 @@ def test_running_statistics_are_found_anywhere_in_the_chain(tmp_path, caplog):
     assert "seems to keep" in Chain.of(own).lost_statistics
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("workers", [0, 2])
 def test_global_generators_follow_the_seed(workers):
     drawn = []

@@ -68,6 +68,7 @@ def detaching_solver(once):
     return {"env_command": f"sh -c '{script}; exec {built_probe(once)}'"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("settings", [{}, {"workers": 1}, {"workers": 1, "max_env_restarts": 1}], ids=str)
 def test_a_killed_rank_takes_its_simulators_programs_along(tmp_path, settings):
     with running_rank(tmp_path, SPAWNING | settings) as rank:
@@ -102,6 +103,7 @@ def test_the_reaper_notes_a_program_that_has_dropped_its_variables():
         wait_for(lambda: descendants.start_time(program) is None)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kwargs", [SPAWNING["env_kwargs"], ("bare=True",)], ids=["marked", "bare"])
 def test_a_killed_worker_takes_its_programs_along_without_restarts(tmp_path, kwargs):
     config = EnvironmentConfig(SPAWNING["env"], kwargs, simulators=1, workers=1, max_env_restarts=0)
@@ -113,6 +115,7 @@ def test_a_killed_worker_takes_its_programs_along_without_restarts(tmp_path, kwa
     assert_all_ended(tmp_path)
 
 
+@pytest.mark.extended
 def test_a_killed_evaluation_process_takes_its_programs_along(tmp_path):
     environment = EnvironmentConfig(SPAWNING["env"], ("eager=True",), simulators=1, max_episode_steps=2)
     with contextlib.closing(make_simulators(EnvironmentConfig(SPAWNING["env"], simulators=1), 1)) as simulators:

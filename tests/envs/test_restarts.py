@@ -73,6 +73,7 @@ def test_every_failure_rebuilds_its_simulator_alone(settings):
     assert all("simulator 1 of this rank" in event.reason for event in events)
 
 
+@pytest.mark.extended
 def test_a_lost_worker_is_replaced_and_leaves_no_process(tmp_path):
     simulators = fragile("die", "make", "hang", workers=2, site=Site(root=tmp_path))
     (env,) = simulators.groups
@@ -94,6 +95,7 @@ def assert_ended(root, *names):
         time.sleep(0.05)
 
 
+@pytest.mark.extended
 def test_no_program_outlives_its_worker_or_a_killed_rank(tmp_path):
     """The first is started in the step in which its worker dies; the second runs when the rank is killed."""
     code = f"""
@@ -161,6 +163,7 @@ def test_a_job_records_each_restart_and_checkpoints_after_the_last(one_mpi, tmp_
         assert list((tmp_path / "checkpoints" / f"rank-0000{rank}").iterdir())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("env", ["Fragile --env-kwargs faults=['nan']", "Shifts --action-masks"])
 def test_a_simulator_on_several_ranks_may_restart_or_have_agents(one_mpi, tmp_path, env):
     done = train(one_mpi, tmp_path, f"--env fragile:{env} --simulators 2 --max-env-restarts 1 --ranks-per-simulator 2")
@@ -226,6 +229,7 @@ def test_braces_of_an_old_run_stay_text(text):
     assert config.environment.keywords == {"k": text}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("workers", [0, 2])
 def test_an_episode_has_the_last_number_of_each_key(workers, caplog):
     simulators = fragile(log_info=KEYS, workers=workers)
@@ -245,6 +249,7 @@ def test_an_own_vector_gives_the_same_metrics(mode):
     assert all(one.values == {"is_success": 0, "flow.drag": 2 + one.env_index, "early": 7} for one in episodes)
 
 
+@pytest.mark.extended
 def test_eval_has_a_deadline_for_each_call_of_a_simulator(one_mpi, tmp_path):
     assert train(one_mpi, tmp_path, "--env fragile:Fragile --simulators 8 --simulator-timeout-s 3").returncode == 0
     code = "from gala_mpi.commands.eval import progress; from gala_mpi.commands.cli import main; {}main()"

@@ -30,6 +30,7 @@ def compare(game, steps, simulators=1, seed=7, **rules):
     return ends
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not matches_ale(), reason="this build of ALE runs in its own vector environment")
 @pytest.mark.parametrize(
     ("game", "steps", "rules"),

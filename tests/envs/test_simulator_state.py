@@ -30,6 +30,7 @@ def play(simulators: Simulators, steps: int, seed: int) -> list[Step]:
     return [simulators.step(row) for row in actions]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("env", CLASSIC)
 @pytest.mark.parametrize("before", [0, 1, 37, 250])
 def test_what_was_restored_goes_on_to_the_bit(env: str, before: int) -> None:

@@ -32,6 +32,7 @@ def agents(steps, name):
     return [(np.flatnonzero(getattr(step, name)[4:]) + 1).tolist() for step in steps]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("workers", [0, 2])
 def test_agents_leave_and_join(workers):
     simulators = shifts(workers=workers, log_info=("number",))

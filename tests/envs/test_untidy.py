@@ -39,6 +39,7 @@ def test_both_flags_get_one_warning(both, caplog):
     assert ["truncated" in text for text in caplog.messages] == [True] * both
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("settings", [{}, {"simulator_groups": 2}, {"workers": 1}])
 def test_simulators_may_not_share_an_object(settings):
     with pytest.raises(ConfigError, match="same SeedOnly object"):

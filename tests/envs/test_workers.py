@@ -40,6 +40,7 @@ def test_workers_give_what_one_after_the_other_gives() -> None:
     assert_same(found, play(make_simulators(ODD, 1)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fault", "said"),
     [
@@ -77,6 +78,7 @@ def start_rank(fault: str, then: str) -> subprocess.Popen[str]:
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment, start_new_session=True)
 
 
+@pytest.mark.extended
 def test_simulators_that_were_stopped_with_their_rank_are_not_late() -> None:
     """As a job that a scheduler suspends."""
     timeout_s = 3.0 * PATIENCE

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
 from conftest import ROOT, Mpi, Once
 
 DIGITS = ROOT / "examples" / "digits.py"
@@ -28,6 +29,7 @@ def accuracies(once: Once, mpi: Mpi) -> dict[str, list[float]]:
     return {exchange: [float(value) for value in values.split()] for exchange, values in said}
 
 
+@pytest.mark.extended
 def test_gossip_is_as_accurate_as_all_reduce_on_every_rank(mpi: Mpi, once: Once) -> None:
     found = accuracies(once, mpi)
     gossip, allreduce = found["gossip"], found["allreduce"]
@@ -36,6 +38,7 @@ def test_gossip_is_as_accurate_as_all_reduce_on_every_rank(mpi: Mpi, once: Once)
     assert min(gossip) >= allreduce[0] - 2 * MARGIN, (gossip, allreduce)
 
 
+@pytest.mark.extended
 def test_ranks_alone_learn_less_from_their_share(one_mpi: Mpi, once: Once) -> None:
     alone = accuracies(once, one_mpi)["none"]
     # Each has its own batches and model, so the comparison above is one of exchanges: without any, this is lost.
@@ -62,6 +65,7 @@ def test_a_plate_on_several_ranks_is_the_same_to_the_bit(one_mpi: Mpi) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.extended
 def test_an_agent_learns_to_heat_the_plate(one_mpi: Mpi, tmp_path: Path) -> None:
     """By chance the heater is on half of the time, which comes to -34. A plate of one rank is as good here as any."""
     args = ("--env", "heated_plate:HeatedPlate-v0", "--simulators", "4", "--gamma", "0.9", "--total-steps", "20_000")

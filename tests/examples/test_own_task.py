@@ -27,6 +27,7 @@ STEPS = "8192"
 GAME = 50
 
 
+@pytest.mark.extended
 def test_the_page_leads_from_a_file_to_a_film_and_an_exported_policy(
     one_mpi: Mpi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -47,6 +47,7 @@ def use(folder, mpi, size, *arguments):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("extra", sorted(lone_install.EXTRAS.keys() - LIBRARIES - FOR_DEVELOPERS))
 def test_an_extra_works_alone(extra, one_mpi, once, tmp_path, monkeypatch):
     if extra == "box2d" and (sys.version_info >= (3, 14) or platform.machine() != "x86_64"):
@@ -55,6 +56,7 @@ def test_an_extra_works_alone(extra, one_mpi, once, tmp_path, monkeypatch):
     use(tmp_path, install(tmp_path, one_mpi, extra), 1, extra, str(once("run for extras", train) / "run"))
 
 
+@pytest.mark.extended
 def test_an_mpi_library_alone_trains(mpi, tmp_path):
     use(tmp_path, install(tmp_path, mpi), 2, mpi.name, os.devnull)
 

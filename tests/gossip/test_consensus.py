@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+import pytest
 import torch
 from conftest import Mpi
 from torch import nn
@@ -37,6 +38,7 @@ def test_no_two_layouts_of_buffers_pass_for_one() -> None:
     assert len(marks) == 1000
 
 
+@pytest.mark.extended
 def test_who_has_taken_the_mean_has_diverged_no_longer(one_mpi: Mpi) -> None:
     done = one_mpi.run(3, "-m", "mpi4py", str(Path(__file__).parent / "programs" / "mean_on_device.py"))
     assert done.returncode == 0 and done.stdout.count("ok") == 3, done.stderr

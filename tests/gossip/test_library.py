@@ -32,6 +32,7 @@ def output_of_all_sizes(once: Once, mpi: Mpi) -> str:
     return (once(f"library-{mpi.name}", make) / "output").read_text()
 
 
+@pytest.mark.extended
 @round_trips
 @pytest.mark.parametrize("size", SIZES)
 def test_what_a_user_may_rely_on(mpi: Mpi, size: int, once: Once) -> None:

@@ -6,6 +6,7 @@ import pytest
 from gala_mpi.episode_means import RecentEpisodes, info_means
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("simulators", [4, 16, 256])
 @pytest.mark.parametrize("now", [400, 500, 520, 900, 3000])
 def test_quick_wins_do_not_raise_it(simulators, now):

@@ -542,6 +542,7 @@ def swap_in(name: str, place: int, values: range) -> list[int]:
     return got
 
 
+@pytest.mark.extended
 def test_swap_loses_nothing_between_processes() -> None:
     """Each of the values that processes swap in comes out once, or is left."""
     memory = SharedMemory(create=True, size=24)

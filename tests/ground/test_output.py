@@ -37,6 +37,7 @@ def speaking(lines: int, text: str = "x" * 80) -> list[str]:
     return [sys.executable, "-c", SPEAKS, str(lines), text]
 
 
+@pytest.mark.extended
 def test_a_reader_that_has_left_ends_nothing() -> None:
     with subprocess.Popen(speaking(100_000), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None and process.stderr is not None
@@ -151,6 +152,7 @@ def test_streams_of_others_stay(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out == "heard\n"
 
 
+@pytest.mark.extended
 @pytest.mark.job
 @pytest.mark.parametrize("output", ["1>/dev/full", "1>&- 2>&-"])
 def test_a_run_whose_output_cannot_be_written_is_a_run(output: str, tmp_path: Path) -> None:
@@ -165,6 +167,7 @@ def test_a_run_whose_output_cannot_be_written_is_a_run(output: str, tmp_path: Pa
     assert_closed(run, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.job
 @pytest.mark.parametrize(("ignored", "code"), [(False, 75), (True, 0)])
 def test_a_terminal_that_is_closed_ends_a_run_in_order_or_not_at_all(ignored: bool, code: int, tmp_path: Path) -> None:
@@ -192,6 +195,7 @@ def test_a_terminal_that_is_closed_ends_a_run_in_order_or_not_at_all(ignored: bo
     assert_closed(run, 1)
 
 
+@pytest.mark.extended
 def test_a_launcher_whose_output_cannot_be_written_is_kept_by_the_script(mpi: Mpi, tmp_path: Path) -> None:
     """MPICH's own ends the job then, Open MPI's when the reader has left: every rank without a checkpoint."""
     run = tmp_path / "run"

@@ -61,6 +61,7 @@ def test_wrong_kernels_on_one_rank_keep_a_run_from_starting(one_mpi, tmp_path):
     assert done.returncode == 2 and done.stderr.count("CC=gcc") == 1 and not (tmp_path / "run").exists(), done.stderr
 
 
+@pytest.mark.extended
 def test_wrong_kernels_on_one_rank_make_gossip_raise_on_all(one_mpi):
     program = """
 import numpy, pytest, gala_mpi

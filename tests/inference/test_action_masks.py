@@ -51,6 +51,7 @@ def simulators_of(*arguments, env=STRICT):
     return make_simulators(EnvironmentConfig(env=env, env_kwargs=arguments, simulators=2, action_masks=True), 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["a2c", "ppo", "interleaved", "offered"])
 def test_an_environment_that_raises_on_forbidden_actions_is_trained_and_evaluated(runs, name):
     assert [one.length for one in evaluate(runs / name, Strict, episodes=3).episodes] == [5] * 3
@@ -75,6 +76,7 @@ def test_loss_and_entropy_are_those_of_the_allowed_actions(core, several):
     assert all(one.grad.isfinite().all() for one in policy.parameters())
 
 
+@pytest.mark.extended
 def test_predict_and_both_exported_files_agree_and_obey(runs, tmp_path):
     for name in ("p.onnx", "p.pt2"):
         export([str(runs / "interleaved"), "--env", STRICT, "--out", str(tmp_path / name)])
@@ -92,12 +94,14 @@ def test_predict_and_both_exported_files_agree_and_obey(runs, tmp_path):
         seen, *_, info = env.step(action)
 
 
+@pytest.mark.extended
 def test_predict_finds_a_mask_in_the_observation(runs):
     seen = Strict("key").reset(seed=0)[0]
     actions, _ = load_policy(runs / "a2c", seed=0).predict([seen] * 99, deterministic=False)
     assert set(actions - 3) == set(np.flatnonzero(seen["action_mask"]))
 
 
+@pytest.mark.extended
 def test_agents_are_evaluated_recorded_and_exported(runs, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(command, "Watchdog", lambda name: Patient())
     monkeypatch.setenv("SDL_VIDEODRIVER", "dummy")

@@ -158,6 +158,7 @@ def test_replay_from_notices_another_controller(edit, tmp_path, caplog):
     assert "continues without it" in caplog.text
 
 
+@pytest.mark.extended
 def test_resume_eval_and_load_policy_notice_it(edit, one_mpi, tmp_path):
     run, name = tmp_path / "run", "edited_law:PI"
 

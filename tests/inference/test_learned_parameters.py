@@ -63,6 +63,7 @@ def fourier(space: spaces.Box) -> nn.Module:
     return Fourier(space.shape[0])
 
 
+@pytest.mark.extended
 def test_a_policy_that_is_made_again_has_what_its_network_drew() -> None:
     config = TrainConfig(run=RunConfig(seed=3), policy=PolicyConfig(network="test_learned_parameters:fourier"))
     task = Observations.of(spaces.Box(-1, 1, (4,))), Actions.of(spaces.Discrete(2))
@@ -93,6 +94,7 @@ def test_a_normalised_policy_keeps_its_image_scale(space):
     torch.testing.assert_close(again(torch.from_numpy(raw)), expected)
 
 
+@pytest.mark.extended
 def test_the_mean_is_that_of_the_members(run: Path) -> None:
     mean, first, second = policies(run, "auto", "members")
     assert [mean.name, first.name, second.name] == ["mean of 2 ranks", "rank 0", "rank 1"]

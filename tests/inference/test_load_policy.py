@@ -109,12 +109,14 @@ def test_a_loop_over_predict_plays_the_episode_of_evaluate(scripted):
             policy.predict(*arguments)
 
 
+@pytest.mark.extended
 def test_the_script_of_the_manual(once, capsys):
     text = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "using-a-policy.md").read_text("utf-8"), flags=re.S)[0]
     exec(text.replace("runs/cartpole", str(learned_run(once))), {})
     assert float(capsys.readouterr().out) > 40
 
 
+@pytest.mark.extended
 def test_stable_baselines_evaluates_it(once):
     evaluation = pytest.importorskip("stable_baselines3.common.evaluation")
     env = gymnasium.make("CartPole-v1")
@@ -122,6 +124,7 @@ def test_stable_baselines_evaluates_it(once):
     assert evaluation.evaluate_policy(gala_mpi.load_policy(learned_run(once)), env, 2, warn=False)[0] > 60
 
 
+@pytest.mark.extended
 def test_only_code_that_the_caller_names_is_run(scripted, tmp_path, monkeypatch):
     with pytest.raises(ConfigError, match="pass network="):
         gala_mpi.load_policy(scripted)

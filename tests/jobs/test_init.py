@@ -65,6 +65,7 @@ def test_bad_arguments_write_nothing(args, tmp_path, monkeypatch):
     assert contents(tmp_path) == {"file": b""}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("release", "updated"),
     [("58a1182", False), ("58a1182", True), ("95fbe65", False), ("899859e", False), ("edaacd01", False)],

@@ -124,6 +124,7 @@ def test_a_job_that_is_told_of_its_limit_queues_itself_and_goes_on(mpi: Mpi, tmp
     assert (tmp_path / "queue").read_text() == "requeue incomplete 7\n"
 
 
+@pytest.mark.extended
 @pytest.mark.job
 @pytest.mark.skipif(not (ENVIRONMENT / "bin" / "mpirun").exists(), reason="the environment brings no mpirun")
 def test_a_job_that_fails_is_not_queued_again(tmp_path: Path) -> None:
@@ -161,6 +162,7 @@ def test_an_environment_that_is_none_is_told(tmp_path: Path) -> None:
     assert ended.returncode == 2 and ended.stderr.startswith(f"GALA_MPI_ENV: {tmp_path} is not a virtual environment")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("library", "launcher", "given", "launched"),
     [
@@ -214,6 +216,7 @@ def test_the_launcher_is_that_of_the_library_and_ranks_get_the_cores_that_the_jo
         assert ended.returncode == 2 and ended.stderr.startswith("SLURM_NTASKS: is not set") and ended.stdout == ""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", ["MPICH", "Open MPI v4.1.4"])
 def test_a_launcher_finds_nothing_that_would_mislead_it(library: str, tmp_path: Path) -> None:
     """An mpirun starts its daemons by srun, which would give them one core, or end. Open MPI 4 has windows too."""
@@ -225,6 +228,7 @@ def test_a_launcher_finds_nothing_that_would_mislead_it(library: str, tmp_path: 
     assert ("\nOMPI_MCA_osc=sm,rdma,ucx\n" in said) == (library != "MPICH")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("old", "launcher"), [(False, "mpirun"), (True, "mpirun"), (True, "srun")])
 def test_a_job_says_so_if_it_cannot_shield_the_daemons_of_open_mpi(old: bool, launcher: str, tmp_path: Path) -> None:
     environment = stand_ins(tmp_path, "Open MPI v5.0.11")
@@ -270,6 +274,7 @@ def test_the_code_of_a_job_is_what_its_run_has_recorded(launched: int, recorded:
     assert finish(start(tmp_path, environment=environment), 60).returncode == recorded
 
 
+@pytest.mark.extended
 def test_a_run_whose_ranks_were_killed_is_begun_again_while_it_comes_further(tmp_path: Path) -> None:
     """Some launchers end all ranks with the first that is lost."""
     environment = stand_ins(tmp_path)
@@ -286,6 +291,7 @@ def test_a_run_whose_ranks_were_killed_is_begun_again_while_it_comes_further(tmp
     assert "the last 3 starts made no progress" in ended.stdout
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("library", "says"), [("MPICH", 15), ("Open MPI v5.0.11", 1)])
 @pytest.mark.parametrize("failures", [1, 2, 9])
 def test_an_mpi_that_does_not_start_is_started_again(library: str, says: int, failures: int, tmp_path: Path) -> None:
@@ -303,6 +309,7 @@ def test_an_mpi_that_does_not_start_is_started_again(library: str, says: int, fa
     assert ended.stdout.count(f"MPI did not start (exit code {says}); retrying\n") == min(failures, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dead", [True, False])
 def test_starts_are_not_used_up_on_a_dead_node(dead: bool, tmp_path: Path) -> None:
     """A launcher may say 1 where it cannot reach a node, as gala-mpi does of an error. Slurm finds it minutes later."""
@@ -338,6 +345,7 @@ def test_a_job_that_is_ended_while_it_waits_for_another_stays_so(tmp_path: Path)
     assert not (tmp_path / "queue").exists()
 
 
+@pytest.mark.extended
 def test_a_run_that_comes_no_further_is_not_begun_for_ever(tmp_path: Path) -> None:
     """Each start is told at once, and the run stays where it was."""
     environment = stand_ins(tmp_path)
@@ -361,6 +369,7 @@ def test_a_run_that_comes_no_further_is_not_begun_for_ever(tmp_path: Path) -> No
     assert again.stdout.count("another step\n") == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("again", ["auto", "resubmit"])
 def test_runs_that_ended_before_the_job_go_on_with_a_larger_budget(again: str, tmp_path: Path) -> None:
     """Though the job is told of its limit before the first of them has begun, and when they have ended once more."""
@@ -386,6 +395,7 @@ def test_runs_that_ended_before_the_job_go_on_with_a_larger_budget(again: str, t
     assert ended.stdout.count("has ended already") == 3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("given", [{"GALA_MPI_IDLE": "0"}, {"GALA_MPI_OUT": ""}], ids=["submitted", "begun"])
 def test_a_comparison_that_goes_on_leaves_runs_alone_that_have_ended(given: dict[str, str], tmp_path: Path) -> None:
     """To train them again would forget that a rank was lost. PBS and LSF do not tell that they begin a job again."""
@@ -397,6 +407,7 @@ def test_a_comparison_that_goes_on_leaves_runs_alone_that_have_ended(given: dict
     assert "mpirun -" not in ended.stdout.partition("started by")[2].partition("\n")[2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("restart", [0, 1])
 def test_a_job_that_waited_for_ranks_of_its_own_run_takes_their_word(restart: int, tmp_path: Path) -> None:
     """To train it again would forget that a rank was lost. A job that was submitted for the run is to go on with it."""
@@ -412,6 +423,7 @@ def test_a_job_that_waited_for_ranks_of_its_own_run_takes_their_word(restart: in
     assert ("gala-mpi train" in ended.stdout) == (not restart)
 
 
+@pytest.mark.extended
 def test_a_job_waits_for_another_in_the_queue_but_not_for_ever(tmp_path: Path) -> None:
     environment = stand_ins(tmp_path)
     (tmp_path / "run").mkdir()
@@ -426,6 +438,7 @@ def test_a_job_waits_for_another_in_the_queue_but_not_for_ever(tmp_path: Path) -
     assert (tmp_path / "queue").read_text() == "requeue incomplete 7\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("scheduler", ["sbatch", "pbs", "lsf"])
 def test_a_comparison_goes_on_with_the_run_that_it_was_at(scheduler: str, tmp_path: Path) -> None:
     """It is told of its limit in the second of its runs."""
@@ -490,6 +503,7 @@ def test_a_job_that_submits_itself_again_leaves_its_own_variables_behind(tmp_pat
     assert f"GALA_MPI_OUT={tmp_path}/run\n" in said and said.endswith("--export=ALL\n")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("variables", "options"),
     [
@@ -507,6 +521,7 @@ def test_one_successor_is_submitted_with_the_memory_and_gpus_that_the_site_accep
     assert ("--mem=1M" in said) == (bool(variables) and not options)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fails", "options"),
     [
@@ -556,6 +571,7 @@ def test_under_pbs_a_job_tells_itself_of_its_limit_and_submits_itself_again(tmp_
     assert {"GALA_MPI_OUT", "GALA_MPI_ARGS", "GALA_MPI_IDLE"} < set(names.split(","))
 
 
+@pytest.mark.extended
 def test_under_lsf_a_job_that_was_told_ends_with_the_code_that_queues_it_again(tmp_path: Path) -> None:
     """A stand-in for LSF, which queues a job again for ever."""
     environment = stand_ins(tmp_path)
@@ -573,6 +589,7 @@ def test_under_lsf_a_job_that_was_told_ends_with_the_code_that_queues_it_again(t
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("script", ["train.pbs", "train.lsf"])
 def test_each_member_of_an_array_has_a_folder_and_a_seed(script: str, tmp_path: Path) -> None:
     """Open MPI is told of the nodes: it may have been built without knowing the scheduler."""
@@ -608,6 +625,7 @@ def test_under_lsf_a_job_that_submits_itself_again_submits_what_runs(tmp_path: P
     assert (tmp_path / "submitted").read_text() == (ROOT / "jobs" / "train-gpu.lsf").read_text()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("script", ["train-gpu.sbatch", "train-gpu.pbs"])
 @pytest.mark.parametrize("there", [True, False])
 def test_mps_is_started_on_each_node_and_ended_with_the_job(there: bool, script: str, tmp_path: Path) -> None:
@@ -658,6 +676,7 @@ def test_a_launcher_that_passes_no_signal_on_is_refused(tmp_path: Path) -> None:
     assert done.returncode == 2 and "does not forward signals; use mpiexec.hydra" in done.stderr
 
 
+@pytest.mark.extended
 def test_an_interruptible_launcher_gives_long_updates_the_time_they_need(mpi: Mpi, tmp_path: Path) -> None:
     mpi = replace(mpi, prefix=("bash", str(ROOT / "jobs" / "interruptible.sh")))
     run = tmp_path / "run"
@@ -694,6 +713,7 @@ def test_another_signal_ends_a_launcher_that_pays_no_heed(tmp_path: Path) -> Non
             kill(process)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("probe", "nodes", "delivery", "shown"),
     [
@@ -726,6 +746,7 @@ def test_a_library_that_mpi4py_does_not_find_is_told_with_the_command_that_helps
     assert ended.returncode == 2 and f"MPICC={compiler} pip install --force-reinstall" in ended.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("why", ["came further", "preempted"])
 def test_only_starts_in_a_row_that_had_their_time_count_against_a_job(why: str, tmp_path: Path) -> None:
     """No start here takes a step. But between two of them one did, whose node died; or each is preempted at once."""

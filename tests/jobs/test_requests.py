@@ -71,6 +71,7 @@ def test_the_gpus_of_a_task_outlast_the_launch(tmp_path):
     assert "<--gpus-per-task=1>" in told_of_its_limit(tmp_path, "train.sbatch", given)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("job", "asked"), [("9.server", "9.server"), ("9[3].server", "9[].server")])
 def test_pbs_gets_the_requests_of_the_command_line_again(job, asked, tmp_path):
     wrapped = "-J 1-4 -l select=2:ncpus=8:mem=6\n\t4gb -V -lwalltime=1:00:00 -A my lab -v A,\n\tB -q long train.pbs"
@@ -85,6 +86,7 @@ def test_lsf_says_what_a_resubmission_leaves_behind(tmp_path):
     assert "bsub's command line" in told_of_its_limit(tmp_path, "train.lsf", LSF | {"GALA_MPI_AGAIN": "resubmit"})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("line", LINES)
 def test_a_members_line_has_the_quotes_and_comments_of_a_shell(line, tmp_path):
     # Unlike a shell, shlex also begins a comment within a word.

@@ -18,6 +18,7 @@ def through_qsub(value):
     return value.replace("\\", "\\\\").replace("'", "\\").replace('"', "\\")
 
 
+@pytest.mark.extended
 def test_quoted_arguments_survive_resubmissions_under_pbs(tmp_path):
     environment = stand_ins(tmp_path)
     command(environment, "mpirun", f"{PRINTS_ARGUMENTS}\nkill -USR1 $PPID\nexec sleep 60")
@@ -30,6 +31,7 @@ def test_quoted_arguments_survive_resubmissions_under_pbs(tmp_path):
         given = dict(through_qsub(line).split("=", 1) for line in (tmp_path / "sent").read_text().splitlines())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "header",
     ["-N gala-mpi\n#PBS -J 1-4%2  # seeds", "-J1-8:2 -N gala-mpi", "-N gala-mpi -J '1-4'\n#PBS -W max_run_subjobs=2"],
@@ -100,6 +102,7 @@ def run_member(folder, content, member):
     return finish(start(folder, script="array.sbatch", environment=environment, given=given), 60)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("encoding", "end"), [("utf-8-sig", "\n"), ("utf-8", "\r\n"), ("utf-16", "\r\n")])
 def test_a_member_gets_its_line_however_the_file_was_saved(encoding, end, tmp_path):
     content = end.join(["--preset cartpole", "", "--preset 'é 1.toml'"]).encode(encoding)

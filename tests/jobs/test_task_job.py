@@ -2,10 +2,13 @@
 
 import signal
 
+import pytest
 from conftest import finish, forks
 from foam_cases import openfoam_fixture  # noqa: F401
 from tank_fmu import write_fmu, write_task
 from test_jobs import SLURM, begun, start
+
+pytestmark = pytest.mark.extended
 
 
 def test_a_job_on_an_fmu_queues_itself_and_continues(one_mpi, tmp_path):

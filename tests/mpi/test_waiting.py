@@ -42,6 +42,7 @@ def test_a_process_that_is_stuck_ends_with_its_stack(where: str) -> None:
         assert done.returncode == 1 and "[0/1] error: stuck; every thread's stack trace:" in done.stderr
 
 
+@pytest.mark.extended
 def test_a_process_that_was_stopped_for_longer_than_a_limit_goes_on() -> None:
     """As a job that a scheduler suspends."""
     program = PROGRAM.format("import signal; signal.raise_signal(signal.SIGSTOP); time.sleep(1)")
@@ -76,6 +77,7 @@ print("went on")
 LOCK = "ctypes.PyDLL(None).usleep(60_000_000)"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("stuck", ["time.sleep(60)", LOCK], ids=["waits", "holds the lock"])
 @pytest.mark.parametrize(
     ("limits", "where", "said"),

@@ -105,6 +105,7 @@ def test_the_atari_network_of_the_first_layout(first):
     torch.testing.assert_close(torch.column_stack(policy_of(first)(frames)), old.head(body(frames / 255)))
 
 
+@pytest.mark.extended
 def test_training_continues_as_under_its_release(run, one_mpi):
     """That takes the optimiser's state, the learning rate, the simulators and the meaning of actions."""
     before, config = contents(run, "**/*.h5") | contents(run, "*.toml"), saved_config(run)
@@ -146,12 +147,14 @@ def test_a_run_below_its_budget_has_finished_only_at_its_time_limit(more_s, code
     assert (Observer(first).look(10).state == "time limit reached") == (code == 0)
 
 
+@pytest.mark.extended
 def test_a_report_groups_runs_by_a_setting_that_one_of_them_lacks(first, tmp_path):
     assert read_run(first).setting("algorithm") == "a2c"
     done = analyse("report", first, unpack(SECOND, tmp_path), "--by", "algorithm", "--out", tmp_path)
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("script", "table"), [("learning_curves", "learning-curve"), ("consensus", "consensus")])
 def test_the_analysis_scripts_join_the_segments(script, table, first):
     subprocess.run([sys.executable, ROOT / "analysis" / f"{script}.py", first], check=True, timeout=480)

@@ -26,6 +26,7 @@ def run(tmp_path):
     return unpack(FOURTH, tmp_path).with_name("sac")
 
 
+@pytest.mark.extended
 def test_the_policy_and_its_export_act_as_under_the_release(run, tmp_path):
     export.report([str(run), "--policy", "0", "--out", str(tmp_path / "policy.pt2")])
     exported = torch.export.load(tmp_path / "policy.pt2").module()
@@ -45,6 +46,7 @@ def test_every_transition_is_read_as_stored_and_without_a_warning(run, caplog):
                 np.testing.assert_array_equal(loaded[name], file["transitions"][name], err_msg=name)
 
 
+@pytest.mark.extended
 def test_readers_see_all_of_it_and_the_comparison_still_counts(run, tmp_path):
     before = contents(run)
     status = status_of(run)

@@ -44,12 +44,14 @@ def test_a_serial_solver(release, one_mpi, tmp_path):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.extended
 @of_each_protocol
 def test_an_mpi_solver(release, mpi, tmp_path):
     probe = build(release, tmp_path, mpicc(mpi), "-DWITH_MPI", "gala_solver_mpi.c")
     check(mpi.run(1, *TRAIN, *beside(2, probe, "discrete"), cwd=tmp_path), tmp_path)
 
 
+@pytest.mark.extended
 def test_the_instances_of_two_learners_and_one_for_evaluation(one_mpi, tmp_path):
     solver = build(THIRD, tmp_path, mpicc(one_mpi), "-DWITH_MPI", "gala_solver_mpi.c"), "discrete"
     evaluated = "--eval-every=10", "--eval-episodes=1"

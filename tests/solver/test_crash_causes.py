@@ -73,6 +73,7 @@ FORTRAN = "program a\nreal :: x(3)\nx(4 + command_argument_count()) = 1\nprint *
 PYTHON = "def f(n):\n    return g(n - 1) if n else {}['mesh']\ndef g(n):\n    return f(n)\nf(50)\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "source", "build", "said"),
     [

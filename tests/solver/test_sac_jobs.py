@@ -76,6 +76,7 @@ def scalars(path):
         return {row["name"].decode(): row["value"] for row in file["scalars"][:]}
 
 
+@pytest.mark.extended
 def test_the_defaults_swing_up_within_the_first_episodes(one_mpi, tmp_path):
     done = one_mpi.run(
         2,
@@ -104,6 +105,7 @@ def test_the_defaults_swing_up_within_the_first_episodes(one_mpi, tmp_path):
     assert -16.3 < rewards["reward per step"] < 0 and "disk space needed" in done.stdout
 
 
+@pytest.mark.extended
 def test_earlier_data_and_other_kinds_of_environment(one_mpi, tmp_path):
     done = one_mpi.run(1, "-c", REUSING, cwd=tmp_path, env=PATH)
     assert done.returncode == 0, done.stderr
@@ -117,6 +119,7 @@ def test_earlier_data_and_other_kinds_of_environment(one_mpi, tmp_path):
     assert policy.predict(policy.observation_space.sample())[0] in policy.action_space
 
 
+@pytest.mark.extended
 def test_what_was_paid_since_a_checkpoint_is_learned_whatever_interrupts_it(one_mpi, tmp_path):
     done = one_mpi.run(2, "-m", "mpi4py", "-c", RECOVERING, cwd=tmp_path, env=PATH)
     assert done.returncode == 0, done.stderr
@@ -127,6 +130,7 @@ def test_what_was_paid_since_a_checkpoint_is_learned_whatever_interrupts_it(one_
     assert gala_mpi.evaluate(tmp_path / "Follow", "untidy:Follow", greedy=True).mean_return > -0.05
 
 
+@pytest.mark.extended
 def test_a_signal_loses_no_step_and_a_kill_no_stored_one(mpich, once, tmp_path):
     run, given = tmp_path / "run", (*SAC, "--env-command", f"{built_probe(once)} ledger", "--flush-every-s", "0.1")
     job = mpich.start(2, *given, "--total-steps", "1M", "--out", str(run), forked=True)
@@ -145,6 +149,7 @@ def test_a_signal_loses_no_step_and_a_kill_no_stored_one(mpich, once, tmp_path):
     assert_all_ended(run)
 
 
+@pytest.mark.extended
 def test_independent_ranks_keep_the_replay_of_the_rank_that_they_continue(one_mpi, tmp_path):
     given = (*SAC, "--exchange", "none", "--budget", "per-rank", "--learning-starts", "999", "--total-steps")
     for ranks, steps, place in (1, 64, "--out"), (2, 96, "--resume"), (3, 120, "--resume"):
@@ -158,6 +163,7 @@ def test_independent_ranks_keep_the_replay_of_the_rank_that_they_continue(one_mp
     assert [scalars(path)["replay_transitions"] for path in sorted(tmp_path.glob("segment-3/*.h5"))] == [96, 96, 88]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("damage", "sound", "paid"), [("rows", 10, 120), ("spaces", 0, 24_000)])
 def test_damaged_transitions_count_for_the_budget_but_not_as_experience(damage, sound, paid, one_mpi, tmp_path):
     assert one_mpi.run(1, *SAC, "--total-steps", "120", "--out", str(tmp_path)).returncode == 0
@@ -178,6 +184,7 @@ def test_damaged_transitions_count_for_the_budget_but_not_as_experience(damage, 
     assert (found["replay_transitions"], found["replay_ratio"]) == (sound + 40, 0)
 
 
+@pytest.mark.extended
 def test_transitions_that_stay_unwritten_are_told_by_the_exit_code(one_mpi, tmp_path):
     done = one_mpi.run(1, "-c", NO_ROOM, *SAC[3:], "--total-steps", "256", "--out", str(tmp_path))
     assert done.returncode == 5 and "No space left" in done.stderr and stored(tmp_path) < 256, done
@@ -204,6 +211,7 @@ def test_survivors_of_a_killed_rank_go_on_sharing(one_mpi, tmp_path):
         assert found["replay_transitions"] > 1100 and found["missed_transitions"] == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("exchange", ["gossip", "allreduce"])
 def test_beside_an_mpi_solver(exchange, mpi, once, tmp_path):
     options = ("--simulators", "2", "--total-steps", "160", "--exchange", exchange, "--out", str(tmp_path))

@@ -119,6 +119,7 @@ def test_fortran_has_a_column_for_each_agent(tmp_path):
         simulators.reset(0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("compiler", ["g++", "clang++-16"])
 def test_the_library_compiles_as_cxx(tmp_path, compiler):
     if not shutil.which(compiler):

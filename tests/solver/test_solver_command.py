@@ -61,6 +61,7 @@ def test_instances_compute_at_the_same_time(probe, tmp_path):
         assert sum(len(simulators.step(STILL).episodes) for _ in range(6)) == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "settings",
     [{}, {"simulator_groups": 2}, {"workers": 1}, {"wrapper": ("gymnasium.wrappers:RecordEpisodeStatistics",)}],

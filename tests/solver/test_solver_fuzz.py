@@ -91,6 +91,7 @@ def over_a_socket(answers, folder):
     return SolverProcess(["bash", "-c", "\n".join(script), str(folder)], 60, folder)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("version", SOUND)
 @pytest.mark.parametrize(("connect", "cases"), [(Replay, 5000), (over_a_socket, 120)])
 def test_damaged_messages(connect, cases, version, tmp_path):
@@ -119,6 +120,7 @@ def test_damaged_messages(connect, cases, version, tmp_path):
     assert outcomes["refused"] > cases / 2 and outcomes["accepted"] > 0
 
 
+@pytest.mark.extended
 def test_any_log_is_quoted_in_one_short_line(tmp_path):
     rng, path = random.Random(0), log_of(tmp_path)
     for _ in range(200):

@@ -30,6 +30,7 @@ def checkpointed(run):
     return bool(list(run.rglob("*.safetensors")))
 
 
+@pytest.mark.extended
 def test_a_stored_command_runs_only_if_it_is_named_again(one_mpi, once, tmp_path):
     run, command = tmp_path / "run", ("--env-command", f"{built_probe(once)} kill 12")
     options = ("--simulators", "1", "--total-steps", "16", "--max-env-restarts", "1", "--out", str(run))
@@ -53,6 +54,7 @@ def test_each_instance_has_a_communicator_of_its_own(mpi, once, tmp_path):
     assert noted(tmp_path, "closed") == [[0, 0], [1, 1]]
 
 
+@pytest.mark.extended
 def test_a_signal_leaves_a_checkpoint_that_resumes_and_a_nan_is_survived(mpich, once, tmp_path):
     run, probe = tmp_path / "run", built_probe(once, mpich)
     job = mpich.start(2, *TRAIN, "--out", str(run), *beside(2, probe, "fine", "20"), forked=True)
@@ -67,6 +69,7 @@ def test_a_signal_leaves_a_checkpoint_that_resumes_and_a_nan_is_survived(mpich, 
     assert_all_ended(run)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fault", "said"),
     [

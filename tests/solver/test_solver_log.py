@@ -32,6 +32,7 @@ def test_each_log_has_the_lines_of_its_instance_over_all_starts(once, tmp_path, 
     assert capfd.readouterr() == ("", "")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("fault", "settings"), [("crash", {}), ("nan", {}), ("crash", {"workers": 1})])
 def test_an_error_quotes_the_line_before_the_failure(once, tmp_path, fault, settings):
     with pytest.raises(SimulatorError, match=r'00000/solver\.log ends with ".*instance 0, step 2"'):

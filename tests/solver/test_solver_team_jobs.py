@@ -19,6 +19,7 @@ EVALUATED = ("--eval-every", "32", "--eval-episodes", "3", "--eval-greedy")
 LEARNED = 3.6
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "options", [("--total-steps=12k",), ("--algorithm=sac", "--total-steps=3k", "--replay-ratio=0.25")]
 )
@@ -34,6 +35,7 @@ def test_agents_learn_from_a_small_signal_on_a_large_offset(one_mpi, once, tmp_p
     assert found.mean_return > LEARNED and found.info["steps"] == 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("learners", "evaluators", "options"),
     [(2, 1, ()), (1, 1, ("--algorithm=sac",)), (2, 2, ("--exchange=none",)), (2, 1, ("--exchange=allreduce",))],
@@ -59,11 +61,13 @@ def test_an_mpi_solver_is_evaluated_on_an_instance_of_its_own(mpi, once, tmp_pat
     assert 4 in list(read_run(tmp_path / "run").table("evaluation_info")["value"])
 
 
+@pytest.mark.extended
 def test_an_error_quotes_the_log_of_an_mpi_solver(one_mpi, once, tmp_path):
     done = one_mpi.run(1, *TRAIN, *beside(2, built_jets(once, one_mpi), "2", "after"), cwd=tmp_path)
     assert done.returncode != 0 and 'solver.log ends with "rank 0 of instance 0, step 0"' in done.stderr, done.stderr
 
 
+@pytest.mark.extended
 def test_agents_run_alone_each_with_its_own_recurrent_state(mpich, once, tmp_path):
     recurrent = ("--core=gru", "--core-size=4", "--simulators=2", "--learning-rate=0.05")
     done = mpich.run(1, *TRAIN, *SHORT, *recurrent, "--env-command", f"{built_jets(once)} 2", cwd=tmp_path)
@@ -91,6 +95,7 @@ def test_agents_run_alone_each_with_its_own_recurrent_state(mpich, once, tmp_pat
         assert done.returncode == 2 and done.stderr.count("\n") == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("algorithm", ["ppo", "sac", "model-based"])
 def test_an_mpi_solver_needs_no_further_instance_to_evaluate_on_its_own(one_mpi, once, tmp_path, algorithm):
     options = "--algorithm", algorithm, "--eval-simulators", "own"

@@ -167,6 +167,7 @@ def test_the_env_spec_of_a_foreign_dataset_is_compared(tmp_path, caplog):
     assert "g is given only there" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lengths", [(5, 30_000), (30_000, 5), (10,) * 25, (512,) * 20])
 def test_a_large_dataset_fills_the_room_exactly(lengths, tmp_path):
     spaces = logged(tmp_path, map(episode, lengths))

@@ -218,6 +218,7 @@ for flush in range(250):
 """
 
 
+@pytest.mark.extended
 def test_rows_that_are_written_do_not_stay_in_memory(tmp_path: Path) -> None:
     """Each of the two files gets 10 MB. HDF5 would cache 1 MiB of every table, and 8 MiB from its version 2 on."""
     done = subprocess.run([sys.executable, "-c", GROWTH, tmp_path], stdout=subprocess.PIPE, timeout=120, check=True)

@@ -25,6 +25,7 @@ sys.exit(gala_mpi.train(preset="cartpole", out="run", **settings).exit_code)
 """
 
 
+@pytest.mark.extended
 def test_ranks_outlast_a_write_of_many_neighbour_timeouts(one_mpi, tmp_path):
     assert file_timeout_s(TrainConfig()) == 1800
     done = one_mpi.run(2, "-c", FAILOVER, cwd=tmp_path)

@@ -37,6 +37,7 @@ def recorded(folder, steps, env="valves:Valve", simulators=1, **given):
     return load(folder, spaces := Spaces.of(made), ALL)[0], spaces
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("workers", [0, 1])
 def test_rows_are_raw_and_end_with_the_true_observation(workers, tmp_path):
     rows, _ = recorded(tmp_path, 6, workers=workers)

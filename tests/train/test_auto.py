@@ -203,6 +203,7 @@ class Stuck(PendulumEnv):
 """
 
 
+@pytest.mark.extended
 def test_a_dry_run_ends_if_a_step_of_the_trial_hangs(tmp_path):
     (tmp_path / "hangs.py").write_text(HANGS)
     options = ["train", "--env", "hangs:Stuck", "--algorithm", "auto", "--dry-run", "--simulator-timeout-s", "0.5"]

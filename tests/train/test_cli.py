@@ -71,6 +71,7 @@ def test_exit_code_2_on_both_libraries(mpi: Mpi, tmp_path: Path) -> None:
     assert done.stderr.count("a number of ranks that is a power of two, not 3") == 1
 
 
+@pytest.mark.extended
 def test_an_unwritable_folder_is_refused(tmp_path: Path) -> None:
     """Run without the rights that let root write anywhere."""
     closed = tmp_path / "closed"
@@ -88,6 +89,7 @@ def test_an_unwritable_folder_is_refused(tmp_path: Path) -> None:
     assert list(closed.iterdir()) == []
 
 
+@pytest.mark.extended
 def test_paths_below_a_folder_that_may_not_be_entered_are_refused(tmp_path: Path) -> None:
     drop = without_rights()
     locked = tmp_path / "locked"
@@ -111,6 +113,7 @@ def test_paths_below_a_folder_that_may_not_be_entered_are_refused(tmp_path: Path
     assert list((locked / "x").iterdir()) == []
 
 
+@pytest.mark.extended
 def test_help_is_printed_once_and_starts_no_mpi(one_mpi: Mpi) -> None:
     done = one_mpi.run(4, "-m", "gala_mpi", "train", "--help", timeout_s=90)
     assert done.returncode == 0
@@ -179,6 +182,7 @@ sys.exit(cli.train(sys.argv[1:]))
 """
 
 
+@pytest.mark.extended
 def test_an_exception_on_one_rank_alone_ends_the_job_with_its_traceback(mpi: Mpi, tmp_path: Path) -> None:
     """With exchanges: test_faults.py."""
     args = ("--preset", "cartpole", "--total-steps", "100_000_000", "--exchange", "none", "--out", "run")
@@ -239,6 +243,7 @@ def test_a_signal_to_one_rank_ends_all_with_closed_files(
     assert_closed(tmp_path / "run", 3)
 
 
+@pytest.mark.extended
 def test_an_all_reduce_does_not_wait_for_ever(mpi: Mpi, tmp_path: Path) -> None:
     process = start_long_run(mpi, tmp_path / "run", 3, "--exchange", "allreduce", "--neighbour-timeout-s", "3")
     stopped = rank_process(process.pid, 1)
@@ -252,6 +257,7 @@ def test_an_all_reduce_does_not_wait_for_ever(mpi: Mpi, tmp_path: Path) -> None:
     assert "a rank did not arrive within 3 s" in done.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGUSR1])
 def test_a_signal_to_the_launcher_ends_all_with_closed_files(mpi: Mpi, number: signal.Signals, tmp_path: Path) -> None:
     if mpi.name == "openmpi" and number != signal.SIGUSR1:
@@ -279,6 +285,7 @@ sys.exit(cli.train(sys.argv[1:]))
 SLOW = ("-c", SLOW_UPDATES, "--preset", "cartpole", "--record-every", "1")
 
 
+@pytest.mark.extended
 def test_a_signal_to_a_rank_is_known_to_all_within_some_updates(one_mpi: Mpi, tmp_path: Path) -> None:
     """News doubles its readers with each update: log2(8) of them, the one that is under way, and one for the end."""
     run = tmp_path / "run"
@@ -313,6 +320,7 @@ sys.exit(cli.train(sys.argv[1:]))
 """
 
 
+@pytest.mark.extended
 def test_a_rank_that_is_done_speaks_for_the_others_and_hears_signals(one_mpi: Mpi, tmp_path: Path) -> None:
     args = ("--budget", "per-rank", "--total-steps", "51_200", "--progress-every-s", "0.2")
     command = ("-c", DONE_EARLY, "--preset", "cartpole", *args, "--out", str(tmp_path / "run"))
@@ -351,6 +359,7 @@ sys.exit(cli.train(sys.argv[1:]))
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("exchange", ["gossip", "allreduce"])
 def test_a_signal_before_mpi_has_begun_ends_all_before_their_first_update(mpi: Mpi, exchange, tmp_path: Path) -> None:
     """An exception in one rank would leave the others in MPI's start. That rank is also the last to reach its loop."""
@@ -388,6 +397,7 @@ sys.exit(cli.train(sys.argv[1:]))
 FLUSHED = ("--preset", "cartpole", "--flush-every-s", "0.001", "--record-every", "1", "--checkpoint-every-s", "1e6")
 
 
+@pytest.mark.extended
 @pytest.mark.job
 @pytest.mark.parametrize("where", ["in Python", "in C"])
 def test_a_second_signal_ends_a_run_at_once_with_files_that_can_be_read(where: str, tmp_path: Path) -> None:
@@ -447,6 +457,7 @@ def test_signals_to_a_child_of_fork_are_its_own() -> None:
     assert (done.returncode, done.stdout) == (0, f"{-signal.SIGTERM}\n{-signal.SIGTERM}\nNone\n"), done.stderr
 
 
+@pytest.mark.extended
 def test_a_second_signal_to_one_rank_ends_the_job(mpi: Mpi, tmp_path: Path) -> None:
     process = mpi.start(
         2, "-c", STUCK, "in C", *FLUSHED, "--exchange", "none", "--out", str(tmp_path / "run"), forked=True

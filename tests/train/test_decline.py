@@ -62,6 +62,7 @@ def play(returns, ranks, simulators):
             watch.on_update(state)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("noise", FLAT)
 def test_flat_returns_get_no_warning(noise, caplog):
     random = np.random.default_rng(0)
@@ -83,6 +84,7 @@ def test_a_dip_above_the_start_gets_none(caplog):
     assert not caplog.records
 
 
+@pytest.mark.extended
 def test_a_job_warns_once_and_before_its_end(one_mpi, tmp_path):
     done = one_mpi.run(2, "-c", PROGRAM, cwd=tmp_path)
     assert done.returncode == 0, done.stderr

@@ -63,6 +63,7 @@ def runs_of_3(once: Once, mpi: Mpi) -> Path:
     return once(f"twice-{mpi.name}", lambda folder: make_runs(mpi, 3, runs, folder))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("args", [(), ("--precision", "bfloat16")], ids=["float32", "bfloat16"])
 def test_a_run_of_one_rank_is_the_same_to_the_bit_each_time(
     one_mpi: Mpi, args: tuple[str, ...], tmp_path: Path
@@ -71,14 +72,17 @@ def test_a_run_of_one_rank_is_the_same_to_the_bit_each_time(
     check_same(tmp_path, "alone", 1)
 
 
+@pytest.mark.extended
 def test_a_run_in_step_is_the_same_to_the_bit_each_time(mpi: Mpi, once: Once) -> None:
     check_same(runs_of_3(once, mpi), "in step", 3)
 
 
+@pytest.mark.extended
 def test_a_run_without_exchange_is_the_same_to_the_bit_each_time(one_mpi: Mpi, once: Once) -> None:
     check_same(runs_of_3(once, one_mpi), "without exchange", 3)
 
 
+@pytest.mark.extended
 def test_noise_is_the_same_each_time_and_leaves_ranks_in_step_together(one_mpi: Mpi, once: Once) -> None:
     folder = runs_of_3(once, one_mpi)
     check_same(folder, "noise", 3)
@@ -94,6 +98,7 @@ def test_noise_is_the_same_each_time_and_leaves_ranks_in_step_together(one_mpi: 
     assert np.linalg.norm(first - parameters("in step")[0]) > 1e-2
 
 
+@pytest.mark.extended
 def test_gradients_are_sketched_before_they_are_averaged_and_only_if_asked(one_mpi: Mpi, once: Once) -> None:
     def sketches(name: str, rank: int) -> np.ndarray:
         with h5py.File(rank_file(runs_of_3(once, one_mpi) / "first" / f"{name} 5", rank)) as file:
@@ -105,6 +110,7 @@ def test_gradients_are_sketched_before_they_are_averaged_and_only_if_asked(one_m
     assert not len(sketches("in step", 0))
 
 
+@pytest.mark.extended
 def test_ranks_that_share_nothing_but_the_budget_differ_in_their_ends_alone(one_mpi: Mpi, once: Once) -> None:
     rows = []
     for launch in ("first", "again"):
@@ -118,6 +124,7 @@ def test_ranks_that_share_nothing_but_the_budget_differ_in_their_ends_alone(one_
             np.testing.assert_array_equal(first[name][:count], again[name][:count], err_msg=name)
 
 
+@pytest.mark.extended
 def test_gossip_begins_with_the_same_parameters_on_all_ranks_and_streams_of_their_own(one_mpi: Mpi, once: Once) -> None:
     firsts = []
     for launch in ("first", "again"):

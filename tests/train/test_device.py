@@ -83,6 +83,7 @@ def test_auto_takes_the_cpu_for_small_dense_networks(name):
     assert device_for(config, draw_networks(config, simulators)) == CASES[name][-1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", CASES)
 def test_the_rounding_of_tf32_passes(name, monkeypatch, caplog):
     def rounding():
@@ -92,6 +93,7 @@ def test_the_rounding_of_tf32_passes(name, monkeypatch, caplog):
     assert fault_with(rounding, name, monkeypatch) is None and not caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "operation", "change", "said"),
     [
@@ -110,6 +112,7 @@ def test_an_optimiser_that_does_nothing_is_found(monkeypatch):
     assert "change of the parameters" in fault_with(lambda: mock.patch.object(Optimiser, "step"), "small", monkeypatch)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["atari", "wide"])
 def test_the_trial_takes_the_paths_of_a_gpu(name):
     """The stand-in checks the rules of CUDA graphs, and computes zeros."""
@@ -117,6 +120,7 @@ def test_the_trial_takes_the_paths_of_a_gpu(name):
         assert "100%" in trial.update_fault(*case(name), DEVICE) and gpu.graphs
 
 
+@pytest.mark.extended
 def test_auto_falls_back_and_cuda_exits_with_the_cause(one_mpi, tmp_path):
     done = one_mpi.run(2, "-c", PROGRAM, cwd=tmp_path)
     assert done.returncode == 2 and done.stdout.count("device: cpu") == 2, done.stderr

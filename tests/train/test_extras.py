@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import h5py
+import pytest
 from conftest import Mpi
 from several import train_all
 
@@ -14,6 +15,7 @@ SHORT = ("--preset", "cartpole", "--simulators", "4", "--total-steps", "600", "-
 SHORT += ("--budget", "per-rank")
 
 
+@pytest.mark.extended
 def test_box2d_mujoco_and_minatar_are_trained(one_mpi: Mpi, tmp_path: Path) -> None:
     runs = {
         "box2d": (*SHORT, "--env", "LunarLander-v3", "--env-kwargs", "gravity=-5"),

@@ -129,6 +129,7 @@ def check_that_all_end_with_checkpoints(mpi: Mpi, fault: str, said: str, run: Pa
     assert events(run, 2)[-1] == (b"ended", b"exit code 1")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("exchange", ["gossip", "allreduce"])
 def test_a_simulator_that_raises_ends_all_ranks_with_checkpoints(mpi: Mpi, exchange: str, tmp_path: Path) -> None:
     run = tmp_path / "run"
@@ -138,6 +139,7 @@ def test_a_simulator_that_raises_ends_all_ranks_with_checkpoints(mpi: Mpi, excha
     assert again.returncode == 0, again.stderr
 
 
+@pytest.mark.extended
 def test_a_gpu_that_fails_ends_all_ranks_with_checkpoints(one_mpi: Mpi, tmp_path: Path) -> None:
     """The parameters of that rank are gone, so it can send no last ones."""
     check_that_all_end_with_checkpoints(one_mpi, "gpu", "a GPU's error", tmp_path / "run")
@@ -165,6 +167,7 @@ def check_what_breaks_the_last_rank(mpi: Mpi, size: int, fault: str, run: Path) 
     assert_closed(run, size, failed={size - 1})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", SAID)
 def test_what_breaks_one_rank_is_named_and_ends_the_run(mpi: Mpi, fault: str, tmp_path: Path) -> None:
     check_what_breaks_the_last_rank(mpi, 2, fault, tmp_path / "run")
@@ -184,6 +187,7 @@ def test_a_simulator_that_hangs_ends_its_rank_with_its_stack(one_mpi: Mpi, tmp_p
     updates(tmp_path / "run", 0)
 
 
+@pytest.mark.extended
 def test_a_simulator_that_hangs_does_not_hold_others_up(mpi: Mpi, tmp_path: Path) -> None:
     """It counts as lost, and the others finish the budget."""
     args = ("--total-steps", "60_000", "--neighbour-timeout-s", "2", "--simulator-timeout-s", "500")
@@ -192,6 +196,7 @@ def test_a_simulator_that_hangs_does_not_hold_others_up(mpi: Mpi, tmp_path: Path
     assert "lost: rank 2" in done.stdout and status_of(tmp_path / "run").code == 3
 
 
+@pytest.mark.extended
 def test_a_clock_that_is_set_back_changes_nothing(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     done = run_faulty(one_mpi, "clock", 2, run, *LONG, "--time-limit-s", "8")
@@ -351,6 +356,7 @@ except OSError as error:
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit", [0, 512, 2048, 4096, 6000, 9000])
 def test_a_file_that_cannot_be_begun_is_refused_and_leaves_nothing(limit: int, tmp_path: Path) -> None:
     """As on a disk that is full from the start."""
@@ -490,6 +496,7 @@ sys.exit(cli.train(sys.argv[1:]))
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fails_in", [9, 10])
 def test_under_all_reduce_an_error_after_the_last_gradient_of_an_update_ends_all_in_order(
     one_mpi: Mpi, fails_in: int, tmp_path: Path

@@ -27,7 +27,7 @@ from gala_mpi.storage.run_folder import saved_config
 from gala_mpi.storage.transitions import examine, transition_files
 from gala_mpi.train.settings.inheritance import check_meaning
 
-pytestmark = pytest.mark.job
+pytestmark = [pytest.mark.job, pytest.mark.extended]
 PATH = f"import sys; sys.path.insert(0, {str(Path(hidden_speed.__file__).parent)!r})\n"
 ENV = ["--env", "hidden_speed:Cart"]
 CART = [*ENV, "--simulators", "2", "--total-steps", "300", "--budget", "per-rank", "--hidden", "16"]

@@ -22,7 +22,7 @@ from gala_mpi.storage.transitions import examine, transition_files
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.inheritance import check_meaning
 
-pytestmark = pytest.mark.job
+pytestmark = [pytest.mark.job, pytest.mark.extended]
 CART = [*ENV, "--simulators", "2", "--hidden", "16", "--max-action-change", "3", "--initial-action", "30"]
 PPO = ["--total-steps", "200", "--learning-rate", "0.02", "--record-transitions"]
 OFF_POLICY = ["--total-steps", "160", "--replay-ratio", "0.2"]

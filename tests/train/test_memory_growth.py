@@ -44,6 +44,7 @@ def test_a_leak_is_found_in_good_time(megabytes, at_most):
     assert 500 <= first_warning(megabytes) <= at_most
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "megabytes",
     [

@@ -47,6 +47,7 @@ def alone(once):
     return once("own-alone", lambda folder: train_all(either(), 1, runs, folder, first=PATH))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ALONE)
 def test_training_is_the_same_to_the_last_bit(alone, name):
     def outcome(run):
@@ -63,6 +64,7 @@ def test_training_is_the_same_to_the_last_bit(alone, name):
     assert [now.count(letter) - before.count(letter) for letter in "mrs"] == [0, 7, 6 * LENGTH]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ALONE)
 def test_the_returns_are_those_of_eval_and_choose_the_best_checkpoint(alone, name):
     run = alone / f"{name}-own"
@@ -87,6 +89,7 @@ def together(once):
     return once("own-together", lambda folder: train_all(either(), 3, runs, folder, first=PATH))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["ppo", "sac"])
 def test_ranks_pool_all_conditions_on_their_own_simulators(together, name):
     run = together / name
@@ -101,14 +104,17 @@ def test_ranks_pool_all_conditions_on_their_own_simulators(together, name):
     assert [len(table(run, "episodes", rank)) for rank in range(3)] == [64 // LENGTH] * 3
 
 
+@pytest.mark.extended
 def test_ranks_that_share_nothing_each_evaluate_their_policy(together):
     assert [table(together / "none", "evaluations", rank)["episodes"].tolist() for rank in range(3)] == [[3]] * 3
 
 
+@pytest.mark.extended
 def test_the_first_evaluation_reaches_the_threshold(together):
     assert table(together / "stops", "evaluations")["episodes"].tolist() == [3]
 
 
+@pytest.mark.extended
 def test_a_resume_goes_on_evaluating(one_mpi, tmp_path):
     options = f"{PLANT} {OWN} {PPO} --eval-episodes 1 --total-steps 48 --out run".split()
     program = f"""{PATH}
@@ -126,6 +132,7 @@ for budget, expected in ((144, [96, 144]), (144, []), (200, [208])):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.extended
 def test_the_next_rank_records_when_the_first_is_lost(one_mpi, tmp_path):
     options = f"{PLANT} {OWN} {PPO} --eval-episodes 3 --total-steps 192 --budget per-rank"
     options += " --env-kwargs stalls=0 --neighbour-timeout-s 8"

@@ -31,6 +31,7 @@ def test_on_one_rank(one_mpi, tmp_path, checks):
     passes(one_mpi, 1, tmp_path, PROGRAM, *checks.split())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "check", ["evaluation_holds_nobody_up", "long_steps", "signal_within_a_step", "signal_after_an_overwritten_message"]
 )
@@ -38,15 +39,18 @@ def test_on_two_ranks(one_mpi, tmp_path, check):
     assert "counts as lost" not in passes(one_mpi, 2, tmp_path, PROGRAM, check).stderr
 
 
+@pytest.mark.extended
 def test_the_heartbeat_thread_writes_with_a_deadline(one_mpi, tmp_path):
     done = one_mpi.run(1, PROGRAM, "file_system_hangs_in_a_callback", cwd=tmp_path)
     assert done.returncode == 1 and "the heartbeat thread: the file system" in done.stderr
 
 
+@pytest.mark.extended
 def test_two_halves_of_a_job_train_at_once(mpi, tmp_path):
     passes(mpi, 4, tmp_path, PROGRAM, "halves")
 
 
+@pytest.mark.extended
 def test_the_search_with_optuna(one_mpi, tmp_path):
     args = ("--ranks-per-trial", "2", "--trials", "3", "--total-steps", "1000")
     done = passes(one_mpi, 4, tmp_path, str(ROOT / "examples" / "optuna_search.py"), *args)

@@ -34,6 +34,7 @@ def test_rows_are_of_the_first_and_last_update_and_come_by_count_and_by_time(one
         assert file.attrs["reward_threshold"] == 475
 
 
+@pytest.mark.extended
 def test_an_error_of_a_simulator_leaves_a_checkpoint_of_the_last_whole_update(one_mpi, tmp_path):
     (tmp_path / "crashing.py").write_text(CRASHING)
     done = one_mpi.run(1, *TRAIN, *SMALL, *CRASHES_ONCE, "--out", "broken", cwd=tmp_path)
@@ -67,6 +68,7 @@ class Slow(gymnasium.Wrapper):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("exchange", ["gossip", "allreduce"])
 def test_a_rollout_of_hours_is_no_hang_and_ends_at_a_signal(one_mpi, tmp_path, exchange):
     (tmp_path / "slow.py").write_text(SLOW)

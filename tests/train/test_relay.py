@@ -75,6 +75,7 @@ def test_each_host_has_its_own_team(cluster, mpi):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.extended
 def test_a_rank_steps_on_the_gradients_of_another_but_not_on_a_bad_one(one_mpi, tmp_path):
     args = ("--env", "Pendulum-v1", "--total-steps", "3k", "--budget", "per-rank", "--record-every", "1")
     first = {"spoilt": args}

@@ -127,6 +127,7 @@ REMEMBERING = ("--core", "gru", "--core-size", "8", "--normalise-observations", 
 GROUPS = ("--simulator-groups", "2")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "more",
     [
@@ -163,6 +164,7 @@ def test_all_reduce_goes_on_to_the_bit(mpi: Mpi, tmp_path: Path) -> None:
     assert_goes_on_to_the_bit(mpi, 2, args, 20, 21, 50, tmp_path)
 
 
+@pytest.mark.extended
 def test_ranks_that_average_the_gradients_of_ppo_stay_one(one_mpi: Mpi, tmp_path: Path) -> None:
     """Their epochs end together, whoever's policy has moved far enough; statistics are those of all."""
     args = (*CARTPOLE[3:], "--exchange", "allreduce", *PPO, *REMEMBERING, "--total-steps", "12_800")
@@ -179,6 +181,7 @@ def test_ranks_that_average_the_gradients_of_ppo_stay_one(one_mpi: Mpi, tmp_path
     assert one.facts.update < steps < 6 * one.facts.update
 
 
+@pytest.mark.extended
 def test_a_signal_and_a_resume_lose_nothing(mpi: Mpi, tmp_path: Path) -> None:
     """Steps, updates, sums and times go on where they ended, on every rank."""
     run = tmp_path / "run"
@@ -231,6 +234,7 @@ def test_a_signal_after_the_last_update_stops_nothing(one_mpi: Mpi, tmp_path: Pa
     assert status_of(run).state == "finished"
 
 
+@pytest.mark.extended
 def test_another_number_of_ranks_goes_on(mpi: Mpi, run: Path) -> None:
     totals = []
     for size, before in ((4, 2), (3, 4), (1, 3)):
@@ -308,6 +312,7 @@ sys.exit(cli.train(sys.argv[1:]))
 """
 
 
+@pytest.mark.extended
 def test_killed_ranks_lose_no_more_than_an_interval(mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     args = (
@@ -355,6 +360,7 @@ def test_killed_ranks_lose_no_more_than_an_interval(mpi: Mpi, tmp_path: Path) ->
     assert (np.diff(data["agent_steps"]) >= 0).all()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("one", "other"), [("cut off", "a byte changed"), ("another run's", "a link"), ("of another rank", "no floats")]
 )
@@ -395,6 +401,7 @@ def _break_newest(run: Path, rank: int, how: str, tmp_path: Path) -> tuple[str, 
     return last.name, before.name, read(before, 10**8).facts.update
 
 
+@pytest.mark.extended
 def test_a_best_one_that_is_newer_than_what_is_left_is_taken(one_mpi: Mpi, run: Path) -> None:
     folder = CheckpointFolder(run, 1)
     last, before = folder.newest_first()[:2]
@@ -406,6 +413,7 @@ def test_a_best_one_that_is_newer_than_what_is_left_is_taken(one_mpi: Mpi, run: 
     assert newest(run, 1).facts.update == expected > read(before, 10**8).facts.update
 
 
+@pytest.mark.extended
 def test_a_run_that_still_goes_on_is_refused(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     process = start_long_run(one_mpi, run, 2)
@@ -437,6 +445,7 @@ def test_the_lease_is_renewed_while_compiled_code_holds_the_gil(tmp_path):
         holder.let_go()
 
 
+@pytest.mark.extended
 def test_of_two_starts_at_once_one_is_refused(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The other may have its lease, or its configuration, only."""
     before = saved_config(run)
@@ -484,6 +493,7 @@ def test_of_two_starts_at_once_one_is_refused(run: Path, monkeypatch: pytest.Mon
     assert (run / "config.5.toml").read_text() == ""
 
 
+@pytest.mark.extended
 def test_who_was_taken_for_dead_ends(one_mpi: Mpi, tmp_path: Path) -> None:
     """A job that was suspended, for so long that another went on with its run, leaves it to that one."""
     run = tmp_path / "run"
@@ -501,6 +511,7 @@ def test_who_was_taken_for_dead_ends(one_mpi: Mpi, tmp_path: Path) -> None:
     assert held.pop("steps") > 0 and held == expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("with_lease", [False, True])
 def test_a_start_that_was_killed_at_once_can_be_gone_on_with(
     one_mpi: Mpi, with_lease: bool, run: Path, tmp_path: Path
@@ -519,6 +530,7 @@ def test_a_start_that_was_killed_at_once_can_be_gone_on_with(
     assert read_run(started).table("updates")["update"].max() == 20
 
 
+@pytest.mark.extended
 def test_a_time_limit_is_of_one_start_and_what_is_left_is_told(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     done = one_mpi.run(1, *CARTPOLE, "--total-steps", "100_000", "--time-limit-s", "0.1", "--out", str(run))
@@ -547,6 +559,7 @@ def test_a_run_of_which_no_checkpoint_can_be_used_is_refused_and_stays_as_it_is(
     assert {path: path.read_bytes() for path in run.rglob("*") if path.is_file()} == before
 
 
+@pytest.mark.extended
 def test_a_rank_that_left_none_takes_another_ranks(one_mpi: Mpi, run: Path) -> None:
     rows = len(read_run(run).table("updates"))
     taken = sum(newest(run, rank).facts.agent_steps for rank in range(2))
@@ -567,6 +580,7 @@ def let_rank_0_end_a_quarter_of_an_hour_later(run):
         path.write_bytes(encode(checkpoint.tensors, facts))
 
 
+@pytest.mark.extended
 def test_a_rank_that_has_finished_long_before_the_others_keeps_its_own(one_mpi, run):
     updates = [newest(run, rank).facts.update for rank in range(2)]
     let_rank_0_end_a_quarter_of_an_hour_later(run)
@@ -574,6 +588,7 @@ def test_a_rank_that_has_finished_long_before_the_others_keeps_its_own(one_mpi, 
     assert read_run(run).segments[1].resumed["updates"] == updates
 
 
+@pytest.mark.extended
 def test_a_rank_that_was_lost_long_before_the_others_takes_another_ranks(one_mpi: Mpi, run: Path) -> None:
     """Its own policy would be far from theirs."""
     rows = len(read_run(run).table("updates"))
@@ -586,6 +601,7 @@ def test_a_rank_that_was_lost_long_before_the_others_takes_another_ranks(one_mpi
     assert len(read_run(run).table("updates")) > rows
 
 
+@pytest.mark.extended
 def test_budgets_per_rank_divide_what_a_shared_one_has_left(one_mpi, run):
     for rank, steps in enumerate((6080, 320)):
         last = newest(run, rank)
@@ -633,6 +649,7 @@ def test_a_segment_is_numbered_after_checkpoints_too(run: Path) -> None:
         _reopen(dataclasses.replace(config, run=dataclasses.replace(config.run, resume=run)))
 
 
+@pytest.mark.extended
 def test_a_run_whose_folder_another_has_now_ends_and_leaves_it_alone(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     process = start_long_run(one_mpi, run, 2)
@@ -646,6 +663,7 @@ def test_a_run_whose_folder_another_has_now_ends_and_leaves_it_alone(one_mpi: Mp
     assert {path: path.read_bytes() for path in run.rglob("*") if path.is_file()} == before
 
 
+@pytest.mark.extended
 def test_an_environment_of_a_module_is_imported_if_the_command_line_says_so(one_mpi: Mpi, tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(
         "import gymnasium\n"
@@ -667,6 +685,7 @@ def test_an_environment_of_a_module_is_imported_if_the_command_line_says_so(one_
     assert done.returncode == 1 and "ValueError: invalid literal" in done.stderr and "broken.py" in done.stderr
 
 
+@pytest.mark.extended
 def test_a_run_that_was_killed_before_its_first_checkpoint_begins_anew(one_mpi: Mpi, run: Path) -> None:
     shutil.rmtree(run / "checkpoints")
     lease.write_lease(run, run_folder.run_id_of(run), 0)
@@ -677,6 +696,7 @@ def test_a_run_that_was_killed_before_its_first_checkpoint_begins_anew(one_mpi: 
     assert (table["segment"] == 1).all() and table["agent_steps"].max() < 6_400
 
 
+@pytest.mark.extended
 def test_a_run_that_ended_in_order_and_lost_its_checkpoints_is_refused(mpi: Mpi, run: Path) -> None:
     shutil.rmtree(run / "checkpoints")
     before = {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
@@ -686,6 +706,7 @@ def test_a_run_that_ended_in_order_and_lost_its_checkpoints_is_refused(mpi: Mpi,
         assert {path: path.read_bytes() for path in run.rglob("*") if path.is_file()} == before
 
 
+@pytest.mark.extended
 def test_a_run_that_could_write_no_checkpoint_is_gone_on_with(one_mpi: Mpi, tmp_path: Path) -> None:
     """As where a disk is full: it has not ended in order."""
     run = tmp_path / "run"
@@ -701,6 +722,7 @@ def test_a_run_that_could_write_no_checkpoint_is_gone_on_with(one_mpi: Mpi, tmp_
     assert "holds no checkpoint: the run starts from scratch" in resume(one_mpi, run, 2)
 
 
+@pytest.mark.extended
 def test_what_has_changed_is_told_and_what_must_not_is_refused(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     one_mpi.run(1, *CARTPOLE, "--total-steps", "640", "--out", str(run))
@@ -724,6 +746,7 @@ def test_what_has_changed_is_told_and_what_must_not_is_refused(one_mpi: Mpi, tmp
     assert sorted(path.name for path in run.glob("config*.toml")) == ["config.1.toml", "config.2.toml", "config.toml"]
 
 
+@pytest.mark.extended
 def test_returns_of_another_task_count_no_more(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     # Episodes last 8 to 16 steps, so whatever is learned, enough of them end for a best checkpoint and none is overdue.
@@ -737,6 +760,7 @@ def test_returns_of_another_task_count_no_more(one_mpi: Mpi, tmp_path: Path) -> 
     assert max(episode_return for _, episode_return in newest(run, 0).facts.recent) <= 5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [1, 2])
 def test_a_folder_that_holds_no_run_is_refused(one_mpi: Mpi, size: int, tmp_path: Path) -> None:
     for name, text in (("absent", None), ("empty", ""), ("half", '{"run_id": "../../etc"}'), ("list", "[" * 50_000)):
@@ -779,6 +803,7 @@ def test_a_strangers_folder_runs_no_code_and_writes_nowhere_else(
     assert {path for path in tmp_path.rglob("*")} == before
 
 
+@pytest.mark.extended
 def test_an_edge_list_is_found_from_elsewhere(one_mpi: Mpi, tmp_path: Path) -> None:
     (tmp_path / "edges.txt").write_text("0 1 0.25\n1 0 0.25\n")
     args = (*CARTPOLE, "--total-steps", "1280", "--topology", "edges.txt", "--out", "run")
@@ -787,6 +812,7 @@ def test_an_edge_list_is_found_from_elsewhere(one_mpi: Mpi, tmp_path: Path) -> N
     resume(one_mpi, tmp_path / "run", 2, "--total-steps", "1920")
 
 
+@pytest.mark.extended
 def test_a_resize_that_is_killed_between_two_ranks_first_checkpoints_loses_no_steps(one_mpi: Mpi, run: Path) -> None:
     total = sum(newest(run, rank).facts.agent_steps for rank in range(2))
     resume(one_mpi, run, 4, "--total-steps", "100")
@@ -803,6 +829,7 @@ def test_a_resize_that_is_killed_between_two_ranks_first_checkpoints_loses_no_st
     assert len(steps) == 1 and total - 8 < 4 * steps.pop() <= total
 
 
+@pytest.mark.extended
 def test_a_configuration_that_could_not_be_written_leaves_the_run_as_it_is(one_mpi: Mpi, tmp_path: Path) -> None:
     """The lease of the run cannot be read, then can."""
     run = tmp_path / "run"

@@ -248,6 +248,7 @@ Gossip.step = slow
 """
 
 
+@pytest.mark.extended
 def test_slow_mixes_leave_one_per_rollout(one_mpi, tmp_path):
     args = ("--preset", "ppo", "--batch-steps", "512", "--total-steps", "4096", "--budget", "per-rank")
     train_all(one_mpi, 2, {"run": (*args, "--record-every", "1")}, tmp_path, first=SLOW_MIXES)
@@ -268,6 +269,7 @@ def test_eight_ranks_learn_from_the_budget_of_two(one_mpi, tmp_path):
     assert last["wait_s"] == 0 and last["messages_sent"] > 32 * last["update"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", ["", "--no-warmup-from-zero --initial-value-gain 0.01"], ids=["default", "flat"])
 def test_the_critic_does_not_diverge_in_the_first_updates_on_space_invaders(one_mpi, tmp_path, options):
     """Rewards are clipped to 1, and rare. With neither remedy the mean loss is in the hundreds or above."""
@@ -288,6 +290,7 @@ def test_the_default_learns_short_truncated_episodes_from_a_small_budget(one_mpi
     assert np.mean([table(tmp_path / "run", "episodes", rank)["episode_return"][-30:] for rank in range(3)]) > -9
 
 
+@pytest.mark.extended
 def test_a_resume_is_exact_on_one_rank_and_derives_anew_on_more(one_mpi, tmp_path):
     args = ("--preset", "ppo", "--total-simulators", "2", "--batch-steps", "128", "--learning-rate-decay", "none")
     runs = {"whole": (*args, "--total-steps", "512"), "parts": (*args, "--total-steps", "256")}

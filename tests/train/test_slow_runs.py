@@ -13,6 +13,7 @@ from gala_mpi.train.records.pace import Pace
 PROGRAM = str(Path(__file__).with_name("programs") / "chains.py")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("size", "checks"),
     [

@@ -51,6 +51,7 @@ def test_what_cannot_be_shared_is_refused(env: str, shared: int, allowed: str) -
         check(TrainConfig(environment=EnvironmentConfig(env=env, ranks_per_simulator=shared)), 6)
 
 
+@pytest.mark.extended
 def test_all_ranks_of_a_solver_make_the_same_calls(mpi: Mpi, tmp_path: Path) -> None:
     """The environment itself compares what they are given. The run goes on with other groups."""
     run, closed = tmp_path / "run", tmp_path / "closed"
@@ -81,6 +82,7 @@ def test_an_error_on_one_rank_of_a_solver_ends_all_in_order(mpi: Mpi, tmp_path: 
     assert_closed(run, 2, failed=[1])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("task", ["constructor:fail", "reset:exit"])
 def test_a_solver_that_cannot_begin_on_one_rank_is_refused(mpi: Mpi, task: str, tmp_path: Path) -> None:
     done = mpi.run(4, *TRAIN, *TWO, *LONG, "--out", str(tmp_path / "run"), env=doing(task))
@@ -90,6 +92,7 @@ def test_a_solver_that_cannot_begin_on_one_rank_is_refused(mpi: Mpi, task: str, 
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.extended
 def test_a_signal_to_all_ranks_ends_them_with_closed_files(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     process = start(one_mpi, run)
@@ -103,6 +106,7 @@ def test_a_signal_to_all_ranks_ends_them_with_closed_files(one_mpi: Mpi, tmp_pat
     assert_closed(run, 2)
 
 
+@pytest.mark.extended
 def test_a_signal_to_a_rank_that_does_not_learn_ends_all_with_closed_files(one_mpi, tmp_path):
     process = start(one_mpi, tmp_path / "run")
     os.kill(rank_process(process.pid, 1), signal.SIGTERM)
@@ -111,6 +115,7 @@ def test_a_signal_to_a_rank_that_does_not_learn_ends_all_with_closed_files(one_m
     assert_closed(tmp_path / "run", 2)
 
 
+@pytest.mark.extended
 def test_such_a_signal_during_start_up_lets_no_rank_take_a_step(one_mpi, tmp_path):
     options = (*TRAIN[3:], *TWO, *LONG, "--out", str(tmp_path / "run"))
     done = finish(one_mpi.start(4, "-c", SIGNALLED_EARLY, *options, env=doing(), forked=True), 120)
@@ -118,6 +123,7 @@ def test_such_a_signal_during_start_up_lets_no_rank_take_a_step(one_mpi, tmp_pat
     assert status_of(tmp_path / "run").steps == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rank", [2, 3])
 def test_a_killed_rank_takes_its_solver_with_it_and_no_other(one_mpi: Mpi, rank: int, tmp_path: Path) -> None:
     """The others train on, then end all that is left of the job. A launcher may give the code of the killed rank."""

@@ -62,6 +62,7 @@ def steps_by_each_command(run):
     return {status_of(run).steps, observer.Observer(run).look(math.inf).steps, int(line.split()[1])}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("exchange", ["gossip", "allreduce"])
 def test_all_figures_agree_over_two_kills_and_another_number_of_ranks(exchange, mpich, tmp_path):
     run = tmp_path / "run"
@@ -102,6 +103,7 @@ def test_all_figures_agree_over_two_kills_and_another_number_of_ranks(exchange, 
     assert eyes.look(math.inf).steps == 200
 
 
+@pytest.mark.extended
 def test_a_full_disk_is_named_at_the_end_and_at_the_resume(mpich, tmp_path):
     run = tmp_path / "run"
     done = mpich.run(2, "-c", PROGRAM, "full", "25", *SETTINGS, "--out", str(run))
@@ -143,6 +145,7 @@ assert learned(resume="run", replay_from=["other"])[0] > first[0]
 """
 
 
+@pytest.mark.extended
 def test_a_resume_leaves_a_finished_policy_alone_unless_it_has_new_data(one_mpi, tmp_path):
     done = one_mpi.run(1, "-c", FINISHED, cwd=tmp_path)
     assert done.returncode == 0, done.stderr

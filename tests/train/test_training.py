@@ -103,6 +103,7 @@ def test_gossip_runs_to_the_end_of_the_shared_budget(mpi: Mpi, size: int, once: 
         assert len(rows(run, rank, "memory")) >= 2
 
 
+@pytest.mark.extended
 def test_all_ranks_share_the_runs_attributes(one_mpi: Mpi, once: Once) -> None:
     run = gossip_run(once, one_mpi, 3) / "run"
     for name in ("run_id", "t0", "started", "config", "size", "env_id", "mpi_library"):
@@ -118,6 +119,7 @@ def test_all_ranks_share_the_runs_attributes(one_mpi: Mpi, once: Once) -> None:
     assert (run / "config.toml").exists()
 
 
+@pytest.mark.extended
 def test_each_rank_notes_the_precision_that_the_first_has_told_of(one_mpi: Mpi, tmp_path: Path) -> None:
     done = one_mpi.run(2, *COMMAND, "--precision", "auto", "--total-steps", "640", "--out", str(tmp_path / "run"))
     assert done.returncode == 0, done.stderr
@@ -139,6 +141,7 @@ def test_all_reduce_keeps_every_rank_on_the_same_parameters(mpi: Mpi, once: Once
         np.testing.assert_array_equal(sketches[0][update], sketches[1][update])
 
 
+@pytest.mark.extended
 def test_independent_agents_send_nothing_and_drift_apart(one_mpi: Mpi, once: Once) -> None:
     run = short_runs(once, one_mpi, 2) / "independent"
     tables = [rows(run, rank, "updates") for rank in range(2)]
@@ -146,6 +149,7 @@ def test_independent_agents_send_nothing_and_drift_apart(one_mpi: Mpi, once: Onc
     assert tables[0]["grad_norm"][0] != tables[1]["grad_norm"][0]
 
 
+@pytest.mark.extended
 def test_tensorboard_reads_the_curves_of_a_run(one_mpi: Mpi, once: Once) -> None:
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -161,6 +165,7 @@ def test_tensorboard_reads_the_curves_of_a_run(one_mpi: Mpi, once: Once) -> None
     assert steps == sorted(steps) and 0 < steps[-1] <= sum(rows(run, r, "updates")["agent_steps"][-1] for r in range(2))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("topology", ["complete", "hypercube"])
 def test_other_topologies_mix_all_in_neighbours(one_mpi: Mpi, topology: str, once: Once) -> None:
     run = short_runs(once, one_mpi, 4) / topology
@@ -174,6 +179,7 @@ def test_other_topologies_mix_all_in_neighbours(one_mpi: Mpi, topology: str, onc
         assert mixed.sum() > 0 and set(mixed) <= set(range(degree + 1))
 
 
+@pytest.mark.extended
 def test_auto_chooses_a_topology_says_and_records_it_and_chooses_anew_for_another_number_of_ranks(
     one_mpi: Mpi, tmp_path: Path
 ) -> None:
@@ -204,6 +210,7 @@ cli.main()
 """
 
 
+@pytest.mark.extended
 def test_a_long_ring_is_warned_of_once_at_the_start(one_mpi: Mpi, tmp_path: Path) -> None:
     args = (*COMMAND[2:], "--total-steps", "2000", "--out", str(tmp_path / "run"))
     done = one_mpi.run(2, "-c", SHORT_RING, *args, "--topology", "ring")
@@ -245,6 +252,7 @@ def test_the_learning_rate_goes_by_all_ranks_or_by_those_that_a_rank_gains_from(
     assert done.stdout.split()[7:] == ["4.00", "2.00", "1.00", "2.00", "1.50", "1.00"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("wire", ["bfloat16", "float16"])
 def test_narrow_wires_keep_ranks_together(one_mpi: Mpi, wire: str, once: Once) -> None:
     """Closer than 4 as a rule: orthogonal layers of this network have a norm of about 16, and a loaded machine may keep
@@ -305,6 +313,7 @@ def slowed_runs(once: Once, mpi: Mpi) -> Path:
     return once(f"slowed-{mpi.name}", lambda folder: train_all(mpi, 3, runs, folder, first=SLOW, timeout_s=280))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("budget", "exchange", "staleness"), SLOWED)
 def test_every_rank_ends_when_one_is_ten_times_slower(
     mpi: Mpi, budget: str, exchange: str, staleness: int | None, once: Once
@@ -361,6 +370,7 @@ sys.exit(cli.train(sys.argv[1:]))
 """
 
 
+@pytest.mark.extended
 def test_a_silent_neighbour_is_lost_and_found_again(mpi: Mpi, tmp_path: Path) -> None:
     """Ranks wait for their neighbour at every update, but no longer than the time after which it counts as lost."""
     run = tmp_path / "run"
@@ -394,6 +404,7 @@ sys.exit(cli.train(sys.argv[1:]))
 """
 
 
+@pytest.mark.extended
 def test_a_time_limit_ends_all_ranks(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     args = ("--time-limit-s", "200", "--total-steps", "1_000_000_000", "--out", str(run))
@@ -410,6 +421,7 @@ ASLEEP = ("--wrapper", "slow:all_slow", "--simulators", "1", "--rollout-steps", 
 PROGRAMS = {"PYTHONPATH": str(ROOT / "tests" / "train" / "programs")}
 
 
+@pytest.mark.extended
 def test_progress_is_shown(one_mpi: Mpi, tmp_path: Path) -> None:
     args = ("--total-steps", "900_000_000", "--progress-every-s", "1", "--out", str(tmp_path / "run"))
     process = one_mpi.start(2, *COMMAND, *ASLEEP, "--max-episode-steps", "4", *args, env=PROGRAMS, forked=True)
@@ -435,12 +447,14 @@ def test_one_rank_without_a_launcher_is_reproducible(tmp_path: Path, one_mpi: Mp
         np.testing.assert_array_equal(tables[0][column], tables[1][column])
 
 
+@pytest.mark.extended
 def test_ranks_draw_different_simulators(one_mpi: Mpi, once: Once) -> None:
     run = short_runs(once, one_mpi, 2) / "independent"
     first, second = (rows(run, rank, "episodes")["episode_return"][:20].tolist() for rank in range(2))
     assert first != second
 
 
+@pytest.mark.extended
 def test_atari_trains(mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     args = ("--env", "ALE/Breakout-v5", "--simulators", "4", "--total-steps", "800", "--out", str(run))
@@ -488,6 +502,7 @@ def test_cartpole_is_solved(one_mpi: Mpi, exchange: str, precision: str, tmp_pat
     assert said is not None and float(said.group(1)) >= 475
 
 
+@pytest.mark.extended
 def test_emulator_threads_end_without_warnings(one_mpi, tmp_path):
     options = "--simulators", "2", "--total-steps", "10", "--out", str(tmp_path / "run")
     # A forked rank would skip the interpreter's own end.

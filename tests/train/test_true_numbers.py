@@ -80,6 +80,7 @@ def result_of(run):
     return json.loads(min(run.parent.glob(f"{run.name}.*.json")).read_text())
 
 
+@pytest.mark.extended
 def test_all_agree_on_an_unbiased_mean(runs):
     result, found = result_of(runs / "wins"), findings.find(read_run(runs / "wins"), "")
     assert result["stopped"] is None and result["mean"] == pytest.approx(0.4, abs=0.25)
@@ -92,6 +93,7 @@ def test_all_agree_on_an_unbiased_mean(runs):
     assert verdicts.learned(found).head == learning.NOT_LEARNED
 
 
+@pytest.mark.extended
 def test_a_run_of_first_episodes_gets_no_verdict_and_no_best_checkpoint(runs):
     found = findings.find(read_run(runs / "early"), "")
     assert len(found.curve) >= 20 and found.curve["provisional"].all() and "provisional" in (runs / "said").read_text()
@@ -99,6 +101,7 @@ def test_a_run_of_first_episodes_gets_no_verdict_and_no_best_checkpoint(runs):
     assert not list((runs / "early").rglob(BEST)) and Observer(runs / "early").look(10).provisional
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["lucky", "lucky-slow", "lucky-alone-0", "lucky-alone-1"])
 def test_lucky_first_episodes_decide_nothing_while_long_ones_are_under_way(runs, name):
     assert result_of(runs / name)["mean"] == 1 and not list((runs / name).rglob(BEST))
@@ -115,12 +118,14 @@ def test_statistics_of_centred_rewards_carry_over_if_they_fit(reward, kept):
     assert normaliser.moments[0, [0, 1, 4]].tolist() == [1000 * kept + 2] * 3
 
 
+@pytest.mark.extended
 def test_a_crash_is_no_cheap_episode(runs):
     assert result_of(runs / "crashes") == {"mean": -1, "stopped": None, "scores": []}
     assert set(read_run(runs / "crashes").table("episodes")["episode_return"]) == {-1}
     assert [read_facts(path).best_return for path in (runs / "crashes").rglob(BEST)] == [-1, -1]
 
 
+@pytest.mark.extended
 def test_evaluations_keep_the_limit_of_the_run_and_warn_of_another(runs, monkeypatch, caplog):
     monkeypatch.setattr(episodes, "LONGEST_EPISODE", 50)
     for name, score, cut in ("limited", -1, 0), ("cut", -0.5, 1):
@@ -131,12 +136,14 @@ def test_evaluations_keep_the_limit_of_the_run_and_warn_of_another(runs, monkeyp
         assert caplog.text.count("--max-episode-steps") == cut
 
 
+@pytest.mark.extended
 def test_an_evaluation_counts_timeouts_as_failures(runs):
     found = gala_mpi.evaluate(runs / "wins", Lottery, episodes=16)
     wins = found.returns.count(1)
     assert 0 < wins < 16 and found.info == {"is_success": wins / 16, "won": 3} and found.info_episodes["won"] == wins
 
 
+@pytest.mark.extended
 def test_an_input_that_never_varied_is_ignored(runs):
     for name in "first", "second":
         policy = gala_mpi.load_policy(runs / name)
@@ -145,16 +152,19 @@ def test_an_input_that_never_varied_is_ignored(runs):
         assert len(set(same)) == 1 and other not in same
 
 
+@pytest.mark.extended
 def test_a_trained_policy_learns_the_opposite_in_another_unit(runs):
     assert gala_mpi.evaluate(runs / "reversed", "untidy:Follow", greedy=True).mean_return > -0.01
 
 
+@pytest.mark.extended
 def test_the_unit_of_earlier_rewards_does_not_matter(runs):
     for name in "second", "resumed":
         count, _, squares = read(CheckpointFolder(runs / name, 0).newest_first()[0], 2**30).tensors["moments"][:, -1]
         assert 0.1 < squares / count < 2
 
 
+@pytest.mark.extended
 def test_sac_keeps_the_statistics_of_earlier_rewards_only_if_they_fit(runs):
     first, same, other = (
         read(CheckpointFolder(runs / name, 0).newest_first()[0], 2**30).tensors["moments"][:2, -3]
@@ -164,6 +174,7 @@ def test_sac_keeps_the_statistics_of_earlier_rewards_only_if_they_fit(runs):
     assert -4 < other[1] < 0
 
 
+@pytest.mark.extended
 def test_two_lambdas_do_not_pass_for_one_environment(runs, caplog):
     tensors = read(CheckpointFolder(runs / "other-lambda", 0).newest_first()[0], 2**30).tensors
     assert tensors["parameters.distribution.log_std"] == pytest.approx([0], abs=0.5)

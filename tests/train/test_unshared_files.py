@@ -56,6 +56,7 @@ def one_line(stderr: str, command: str) -> str:
     return line
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", COMMANDS)
 def test_an_edge_list_need_be_on_rank_0_alone(mpi: Mpi, command: str, tmp_path: Path) -> None:
     mpi = apart(mpi, tmp_path, {"edges.txt": RING}, {})
@@ -75,6 +76,7 @@ def test_an_edge_list_that_rank_0_has_not_is_refused_at_once(
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.extended
 def test_the_library_takes_the_edges_that_rank_0_reads(mpi: Mpi, tmp_path: Path) -> None:
     program = LIBRARY.replace("TOPOLOGY", repr("/proc/self/cwd/edges.txt"))
     seen = apart(mpi, tmp_path, {"edges.txt": RING}, {"edges.txt": "0 2\n2 1\n1 0\n"})
@@ -86,6 +88,7 @@ def test_the_library_takes_the_edges_that_rank_0_reads(mpi: Mpi, tmp_path: Path)
     assert done.returncode == 0 and done.stdout.count("refused: rank 0: --topology") == 3, done.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("having", ["rank 0", "others"])
 def test_a_module_of_an_environment_must_be_on_all_ranks(one_mpi: Mpi, having: str, tmp_path: Path) -> None:
     files = {"there.py": MODULE}
@@ -96,6 +99,7 @@ def test_a_module_of_an_environment_must_be_on_all_ranks(one_mpi: Mpi, having: s
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.extended
 def test_a_preset_need_be_on_rank_0_alone(one_mpi: Mpi, tmp_path: Path) -> None:
     mpi = apart(one_mpi, tmp_path, {"mine.toml": '[environment]\nenv = "CartPole-v1"\nsimulators = 2\n'}, {})
     args = args_of("train", tmp_path)

@@ -90,6 +90,7 @@ def test_a_program_that_is_ended_before_the_first_step_leaves_nothing(one_mpi: M
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("task", ["step:sys.exit", "step:interrupt"])
 def test_a_program_that_is_ended_in_a_step_can_be_gone_on_with(one_mpi: Mpi, task: str, tmp_path: Path) -> None:
     run = tmp_path / "run"
@@ -102,6 +103,7 @@ def test_a_program_that_is_ended_in_a_step_can_be_gone_on_with(one_mpi: Mpi, tas
     assert again.returncode == 0, again.stderr
 
 
+@pytest.mark.extended
 def test_an_exit_within_c_is_told_with_the_stack(one_mpi: Mpi, tmp_path: Path) -> None:
     args = (*TRAIN, *LONG, "--out", str(tmp_path / "run"))
     done = finish(one_mpi.start(1, *args, env=doing("step:exit in C")), 90)
@@ -127,6 +129,7 @@ def test_one_rank_that_is_ended_before_the_first_step_ends_all(mpi: Mpi, task: s
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("what", "rank"), [("begin outside", None), ("begin outside", 2), ("step outside", 1)])
 def test_a_value_outside_its_space_is_told_once_on_whichever_rank(
     one_mpi: Mpi, what: str, rank: int | None, tmp_path: Path
@@ -143,6 +146,7 @@ ENDS_SOON = (
 )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("task", "code"), [("reset:leave a thread and fail", 2), ("step:leave a thread and exit", 1)])
 def test_threads_that_are_left_do_not_hold_the_end_up(one_mpi: Mpi, task: str, code: int, tmp_path: Path) -> None:
     """Python would wait for them, and the launcher for Python. Ranks that are forked end in another way."""
@@ -151,12 +155,14 @@ def test_threads_that_are_left_do_not_hold_the_end_up(one_mpi: Mpi, task: str, c
     assert done.returncode == code, done.stderr
 
 
+@pytest.mark.extended
 def test_a_thread_that_ends_the_program_is_told(one_mpi: Mpi, tmp_path: Path) -> None:
     args = (*TRAIN, *LONG, "--out", str(tmp_path / "run"))
     done = finish(one_mpi.start(1, *args, env=doing("step:end in a thread")), 90)
     assert done.returncode == 1 and "a thread of the user's code has ended the program" in done.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("task", ["constructor:exit in C", "reset:kill"])
 def test_a_start_that_is_ended_from_outside_can_be_gone_on_with(one_mpi: Mpi, task: str, tmp_path: Path) -> None:
     """Nothing of ours runs any more that could take the folder away: a refusal says what to do."""
@@ -168,6 +174,7 @@ def test_a_start_that_is_ended_from_outside_can_be_gone_on_with(one_mpi: Mpi, ta
     assert anew.returncode == 0 and "the run starts from scratch" in anew.stderr, anew.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("task", ["reset:set torch", "step:close output"])
 def test_what_is_set_for_the_whole_process_is_put_back(one_mpi: Mpi, task: str, tmp_path: Path) -> None:
     done = one_mpi.run(1, *TRAIN, *SHORT, "--out", str(tmp_path / "run"), env=doing(task), timeout_s=90)
@@ -188,6 +195,7 @@ def test_a_task_that_does_not_begin_is_refused_again_and_again(
         assert "Traceback" not in done.stderr and list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("task", ["close:sys.exit", "close:fail"])
 def test_simulators_that_do_not_close_take_nothing_back(one_mpi: Mpi, task: str, tmp_path: Path) -> None:
     done = one_mpi.run(2, *TRAIN, *SHORT, "--out", str(tmp_path / "run"), env=doing(task), timeout_s=90)
@@ -196,6 +204,7 @@ def test_simulators_that_do_not_close_take_nothing_back(one_mpi: Mpi, task: str,
     assert_closed(tmp_path / "run", 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("task", ["constructor:take signals", "step:take signals in C"])
 def test_signals_that_an_environment_has_taken_are_taken_back(mpi: Mpi, task: str, tmp_path: Path) -> None:
     run = tmp_path / "run"

@@ -61,18 +61,21 @@ def evaluate(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
     return evaluated
 
 
+@pytest.mark.extended
 def test_the_way_of_gradients_and_a_setting_without_effect_are_told(runs: Path) -> None:
     said = (runs / "said.txt").read_text()
     assert "gradients by autograd" in said
     assert said.count("ignored because") == said.count("--hidden: ignored because the network for an image") == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "best"), [("choices", 20), ("switches", 15)])
 def test_several_choices_at_once_are_learned(name: str, best: float, runs: Path, evaluate: Any) -> None:
     (policy,) = evaluate(runs / name, "--episodes", "4")["policies"]
     assert policy["mean"]["value"] == best
 
 
+@pytest.mark.extended
 def test_atari_is_played_unclipped_by_the_rules_that_are_told(runs: Path, evaluate: Any) -> None:
     """An invader is worth 5 to 30 points, and one in training."""
     rules = ("--episodes", "1", "--max-episode-steps", "300", "--noop-max", "0", "--sticky-actions", "0.25")
@@ -84,6 +87,7 @@ def test_atari_is_played_unclipped_by_the_rules_that_are_told(runs: Path, evalua
     assert points > 36 and points % 5 == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["choices", "own-network", "impala", "frames"])
 def test_the_policy_plays_and_is_exported(name: str, runs: Path, evaluate: Any, tmp_path: Path) -> None:
     """The command writes only what gives the same as the policy."""
@@ -92,6 +96,7 @@ def test_the_policy_plays_and_is_exported(name: str, runs: Path, evaluate: Any, 
     assert (tmp_path / "policy.onnx").stat().st_size
 
 
+@pytest.mark.extended
 def test_centred_ranks_stay_one_under_all_reduce_and_their_frames_are_played_as_they_were_seen(runs: Path) -> None:
     one, other = (read(CheckpointFolder(runs / "frames", rank).newest_first()[0], 10**8).tensors for rank in range(2))
     assert all(np.array_equal(one[name], other[name]) for name in one if name.startswith((PARAMETERS, MOMENTS)))
@@ -108,6 +113,7 @@ def test_centred_ranks_stay_one_under_all_reduce_and_their_frames_are_played_as_
     assert torch.equal(inputs[:, -1, 0, 0], inputs[:, -1, 0, 1])
 
 
+@pytest.mark.extended
 def test_a_run_that_goes_on_is_played_from_its_newest_checkpoints(one_mpi: Mpi, evaluate: Any, tmp_path: Path) -> None:
     run = tmp_path / "run"
     endless = ("--total-steps", str(10**12), "--checkpoint-every-s", "1")

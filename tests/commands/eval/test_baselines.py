@@ -133,6 +133,7 @@ def test_a_trace_keeps_a_small_signal_on_a_large_offset(evaluate, solver):
     assert levels == pytest.approx([-float(row["reward"]) for row in rows[:-1]], abs=1e-4) and levels
 
 
+@pytest.mark.extended
 def test_simulators_in_workers_rest_too_and_record_only_their_episodes(tmp_path):
     config = EnvironmentConfig("ledgers:Tank", (f"ledger={tmp_path / 'paid'}",), simulators=4, workers=2)
     simulators, kept = make_simulators(config, 2, isolated=False), []
@@ -228,6 +229,7 @@ def test_random_keeps_to_the_mask():
     assert set(gala_mpi.evaluate(env=Strict, baseline="random", action_masks=False).returns) == {10, 11, 12, 13}
 
 
+@pytest.mark.extended
 def test_an_episode_is_written_and_plotted_beside_a_baselines(evaluate):
     both = "--baseline", "ledgers:Counter", "--baseline", 7, "--episodes", 2
     evaluate("--env", "ledgers:Pair", *both, "--trace", "steps.csv", "--plot", "steps.svg")
@@ -295,6 +297,7 @@ def test_a_callers_instance_that_ignores_its_seeds_is_warned_of(caplog):
     assert "began differently" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("simulators", "size", "most"), [(1, 32, 1), (1, 4, 5), (3, 8, 3), (8, 4, 8), (6, 3, 8)])
 def test_ranks_with_few_simulators_share_the_same_episodes_evenly(simulators, size, most, run):
     def shares(simulators, size):
@@ -307,6 +310,7 @@ def test_ranks_with_few_simulators_share_the_same_episodes_evenly(simulators, si
     assert max(map(len, shared)) == most
 
 
+@pytest.mark.extended
 def test_ranks_share_the_baselines_and_the_failure_of_one(one_mpi, evaluate, tmp_path):
     given = [*TANK, "--baseline", "random", "--baseline", "ledgers:Counter", "--episodes", "3"]
     evaluate(*given, "--csv", "alone.csv", "--trace", "alone-steps.csv")

@@ -68,6 +68,7 @@ def test_a_condition_that_fails_is_the_worst_and_one_with_other_spaces_is_refuse
         evaluate(*QUICK, "--unseen-condition", "narrow:high=5")
 
 
+@pytest.mark.extended
 @pytest.mark.job
 def test_a_run_trains_in_its_conditions_and_is_judged_in_all(evaluate, run):
     stored = np.concatenate([chunk for path in transition_files(run).values() for chunk in examine(path).chunks()])
@@ -85,6 +86,7 @@ def test_a_run_trains_in_its_conditions_and_is_judged_in_all(evaluate, run):
     assert read_run(run).table("evaluations")["episodes"].tolist()[-1] == 4
 
 
+@pytest.mark.extended
 @pytest.mark.job
 def test_chosen_conditions_are_played_alone_and_not_stored(evaluate, run):
     found = rows(evaluate(run, *PLAY, "--json", "--condition", "poor", "--condition", "rich:bonus=11").out)

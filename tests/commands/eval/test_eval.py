@@ -70,6 +70,7 @@ def test_the_summary_is_that_of_the_games(evaluate: Any) -> None:
     assert found["policies"][0]["mean"]["value"] > 60
 
 
+@pytest.mark.extended
 def test_more_games_begin_with_the_same_ones_and_the_first_is_filmed(evaluate: Any, tmp_path: Path) -> None:
     _, few = evaluate("--episodes", "8")
     film = tmp_path / "game.gif"
@@ -97,6 +98,7 @@ def test_any_number_of_ranks_plays_the_same_games(one_mpi: Mpi, evaluate: Any, r
     assert pictures == int(alone[0]["length"]) and seconds == pytest.approx(pictures / 50, abs=0.1)
 
 
+@pytest.mark.extended
 def test_a_task_may_change_the_folder_and_the_default_type(
     evaluate: Any, run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,6 +155,7 @@ def test_each_simulator_plays_one_game_however_long() -> None:
         assert [game.episode_return for game in games] == [game.length for game in games]
 
 
+@pytest.mark.extended
 def test_an_atari_game_is_the_same_where_it_is_seen_in_colour() -> None:
     """Sticky actions, no-ops and FIRE after a lost life included: else the twin emulators would part."""
     config = EnvironmentConfig(env="ALE/Breakout-v5", simulators=1, sticky_actions=0.25, clip_rewards=False)

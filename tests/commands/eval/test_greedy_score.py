@@ -2,6 +2,7 @@
 
 import json
 
+import pytest
 from learned import Alone, Patient
 
 from gala_analysis.report import baselines, verdicts
@@ -35,6 +36,7 @@ print(json.dumps(found | {"best": best, "steps": [one.total_steps for one in run
 """
 
 
+@pytest.mark.extended
 def test_the_greedy_score_decides_and_is_named(one_mpi, tmp_path, capsys, monkeypatch):
     (tmp_path / "calm.py").write_text(CALM)
     done = one_mpi.run(1, "-c", TRAINING, cwd=tmp_path)

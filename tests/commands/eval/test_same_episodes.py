@@ -75,6 +75,7 @@ def test_so_it_does_from_python_and_all_episodes_are_recorded(tmp_path, caplog):
     assert [examine(path).count for path in transition_files(tmp_path / "new").values()] == [2 * 11 * 4]
 
 
+@pytest.mark.extended
 def test_state_that_cannot_be_renewed_is_named(caplog):
     lock = threading.Lock()
     for env, simulators, cause in (
@@ -121,6 +122,7 @@ print(json.dumps([[score.mean_return for score in clock.evaluations], returns.me
 """
 
 
+@pytest.mark.extended
 def test_evaluations_during_training_disturb_neither_each_other_nor_training(one_mpi, tmp_path):
     shutil.copy(HERE / "clocks.py", tmp_path)
     done = one_mpi.run(1, "-c", TRAINING, cwd=tmp_path)

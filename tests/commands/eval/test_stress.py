@@ -67,12 +67,14 @@ def test_each_disturbance_gives_its_known_return(evaluate):
     assert "9 further evaluation cases: about 300 more steps" in said.err
 
 
+@pytest.mark.extended
 def test_the_table_names_the_mildest_disturbance_that_puts_it_behind(evaluate):
     said = evaluate(*RAMP, "--baseline", "ramps:rising", "--baseline", "4", "--baseline", "6").out
     assert "It first falls behind baseline 4 with actions 1 period late." in said
     assert "It is behind baseline 6 even without a disturbance." in said
 
 
+@pytest.mark.extended
 def test_a_range_without_zero_scales_about_its_middle_and_an_own_end_is_not_lengthened(evaluate):
     keywords = [word for text in ("low=300", "high=310", "ends_after=2") for word in ("--env-kwargs", text)]
     found = conditions(evaluate(*RAMP, *keywords, "--baseline", "310", "--json").out)
@@ -89,6 +91,7 @@ def test_the_table_says_from_where_a_gain_scales_unless_that_is_zero(evaluate, t
     assert "middle" not in table("[0, 4]")
 
 
+@pytest.mark.extended
 def test_a_task_file_gets_a_longer_duration_if_its_series_allows(evaluate, task):
     path = task().file.path
     options = ["--env", path, "--baseline", "zero", "--episodes", "1", "--json"]
@@ -141,6 +144,7 @@ def test_no_late_action_crosses_into_the_next_episode():
     assert np.transpose(arrived).tolist() == [[1, 1, 1, 4, 4, 4], [1, 1, 1, 2, 3, 4]]
 
 
+@pytest.mark.extended
 def test_ranks_share_the_conditions_and_find_the_same(evaluate, one_mpi):
     options = [*RAMP, "--baseline", "ramps:doubting", "--baseline", "random", "--json"]
     alone = conditions(evaluate(*options).out)
@@ -151,6 +155,7 @@ def test_ranks_share_the_conditions_and_find_the_same(evaluate, one_mpi):
     assert conditions(done.stdout) == alone
 
 
+@pytest.mark.extended
 def test_the_report_shows_a_runs_test_until_it_is_outdated_or_damaged(evaluate, once, tmp_path):
     run = shutil.copytree(learned_run(once), tmp_path / "run")
     options = [run, "--episodes", "3", "--baseline", "random", "--stress", "--json"]
@@ -218,6 +223,7 @@ def test_an_atari_game_is_not_given_a_step_limit_that_it_refuses():
         kind_of(EnvironmentConfig(env="ALE/Pong-v5")).with_episodes_of(10)
 
 
+@pytest.mark.extended
 def test_a_failure_under_one_disturbance_is_told_and_the_others_are_played(evaluate):
     options = [*QUICK, "--baseline", "1", "--stress", "--env-kwargs", "bursts_above=5.5"]
     found = conditions(evaluate(*options, "--json").out)

@@ -127,6 +127,7 @@ def test_it_acts_as_predict_does(case, seed, tmp_path):
             np.testing.assert_allclose(state[: len(kept)], kept, atol=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("compiler", ["gcc", "clang-16"])
 def test_it_compiles_without_warnings(compiler, tmp_path):
     if not (shutil.which(compiler) and shutil.which("g++")):
@@ -165,6 +166,7 @@ def test_what_is_refused(tmp_path):
         command.report([str(tmp_path), "--prefix", "a();"])
 
 
+@pytest.mark.extended
 def test_a_solver_runs_alone(mpich, once, tmp_path):
     options = (
         "--algorithm",

@@ -32,6 +32,7 @@ def run(once: Once) -> Path:
     return learned_run(once)
 
 
+@pytest.mark.extended
 def test_the_program_of_the_page_plays_what_was_exported(run: Path, tmp_path: Path) -> None:
     """As it stands there, where this package cannot be imported."""
     said = command.report([str(run), "--out", str(tmp_path / "policy.onnx")])
@@ -56,6 +57,7 @@ def program_of(policy, seen, taken):
     return Program(policy, Stages(EnvironmentConfig(), Observations.of(seen), Actions.of(taken)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("suffix", "seen", "taken", "settings"),
     [
@@ -103,6 +105,7 @@ def test_flat_rows_are_those_of_gymnasium() -> None:
     assert np.array_equal(row, spaces.flatten(MIXED, observation).astype("float32"))
 
 
+@pytest.mark.extended
 def test_what_differs_is_not_written(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "policy.pt2"
     with monkeypatch.context() as patch:

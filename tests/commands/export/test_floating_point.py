@@ -48,6 +48,7 @@ def answers(folder, rows, *words):
     return np.array([line.split() for line in text.splitlines()], float)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", POLICIES)
 def test_no_observation_traps_or_passes_the_guard(build, case, tmp_path):
     seen, _, given = POLICIES[case]
@@ -69,6 +70,7 @@ def test_no_observation_traps_or_passes_the_guard(build, case, tmp_path):
         assert answers(tmp_path, signs[0], "NaN")[0, 0] == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("taken", [VALVES, Box(-np.inf, np.inf, (2,))])
 def test_no_history_traps(build, taken, tmp_path):
     """The changes of the largest observations, and the actions that these cause, are beyond float32."""
@@ -96,6 +98,7 @@ def solver(high=np.inf, shared=1, own=2, metric=5, observation=0):
     return ["./a.out", *bits([high, shared, own, metric, observation])]
 
 
+@pytest.mark.extended
 def test_a_solver_alone(build, tmp_path):
     exported(tmp_path, Box(-1, 1, (1,), float), Box(-1, np.inf, (1,), float), {"env": "solver"})
     build("p.c", "trapping.c", "-DGALA_ALONE")
@@ -117,6 +120,7 @@ def test_a_solver_alone_declares_its_own_bounds_under_a_rate_limit(tmp_path):
     assert "return 3" in run(tmp_path, *solver(high=1)).stderr
 
 
+@pytest.mark.extended
 def test_a_solver_in_training(build, tmp_path, monkeypatch):
     def step(**values):
         command = f"{tmp_path}/{' '.join(solver(high=1, **values))}"

@@ -78,6 +78,7 @@ def assert_acts(folder, observation, action, **options):
     assert failed == 0 and found == pytest.approx(action, abs=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("seen", "taken"), [((3, 2), (1,)), ((4,), (2, 3)), ((2, 3, 4), (3, 2))])
 def test_an_array_has_the_indices_of_its_space_or_is_in_the_order_of_c(seen, taken, tmp_path):
     observation, action = export(tmp_path, seen, taken)

@@ -50,6 +50,7 @@ def player(suffix, data):
     return play
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("suffix", FORMATS)
 @pytest.mark.parametrize("case", HISTORIES)
 def test_the_file_acts_as_predict_does_over_a_reset(case, suffix, tmp_path):
@@ -88,6 +89,7 @@ def test_fortran_acts_as_predict_does_over_a_reset(tmp_path):
     )
 
 
+@pytest.mark.extended
 def test_a_solver_trains_with_a_history_and_runs_alone(mpich, once, tmp_path):
     options = ["--algorithm", "sac", "--total-steps", "200", "--simulators", "2", "--max-episode-steps", "5"]
     options += ["--history", "2", "--hidden", "16", "--critic-hidden", "16", "--out", str(tmp_path)]

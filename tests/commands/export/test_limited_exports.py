@@ -23,6 +23,8 @@ from gala_mpi.envs.stages import Stages
 from gala_mpi.inference.policy import make_again
 from gala_mpi.inference.trained import TrainedPolicy
 
+pytestmark = pytest.mark.extended
+
 STEPS = 60
 CASES = {
     "valves": (VECTOR, VALVES, {"max_action_change": (7.1, 0.3), "initial_action": (90.1, -1.9)}),

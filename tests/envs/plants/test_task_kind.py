@@ -68,6 +68,7 @@ def task(tmp_path, monkeypatch):
     write_task(Path(), **TASK)
 
 
+@pytest.mark.extended
 def test_every_algorithm_trains_resumes_and_evaluates_over_a_base_controller(one_mpi, tmp_path):
     Path("pump.py").write_text("def steady(observation):\n    return 3.0\n")
     done = one_mpi.run(1, "-c", PROGRAM, cwd=tmp_path, timeout_s=300)
@@ -128,6 +129,7 @@ def test_wrong_settings_are_refused():
             make_simulators(EnvironmentConfig(**settings), 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_tasks_fault_keeps_its_remedy_and_has_no_traceback(workers, tmp_path):
     write_task(Path(), **TASK | {"reward": '"sqrt(-level)"'})
@@ -143,6 +145,7 @@ def test_a_tasks_fault_keeps_its_remedy_and_has_no_traceback(workers, tmp_path):
         simulators.reset(0)
 
 
+@pytest.mark.extended
 def test_an_fmu_that_allows_one_instance_gets_a_process_for_each(tmp_path):
     write_fmu("tank.fmu", flags='canBeInstantiatedOnlyOncePerProcess="true"')
     config = EnvironmentConfig("task.toml", simulators=2)

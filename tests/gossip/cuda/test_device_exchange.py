@@ -42,6 +42,7 @@ def test_a_process_that_ends_is_there_no_more(one_mpi: Mpi) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("several", [(), ("--topology", "complete", "--wire", "bfloat16")], ids=["one", "several"])
 def test_every_message_is_whole_and_that_of_its_header(mpi: Mpi, several: tuple[str, ...]) -> None:
     done = mpi.run(3, STRESS, "--updates", "1000", *several)
@@ -50,6 +51,7 @@ def test_every_message_is_whole_and_that_of_its_header(mpi: Mpi, several: tuple[
     assert totals["mixed"] > 500 and totals["dropped"] > 10
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("broken", ["PublishesTooEarly", "GivesBackTooEarly"])
 def test_the_stress_catches_who_does_not_wait_for_an_event(one_mpi: Mpi, broken: str) -> None:
     done = one_mpi.run(3, STRESS, "--updates", "5000", "--broken", broken)
@@ -71,6 +73,7 @@ def test_it_holds_where_others_are_on_other_hosts(cluster: Cluster, one_mpi: Mpi
     assert done.stdout.count("ok ") == 6
 
 
+@pytest.mark.extended
 def test_agents_learn_from_messages_that_stay_on_a_device(one_mpi: Mpi, tmp_path: Path) -> None:
     agent = ("-m", "gala_mpi", "train", "--preset", "cartpole", "--delivery", "device", "--max-staleness", "0")
     done = one_mpi.run(2, "-m", "mpi4py", ON_DEVICE, *agent, "--total-steps", "20_000", "--out", str(tmp_path / "run"))
@@ -81,6 +84,7 @@ def test_agents_learn_from_messages_that_stay_on_a_device(one_mpi: Mpi, tmp_path
             assert file["updates"]["messages_mixed"][-1] > 10
 
 
+@pytest.mark.extended
 def test_who_diverges_in_the_last_update_is_told(one_mpi: Mpi, tmp_path: Path) -> None:
     """A device's exchange finds it an update later, and there is none."""
     agent = ("-m", "gala_mpi", "train", "--preset", "cartpole", "--delivery", "device", "--learning-rate", "1e38")
@@ -97,10 +101,12 @@ def survivors_go_on(mpi: Mpi, folder: Path, **env: str) -> None:
     assert done.stdout.count("goes on with 0.75") == 3, done.stdout + done.stderr
 
 
+@pytest.mark.extended
 def test_others_go_on_when_a_rank_dies_in_a_copy_and_takes_its_memory_with_it(mpi: Mpi, tmp_path: Path) -> None:
     survivors_go_on(mpi, tmp_path)
 
 
+@pytest.mark.extended
 def test_who_copies_into_memory_that_is_gone_is_caught(one_mpi: Mpi, tmp_path: Path) -> None:
     done = one_mpi.surviving().run(4, "-m", "mpi4py", KILLED, str(tmp_path), "--broken")
     assert "which has ended" in done.stderr and done.stdout.count("goes on") < 3

@@ -55,6 +55,7 @@ def test_a_library_that_crashes_or_sends_other_bytes_leaves_no_record(
     assert reads == "nothing" or "have not arrived intact" in done.stdout
 
 
+@pytest.mark.extended
 def test_one_node_shows_nothing_and_no_file_is_overwritten(one_mpi: Mpi, tmp_path: Path) -> None:
     record = tmp_path / "record"
     done = probe(one_mpi, 2, record, "--json")

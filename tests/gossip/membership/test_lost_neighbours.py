@@ -189,6 +189,7 @@ def test_survivors_of_interleaved_ppo_keep_mixing_within_their_rollouts(one_mpi:
     assert np.ptp(rows(run, 0, "updates")["messages_sent"][-6:]) > 5 * 4
 
 
+@pytest.mark.extended
 def test_relayed_gradients_outlive_the_rank_that_owns_their_memory(mpi: Mpi, tmp_path: Path) -> None:
     with started(mpi.surviving(), tmp_path / "run", 3, "--preset", "ppo") as process:
         os.kill(rank_process(process.pid, 0), signal.SIGKILL)
@@ -196,6 +197,7 @@ def test_relayed_gradients_outlive_the_rank_that_owns_their_memory(mpi: Mpi, tmp
     assert "relayed among 3" in done.stdout and rows(tmp_path / "run", 1, "updates")["grad_norm"][-1] > 0
 
 
+@pytest.mark.extended
 def test_a_staleness_bound_does_not_hold_survivors_up(mpi: Mpi, tmp_path: Path) -> None:
     with started(mpi.surviving(), tmp_path / "run", 3, "--max-staleness", "0") as process:
         os.kill(rank_process(process.pid, 1), signal.SIGKILL)
@@ -204,6 +206,7 @@ def test_a_staleness_bound_does_not_hold_survivors_up(mpi: Mpi, tmp_path: Path) 
         assert 0.5 < rows(tmp_path / "run", 2, "updates")["wait_s"][-1] < 20
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("victim", [0, 2])
 def test_a_rank_that_is_stopped_for_good_does_not_hold_the_job(mpi: Mpi, victim: int, tmp_path: Path) -> None:
     # The kernel ends what is stopped and has lost its launcher, but no fork.
@@ -217,6 +220,7 @@ def test_a_rank_that_is_stopped_for_good_does_not_hold_the_job(mpi: Mpi, victim:
         assert not Path(f"/proc/{stopped}").exists()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("victims", [{2, 3}, {1, 2}])
 def test_two_of_four_ranks_may_be_killed(one_mpi: Mpi, victims: set[int], tmp_path: Path) -> None:
     """Those that are left still hear of each other, whatever ranks were between them."""
@@ -226,6 +230,7 @@ def test_two_of_four_ranks_may_be_killed(one_mpi: Mpi, victims: set[int], tmp_pa
         assert_survived(finish(process, 90), tmp_path / "run", 4, victims)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_stopped_rank_that_comes_back_is_mixed_with_again(mpi: Mpi, victim: int, tmp_path: Path) -> None:
     with absence(mpi, tmp_path, 3, victim) as run:
@@ -237,6 +242,7 @@ def test_a_stopped_rank_that_comes_back_is_mixed_with_again(mpi: Mpi, victim: in
     assert not missed(said, f"[{victim}/3] WARNING: ")
 
 
+@pytest.mark.extended
 def test_a_dead_rank_is_found_although_updates_take_most_of_the_timeout(mpi: Mpi, tmp_path: Path) -> None:
     with started(mpi.surviving(), tmp_path / "run", 3, timeout_s=2.0, pause_s=1.5) as process:
         os.kill(rank_process(process.pid, 1), signal.SIGKILL)
@@ -250,6 +256,7 @@ def test_a_dead_rank_is_found_although_updates_take_most_of_the_timeout(mpi: Mpi
         assert not missing and process.poll() is None
 
 
+@pytest.mark.extended
 def test_a_rank_in_a_long_update_is_waited_for(one_mpi: Mpi, tmp_path: Path) -> None:
     """Updates of rank 1 take three times the timeout; rank 0 is done at once, and waits."""
     args = ("--preset", "cartpole", "--simulators", "1", "--rollout-steps", "300", "--total-steps", "600")
@@ -337,6 +344,7 @@ def test_a_host_that_is_cut_off_for_a_while_is_mixed_with_again(cluster: Cluster
         run.end_when_mixed_again()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [2, 4])
 def test_a_rank_whose_parameters_turn_nan_adopts_a_neighbours(mpi: Mpi, size: int, tmp_path: Path) -> None:
     run = tmp_path / "run"
@@ -352,6 +360,7 @@ def test_a_rank_whose_parameters_turn_nan_adopts_a_neighbours(mpi: Mpi, size: in
         assert np.isfinite(rows(run, rank, "sketches")["norm"]).all() and len(table) > 60
 
 
+@pytest.mark.extended
 def test_a_rank_that_is_to_stop_on_divergence_ends_alone(mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     args = ("--preset", "cartpole", "--record-every", "1", "--total-steps", "40_000", "--on-divergence", "stop")
@@ -366,6 +375,7 @@ def test_a_rank_that_is_to_stop_on_divergence_ends_alone(mpi: Mpi, tmp_path: Pat
         assert table["messages_rejected"][-1] == 0 and np.isfinite(table["policy_loss"]).all()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("exchange", "where", "diverged", "every"), [("none", "1", "rank 1", 7), ("allreduce", "all", "ranks 0-2", 1)]
 )

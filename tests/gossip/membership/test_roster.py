@@ -97,12 +97,14 @@ def test_a_rank_wavers_long_before_it_is_lost() -> None:
     assert watch.now_s - 100 == pytest.approx(TIMEOUT_S / 4, abs=0.6) and not watch.patience.suspects(0)
 
 
+@pytest.mark.extended
 @round_trips
 def test_rows_are_whole_never_go_back_and_arrive_to_the_last_word(mpi: Mpi) -> None:
     done = mpi.run(10, PROGRAM, "whole", timeout_s=ROUND_TRIPS_S)
     assert done.returncode == 0 and "as promised" in done.stdout, done.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("variant", ["slow", "two-leaders"])
 @round_trips
 def test_they_do_so_with_slow_writers_and_with_two_leaders_on_a_node(one_mpi: Mpi, variant: str) -> None:
@@ -110,6 +112,7 @@ def test_they_do_so_with_slow_writers_and_with_two_leaders_on_a_node(one_mpi: Mp
     assert done.returncode == 0 and "as promised" in done.stdout, done.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("variant", "noticed"), [("torn", "torn: "), ("backwards", "back: ")])
 def test_rows_that_are_torn_or_go_back_are_noticed(one_mpi: Mpi, variant: str, noticed: str) -> None:
     done = one_mpi.run(10, PROGRAM, "whole", variant)
@@ -126,17 +129,20 @@ def test_who_may_lead_a_node_is_spread_over_it() -> None:
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("variant", ["", "two", "all", "stuck"])
 def test_leaders_that_fall_silent_are_succeeded_and_nobody_else_is_lost(mpi: Mpi, variant: str) -> None:
     done = mpi.run(10, PROGRAM, "silent", *([variant] if variant else []))
     assert done.returncode == 0 and "as promised" in done.stdout, done.stderr
 
 
+@pytest.mark.extended
 def test_however_long_updates_are_on_many_nodes_nobody_who_lives_is_lost(one_mpi: Mpi) -> None:
     done = one_mpi.run(1, str(Path(PROGRAM).with_name("roster_news.py")), timeout_s=120)
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.extended
 def test_whoever_dies_the_others_know_of_each_other(one_mpi: Mpi) -> None:
     done = one_mpi.run(1, str(Path(PROGRAM).with_name("lifeline_properties.py")), timeout_s=120)
     assert done.returncode == 0, done.stderr

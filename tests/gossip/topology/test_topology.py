@@ -108,6 +108,7 @@ def test_a_mix_of_one_rounds_messages_has_the_weights_of_the_round(topology: Top
         assert mixing_weights(topology.rounds(rank), heard[1:]) == found[1:]
 
 
+@pytest.mark.extended
 @given(topologies(), st.randoms())
 def test_whatever_messages_a_mix_finds_something_is_left_of_the_rank_itself(topology: Topology, random: Random) -> None:
     """One of each in-neighbour at most, of any update: its last may be of one in which it does not send here."""
@@ -177,6 +178,7 @@ def test_one_peer_doubles_its_step_at_each_update() -> None:
     assert [one_peer.weights(0, update)[1] for update in (1, 2, 3)] == [(0, 0, 0.5), (0, 0.5, 0), (0.5, 0, 0)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("base", [2, 3, 4])
 def test_a_base_graph_has_the_exact_mean_after_one_period_for_every_number_of_ranks(base: int) -> None:
     for size in range(1, 101):
@@ -205,6 +207,7 @@ def test_undirected_graphs_have_symmetric_weights(name: str) -> None:
     assert np.array_equal(matrix, matrix.T)
 
 
+@pytest.mark.extended
 @given(st.lists(st.integers(1, 9), min_size=1, max_size=12), st.randoms())
 def test_a_hierarchy_sends_one_message_a_rank_inside_a_node_and_one_a_node_between_nodes(
     sizes: list[int], random: Random
@@ -289,6 +292,7 @@ def test_ranks_of_a_node_stand_beside_each_other_in_whatever_order_they_came(nam
         assert [placed.targets(rank, 1) for rank in range(8)] == [(2,), (3,), (4,), (5,), (6,), (7,), (1,), (0,)]
 
 
+@pytest.mark.extended
 def test_a_ring_crosses_between_nodes_once_each_way(mpich: Mpi, tmp_path: Path) -> None:
     """Even ranks on one node, odd ones on another, by MPICH's own word."""
     lines = """
@@ -392,6 +396,7 @@ def test_the_quick_ways_to_the_spectral_gap_agree_with_the_general_one(topology:
     assert 1 - (spectral_gap(topology) or 0) == pytest.approx(rate ** (1 / topology.period), rel=1e-6, abs=0.05)
 
 
+@pytest.mark.extended
 def test_large_graphs_stay_practical() -> None:
     assert spectral_gap(make_topology("hierarchical", 2050, [f"n{rank // 64}" for rank in range(2050)])) is None
     assert diameter(make_topology("hierarchical", 4096, [f"n{rank // 64}" for rank in range(4096)])) == 19

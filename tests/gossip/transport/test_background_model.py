@@ -50,6 +50,7 @@ def test_every_promise_is_kept_in_every_state(
     assert result.states >= at_least, "the explorer left orders out"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mutation", MUTATIONS)
 def test_a_wrong_protocol_breaks_the_promises_that_its_missing_step_keeps(mutation: str) -> None:
     protocol, expected = MUTATIONS[mutation]

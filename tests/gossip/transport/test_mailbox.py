@@ -44,6 +44,7 @@ def exchange(
     return totals
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", IN_SHARED_MEMORY)
 def test_every_message_in_shared_memory_is_whole_in_order_and_the_newest(mpi: Mpi, size: int) -> None:
     totals = exchange(mpi, size, IN_SHARED_MEMORY[size])
@@ -56,6 +57,7 @@ def test_every_message_that_its_sender_stores_itself_is_whole_in_order_and_the_n
     assert totals["streamed"] > totals["posted"] / 10
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", OVER_TCP)
 def test_every_message_over_tcp_is_whole_in_order_and_the_newest(mpich: Mpi, size: int) -> None:
     totals = exchange(mpich, size, OVER_TCP[size], env=TCP)
@@ -67,6 +69,7 @@ def test_every_message_over_tcp_is_whole_in_order_and_the_newest(mpich: Mpi, siz
 IN_BACKGROUND = {2: 2000, 3: 4000}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", IN_BACKGROUND)
 def test_every_message_in_the_background_is_whole_in_order_and_the_newest(mpi: Mpi, size: int) -> None:
     totals = exchange(mpi, size, IN_BACKGROUND[size], "--delivery", "background")
@@ -74,6 +77,7 @@ def test_every_message_in_the_background_is_whole_in_order_and_the_newest(mpi: M
     assert totals["overtaking"] > 1000 and totals["streamed"] > totals["posted"] / 10
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", IN_BACKGROUND)
 def test_every_message_in_the_background_over_tcp_is_whole_in_order_and_the_newest(mpich: Mpi, size: int) -> None:
     totals = exchange(mpich, size, IN_BACKGROUND[size], "--delivery", "background", env=TCP)
@@ -119,11 +123,13 @@ def test_the_stress_catches_a_broken_end_in_the_background(mpi: Mpi, broken: str
     assert re.search(rf"violated: ({BROKEN_IN_BACKGROUND[broken]}): ", done.stderr), done.stderr
 
 
+@pytest.mark.extended
 def test_messages_that_are_sent_again_all_the_time_break_nothing(mpi: Mpi) -> None:
     """A repetition may land over the next message: that is sent again then, too."""
     exchange(mpi, 2, 2000, "--delivery", "background", "--unanswered", "0")
 
 
+@pytest.mark.extended
 def test_mailboxes_share_no_byte_and_their_words_no_cache_line(one_mpi: Mpi) -> None:
     # A program of its own, since the mailbox imports MPI, which the pytest process never does.
     done = one_mpi.run(1, str(PROGRAMS / "lay_out_properties.py"), timeout_s=60)

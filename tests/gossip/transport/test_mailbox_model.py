@@ -68,6 +68,7 @@ def test_every_invariant_holds_in_every_reachable_state(updates: int, words: int
     assert result.states >= at_least, "the explorer left interleavings out"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mutation", MUTATIONS)
 def test_a_wrong_protocol_breaks_the_invariants_that_its_missing_step_upholds(mutation: str) -> None:
     protocol, expected = MUTATIONS[mutation]

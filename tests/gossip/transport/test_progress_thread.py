@@ -13,6 +13,7 @@ from conftest import Mpi
 PROGRAM = str(Path(__file__).parents[1] / "programs" / "progress_thread_properties.py")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "check",
     [
@@ -62,6 +63,7 @@ BROKEN_TURNS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("broken", BROKEN_TURNS)
 def test_the_check_of_edges_that_turn_catches_a_broken_end(one_mpi: Mpi, broken: str) -> None:
     done = one_mpi.run(1, PROGRAM, "edges_that_turn", "--broken", broken, timeout_s=120)

@@ -191,6 +191,7 @@ def every_edge(groups: int = 1, mode: AutoresetMode = AutoresetMode.NEXT_STEP) -
     return Simulators(*envs, clip_rewards=True, episodic_life=True, fire_after_life=True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("env", "updates"),
     [
@@ -294,6 +295,7 @@ class Eager:
         self.replay = work
 
 
+@pytest.mark.extended
 @for_each_choice
 def test_the_halves_of_an_update_on_a_gpu_are_those_on_the_cpu(
     choice: LearnerConfig, monkeypatch: pytest.MonkeyPatch
@@ -516,6 +518,7 @@ def test_the_weight_of_the_entropy_changes_over_the_budget(monkeypatch: pytest.M
         assert not torch.equal(gradients[0], gradients[1])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("decay", ["linear", "none"])
 def test_the_step_is_that_of_torchs_rmsprop(decay: str) -> None:
     """Over many updates, to rounding, with the clip as torch has it."""

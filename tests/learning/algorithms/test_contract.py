@@ -144,6 +144,7 @@ def test_it_recovers_with_the_parameters_of_a_neighbour(name):
     assert model.flat.data.isfinite().all() and not torch.equal(model.flat.data, sound)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", CASES)
 def test_it_obeys_the_rules_of_a_gpu(name, case):
     if (name, case) == ("reinforce", "recurrent"):

@@ -62,6 +62,7 @@ def mean_rewards(paid=(1, 0), **kind):
     return (returns / kind["length"] - paid[1]) / paid[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("length", "terminates"), [(8, False), (8, True), (1, True)])
 def test_units_and_offsets_do_not_change_the_learning_curve(length, terminates):
     plain = mean_rewards(length=length, terminates=terminates)

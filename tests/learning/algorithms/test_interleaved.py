@@ -31,6 +31,7 @@ def test_optimiser_steps_are_spread_evenly_with_a_mix_after_each(steps, epochs, 
     assert np.diff(np.flatnonzero(between)).max(initial=0) <= 2 * math.ceil(steps / (epochs * parts))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("network", CORES)
 @pytest.mark.parametrize("count", [1, 3])
 def test_a_policy_that_stands_still_finds_its_own_probabilities_and_returns_in_the_window(network, count):
@@ -70,6 +71,7 @@ def test_a_target_divergence_leaves_steps_out(mix):
     assert 0 < bounded.learner.optimiser.steps < free.learner.optimiser.steps
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mix", [None, lambda: None])
 @pytest.mark.parametrize("network", CORES[:2])
 def test_it_obeys_the_rules_of_a_gpu(network, mix):

@@ -216,6 +216,7 @@ def test_a_diverged_step_does_not_spoil_the_units():
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("change", "flexibility"),
     [
@@ -269,6 +270,7 @@ def test_doubt_follows_the_errors_of_unseen_rewards():
     assert doubts[0] == 1 and doubts[1] < 0.1 and doubts[2] > 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("unit", [1e-6, 1e6])
 def test_it_controls_a_delayed_plant_after_300_steps_in_any_unit(unit):
     algorithm, _ = started(env_kwargs=[f"unit={unit}"])

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import numpy as np
+import pytest
 from test_model_based import Tank
 
 import gala_mpi
@@ -35,6 +36,7 @@ def half_open(observation):
     return np.float32([50])
 
 
+@pytest.mark.extended
 def test_it_learns_from_its_own_and_earlier_steps_and_beside_a_controller(one_mpi, tmp_path):
     here = Path(__file__).parent
     done = one_mpi.run(2, "-c", PROGRAM, cwd=tmp_path, env={"PYTHONPATH": f"{here}:{here.parent}"})

@@ -139,6 +139,7 @@ def test_noise_is_a_share_of_the_recent_deviation_and_spares_counters_and_bounds
     assert mismatch.views[:, 1].max() == experience.windows[:, 1].max()
 
 
+@pytest.mark.extended
 def test_only_the_rollouts_of_a_run_are_disturbed():
     def run(**given):
         algorithm, _ = started(learning_starts=20, replay_ratio=0.1, **given)

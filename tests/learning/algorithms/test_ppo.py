@@ -81,6 +81,7 @@ def test_returns_with_a_trace_are_those_of_generalised_advantage_estimation() ->
         following = values[t]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("task", ["one group", "two groups", "real actions"])
 def test_updates_give_the_parameters_of_a_plain_implementation(task: str) -> None:
     """Over lost lives, ends, cuts, and rows that are not valid, which are taken out here; and actions beyond bounds."""

@@ -90,6 +90,7 @@ def test_caution_ends_after_the_cautious_steps():
     assert before.gamma < after.gamma and before.target_entropy > after.target_entropy and before.action_penalty > 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("env", "cautious_steps"), [("Pendulum-v1", 0), ("test_sac:Falls", 10**9), ("test_sac:Falls", 0)]
 )
@@ -153,6 +154,7 @@ def test_units_and_offsets_do_not_matter():
     assert (found[0] - found[1]).norm() < 0.02 * found[0].norm()
 
 
+@pytest.mark.extended
 def test_a_stuck_worker_holds_up_neither_another_nor_the_learner(tmp_path):
     gate = tmp_path / "gate"
     algorithm, _, simulators = started(env="valves:Valve", env_kwargs=(f"gate={gate}",), workers=2)
@@ -164,6 +166,7 @@ def test_a_stuck_worker_holds_up_neither_another_nor_the_learner(tmp_path):
         assert algorithm.finish().metrics["replay_transitions"] == 10 and algorithm.finish() is None
 
 
+@pytest.mark.extended
 def test_a_stuck_reset_holds_up_no_other_worker(tmp_path):
     gate, ended = tmp_path / "gate", []
     algorithm, _, simulators = started(env="valves:Valve", env_kwargs=(f"gate={gate}", "holds=reset"), workers=2)
@@ -174,6 +177,7 @@ def test_a_stuck_reset_holds_up_no_other_worker(tmp_path):
         assert len(ended) >= 10 and set(ended) == {1} and algorithm.optimisers["critics"].steps >= 2 * 31
 
 
+@pytest.mark.extended
 def test_it_learns_up_to_the_cap_while_a_worker_computes(tmp_path):
     gate, controls = tmp_path / "gate", Controls()
     algorithm, _, simulators = started(
@@ -188,6 +192,7 @@ def test_it_learns_up_to_the_cap_while_a_worker_computes(tmp_path):
             assert algorithm.optimisers["critics"].steps == 4 * done
 
 
+@pytest.mark.extended
 def test_a_fixed_ratio_repeats_a_run_whatever_the_timing():
     found = []
     for pause_s in (0, 0.01):

@@ -15,6 +15,7 @@ from gala_mpi.learning.rollout.fused import Kernels, can_fuse
 ATARI = load_preset("atari")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fused", [False, True])
 @pytest.mark.parametrize(("floor", "recovers"), [(0.0, False), (ATARI.policy.probability_floor, True)])
 def test_only_the_floor_brings_exploration_back(floor, recovers, fused):

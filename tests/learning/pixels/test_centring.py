@@ -112,6 +112,7 @@ def offset_after_fitting(weight):
     return abs(layer(torch.full((256,), 0.5)).item())
 
 
+@pytest.mark.extended
 def test_few_samples_do_not_drive_the_mean_output_up_its_gradient():
     assert offset_after_fitting(rollout_weight(parse(["--simulators", "2"]), 32)) < 1 < offset_after_fitting(NEWEST)
 

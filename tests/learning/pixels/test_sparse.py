@@ -100,6 +100,7 @@ def assert_is_autograd(tape, policy, flat, shown, groups=1):
         assert_close(own.grad, parameter.grad)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(8))
 def test_any_rollout_gives_what_autograd_gives(seed, monkeypatch):
     monkeypatch.setattr(sparse, "relative_cost", lambda *_: 0)

@@ -103,6 +103,7 @@ def test_a_sensor_that_wakes_with_a_spike_is_seen_afterwards():
     assert 0.5 < deviations(normaliser)[1] < 1.5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("share", [0.002, 0.02, 0.3])
 def test_sparse_signals_count_in_full(share, caplog):
     normaliser, rng = make(4), np.random.default_rng(1)
@@ -173,6 +174,7 @@ def test_a_resumed_rank_knows_outliers_from_its_first_step():
     np.testing.assert_allclose(deviations(resumed)[:3], deviations(before)[:3], rtol=0.05)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["each start", "the very first"])
 def test_ranks_that_mix_before_they_know_an_outlier_recover(kind):
     """Each takes half of its neighbour's statistics of some steps ago, and they start one after the other."""

@@ -29,6 +29,7 @@ CONFIG = LearnerConfig(
 Memory = tuple[torch.Tensor, ...]
 
 
+@pytest.mark.extended
 @MODES
 @pytest.mark.parametrize("algorithm", ["a2c", "ppo"])
 def test_updates_give_the_parameters_of_a_plain_loop(algorithm: Any, mode: AutoresetMode) -> None:

@@ -54,6 +54,7 @@ def assert_same(expected: list[Step], found: list[Step]) -> None:
                 assert getattr(other, name) == values, name
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("config", "groups"), [(CARTPOLE, 2), (CARTPOLE, 6), (BREAKOUT, 2), (WORKERS, 5)], ids=["2", "6", "ale", "workers"]
 )
@@ -111,6 +112,7 @@ def experience(collects: Collector, flat: FlatParameters, rollouts: int) -> list
     return found
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("config", "settings"),
     [(CARTPOLE, {}), (CARTPOLE, {"core": "lstm"}), (CARTPOLE, {"several": True}), (BREAKOUT, {})],

@@ -209,6 +209,7 @@ def test_values_and_log_probabilities_are_those_of_the_actions_taken(mode: Autor
     assert rollout.log_probs.requires_grad and not rollout.last_values.requires_grad
 
 
+@pytest.mark.extended
 def test_actions_follow_the_policys_probabilities() -> None:
     policy = Watched()
     with torch.no_grad():

@@ -87,6 +87,7 @@ def test_table_and_json_hold_all_costs(mpi: Mpi, size: int, tmp_path: Path) -> N
     assert ("OVERSUBSCRIBED" in done.stdout) == bool(report["oversubscribed"])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("wire", ["bfloat16", "float16"])
 def test_a_narrow_wire_is_packed_and_halves_the_message(one_mpi: Mpi, wire: str, tmp_path: Path) -> None:
     args = ("--wire", wire, "--no-gloo", "--topology", "complete", "--json", "-")
@@ -96,6 +97,7 @@ def test_a_narrow_wire_is_packed_and_halves_the_message(one_mpi: Mpi, wire: str,
     assert first["not_measured"]["gloo"] == "--no-gloo"
 
 
+@pytest.mark.extended
 def test_background_delivery_is_timed_until_arrival(mpi: Mpi, tmp_path: Path) -> None:
     args = ("--delivery", "background", "--no-gloo", "--json", "-")
     first = check(report_of(mpi.run(2, *COMMAND, *SMALL, *args, cwd=tmp_path)))

@@ -101,6 +101,7 @@ def test_windows_that_never_fit_fail(mpi: Mpi, tmp_path: Path) -> None:
     assert finding["values"]["need_bytes"] == pytest.approx(3 * 4 * 4 * 10**12, rel=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("through", ["slurm", "step", "other mpirun"])
 def test_runs_of_one_rank_each_are_told_once(mpi: Mpi, through: str, tmp_path: Path) -> None:
     variables = {
@@ -137,6 +138,7 @@ def test_the_launcher_of_another_library_is_told(mpis: dict[str, Mpi], tmp_path:
     assert finding["status"] == FAIL and "start with the mpirun of Open MPI" in finding["fix"]
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(cores_of_node() < 2, reason="one core has nothing to be bound to")
 def test_ranks_bound_to_one_core_fail(mpich: Mpi, tmp_path: Path) -> None:
     core = str(min(os.sched_getaffinity(0)))
@@ -172,6 +174,7 @@ def test_a_folder_that_cannot_be_written_fails(tmp_path: Path) -> None:
     assert list(closed.iterdir()) == []
 
 
+@pytest.mark.extended
 def test_a_put_over_the_network_needs_the_targets_progress(mpich: Mpi, tmp_path: Path) -> None:
     measured = {}
     for name, env in (("network", NETWORK), ("memory", {})):
@@ -339,6 +342,7 @@ main()
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("module", "name"), [("examination", "own_facts"), ("links", "measure"), ("links", "_serve"), ("exchange", "_run")]
 )
@@ -357,6 +361,7 @@ def test_a_rank_that_stops_is_named_in_a_report(mpi: Mpi, module: str, name: str
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.extended
 def test_a_link_that_does_not_answer_fails(mpich: Mpi, tmp_path: Path) -> None:
     """Over the network, a Put to a target that never enters MPI again is given up; the target itself does speak."""
     code = "from gala_mpi.tools.doctor import links\nimport sys, time\nfrom gala_mpi.commands.cli import main\n"
@@ -411,6 +416,7 @@ def test_nothing_ruins_a_healthy_run(mpi: Mpi, size: int, tmp_path: Path) -> Non
     pytest.fail(f"the checks take {seconds} s each time")
 
 
+@pytest.mark.extended
 def test_what_would_ruin_a_run_is_the_same_on_all_ranks(mpi: Mpi, tmp_path: Path) -> None:
     _, found = ruinous(mpi, 3, str(10**14), str(tmp_path / "absent"))
     assert set(found) == {"memory.shm", "output.shared"}
@@ -425,6 +431,7 @@ def test_a_singleton_is_ruinous(mpi: Mpi) -> None:
     assert [finding["check"] for finding in json.loads(done.stdout)[1]] == ["ranks.launch"], done.stderr
 
 
+@pytest.mark.extended
 def test_ways_between_gpus_are_tried(one_mpi: Mpi, tmp_path: Path) -> None:
     """On a stand-in for GPUs. The last rank has none, and the one before it cannot use its own."""
     program = str(ROOT / "tests" / "gossip" / "programs" / "on_device.py")

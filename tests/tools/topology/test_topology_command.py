@@ -130,6 +130,7 @@ def test_help_names_every_kind() -> None:
     assert all(name in said for name in TOPOLOGIES)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["ring", "star", "hierarchical", "one-peer-exponential"])
 @pytest.mark.parametrize("size", ["1", "2", "9"])
 def test_drawings_are_images(tmp_path: Path, name: str, size: str) -> None:
@@ -148,6 +149,7 @@ def test_a_missing_matplotlib_is_named_with_its_remedy(monkeypatch: pytest.Monke
         topology_report.report(["ring", "--size", "4", "--draw", str(tmp_path / "graph.png")])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("code", "absent"),
     [

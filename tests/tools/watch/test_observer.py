@@ -150,6 +150,7 @@ def test_a_damaged_file_is_told_and_holds_up_nothing(tmp_path: Path) -> None:
     assert views[-1].ranks[1].steps_per_s == pytest.approx(760, rel=0.01)
 
 
+@pytest.mark.extended
 def test_a_file_is_whole_at_nearly_every_moment_while_it_grows(tmp_path: Path) -> None:
     run = SimulatedRun(tmp_path / "run", 1)
     run.tick_s = 0.004

@@ -25,6 +25,7 @@ from gala_mpi.tools.watch.view import View
 PATIENCE_S = 120
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [(120, 40), (40, 12)])
 def test_keys_sort_explain_and_quit(size: tuple[int, int], tmp_path: Path) -> None:
     run = SimulatedRun(tmp_path / "run", 12, log_info=("[/b]drag",))

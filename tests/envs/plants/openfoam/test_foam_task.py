@@ -102,6 +102,7 @@ def test_dictionaries_are_read_as_openfoam_merges_them(tmp_path):
     assert units == ["Pa", "1/s", "", "kg/(m.s)"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", ["ascii", "binary"])
 def test_damaged_files_are_refused_or_read(tmp_path, form):
     generator = random.Random(0)
