@@ -8,10 +8,8 @@ MPI, seeds nothing and starts no thread. Calling `train` or using `Gossip` impor
 from __future__ import annotations
 
 import importlib
-import sys
 from typing import TYPE_CHECKING, Any
 
-from gala_mpi.legacy.moved_modules import Aliases
 
 if TYPE_CHECKING:
     from gala_mpi.config import TrainConfig
@@ -98,11 +96,10 @@ _HOME = {
     "make_changing_topology": "gossip.topology",
     "make_topology": "gossip.topology",
 }
-sys.meta_path.append(Aliases())
 
 
 def __getattr__(name: str) -> Any:
-    if name in ("gossip", "topology", "train"):
+    if name in ("gossip", "train"):
         return importlib.import_module(f"{__name__}.{name}")
     if name not in _HOME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
