@@ -82,7 +82,7 @@ OF_MPIS := tests/gossip/transport/test_mailbox.py tests/mpi/test_end.py \
     all_reduce_keeps_every_rank_on_the_same_parameters) \
   tests/train/test_resume.py::test_all_reduce_goes_on_to_the_bit \
   tests/jobs/test_jobs.py::test_a_job_that_is_told_of_its_limit_queues_itself_and_goes_on \
-  tests/tools/doctor/test_doctor.py::test_text_has_one_line_for_each_finding
+  tests/diagnostics/doctor/test_doctor.py::test_text_has_one_line_for_each_finding
 mpis: $(MPIS:%=$(VENV)-%/.ready)
 	GALA_MPI_FIRST_ENV=$(VENV)-debian-mpich GALA_MPI_SECOND_ENV=$(VENV)-debian-openmpi GALA_MPI_REQUIRE_BOTH=1 \
 	  $(BIN)/python -m pytest $(PYTEST_ARGS) $(OF_MPIS)

@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING, Any
 from mkdocs.structure.files import File
 
 from gala_mpi import exit_codes
-from gala_mpi.commands.check.command import CheckOptions
-from gala_mpi.commands.eval.options import EvalOptions
-from gala_mpi.commands.export.command import ExportOptions
-from gala_mpi.commands.train_options import TrainOptions, defaults
-from gala_mpi.config import TrainConfig, settings
-from gala_mpi.config.files import load_preset, preset_names
-from gala_mpi.storage.schema import EVENTS, READING, TABLES
-from gala_mpi.tools.bench.command import BenchOptions
-from gala_mpi.tools.doctor.command import DoctorOptions
-from gala_mpi.tools.status import StatusOptions
-from gala_mpi.tools.topology.command import TopologyOptions
-from gala_mpi.tools.watch.command import WatchOptions
+from gala_mpi.cli.train_options import TrainOptions, defaults
+from gala_mpi.diagnostics.bench.command import BenchOptions
+from gala_mpi.diagnostics.doctor.command import DoctorOptions
+from gala_mpi.diagnostics.status import StatusOptions
+from gala_mpi.diagnostics.topology.command import TopologyOptions
+from gala_mpi.diagnostics.watch.command import WatchOptions
+from gala_mpi.evaluation.check.command import CheckOptions
+from gala_mpi.evaluation.eval.options import EvalOptions
+from gala_mpi.export.command import ExportOptions
+from gala_mpi.runs.schema import EVENTS, READING, TABLES
+from gala_mpi.settings import TrainConfig, settings
+from gala_mpi.settings.files import load_preset, preset_names
 
 if TYPE_CHECKING:
     from mkdocs.structure.files import Files
@@ -56,7 +56,7 @@ def configuration() -> Iterator[str]:
     """All settings of all commands."""
     yield "# Configuration"
     yield ""
-    yield "This page is generated from the fields in `gala_mpi/config/` and the other commands' options."
+    yield "This page is generated from the fields in `gala_mpi/settings/` and the other commands' options."
     yield "[Settings and presets](../settings.md) says which value wins, and how to write a preset."
     about, shown = defaults({})
     yield about
@@ -102,7 +102,7 @@ def metrics() -> Iterator[str]:
     """All columns of all tables."""
     yield "# Metrics"
     yield ""
-    yield "This page is generated from `gala_mpi/storage/schema.py`."
+    yield "This page is generated from `gala_mpi/runs/schema.py`."
     yield "Each rank writes these tables to its own file: `RUN/rank-00000.h5` and so on."
     yield "A sum counts from the start of the rank. The difference of two rows is the amount between them."
     for one in TABLES:

@@ -10,22 +10,21 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-
 if TYPE_CHECKING:
-    from gala_mpi.config import TrainConfig
-    from gala_mpi.config.files import load_preset
     from gala_mpi.envs.environments import Episode
     from gala_mpi.envs.instance import Instance, current_instance
     from gala_mpi.envs.solvers.solver_launch import beside_solvers
     from gala_mpi.errors import ConfigError, UsageError
+    from gala_mpi.evaluation.evaluation import Evaluation, evaluate
+    from gala_mpi.evaluation.trained import TrainedPolicy, load_policy
     from gala_mpi.gossip.consensus import DivergedError
     from gala_mpi.gossip.gossip import Gossip
     from gala_mpi.gossip.node_gossip import NodeGossip
     from gala_mpi.gossip.topology import Topology, make_changing_topology, make_topology
-    from gala_mpi.inference.evaluation import Evaluation, evaluate
-    from gala_mpi.inference.trained import TrainedPolicy, load_policy
     from gala_mpi.mpi.collective import DisagreementError
     from gala_mpi.mpi.room import NoRoomError
+    from gala_mpi.settings import TrainConfig
+    from gala_mpi.settings.files import load_preset
     from gala_mpi.signals import Signal, Signals
     from gala_mpi.train.api import train
     from gala_mpi.train.callbacks.base import Callback
@@ -72,7 +71,7 @@ _HOME = {
     "DisagreementError": "mpi.collective",
     "DivergedError": "gossip.consensus",
     "Episode": "envs.environments",
-    "Evaluation": "inference.evaluation",
+    "Evaluation": "evaluation.evaluation",
     "Gossip": "gossip.gossip",
     "Instance": "envs.instance",
     "NoRoomError": "mpi.room",
@@ -81,18 +80,18 @@ _HOME = {
     "Signal": "signals",
     "Signals": "signals",
     "Topology": "gossip.topology",
-    "TrainConfig": "config",
+    "TrainConfig": "settings",
     "TrainResult": "train.result",
-    "TrainedPolicy": "inference.trained",
+    "TrainedPolicy": "evaluation.trained",
     "TrainingError": "train.result",
     "TrainingInterrupted": "train.result",
     "TrainingState": "train.callbacks.state",
     "UsageError": "errors",
     "beside_solvers": "envs.solvers.solver_launch",
     "current_instance": "envs.instance",
-    "evaluate": "inference.evaluation",
-    "load_policy": "inference.trained",
-    "load_preset": "config.files",
+    "evaluate": "evaluation.evaluation",
+    "load_policy": "evaluation.trained",
+    "load_preset": "settings.files",
     "make_changing_topology": "gossip.topology",
     "make_topology": "gossip.topology",
 }

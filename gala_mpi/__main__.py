@@ -1,5 +1,5 @@
 """`python -m gala_mpi` is `gala-mpi`."""
 
-from gala_mpi.commands.cli import main
+from gala_mpi.cli.main import main
 
 main()

@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2034,SC2154  # variables are shared with job.sh, which reads this file
-# Train until the run ends or the job must. This file observes and acts; gala_mpi.commands.jobs.retry decides.
+# Train until the run ends or the job must. This file observes and acts; gala_mpi.train.jobs.retry decides.
 
 declare -gA retry_state=()
 # Whether the launcher ends all ranks when one fails.
@@ -82,7 +82,7 @@ call_policy() {
     known+=("held_s=$held_s" "most_idle=${most_idle:-}" "most_held=${most_held:-}" "dead_node_s=${dead_node_s:-}")
     if may_be_ours; then known+=(ours=1); fi
     if by_open_mpi; then known+=(open_mpi=1); fi
-    python -P -m gala_mpi.commands.jobs.decide 1 "${known[@]}" "job_state=$(fact JobState)" "job_reason=$(fact Reason)" \
+    python -P -m gala_mpi.train.jobs.decide 1 "${known[@]}" "job_state=$(fact JobState)" "job_reason=$(fact Reason)" \
         "job_restarts=$(fact Restarts)" "preempted=$(fact PreemptTime)" < /dev/null
 }
 

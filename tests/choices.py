@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
-from gala_mpi.config import EnvironmentConfig, LearnerConfig, RecordConfig, RunConfig
-from gala_mpi.config.algorithms import ALGORITHMS
+from gala_mpi.settings import EnvironmentConfig, LearnerConfig, RecordConfig, RunConfig
+from gala_mpi.settings.algorithms import ALGORITHMS
 
 # Another value of settings that are text.
 NAMES = {"base_controller": "pid:control", "env": "CartPole-v1", "network": "mlp", "algorithm": "ppo"}

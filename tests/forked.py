@@ -39,7 +39,7 @@ from fork_client import NUMBER
 
 IMPORTED = ("torch", "gymnasium", "h5py", "rich.console", "safetensors.numpy", "gymnasium.envs.classic_control")
 # These need extras, which take long to import, or have parts that tests replace before the rest imports them.
-NOT_IMPORTED = ("__main__", "commands.export", "tools.topology", "tools.watch", "pettingzoo", "bench", "doctor")
+NOT_IMPORTED = ("__main__", "gala_mpi.export", "diagnostics.topology", "diagnostics.watch", "pettingzoo", "bench", "doctor")
 NOT_IMPORTED += ("datasets.minari", "plants.csv_file")
 LONGEST = 200_000  # bytes of a request, which is one message
 MOST_DESCRIPTORS = 250  # Linux takes 253 with one
@@ -148,7 +148,7 @@ def _import_package() -> None:
         if not any(part in module.name for part in NOT_IMPORTED):
             with contextlib.suppress(ImportError):
                 importlib.import_module(module.name)
-    from gala_mpi.commands.train import parse
+    from gala_mpi.cli.train import parse
     from gala_mpi.train.records.metrics import package_versions
 
     parse([])

@@ -19,23 +19,23 @@ from learners import make_learner
 from torch import nn
 
 import gala_mpi
-from gala_mpi.commands import dry_run
-from gala_mpi.commands.check.command import CheckOptions
-from gala_mpi.commands.eval.options import EvalOptions
-from gala_mpi.commands.export.command import ExportOptions
-from gala_mpi.commands.train_options import TrainOptions
-from gala_mpi.config import settings
-from gala_mpi.config.files import load_preset
-from gala_mpi.config.spellings import ALIASES
+from gala_mpi.cli import dry_run
+from gala_mpi.cli.train_options import TrainOptions
+from gala_mpi.diagnostics.bench.command import BenchOptions
+from gala_mpi.diagnostics.doctor.command import DoctorOptions
+from gala_mpi.diagnostics.status import StatusOptions
+from gala_mpi.diagnostics.topology.command import TopologyOptions
+from gala_mpi.diagnostics.watch.command import WatchOptions
+from gala_mpi.evaluation.check.command import CheckOptions
+from gala_mpi.evaluation.eval.options import EvalOptions
+from gala_mpi.export.command import ExportOptions
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.topology import TOPOLOGIES
-from gala_mpi.storage.resume import FIXED
-from gala_mpi.storage.schema import READING, TABLES
-from gala_mpi.tools.bench.command import BenchOptions
-from gala_mpi.tools.doctor.command import DoctorOptions
-from gala_mpi.tools.status import StatusOptions
-from gala_mpi.tools.topology.command import TopologyOptions
-from gala_mpi.tools.watch.command import WatchOptions
+from gala_mpi.runs.resume import FIXED
+from gala_mpi.runs.schema import READING, TABLES
+from gala_mpi.settings import settings
+from gala_mpi.settings.files import load_preset
+from gala_mpi.settings.spellings import ALIASES
 
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
 # Options of others' programs.
@@ -246,14 +246,14 @@ def test_every_column_that_measures_something_has_a_word_in_reading() -> None:
     names_and_times = {"time_s", "update", "agent_steps", "env_index", "rank", "sketch", "kind", "text", "device"}
     names_and_times |= {"name", "episode"}
     silent = {column.name for table in TABLES for column in table.columns} - READING.keys() - names_and_times
-    assert not silent, f"gala_mpi/storage/schema.py: columns without a word in READING: {silent}"
+    assert not silent, f"gala_mpi/runs/schema.py: columns without a word in READING: {silent}"
     half = [name for name, text in READING.items() if "Bad: " not in text and not text.startswith("as `")]
-    assert not half, f"gala_mpi/storage/schema.py: READING does not say what is `Bad: ` for {half}"
+    assert not half, f"gala_mpi/runs/schema.py: READING does not say what is `Bad: ` for {half}"
 
 
 def test_every_word_in_reading_is_on_a_column() -> None:
     unknown = READING.keys() - {column.name for table in TABLES for column in table.columns}
-    assert not unknown, f"gala_mpi/storage/schema.py: words in READING on what is no column: {unknown}"
+    assert not unknown, f"gala_mpi/runs/schema.py: words in READING on what is no column: {unknown}"
 
 
 def test_the_page_on_resuming_names_all_that_a_run_keeps_and_no_more() -> None:
@@ -287,49 +287,49 @@ def test_every_column_that_a_page_names_exists() -> None:
         named += [f"{table}/{column}" for table, column in re.findall(r'\["([a-z]+)"\]\["([a-z_]+)"\]', text)]
         found += [name for name in named if name.partition("/")[0] in {table.name for table in TABLES}]
         unknown = set(found) - columns
-        assert not unknown, f"{page} names columns that no table of gala_mpi/storage/schema.py has: {unknown}"
+        assert not unknown, f"{page} names columns that no table of gala_mpi/runs/schema.py has: {unknown}"
     assert len(found) > 3
 
 
 # Besides columns and settings, a page may name what the code that it describes defines.
 DESCRIBES = {
     "analysis.md": ("gala_mpi/train/records/host.py", "gala_mpi/train/records/metrics.py", "analysis/**/*.py"),
-    "base-controller.md": ("gala_mpi/envs/corrected.py", "gala_mpi/inference/trained.py"),
+    "base-controller.md": ("gala_mpi/control/corrected.py", "gala_mpi/evaluation/trained.py"),
     "clusters.md": ("jobs/*.sh",),
-    "cylinder.md": ("gala_mpi/envs/plants/**/*.py",),
+    "cylinder.md": ("gala_mpi/plants/**/*.py",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
     "edge-cases.md": ("gala_mpi/learning/algorithms/off_policy/*.py", "gala_mpi/learning/algorithms/sac/*.py"),
     "export.md": (
-        "gala_mpi/commands/export/*.py",
-        "gala_mpi/commands/export/templates/*.f90.in",
+        "gala_mpi/export/*.py",
+        "gala_mpi/export/templates/*.f90.in",
         "gala_mpi/signals.py",
     ),
     "fault-tolerance.md": ("gala_mpi/train/callbacks/base.py",),
-    "fmu.md": ("gala_mpi/envs/plants/**/*.py",),
+    "fmu.md": ("gala_mpi/plants/**/*.py",),
     "formats.md": (
-        "gala_mpi/commands/export/*.py",
+        "gala_mpi/export/*.py",
         "gala_mpi/learning/algorithms/ppo/interleaved.py",
         "gala_mpi/learning/algorithms/off_policy/credit.py",
         "gala_mpi/envs/transitions.py",
-        "gala_mpi/datasets/minari_reader.py",
-        "gala_mpi/storage/prediction.py",
+        "gala_mpi/runs/datasets/minari_reader.py",
+        "gala_mpi/runs/prediction.py",
     ),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
-    "openfoam.md": ("gala_mpi/envs/plants/**/*.py",),
+    "openfoam.md": ("gala_mpi/plants/**/*.py",),
     "model-based.md": ("gala_mpi/learning/algorithms/model_based/*.py",),
-    "python.md": ("gala_mpi/train/**/*.py", "gala_mpi/inference/*.py"),
+    "python.md": ("gala_mpi/train/**/*.py", "gala_mpi/evaluation/*.py"),
     "sac.md": ("gala_mpi/learning/algorithms/off_policy/*.py", "gala_mpi/learning/algorithms/sac/*.py"),
-    "simulators.md": ("gala_mpi/envs/*.py", "gala_mpi/envs/plants/task_file.py", "gala_mpi/storage/schema.py"),
+    "simulators.md": ("gala_mpi/envs/*.py", "gala_mpi/plants/task_file.py", "gala_mpi/runs/schema.py"),
     "solvers.md": ("gala_mpi/solver/*.h",),
-    "task-files.md": ("gala_mpi/envs/plants/**/*.py",),
-    "trust.md": ("gala_mpi/envs/plants/task_file.py", "gala_mpi/envs/plants/task_conditions.py"),
-    "water-heater.md": ("gala_mpi/envs/plants/task_file.py",),
-    "troubleshooting.md": ("jobs/*.sh", "gala_mpi/solver/*.h", "gala_mpi/envs/plants/task_file.py"),
+    "task-files.md": ("gala_mpi/plants/**/*.py",),
+    "trust.md": ("gala_mpi/plants/task_file.py", "gala_mpi/plants/task_conditions.py"),
+    "water-heater.md": ("gala_mpi/plants/task_file.py",),
+    "troubleshooting.md": ("jobs/*.sh", "gala_mpi/solver/*.h", "gala_mpi/plants/task_file.py"),
     "using-a-policy.md": (
-        "gala_mpi/commands/eval/*.py",
-        "gala_mpi/commands/export/*.py",
-        "gala_mpi/commands/export/templates/*.f90.in",
-        "gala_mpi/inference/*.py",
+        "gala_mpi/evaluation/eval/*.py",
+        "gala_mpi/export/*.py",
+        "gala_mpi/export/templates/*.f90.in",
+        "gala_mpi/evaluation/*.py",
     ),
 }
 # Names that Gymnasium, Minari, Linux and the schedulers define.

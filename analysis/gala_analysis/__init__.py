@@ -1,4 +1,4 @@
-"""Offline analysis of runs: reads their files through `gala_mpi.storage`, without torch, MPI or compiled code.
+"""Offline analysis of runs: reads their files through `gala_mpi.runs`, without torch, MPI or compiled code.
 
 `gala-mpi-analysis --help` lists its commands, each a module of its name. Programs begin with `runs.read_run`.
 """

@@ -61,7 +61,7 @@ def run(name: str, arguments: list[str]) -> NoReturn:
         gc.freeze()
         gc.enable()
     # An OSError of our own making says enough too.
-    from gala_mpi.storage.reader import RunError
+    from gala_mpi.runs.reader import RunError
 
     try:
         command.main(arguments)

@@ -26,9 +26,9 @@ import pandas as pd
 from scipy import sparse
 
 from gala_analysis.runs import Run
-from gala_mpi.config.algorithms import ALGORITHMS, spec_for
-from gala_mpi.storage.reader import read_file
-from gala_mpi.storage.segments import Segment
+from gala_mpi.runs.reader import read_file
+from gala_mpi.runs.segments import Segment
+from gala_mpi.settings.algorithms import ALGORITHMS, spec_for
 
 COLUMNS = ["bound", "expected"]
 # Of a long run so many records of each rank are read. Where records are only samples, norms are means of so many.

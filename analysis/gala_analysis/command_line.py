@@ -16,7 +16,7 @@ from matplotlib.figure import Figure
 from gala_analysis.csv_cells import as_text
 from gala_analysis.runs import Run, read_run
 from gala_analysis.style import look
-from gala_mpi.storage.reader import RunError
+from gala_mpi.runs.reader import RunError
 
 
 def parser_of(command: str, about: str | None) -> argparse.ArgumentParser:

@@ -36,7 +36,7 @@ from gala_analysis.command_line import Given, count, options, outputs, read_runs
 from gala_analysis.learning_curves import curve
 from gala_analysis.style import GREY, drawing, look, plain
 from gala_analysis.tasks import tasks_of
-from gala_mpi.storage.reader import RunError
+from gala_mpi.runs.reader import RunError
 
 RESAMPLES, SEED = 2000, 1
 Scores = list[np.ndarray]

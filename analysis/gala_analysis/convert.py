@@ -27,7 +27,7 @@ from pathlib import Path
 from gala_analysis import datasets, table_files, trackers
 from gala_analysis.command_line import given_path, parser_of, say
 from gala_analysis.runs import Run, read_run
-from gala_mpi.storage.reader import RunError
+from gala_mpi.runs.reader import RunError
 
 # Each has the name of an extra, if it needs more than the analysis does.
 WAYS: dict[str, Callable[[Run, Path], list[str]]] = {

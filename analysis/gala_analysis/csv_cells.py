@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pandas as pd
 
-from gala_mpi.storage.spreadsheets import as_cell
+from gala_mpi.runs.spreadsheets import as_cell
 
 
 def as_text(table: pd.DataFrame) -> pd.DataFrame:

@@ -20,7 +20,7 @@ from gala_analysis.tables import Table, tables_of
 from gala_analysis.throughput import speeds, until_the_next_start
 from gala_analysis.user_metrics import MEANINGS, finite
 from gala_mpi.episode_means import SUCCESS
-from gala_mpi.storage.reader import RunError
+from gala_mpi.runs.reader import RunError
 
 POINTS = 500
 ALL = "all-ranks"

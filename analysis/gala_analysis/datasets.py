@@ -6,15 +6,15 @@ import logging
 from pathlib import Path
 
 from gala_mpi.errors import UsageError
-from gala_mpi.storage.reader import RunError
+from gala_mpi.runs.reader import RunError
 from gala_mpi.units import count_of
 
 
 def to_minari(run: Path, folder: Path) -> list[str]:
     """Write it, and say how to open it. Raises RunError."""
     # It imports Gymnasium, which the rest of the analysis does without.
-    from gala_mpi.datasets.minari import write_dataset
-    from gala_mpi.datasets.minari_reader import DATA
+    from gala_mpi.runs.datasets.minari import write_dataset
+    from gala_mpi.runs.datasets.minari_reader import DATA
 
     logging.basicConfig(format="warning: %(message)s")
     try:

@@ -11,8 +11,8 @@ import pandas as pd
 
 from gala_analysis.progress import warn
 from gala_analysis.runs import Run
-from gala_mpi.storage.growing_file import left_open
-from gala_mpi.storage.late_warnings import read_late_warnings
+from gala_mpi.runs.growing_file import left_open
+from gala_mpi.runs.late_warnings import read_late_warnings
 from gala_mpi.units import count_of
 
 COLUMNS = ["begin_s", "end_s", "rank", "kind", "what"]

@@ -28,7 +28,7 @@ from scipy import stats
 
 from gala_analysis.command_line import given_path, output, parser_of, say
 from gala_analysis.style import COLOURS, drawing, plain
-from gala_mpi.storage.reader import RunError
+from gala_mpi.runs.reader import RunError
 from gala_mpi.units import count_of, rounded
 
 # All other columns are settings.

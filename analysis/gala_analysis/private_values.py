@@ -12,11 +12,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.config.files import CONFIG_BYTES
 from gala_mpi.files import read_file
-from gala_mpi.storage.private_values import Redactor, arguments_in, concealed, new_key, plain_arguments
-from gala_mpi.storage.run_folder import config_file
-from gala_mpi.storage.segments import Segment
+from gala_mpi.runs.private_values import Redactor, arguments_in, concealed, new_key, plain_arguments
+from gala_mpi.runs.run_folder import config_file
+from gala_mpi.runs.segments import Segment
+from gala_mpi.settings.files import CONFIG_BYTES
 
 KEY = new_key()
 

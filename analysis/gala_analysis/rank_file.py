@@ -1,4 +1,4 @@
-"""The rows of one rank's file as data frames. `gala_mpi.storage.reader` reads and checks them."""
+"""The rows of one rank's file as data frames. `gala_mpi.runs.reader` reads and checks them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import h5py
 import numpy as np
 import pandas as pd
 
-from gala_mpi.storage.reader import TYPES, RunError, StoredTable, predates
+from gala_mpi.runs.reader import TYPES, RunError, StoredTable, predates
 
 __all__ = ["RunError", "piece_of"]
 

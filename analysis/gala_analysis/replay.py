@@ -20,7 +20,7 @@ import pandas as pd
 
 from gala_analysis.ball import interleaved
 from gala_analysis.runs import Run
-from gala_mpi.storage.reader import RunError
+from gala_mpi.runs.reader import RunError
 
 # Of all ranks: rows of `neighbours` or of `updates`, and those rows times sketches. Either takes some seconds.
 MOST_ROWS, MOST_WORK = 200_000, 2e9

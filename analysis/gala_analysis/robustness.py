@@ -28,7 +28,7 @@ from gala_analysis import compare
 from gala_analysis.command_line import given_path, output, parser_of, say
 from gala_analysis.evidence import WHERE_HELP, markdown, read
 from gala_analysis.style import GREY, drawing, look, plain
-from gala_mpi.storage.reader import RunError
+from gala_mpi.runs.reader import RunError
 
 PEER = "stable-baselines3"
 # An exit code.

@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 import pandas as pd
 
 from gala_analysis.runs import Run
-from gala_mpi.config.limits import SIMULATORS
 from gala_mpi.episode_means import Mean, RecentEpisodes, pooled
-from gala_mpi.storage.comparable import environment_of
-from gala_mpi.storage.growing_file import left_open
-from gala_mpi.storage.reader import RunError
+from gala_mpi.runs.comparable import environment_of
+from gala_mpi.runs.growing_file import left_open
+from gala_mpi.runs.reader import RunError
+from gala_mpi.settings.limits import SIMULATORS
 
 # A rank is silent once it has missed so many of its records, or --neighbour-timeout-s has passed if that is longer.
 MISSED_RECORDS = 4

@@ -24,10 +24,10 @@ from gala_analysis.private_values import without_values
 from gala_analysis.progress import Progress, warn
 from gala_analysis.rank_file import piece_of
 from gala_mpi.legacy.metrics_names import OLD_METRICS, old_metrics_name
-from gala_mpi.legacy.migration import upgrade_settings
-from gala_mpi.storage.private_values import Redactor
-from gala_mpi.storage.reader import TYPES, DamagedError, RunError, lengths_of, read_file
-from gala_mpi.storage.segments import NAMED, Segment, segments_of
+from gala_mpi.runs.private_values import Redactor
+from gala_mpi.runs.reader import TYPES, DamagedError, RunError, lengths_of, read_file
+from gala_mpi.runs.segments import NAMED, Segment, segments_of
+from gala_mpi.runs.upgrade import upgrade_settings
 
 # What the frames that a reader holds take together, and each of them at least.
 HELD_BYTES, LEAST_BYTES = 2**25, 2**16

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from gala_analysis.runs import Run
-from gala_mpi.storage.reader import RunError
+from gala_mpi.runs.reader import RunError
 
 # Of a long run so many instants are read, at even distances; fewer if sketches of all of them take more than this.
 INSTANTS, MOST_NUMBERS = 1000, 2**25

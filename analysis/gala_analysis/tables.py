@@ -16,7 +16,7 @@ import pandas as pd
 
 from gala_analysis.progress import warn
 from gala_analysis.runs import WRITERS, Run
-from gala_mpi.storage.reader import TYPES, DamagedError, StoredTable, predates, read_file
+from gala_mpi.runs.reader import TYPES, DamagedError, StoredTable, predates, read_file
 
 
 @dataclass(frozen=True)

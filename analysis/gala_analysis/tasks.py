@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from gala_analysis.command_line import Given
 from gala_analysis.progress import warn
-from gala_mpi.storage.comparable import VARIATIONS, task_settings
+from gala_mpi.runs.comparable import VARIATIONS, task_settings
 
 
 def tasks_of(runs: Sequence[Given]) -> list[str]:

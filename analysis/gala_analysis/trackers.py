@@ -16,7 +16,7 @@ import pandas as pd
 
 from gala_analysis.curves import curves
 from gala_analysis.runs import Run
-from gala_mpi.storage.reader import read_file
+from gala_mpi.runs.reader import read_file
 
 PROJECT = "gala-mpi"
 # The most that MLflow takes at once.

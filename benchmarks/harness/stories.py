@@ -14,10 +14,10 @@ from typing import Any
 import h5py
 import numpy as np
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.storage.recorder import Recorder
-from gala_mpi.storage.run_folder import rank_file
-from gala_mpi.storage.schema import TABLES
+from gala_mpi.runs.recorder import Recorder
+from gala_mpi.runs.run_folder import rank_file
+from gala_mpi.runs.schema import TABLES
+from gala_mpi.settings import TrainConfig
 
 STEPS, EVERY = 40, 10
 DTYPES = {table.name: table.dtype(64) for table in TABLES}

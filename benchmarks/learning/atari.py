@@ -26,9 +26,9 @@ from harness.launch import ROOT, for_any_launcher
 from gala_analysis.learning_curves import total
 from gala_analysis.runs import read_run
 from gala_mpi import __version__
+from gala_mpi.diagnostics.status import status_of
 from gala_mpi.errors import UsageError
 from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_DIVERGED, EXIT_LOST, EXIT_OK, EXIT_STOPPED
-from gala_mpi.tools.status import status_of
 
 Row = dict[str, Any]
 EPISODES = 100

@@ -37,8 +37,8 @@ def make_a2c(env_id: str, seed: int) -> Any:
     from stable_baselines3.common.env_util import make_vec_env
     from stable_baselines3.common.sb2_compat.rmsprop_tf_like import RMSpropTFLike
 
-    from gala_mpi.config import EnvironmentConfig
     from gala_mpi.envs.making import check_environment, make_one
+    from gala_mpi.settings import EnvironmentConfig
 
     torch.set_num_threads(1)
     # These two save time. They change only the rounding.

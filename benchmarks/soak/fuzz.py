@@ -41,21 +41,21 @@ import numpy as np
 import torch
 from harness.host import machine
 
-from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RecordConfig, TrainConfig
-from gala_mpi.config.algorithms import spec_for
-from gala_mpi.config.files import load_preset, read_config
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import NONE
 from gala_mpi.learning.algorithms.base import Context, Controls
 from gala_mpi.learning.policies.model import Model
 from gala_mpi.learning.policies.networks import make_policy
+from gala_mpi.runs import lease
+from gala_mpi.runs.checkpoint import Checkpoint, CheckpointError, Facts, Tensors, decode, encode
+from gala_mpi.runs.lease import LEASE_FILE, LeaseError, check_free
+from gala_mpi.runs.resume import Resumption
+from gala_mpi.runs.run_folder import as_toml, run_id_of, segments
+from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig, RecordConfig, TrainConfig
+from gala_mpi.settings.algorithms import spec_for
+from gala_mpi.settings.files import load_preset, read_config
 from gala_mpi.stopwatch import Stopwatch
-from gala_mpi.storage import lease
-from gala_mpi.storage.checkpoint import Checkpoint, CheckpointError, Facts, Tensors, decode, encode
-from gala_mpi.storage.lease import LEASE_FILE, LeaseError, check_free
-from gala_mpi.storage.resume import Resumption
-from gala_mpi.storage.run_folder import as_toml, run_id_of, segments
 from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Identity, expect
 
 MEMORY_BYTES = 8 * 2**30
@@ -351,7 +351,7 @@ def _read_files(seed: int, count: int, whole: bytes, folder: str, said: Any) -> 
     from gala_analysis.runs import RunError, read_run
     from gala_analysis.staleness import neighbours
     from gala_analysis.throughput import intervals
-    from gala_mpi.storage.reader import TYPES
+    from gala_mpi.runs.reader import TYPES
 
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
     chance = random.Random(seed)
@@ -404,8 +404,8 @@ def try_files(seed: int, whole: bytes, folder: str, count: int = BATCH) -> list[
 
 def whole_file(folder: Path) -> bytes:
     """A valid file of a rank, with rows in every table."""
-    from gala_mpi.storage.recorder import Recorder
-    from gala_mpi.storage.schema import TABLES
+    from gala_mpi.runs.recorder import Recorder
+    from gala_mpi.runs.schema import TABLES
 
     path = folder / "whole.h5"
     config = {"run": {"budget": "shared"}, "record": {"record_every": 1, "flush_every_s": 1.0}}

@@ -34,7 +34,7 @@ from harness.launch import MPIS, ROOT, Mpi, finish, kill, rank_process
 
 from gala_analysis.learning_curves import curve
 from gala_analysis.runs import RunError, read_run
-from gala_mpi.storage.checkpoint import BEST, CheckpointError, CheckpointFolder, ranks_with_checkpoints, read
+from gala_mpi.runs.checkpoint import BEST, CheckpointError, CheckpointFolder, ranks_with_checkpoints, read
 
 RANKS = 4
 FLUSH_S, CHECKPOINT_S = 0.5, 1.0

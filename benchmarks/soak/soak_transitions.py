@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.launch import MPIS, finish, rank_process
 
 from gala_mpi.mpi.waiting import wait_until
-from gala_mpi.storage.transitions import examine, transition_files
+from gala_mpi.runs.transitions import examine, transition_files
 
 FLUSH_S = 1.0
 # A flush that is due waits for the end of a gradient step, and for a core.

@@ -24,8 +24,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from harness.host import launcher, machine
 
 import gala_mpi
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.solvers.solver_env import make_solver
+from gala_mpi.settings import EnvironmentConfig
 
 LIBRARY = Path(gala_mpi.__file__).parent / "solver"
 SCRIPT = Path(__file__).resolve()

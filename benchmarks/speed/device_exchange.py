@@ -28,8 +28,8 @@ from torch import nn
 import gala_mpi
 from gala_mpi.gossip import connections
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.machine.devices import gpu_of
 from gala_mpi.mpi.waiting import wait_until
+from gala_mpi.train.machine.devices import gpu_of
 
 if TYPE_CHECKING:
     from gala_mpi.gossip.cuda.driver import Device

@@ -26,10 +26,10 @@ from fmpy.fmi2 import FMU2Slave
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from harness.host import machine
 
-from gala_mpi.config.conditions import Condition
 from gala_mpi.envs.instance import Instance
-from gala_mpi.envs.plants.plant_env import PlantEnv
-from gala_mpi.envs.plants.wiring import Task, load_task
+from gala_mpi.plants.plant_env import PlantEnv
+from gala_mpi.plants.wiring import Task, load_task
+from gala_mpi.settings.conditions import Condition
 
 Array = npt.NDArray[np.float64]
 OUTPUTS = ("T_tap", "T_tank")

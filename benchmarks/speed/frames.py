@@ -23,7 +23,6 @@ import gymnasium
 import numpy as np
 import torch
 
-from gala_mpi.config import EnvironmentConfig, PolicyConfig
 from gala_mpi.envs.atari.emulators import make_emulators
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.making import make_simulators
@@ -32,6 +31,7 @@ from gala_mpi.learning.pixels.frames import normalise_frames
 from gala_mpi.learning.pixels.sparse import SparseBody, relative_cost
 from gala_mpi.learning.pixels.tape import Tape
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
+from gala_mpi.settings import EnvironmentConfig, PolicyConfig
 
 EMULATORS, TURNS, STEPS_A_TURN = 4, 8, 20
 SIMULATORS, STEPS = 16, 5

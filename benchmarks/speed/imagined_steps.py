@@ -28,7 +28,7 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from harness.host import machine
 
-from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Fused
 from gala_mpi.learning.algorithms.model_based.losses import Objective, Starts

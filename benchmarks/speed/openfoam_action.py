@@ -24,10 +24,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from harness.host import machine
 
 from gala_mpi.envs.instance import Instance
-from gala_mpi.envs.plants.openfoam.case_copy import CaseCopy, copy_folder
-from gala_mpi.envs.plants.openfoam.programs import CONTROL_DICT, Programs
-from gala_mpi.envs.plants.plant_env import PlantEnv
-from gala_mpi.envs.plants.wiring import Task, load_task
+from gala_mpi.plants.openfoam.case_copy import CaseCopy, copy_folder
+from gala_mpi.plants.openfoam.programs import CONTROL_DICT, Programs
+from gala_mpi.plants.plant_env import PlantEnv
+from gala_mpi.plants.wiring import Task, load_task
 
 START = "5"
 

@@ -41,7 +41,7 @@ from thin import Seen, Setting, progress_thread_rest_s, running
 
 from gala_mpi.gossip.membership.news import ROW_BYTES, Standbys, round_s
 from gala_mpi.gossip.topology import HIERARCHICAL, Topology, make_topology
-from gala_mpi.storage.turns import TOGETHER_BYTES_PER_S
+from gala_mpi.runs.turns import TOGETHER_BYTES_PER_S
 
 # Progress threads look at a message when it waits, when it has arrived, and when it is answered.
 LOOKS = 3

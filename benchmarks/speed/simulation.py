@@ -24,7 +24,7 @@ import numpy as np
 
 from gala_mpi.gossip.membership.news import Standbys, round_s
 from gala_mpi.gossip.topology import Topology
-from gala_mpi.storage.turns import next_turn_s
+from gala_mpi.runs.turns import next_turn_s
 
 # Events: a rest is over, work is done, a message has arrived, news has arrived.
 RESTED, DONE, MESSAGE, NEWS = range(4)

@@ -51,8 +51,8 @@ from harness.host import launcher, machine
 from simulation import FREE, Straggling
 
 from gala_mpi.gossip.membership.news import standbys_among
-from gala_mpi.storage.checkpoint import CheckpointFolder, Facts
-from gala_mpi.storage.turns import next_turn_s
+from gala_mpi.runs.checkpoint import CheckpointFolder, Facts
+from gala_mpi.runs.turns import next_turn_s
 
 if TYPE_CHECKING:
     from gala_mpi.gossip.membership.table import MembershipTable

@@ -156,8 +156,8 @@ def run_emulator(game: str, simulators: int, seconds: float) -> float:
     """Steps a second of this core's simulators at random actions."""
     import numpy as np
 
-    from gala_mpi.config import EnvironmentConfig
     from gala_mpi.envs.making import make_simulators
+    from gala_mpi.settings import EnvironmentConfig
 
     made = make_simulators(EnvironmentConfig(env=game, simulators=simulators), 1)
     rng, steps = np.random.default_rng(0), 0
@@ -189,9 +189,9 @@ def operations(game: str, algorithm: Algorithm, network: str) -> float:
     import torch
     from torch.utils.flop_counter import FlopCounterMode
 
-    from gala_mpi.config import EnvironmentConfig, PolicyConfig
     from gala_mpi.envs.making import make_simulators
     from gala_mpi.learning.policies.networks import make_policy
+    from gala_mpi.settings import EnvironmentConfig, PolicyConfig
 
     made = make_simulators(EnvironmentConfig(env=game, simulators=1), 1)
     policy = make_policy(PolicyConfig(network), made.observations, made.actions, torch.Generator())

@@ -10,13 +10,13 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 
-from gala_mpi.config import EnvironmentConfig, TrainConfig
-from gala_mpi.config.conditions import Condition
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import check_same_spaces, spaces_of
 from gala_mpi.envs.making import MakeEnv, make_simulators
 from gala_mpi.envs.seeding import keeping_globals
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig, TrainConfig
+from gala_mpi.settings.conditions import Condition
 from gala_mpi.units import count_of
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi.config.environment import info_keys
+from gala_mpi.settings.environment import info_keys
 
 # In an environment's metadata: keys of its info that are recorded without --log-info.
 DECLARED = "gala_mpi.metrics"

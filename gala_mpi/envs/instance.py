@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 
-from gala_mpi.config.keywords import filled
+from gala_mpi.settings.keywords import filled
 from gala_mpi.user_code import within_user_code
 
 FOLDER = "simulators"

@@ -11,11 +11,11 @@ from itertools import zip_longest
 
 from gymnasium import spaces
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.spaces import part_names
 from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
 
 Layout = dict[str, list[str]]
 

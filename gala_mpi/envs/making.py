@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.background import Background
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.instance import Site, folder_path
@@ -32,6 +31,7 @@ from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.envs.workers.reaper import own_reaper, private_folder
 from gala_mpi.envs.workers.vector import WorkerVectorEnv
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import EndedProgramError, SimulatorError, import_named, one_line, pack_provided, unpack_provided
 
 RESTART_ADVICE = "to rebuild simulators that fail now and then, pass --max-env-restarts N"

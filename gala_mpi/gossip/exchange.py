@@ -11,7 +11,6 @@ import torch
 from mpi4py import MPI
 
 from gala_mpi import _native
-from gala_mpi.config import ExchangeConfig
 from gala_mpi.gossip.consensus import DivergedError
 from gala_mpi.gossip.given import share_parameters
 from gala_mpi.gossip.gossip import Gossip
@@ -26,6 +25,7 @@ from gala_mpi.gossip.transport.mailboxes import gossip_bytes
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.waiting import Deadlines
 from gala_mpi.mpi.window import may_call_from_threads, node_leaders
+from gala_mpi.settings import ExchangeConfig
 
 
 class Exchange(Protocol):

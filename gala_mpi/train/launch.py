@@ -15,23 +15,23 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from gala_mpi import output
-from gala_mpi.config import TrainConfig
 from gala_mpi.envs.making import MakeEnv, make_one
 from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.errors import UsageError
-from gala_mpi.machine.libraries import launch, singletons
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog, wait_until
-from gala_mpi.self_check import check_kernels
-from gala_mpi.storage.lease import End, Lease
-from gala_mpi.storage.run_folder import (
+from gala_mpi.runs.lease import End, Lease
+from gala_mpi.runs.run_folder import (
     RunInfo,
     create_run,
     discard_run,
     reopen_run,
 )
+from gala_mpi.self_check import check_kernels
+from gala_mpi.settings import TrainConfig
 from gala_mpi.train.auto.choice import OpenChoice
 from gala_mpi.train.callbacks.base import Callback
+from gala_mpi.train.machine.libraries import launch, singletons
 from gala_mpi.train.rank import STUCK_FILES, Setup
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.settings.resolve import Resolution

@@ -12,16 +12,16 @@ if TYPE_CHECKING:
     import torch
     from mpi4py.MPI import Intracomm
 
-    from gala_mpi.config import TrainConfig
     from gala_mpi.envs.environments import Simulators
     from gala_mpi.envs.making import MakeEnv
     from gala_mpi.gossip.transport.progress_thread import ProgressThread
     from gala_mpi.learning.policies.networks import Policy
     from gala_mpi.learning.policies.outliers import Warnings
     from gala_mpi.mpi.waiting import Watchdog
-    from gala_mpi.storage.lease import Lease
-    from gala_mpi.storage.recorder import Recorder, TableFile
-    from gala_mpi.storage.run_folder import RunInfo
+    from gala_mpi.runs.lease import Lease
+    from gala_mpi.runs.recorder import Recorder, TableFile
+    from gala_mpi.runs.run_folder import RunInfo
+    from gala_mpi.settings import TrainConfig
     from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Parts
     from gala_mpi.train.checkpoints.origin import Origin
     from gala_mpi.train.coordination.handover import Handover

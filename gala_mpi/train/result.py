@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from gala_mpi.config import TrainConfig
 from gala_mpi.exit_codes import EXIT_ERROR
+from gala_mpi.settings import TrainConfig
 from gala_mpi.units import spans
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import h5py
 import numpy as np
 
-from gala_mpi.config import RecordConfig
-from gala_mpi.storage.recorder import Recorder
-from gala_mpi.storage.run_folder import rank_file
-from gala_mpi.storage.schema import TABLES
+from gala_mpi.runs.recorder import Recorder
+from gala_mpi.runs.run_folder import rank_file
+from gala_mpi.runs.schema import TABLES
+from gala_mpi.settings import RecordConfig
 
 CONFIG = {"run": {"budget": "shared"}, "record": {"record_every": 10, "flush_every_s": 1.0}}
 COLUMNS = {table.name: [column.name for column in table.columns] for table in TABLES}

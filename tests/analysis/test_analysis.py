@@ -25,7 +25,7 @@ from gala_analysis.runs import read_run
 from gala_analysis.staleness import FATES, draw_fates
 from gala_analysis.style import COLOURS, fill, look
 from gala_mpi import _native
-from gala_mpi.config import TrainConfig
+from gala_mpi.settings import TrainConfig
 
 
 def assert_png(path: Path) -> None:

@@ -20,7 +20,7 @@ from test_reading_a_run import row
 
 from gala_analysis import convert, runs
 from gala_analysis.rank_file import RunError
-from gala_mpi.storage.run_folder import rank_file
+from gala_mpi.runs.run_folder import rank_file
 
 RESUMED = {"time_s": 6.0, "update": 60, "agent_steps": 480, "size": 2, "updates": [60, 60]}
 

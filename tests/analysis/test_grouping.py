@@ -9,7 +9,7 @@ from gala_analysis.command_line import options, read_runs
 from gala_analysis.compare import measures, scores
 from gala_analysis.efficiency import costs
 from gala_analysis.runs import read_run
-from gala_mpi.storage.comparable import environment_of
+from gala_mpi.runs.comparable import environment_of
 
 
 def make(folder, algorithm, value, **environment):

@@ -23,8 +23,8 @@ from gala_analysis.report.findings import find
 from gala_analysis.runs import read_run
 from gala_analysis.staleness import distribution, neighbours, oldest
 from gala_analysis.throughput import PARTS, phases, stragglers, where
-from gala_mpi.storage.reader import DamagedError, RunError
-from gala_mpi.storage.run_folder import rank_file
+from gala_mpi.runs.reader import DamagedError, RunError
+from gala_mpi.runs.run_folder import rank_file
 
 
 def steady(folder: Path, rank: int, size: int, update_s: float, emulator_s: float, **about: object) -> None:

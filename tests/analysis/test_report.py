@@ -29,8 +29,8 @@ from gala_analysis.report.findings import WINDOW, Findings, find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
 from gala_analysis.throughput import PARTS
-from gala_mpi.config import EnvironmentConfig, TrainConfig
-from gala_mpi.storage.run_folder import rank_file
+from gala_mpi.runs.run_folder import rank_file
+from gala_mpi.settings import EnvironmentConfig, TrainConfig
 
 STORIES = {
     "well": Story(),

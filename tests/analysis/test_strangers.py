@@ -19,8 +19,8 @@ sys.path.insert(0, str(ROOT / "benchmarks" / "soak"))
 import fuzz
 
 from gala_analysis.runs import read_run
-from gala_mpi.storage import lease, reader
-from gala_mpi.storage.run_folder import rank_file
+from gala_mpi.runs import lease, reader
+from gala_mpi.runs.run_folder import rank_file
 
 
 def make_run(folder: Path) -> Path:

@@ -17,8 +17,8 @@ from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.trackers import mlflow_name
 from gala_analysis.user_metrics import MEANINGS
-from gala_mpi.config import EnvironmentConfig, TrainConfig
-from gala_mpi.storage.run_folder import rank_file
+from gala_mpi.runs.run_folder import rank_file
+from gala_mpi.settings import EnvironmentConfig, TrainConfig
 from gala_mpi.train.records.metrics import Metrics
 
 KEY = r"=1+1 </script><i>[b]$\frac$ é"

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 from conftest import ROOT
 
-from gala_mpi.config import TrainConfig, settings
 from gala_mpi.learning.algorithms.ppo.heuristics import HEURISTICS, Heuristics
+from gala_mpi.settings import TrainConfig, settings
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "benchmarks" / "learning")

@@ -288,7 +288,7 @@ def test_slopes_are_those_of_the_power_law_that_made_the_runs(tmp_path: Path) ->
 
 @pytest.mark.parametrize("question", grids.questions())
 def test_every_question_names_settings_that_a_run_has(question: str) -> None:
-    from gala_mpi.commands.train import check, parse
+    from gala_mpi.cli.train import check, parse
 
     seen: set[tuple[str, object]] = set()
     for cell in grids.cells(question, quick=False) + grids.cells(question, quick=True):

@@ -11,19 +11,19 @@ from gauges import Gauge
 from solver_programs import built_probe
 from toy_plant import task_fixture  # noqa: F401
 
-from gala_mpi.config import EnvironmentConfig, TrainConfig
-from gala_mpi.config.conditions import Condition
-from gala_mpi.datasets.origin import Origin
 from gala_mpi.envs.conditions import compare_spaces, condition_lines
 from gala_mpi.envs.instance import Site, current_instance
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_one, make_simulators
-from gala_mpi.envs.plants.wiring import load_task
 from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.errors import ConfigError
-from gala_mpi.inference.protocol import PlayOptions, prepare
-from gala_mpi.storage.comparable import environment_of
-from gala_mpi.storage.resume import check_changes
+from gala_mpi.evaluation.protocol import PlayOptions, prepare
+from gala_mpi.plants.wiring import load_task
+from gala_mpi.runs.comparable import environment_of
+from gala_mpi.runs.datasets.origin import Origin
+from gala_mpi.runs.resume import check_changes
+from gala_mpi.settings import EnvironmentConfig, TrainConfig
+from gala_mpi.settings.conditions import Condition
 from gala_mpi.train.evaluation.verdict import is_like_eval
 from gala_mpi.train.settings.checks import read_settings
 

@@ -14,10 +14,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scripted import ScriptedEnv, vector
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Episode, Simulators, Step
 from gala_mpi.envs.making import check_environment, make_simulators
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError
 
 NEXT, SAME = AutoresetMode.NEXT_STEP, AutoresetMode.SAME_STEP

@@ -5,12 +5,12 @@ import time
 import pytest
 from test_restarts import assert_ended
 
-from gala_mpi.config import EnvironmentConfig, TrainConfig
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import layout_of
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
-from gala_mpi.storage.checkpoint import PARAMETERS
+from gala_mpi.runs.checkpoint import PARAMETERS
+from gala_mpi.settings import EnvironmentConfig, TrainConfig
 from gala_mpi.train.evaluation.process import ChildEvaluator
 
 

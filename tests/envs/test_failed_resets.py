@@ -10,10 +10,10 @@ import pytest
 from gymnasium.spaces import Box
 from solver_programs import compile_probe
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import Site, current_instance
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.transitions import Transcriber, transition_type
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError
 
 SOLVER = """

@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 from gymnasium import spaces
 
-from gala_mpi.config import EnvironmentConfig, LearnerConfig, TrainConfig
 from gala_mpi.envs.checks.faint_signals import STEPS, ShownSignals
 from gala_mpi.envs.checks.scales import watch_signals
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.spaces import Observations
+from gala_mpi.settings import EnvironmentConfig, LearnerConfig, TrainConfig
 from gala_mpi.user_code import provide, withdraw
 
 SINGLE, DOUBLE = (spaces.Box(-np.inf, np.inf, (2,), kind) for kind in (np.float32, np.float64))

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 from room_kind import RoomKind
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.kinds import registry
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.resolve import resolve
 

@@ -14,10 +14,10 @@ INSIDE = ("envs/kinds/", "envs/atari/", "envs/solvers/", "envs/plants/")
 INTERFACE = {"gala_mpi.envs.kinds.kind", "gala_mpi.envs.kinds.registry", "gala_mpi.envs.kinds.wrapping"}
 EXEMPT = {
     "__init__.py": "offers beside_solvers",
-    "commands/inspect.py": "drafts the task file of a plant, before there is an environment",
-    "commands/solvers.py": "joins the ranks of an MPI solver, before any setting is read",
-    "config/environment.py": "declares the settings of all kinds, and their spellings",
-    "storage/comparable.py": "is a stored format, which the analysis reads without simulators",
+    "cli/inspect.py": "drafts the task file of a plant, before there is an environment",
+    "cli/solvers.py": "joins the ranks of an MPI solver, before any setting is read",
+    "settings/environment.py": "declares the settings of all kinds, and their spellings",
+    "runs/comparable.py": "is a stored format, which the analysis reads without simulators",
 }
 KIND_WORDS = "atari|ale|minatar|solver|pettingzoo|gymnasium|mpi_group|fmu|openfoam"
 # Names such as is_solver, of_atari or uses_mpi_solver.

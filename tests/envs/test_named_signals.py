@@ -10,11 +10,11 @@ import pytest
 from gymnasium import spaces, wrappers
 
 from gala_mpi import ConfigError, Signal, Signals, UsageError
-from gala_mpi.config import EnvironmentConfig
-from gala_mpi.envs.corrected import Correction
+from gala_mpi.control.corrected import Correction
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.wrapper_chain import Chain
-from gala_mpi.storage.signals import SIGNALS_FILE, compare_signals, read_signals, write_signals
+from gala_mpi.runs.signals import SIGNALS_FILE, compare_signals, read_signals, write_signals
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import provide, withdraw
 
 SEEN = Signal("drum.p", "bar"), Signal('T\n\x1b[2J"\ud800', "°C")

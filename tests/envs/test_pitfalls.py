@@ -13,12 +13,7 @@ from gymnasium import spaces, wrappers
 from learned import Alone, Patient
 from torch import nn
 
-from gala_mpi.commands.eval import command as evaluation
-from gala_mpi.commands.export.command import report as export
-from gala_mpi.commands.train import flags, parse
-from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, RunConfig, TrainConfig
-from gala_mpi.config.keywords import keyword
-from gala_mpi.config.limits import check_limits
+from gala_mpi.cli.train import flags, parse
 from gala_mpi.envs.atari.ids import preprocessing_settings
 from gala_mpi.envs.checks.scales import scale_warnings
 from gala_mpi.envs.kinds.registry import kind_of
@@ -28,15 +23,20 @@ from gala_mpi.envs.pictures import as_bytes
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.wrapper_chain import Chain
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.inference.episodes import laid_out
-from gala_mpi.inference.options import RunOptions, configuration
-from gala_mpi.inference.parameters import find
+from gala_mpi.evaluation.episodes import laid_out
+from gala_mpi.evaluation.eval import command as evaluation
+from gala_mpi.evaluation.options import RunOptions, configuration
+from gala_mpi.evaluation.parameters import find
+from gala_mpi.export.command import report as export
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
-from gala_mpi.storage.run_folder import RunInfo
-from gala_mpi.storage.spaces_file import read_spaces
+from gala_mpi.runs.run_folder import RunInfo
+from gala_mpi.runs.spaces_file import read_spaces
+from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig, RunConfig, TrainConfig
+from gala_mpi.settings.keywords import keyword
+from gala_mpi.settings.limits import check_limits
 from gala_mpi.train.assembly.suitability import checked_network, match_simulators
 from gala_mpi.train.settings import checks
 

@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 from solver_programs import assert_all_ended, built_probe, noted
 
-from gala_mpi.config import EnvironmentConfig, RunConfig, TrainConfig
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import layout_of
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.workers import descendants
+from gala_mpi.settings import EnvironmentConfig, RunConfig, TrainConfig
 from gala_mpi.train.evaluation.process import ChildEvaluator
 from gala_mpi.user_code import SimulatorError
 
@@ -24,7 +24,7 @@ MPIRUN = Path(sys.executable).with_name("mpiexec.hydra")
 SPAWNING = {"env": "spawning:Spawning", "env_kwargs": (f"mpirun={MPIRUN}",) if MPIRUN.exists() else ()}
 RANK = """
 import pathlib, subprocess, sys
-from gala_mpi.config import EnvironmentConfig
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.envs.making import Site, make_simulators
 def own_program():
     return subprocess.Popen(["sleep", "600"], start_new_session=True, stdout=subprocess.DEVNULL).pid

@@ -11,10 +11,10 @@ import pytest
 from gymnasium.spaces import Box
 
 import gala_mpi
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.kinds.kind import Kind
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.workers import vector
+from gala_mpi.settings import EnvironmentConfig
 
 
 class Flaky(gymnasium.Env):

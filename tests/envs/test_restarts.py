@@ -16,9 +16,6 @@ from fragile import Fragile
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
 from test_workers import _runs
 
-from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig
-from gala_mpi.config.files import read_config
-from gala_mpi.config.keywords import keyword
 from gala_mpi.envs import restarts
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Instance, Site, current_instance
@@ -29,6 +26,9 @@ from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.policies.normalisation import moments_of, normalised
 from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig
+from gala_mpi.settings.files import read_config
+from gala_mpi.settings.keywords import keyword
 from gala_mpi.user_code import EndedProgramError, SimulatorError, provide, user_code, withdraw
 
 KEYS = ("flow.drag", "early", "text")
@@ -100,7 +100,7 @@ def test_no_program_outlives_its_worker_or_a_killed_rank(tmp_path):
     """The first is started in the step in which its worker dies; the second runs when the rank is killed."""
     code = f"""
 import os, pathlib, numpy
-from gala_mpi.config import EnvironmentConfig
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.envs.making import Site, make_simulators
 config = EnvironmentConfig("fragile:Fragile", ("faults=['orphan','die']",), simulators=1, workers=1, max_env_restarts=1)
 simulators = make_simulators(config, 1, site=Site(1, root=pathlib.Path({str(tmp_path)!r})))
@@ -252,7 +252,7 @@ def test_an_own_vector_gives_the_same_metrics(mode):
 @pytest.mark.extended
 def test_eval_has_a_deadline_for_each_call_of_a_simulator(one_mpi, tmp_path):
     assert train(one_mpi, tmp_path, "--env fragile:Fragile --simulators 8 --simulator-timeout-s 3").returncode == 0
-    code = "from gala_mpi.commands.eval import progress; from gala_mpi.commands.cli import main; {}main()"
+    code = "from gala_mpi.evaluation.eval import progress; from gala_mpi.cli.main import main; {}main()"
     args = f"eval {tmp_path} --env fragile:Fragile --episodes 8 --max-episode-steps 1 --env-kwargs".split()
     path = {"PYTHONPATH": str(Path(__file__).parents[1] / "learning")}
     done = one_mpi.run(1, "-c", code.format(""), *args, "pause_s=0.6", env=path)

@@ -6,10 +6,10 @@ import ale_py
 import numpy as np
 import pytest
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.atari.emulators import make_emulators
 from gala_mpi.envs.atari.serial import SerialAtari, matches_ale
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.settings import EnvironmentConfig
 
 
 def compare(game, steps, simulators=1, seed=7, **rules):

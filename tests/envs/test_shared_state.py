@@ -11,9 +11,9 @@ import pytest
 from gymnasium.spaces import Box, Discrete
 
 import gala_mpi
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import provide, withdraw
 
 COMMON = {}

@@ -11,12 +11,12 @@ from policies import mlp
 from scripted import vector
 from test_environments import TERMINATES
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs import simulator_state
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.settings import EnvironmentConfig
 
 CLASSIC = ["CartPole-v1", "Acrobot-v1", "MountainCar-v0"]
 

@@ -11,13 +11,13 @@ import odd_tasks
 import pytest
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import check_environment, make_one, make_simulators
 from gala_mpi.envs.own_vector import OwnVectorEnv
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError
 
 ODD = EnvironmentConfig(env="odd_tasks:Odd-v0", simulators=5, env_kwargs=("length=6",))

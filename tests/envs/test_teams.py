@@ -5,7 +5,6 @@ import pytest
 import torch
 from mpe2 import simple_spread_v4
 
-from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig
 from gala_mpi.envs.environments import Episode
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
@@ -13,6 +12,7 @@ from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.policies.normalisation import moments_of, normalised
 from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig
 from gala_mpi.user_code import SimulatorError
 
 

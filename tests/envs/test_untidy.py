@@ -5,10 +5,10 @@ from contextlib import closing
 import numpy as np
 import pytest
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.inference.episodes import LONGEST_EPISODE, longest_episode
+from gala_mpi.evaluation.episodes import LONGEST_EPISODE, longest_episode
+from gala_mpi.settings import EnvironmentConfig
 
 
 def config_of(name, *given, **settings):

@@ -16,9 +16,9 @@ from conftest import ROOT, Mpi
 from gymnasium.envs import registration
 
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.inference.options import RunOptions, configuration
-from gala_mpi.inference.parameters import find
-from gala_mpi.inference.policy import make_again
+from gala_mpi.evaluation.options import RunOptions, configuration
+from gala_mpi.evaluation.parameters import find
+from gala_mpi.evaluation.policy import make_again
 from gala_mpi.learning.policies.player import Player
 
 PAGE = (ROOT / "docs" / "own-task.md").read_text("utf-8")

@@ -34,7 +34,7 @@ def play(env, *options):
 
 def play_and_record(env):
     play(env, "--record-transitions", "played")
-    from gala_mpi.storage.transitions import examine, transition_files
+    from gala_mpi.runs.transitions import examine, transition_files
 
     assert sum(examine(path).count for path in transition_files(Path("played")).values())
 
@@ -117,8 +117,8 @@ def fmu(run):
 
 
 def watch(run):
-    from gala_mpi.tools.watch.observer import Observer
-    from gala_mpi.tools.watch.screen import Ranks, WatchApp
+    from gala_mpi.diagnostics.watch.observer import Observer
+    from gala_mpi.diagnostics.watch.screen import Ranks, WatchApp
 
     async def show():
         observer = Observer(run)
@@ -158,9 +158,9 @@ def mlflow(run):
 
 
 def minari(run):
-    from gala_mpi.datasets.loading import load
-    from gala_mpi.datasets.spaces import Spaces
-    from gala_mpi.storage.transitions import examine, transition_files
+    from gala_mpi.runs.datasets.loading import load
+    from gala_mpi.runs.datasets.spaces import Spaces
+    from gala_mpi.runs.transitions import examine, transition_files
 
     convert(run, "minari", "*.hdf5")
     file = examine(*transition_files(run).values())

@@ -11,7 +11,7 @@ NETWORK = {"MPIR_CVAR_NOLOCAL": "1", "MPIR_CVAR_CH4_NETMOD": "ofi", "FI_PROVIDER
 PLANTED = """
 import time
 from mpi4py import MPI
-from gala_mpi.commands.cli import main
+from gala_mpi.cli.main import main
 from gala_mpi.gossip.transport.background import BackgroundOutbox
 start = BackgroundOutbox.start
 if MPI.COMM_WORLD.rank == 1:

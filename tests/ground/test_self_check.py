@@ -8,9 +8,9 @@ from harness.builds import INSTRUCTION_SETS, load
 from harness.kernel_cases import digests
 
 from gala_mpi import _native
+from gala_mpi.diagnostics.doctor.kernels import kernels
 from gala_mpi.errors import UsageError
 from gala_mpi.self_check import check_kernels
-from gala_mpi.tools.doctor.kernels import kernels
 
 PLANTED = """
 import sys
@@ -56,7 +56,7 @@ def test_one_slightly_wrong_value_is_found(name, output, monkeypatch):
 
 
 def test_wrong_kernels_on_one_rank_keep_a_run_from_starting(one_mpi, tmp_path):
-    program = PLANTED + "from gala_mpi.commands.cli import main\nsys.exit(main())"
+    program = PLANTED + "from gala_mpi.cli.main import main\nsys.exit(main())"
     done = one_mpi.run(2, "-c", program, "train", "--preset", "cartpole", "--out", str(tmp_path / "run"))
     assert done.returncode == 2 and done.stderr.count("CC=gcc") == 1 and not (tmp_path / "run").exists(), done.stderr
 

@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from gala_mpi.tools.watch import lines
-from gala_mpi.tools.watch.view import RUNNING, Rank, View
+from gala_mpi.diagnostics.watch import lines
+from gala_mpi.diagnostics.watch.view import RUNNING, Rank, View
 from gala_mpi.units import legible, rounded
 
 

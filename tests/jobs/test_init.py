@@ -9,9 +9,9 @@ import pytest
 from conftest import ROOT, finish, forks
 from test_jobs import CARTPOLE, SLURM, command, stand_ins, start
 
-from gala_mpi.commands.jobs.command import report
+from gala_mpi.diagnostics.status import status_of
 from gala_mpi.errors import UsageError
-from gala_mpi.tools.status import status_of
+from gala_mpi.train.jobs.command import report
 
 
 def contents(folder):

@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from gala_mpi.commands.jobs.decide import answer, main
-from gala_mpi.commands.jobs.retry import Action, Observation, Phase, Policy, State
+from gala_mpi.train.jobs.decide import answer, main
+from gala_mpi.train.jobs.retry import Action, Observation, Phase, Policy, State
 
 RUNNING = {"out": "run", "job_state": "RUNNING", "job_restarts": 0}
 SILENT = {"job_state": "", "job_restarts": None}

@@ -21,7 +21,7 @@ from conftest import ROOT, SECOND_ENV, Mpi, Once, forks
 from harness.slurm import ONE_NODE, TWO_NODES, Site, Slurm, SlurmUnavailable, wait_for
 from solver_programs import compile_probe, noted
 
-from gala_mpi.tools.status import status_of
+from gala_mpi.diagnostics.status import status_of
 
 # A stand-in for NVIDIA's.
 MPS = Path(__file__).parent / "programs" / "nvidia-cuda-mps-control"

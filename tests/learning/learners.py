@@ -2,13 +2,13 @@
 
 import torch
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import spec_for
 from gala_mpi.learning.algorithms.a2c.learner import A2CLearner
 from gala_mpi.learning.algorithms.base import Context, Controls
 from gala_mpi.learning.algorithms.ppo.interleaved import InterleavedLearner
 from gala_mpi.learning.algorithms.ppo.learner import ClassicLearner
 from gala_mpi.learning.policies.model import Model
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.train.assembly.model import draw_networks, with_statistics
 

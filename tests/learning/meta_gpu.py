@@ -26,13 +26,13 @@ from learners import make_learner, sees_again
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.on_policy.learner import Learner
 from gala_mpi.learning.policies.networks import make_policy
 from gala_mpi.learning.rollout import collector as rollout
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph
+from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig
 
 DEVICE = torch.device("meta")
 aten = torch.ops.aten

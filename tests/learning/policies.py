@@ -8,9 +8,9 @@ import gymnasium
 import numpy as np
 import torch
 
-from gala_mpi.config import PolicyConfig
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.learning.policies.networks import Policy, make_policy
+from gala_mpi.settings import PolicyConfig
 
 
 def policy_for(

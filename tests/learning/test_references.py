@@ -9,12 +9,12 @@ from gymnasium import spaces
 from learners import make_algorithm
 from toy_rank import Random, toy_rank
 
-from gala_mpi.config import LearnerConfig, TrainConfig
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.a2c import losses as a2c_losses
 from gala_mpi.learning.algorithms.ppo import losses as ppo_losses
 from gala_mpi.learning.rollout.engine import AUTOGRAD_VARIABLE
+from gala_mpi.settings import LearnerConfig, TrainConfig
 
 CONTINUOUS = spaces.Box(-1, 1, (3,))
 A2C = LearnerConfig(rollout_steps=40, learning_rate=1e-30, entropy_weight=0.3)

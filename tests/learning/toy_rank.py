@@ -10,12 +10,12 @@ import torch
 from gymnasium import spaces
 from learners import make_learner, sees_again
 
-from gala_mpi.config import PolicyConfig
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.policies.networks import make_policy
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.learning.rollout.fused import Kernels, can_fuse
+from gala_mpi.settings import PolicyConfig
 
 
 class Random(gymnasium.Env):

@@ -70,9 +70,9 @@ def outputs(commit, run):
         stored = load_file(max(run.glob("checkpoints/rank-00000/segment-*")))
         policy.load_state_dict({name: stored[f"parameters.{name}"] for name in policy.state_dict()})
     elif commit in ("899859e", "edaacd01", "66b89b68"):
-        from gala_mpi.inference.parameters import find
-        from gala_mpi.inference.policy import make_again, stored_spaces
-        from gala_mpi.storage.run_folder import saved_config
+        from gala_mpi.evaluation.parameters import find
+        from gala_mpi.evaluation.policy import make_again, stored_spaces
+        from gala_mpi.runs.run_folder import saved_config
 
         config = saved_config(run)
         policy, width = make_again(config, *stored_spaces(run, config), *find(run, ["0"], config)), 3
@@ -81,7 +81,7 @@ def outputs(commit, run):
         from gala_mpi.trained.parameters import find
         from gala_mpi.trained.policy import make_again
 
-        from gala_mpi.storage.run_folder import saved_config
+        from gala_mpi.runs.run_folder import saved_config
 
         config = saved_config(run)
         task = make_simulators(config.environment, 1)

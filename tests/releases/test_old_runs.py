@@ -20,19 +20,19 @@ from warm import analyse
 
 from gala_analysis.rank_file import RunError
 from gala_analysis.runs import read_run
-from gala_mpi.commands.export import command as export
-from gala_mpi.commands.train import parse
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.files import load_preset, read_config
+from gala_mpi.cli.train import parse
+from gala_mpi.diagnostics.status import status_of
+from gala_mpi.diagnostics.watch.observer import Observer
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import UsageError
-from gala_mpi.inference.parameters import find
-from gala_mpi.inference.policy import make_again
-from gala_mpi.legacy import migration
-from gala_mpi.storage import checkpoint
-from gala_mpi.storage.run_folder import as_toml, saved_config
-from gala_mpi.tools.status import status_of
-from gala_mpi.tools.watch.observer import Observer
+from gala_mpi.evaluation.parameters import find
+from gala_mpi.evaluation.policy import make_again
+from gala_mpi.export import command as export
+from gala_mpi.runs import checkpoint
+from gala_mpi.runs import upgrade as migration
+from gala_mpi.runs.run_folder import as_toml, saved_config
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.files import load_preset, read_config
 
 FIRST, SECOND, THIRD, FOURTH, FIFTH = "95fbe65", "58a1182", "899859e", "edaacd01", "66b89b68"
 of_format_1 = pytest.mark.parametrize("run", [FIRST, SECOND], indirect=True)
@@ -196,7 +196,7 @@ def test_a_requeued_job_repeats_its_preset_and_keeps_the_old_behaviour(run):
 
 @of_format_1
 def test_a_repeated_atari_preset_keeps_the_settings_of_its_release(run):
-    (run / "config.1.toml").write_text((ROOT / "tests/config/stored/58a1182-atari.toml").read_text())
+    (run / "config.1.toml").write_text((ROOT / "tests/settings/stored/58a1182-atari.toml").read_text())
     config = parse(["--resume", str(run), "--preset", "atari"])
     assert (config.environment.simulators, config.environment.total_simulators) == (16, None)
     assert (config.learner.learning_rate_decay, config.learner.max_grad_norm) == ("cooldown", 0.5)

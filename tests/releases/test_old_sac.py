@@ -12,13 +12,13 @@ from warm import analyse
 
 import gala_mpi
 from gala_analysis.runs import read_run
-from gala_mpi.commands.export import command as export
-from gala_mpi.datasets.loading import load
-from gala_mpi.datasets.spaces import Spaces
-from gala_mpi.storage.comparisons import checkpoints_mark, read_comparisons
-from gala_mpi.storage.run_folder import saved_config
-from gala_mpi.storage.transitions import examine, transition_files
-from gala_mpi.tools.status import status_of
+from gala_mpi.diagnostics.status import status_of
+from gala_mpi.export import command as export
+from gala_mpi.runs.comparisons import checkpoints_mark, read_comparisons
+from gala_mpi.runs.datasets.loading import load
+from gala_mpi.runs.datasets.spaces import Spaces
+from gala_mpi.runs.run_folder import saved_config
+from gala_mpi.runs.transitions import examine, transition_files
 
 
 @pytest.fixture

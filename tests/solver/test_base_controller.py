@@ -12,8 +12,8 @@ from conftest import ROOT
 from solver_programs import LIBRARY
 
 import gala_mpi
-from gala_mpi.commands.export import command as export
 from gala_mpi.errors import ConfigError
+from gala_mpi.export import command as export
 
 PI = "controllers:PI"
 TRAINING = """

@@ -15,9 +15,9 @@ from gala_analysis.report import verdicts
 from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
-from gala_mpi.storage.checkpoint import CheckpointFolder, read
-from gala_mpi.storage.transitions import examine, transition_files
-from gala_mpi.tools.watch.observer import Observer
+from gala_mpi.diagnostics.watch.observer import Observer
+from gala_mpi.runs.checkpoint import CheckpointFolder, read
+from gala_mpi.runs.transitions import examine, transition_files
 
 SAC = ("-m", "gala_mpi", "train", "--algorithm", "sac")
 PATH = {"PYTHONPATH": str(ROOT / "tests" / "learning")}
@@ -52,8 +52,9 @@ for env, out in ("untidy:Follow", "Follow"), ("valves:Crew", "Crew"):
 NO_ROOM = """
 import errno, functools, os, sys
 import gala_mpi
-from gala_mpi.commands import cli, train
-from gala_mpi.storage import recorder
+from gala_mpi.cli import main as cli
+from gala_mpi.cli import train
+from gala_mpi.runs import recorder
 set_aside = recorder.set_aside
 def full(handle, *sizes):
     if os.path.basename(os.path.dirname(os.readlink(f"/proc/self/fd/{handle}"))) == "transitions":

@@ -11,10 +11,10 @@ import pytest
 from gymnasium import Wrapper, spaces
 from solver_programs import assert_all_ended, built_probe, noted, probe_of_the_next_version
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import Site, current_instance
 from gala_mpi.envs.making import check_environment, make_simulators
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError, provide, withdraw
 
 STILL = np.zeros((2, 2), np.float32)
@@ -163,7 +163,7 @@ def test_a_solver_outlives_the_signals_of_a_scheduler(probe, tmp_path):
 def test_a_killed_rank_takes_along_what_its_solver_has_started(probe, tmp_path):
     code = (
         "import os, sys\n"
-        "from gala_mpi.config import EnvironmentConfig\n"
+        "from gala_mpi.settings import EnvironmentConfig\n"
         "from gala_mpi.envs.solvers.solver_env import make_solver\n"
         "env = make_solver(EnvironmentConfig(env_command=sys.argv[1]))\n"
         "os.kill(os.getpid(), 9)"

@@ -9,9 +9,9 @@ import pytest
 from conftest import ROOT
 from solver_programs import HERE, STRICT, beside, mpicc, require_fortran
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import Instance, making
 from gala_mpi.envs.solvers.solver_env import make_solver
+from gala_mpi.settings import EnvironmentConfig
 
 pytestmark = pytest.mark.extended
 EXAMPLE = ROOT / "examples" / "kuramoto_sivashinsky"

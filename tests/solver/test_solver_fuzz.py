@@ -7,11 +7,11 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.solvers.solver_env import SolverEnv
 from gala_mpi.envs.solvers.solver_log import log_of, open_log, quoted
 from gala_mpi.envs.solvers.solver_process import SolverProcess
 from gala_mpi.envs.solvers.solver_protocol import HEADER, Kind, SolverError, answer_in, message
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError
 
 # By protocol version: a declaration and a result. The second has two agents and two metrics.

@@ -13,7 +13,7 @@ EVAL = ("-m", "gala_mpi", "eval", "--episodes", "2", "--json")
 SCRIPT = """
 import json, numpy as np, gala_mpi
 from pathlib import Path
-from gala_mpi.config import EnvironmentConfig
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.making import make_simulators
 
@@ -108,7 +108,7 @@ def test_an_mpi_solver_of_another_version_is_refused(one_mpi, tmp_path):
 
 def test_an_mpi_program_that_never_connects_is_refused_at_the_deadline(mpi, once, tmp_path):
     # MPI's own start is not to have the short deadline.
-    code = "from mpi4py import MPI; from gala_mpi.commands.cli import main; main()"
+    code = "from mpi4py import MPI; from gala_mpi.cli.main import main; main()"
     solver = beside(1, built_probe(once, mpi), "aloof")
     done = mpi.run(1, "-c", code, "train", *solver, env={"GALA_MPI_START_TIMEOUT_S": "1"}, cwd=tmp_path)
     assert done.returncode == 2 and done.stderr.count("must call gala_connect_mpi") == 1, done.stderr

@@ -10,7 +10,7 @@ from solver_programs import HERE, LIBRARY, STRICT, beside, built_jets, mpicc
 
 import gala_mpi
 from gala_analysis.runs import read_run
-from gala_mpi.commands.export import command
+from gala_mpi.export import command
 
 TRAIN = ("-m", "gala_mpi", "train", "--algorithm=ppo", "--out", "run")
 SHORT = ("--rollout-steps", "8", "--total-steps", "96", "--budget", "per-rank")

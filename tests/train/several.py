@@ -13,7 +13,7 @@ from conftest import Mpi
 RUNS = """
 import json, sys
 from mpi4py import MPI
-from gala_mpi.commands import train as command
+from gala_mpi.cli import train as command
 from gala_mpi.train.signals import StopRequest
 for args in json.loads(sys.argv[1]):
     code = command.run(args, MPI.COMM_WORLD, StopRequest(), [])

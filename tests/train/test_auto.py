@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 from tank_fmu import write_fmu, write_task
 
-from gala_mpi.commands.train_options import defaults
-from gala_mpi.config.files import load_preset
+from gala_mpi.cli.train_options import defaults
 from gala_mpi.envs import seeding
-from gala_mpi.envs.plants.plant_env import PlantEnv
 from gala_mpi.errors import ConfigError
-from gala_mpi.storage.run_folder import saved_config
+from gala_mpi.plants.plant_env import PlantEnv
+from gala_mpi.runs.run_folder import saved_config
+from gala_mpi.settings.files import load_preset
 from gala_mpi.train.auto import probe, rule
 from gala_mpi.train.auto.choice import OpenChoice, read_or_open
 from gala_mpi.train.settings.scaling import budget_warning

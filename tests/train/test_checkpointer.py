@@ -11,15 +11,15 @@ import pytest
 import torch
 from conftest import Mpi
 
-from gala_mpi.storage.turns import TOGETHER_BYTES_PER_S, turn_s
+from gala_mpi.runs.turns import TOGETHER_BYTES_PER_S, turn_s
 from gala_mpi.train.checkpoints.checkpointer import Checkpointer
 
 PONG_BYTES = 7_000_000
 # Notes each turn, without the wait, and what was written by then.
 PROGRAM = """
 import sys
-from gala_mpi.commands import cli
-from gala_mpi.storage import turns
+from gala_mpi.cli import main as cli
+from gala_mpi.runs import turns
 from gala_mpi.train.checkpoints import checkpointer
 turn_s, save = checkpointer.Checkpointer.turn_s, checkpointer.Checkpointer.save
 turns.TOGETHER_BYTES_PER_S = 1e5

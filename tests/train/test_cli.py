@@ -21,8 +21,8 @@ import pytest
 from conftest import ROOT, Mpi, finish, rank_process, read_until
 from rights import without_rights
 
-from gala_mpi.commands import cli
-from gala_mpi.storage.checkpoint import CheckpointFolder, read
+from gala_mpi.cli import main as cli
+from gala_mpi.runs.checkpoint import CheckpointFolder, read
 from gala_mpi.train.signals import TWICE_WITHIN_S
 
 COMMAND = ("-m", "gala_mpi", "train", "--preset", "cartpole")
@@ -168,7 +168,7 @@ def test_version(one_mpi: Mpi) -> None:
 
 RAISES = """
 import sys
-from gala_mpi.commands import cli
+from gala_mpi.cli import main as cli
 from gala_mpi.learning.rollout import collector as rollout
 from mpi4py import MPI
 collect, calls = rollout.Collector.collect, []
@@ -272,10 +272,10 @@ def test_a_signal_to_the_launcher_ends_all_with_closed_files(mpi: Mpi, number: s
 
 SLOW_UPDATES = """
 import sys, time
-from gala_mpi.commands import cli
+from gala_mpi.cli import main as cli
 from functools import partial
 from gala_mpi import Callback
-from gala_mpi.commands import train as command
+from gala_mpi.cli import train as command
 class Slow(Callback):
     def on_update(self, state):
         time.sleep(0.3)
@@ -305,10 +305,10 @@ def test_a_signal_to_a_rank_is_known_to_all_within_some_updates(one_mpi: Mpi, tm
 # Rank 0 has soon taken its half of the budget; rank 1 would need twenty minutes.
 DONE_EARLY = """
 import sys, time
-from gala_mpi.commands import cli
+from gala_mpi.cli import main as cli
 from functools import partial
 from gala_mpi import Callback
-from gala_mpi.commands import train as command
+from gala_mpi.cli import train as command
 class Slow(Callback):
     def on_update(self, state):
         time.sleep(3 * state.rank)
@@ -339,7 +339,7 @@ SIGNALLED_EARLY = """
 import os, signal, sys, time
 from functools import partial
 from gala_mpi import Callback
-from gala_mpi.commands import cli
+from gala_mpi.cli import main as cli
 under_mpi = cli._beside_solvers
 class Late(Callback):
     def on_start(self, state):
@@ -350,7 +350,7 @@ def before_mpi(name, args, run, at_end):
         os.kill(os.getpid(), signal.SIGINT)
         print("signalled", flush=True)
     def late(args, comm):
-        from gala_mpi.commands import train as command
+        from gala_mpi.cli import train as command
         command.run = partial(command.run, callbacks=[Late()])
         return run(args, comm)
     return under_mpi(name, args, late, at_end)
@@ -376,7 +376,7 @@ def test_a_signal_before_mpi_has_begun_ends_all_before_their_first_update(mpi: M
 
 STUCK = """
 import ctypes, sys, time
-from gala_mpi.commands import cli
+from gala_mpi.cli import main as cli
 from gala_mpi.learning.rollout import collector as rollout
 where = sys.argv.pop(1)
 collect, calls = rollout.Collector.collect, []

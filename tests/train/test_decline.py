@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from gala_mpi.config.files import load_preset
 from gala_mpi.envs.environments import Episode
 from gala_mpi.episode_means import RecentEpisodes, pooled
+from gala_mpi.settings.files import load_preset
 from gala_mpi.train.callbacks.decline import DeclineWarning, remedies
 
 CONFIG = load_preset("ppo")

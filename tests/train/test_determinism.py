@@ -11,8 +11,8 @@ import pytest
 from conftest import Mpi, Once, either
 from several import train_all
 
-from gala_mpi.storage.checkpoint import PARAMETERS, Checkpoint, CheckpointFolder, read
-from gala_mpi.storage.run_folder import rank_file
+from gala_mpi.runs.checkpoint import PARAMETERS, Checkpoint, CheckpointFolder, read
+from gala_mpi.runs.run_folder import rank_file
 
 CARTPOLE = ("--preset", "cartpole", "--total-steps", "12_800")
 # Runs of 3 ranks; those of one library are made together.

@@ -8,10 +8,10 @@ import torch
 from meta_gpu import DEVICE, meta_gpu
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from gala_mpi.config import EnvironmentConfig, PolicyConfig
-from gala_mpi.config.files import load_preset
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.learning.algorithms.optimisers import Optimiser
+from gala_mpi.settings import EnvironmentConfig, PolicyConfig
+from gala_mpi.settings.files import load_preset
 from gala_mpi.train.assembly import trial
 from gala_mpi.train.assembly.device import device_for
 from gala_mpi.train.assembly.model import draw_networks
@@ -29,8 +29,9 @@ CASES = {
 PROGRAM = """
 import sys, torch, gala_mpi
 from types import SimpleNamespace
-from gala_mpi.commands import cli
-from gala_mpi.train.assembly import device, trial
+from gala_mpi.cli import main as cli
+from gala_mpi.train.assembly import device
+from gala_mpi.train.assembly import trial
 
 def update(config, like, where, seed, right=trial.trial_update):
     return [values * (1 + (where.type == "cuda")) for values in right(config, like, torch.device("cpu"), seed)]

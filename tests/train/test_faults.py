@@ -25,13 +25,13 @@ from conftest import Mpi, finish, forks, read_until
 from test_cli import assert_closed
 
 from gala_mpi import files
-from gala_mpi.config import RecordConfig
+from gala_mpi.diagnostics.status import status_of
 from gala_mpi.mpi.waiting import wait_until
-from gala_mpi.storage.checkpoint import CheckpointError, CheckpointFolder, read
-from gala_mpi.storage.recorder import Recorder
-from gala_mpi.storage.run_folder import rank_file
-from gala_mpi.storage.schema import TABLES
-from gala_mpi.tools.status import status_of
+from gala_mpi.runs.checkpoint import CheckpointError, CheckpointFolder, read
+from gala_mpi.runs.recorder import Recorder
+from gala_mpi.runs.run_folder import rank_file
+from gala_mpi.runs.schema import TABLES
+from gala_mpi.settings import RecordConfig
 
 TRAIN = ("-m", "gala_mpi", "train", "--preset", "cartpole", "--record-every", "1", "--flush-every-s", "0.2")
 PACED = str(Path(__file__).parent / "programs" / "paced.py")
@@ -42,7 +42,7 @@ FAULTY = """
 import os, shutil, sys, time
 import numpy as np
 from mpi4py import MPI
-from gala_mpi.commands import cli
+from gala_mpi.cli import main as cli
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.envs import environments
 from gala_mpi.train import shutdown
@@ -344,8 +344,8 @@ def test_a_folder_that_cannot_be_written_any_more_does_not_end_the_run(
 LIMITED = """
 import resource, signal, sys
 from pathlib import Path
-from gala_mpi.config import RecordConfig
-from gala_mpi.storage.recorder import Recorder
+from gala_mpi.settings import RecordConfig
+from gala_mpi.runs.recorder import Recorder
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 path, limit = Path(sys.argv[1]), int(sys.argv[2])
 resource.setrlimit(resource.RLIMIT_FSIZE, (limit, limit))
@@ -423,9 +423,9 @@ def test_where_no_room_can_be_kept_what_is_free_counts(
 WRITER = """
 import sys
 from pathlib import Path
-from gala_mpi.config import RecordConfig
-from gala_mpi.storage.recorder import Recorder
-from gala_mpi.storage.schema import TABLES
+from gala_mpi.settings import RecordConfig
+from gala_mpi.runs.recorder import Recorder
+from gala_mpi.runs.schema import TABLES
 zeros = {table.name: {column.name: 0 for column in table.columns} for table in TABLES}
 recorder, count = Recorder(Path(sys.argv[1]), {}, RecordConfig(), 1), 0
 print("ready", flush=True)
@@ -483,7 +483,7 @@ def test_a_file_on_a_disk_of_any_size_stays_readable(space: int, small_disk: Pat
 LATE = """
 import sys
 from mpi4py import MPI
-from gala_mpi.commands import cli
+from gala_mpi.cli import main as cli
 from gala_mpi.learning.algorithms.on_policy.learner import Learner
 step, steps = Learner._step, []
 def faulty(self, *args, **options):

@@ -19,13 +19,13 @@ from test_determinism import check_same, make_runs
 from test_device_exchange import survivors_go_on
 from test_resume import CARTPOLE, assert_goes_on_to_the_bit, assert_same_parameters, newest, resume
 
-from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.a2c.losses import actor_critic_loss
 from gala_mpi.learning.pixels.tape import Tape
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.settings import EnvironmentConfig, LearnerConfig
 
 PROGRAMS = ROOT / "tests" / "gossip" / "programs"
 pytestmark = [

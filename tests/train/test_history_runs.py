@@ -13,18 +13,18 @@ from hidden_speed import Cart, check_windows
 from several import train_all
 
 import gala_mpi
-from gala_mpi.datasets.loading import load
-from gala_mpi.datasets.spaces import Spaces
+from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.policy_view import policy_view
 from gala_mpi.errors import ConfigError
-from gala_mpi.inference.episodes import seeds
-from gala_mpi.inference.parameters import find
-from gala_mpi.inference.policy import make_again
+from gala_mpi.evaluation.episodes import seeds
+from gala_mpi.evaluation.parameters import find
+from gala_mpi.evaluation.policy import make_again
 from gala_mpi.learning.policies.player import Player
-from gala_mpi.storage.resume import check_changes
-from gala_mpi.storage.run_folder import saved_config
-from gala_mpi.storage.transitions import examine, transition_files
+from gala_mpi.runs.datasets.loading import load
+from gala_mpi.runs.datasets.spaces import Spaces
+from gala_mpi.runs.resume import check_changes
+from gala_mpi.runs.run_folder import saved_config
+from gala_mpi.runs.transitions import examine, transition_files
 from gala_mpi.train.settings.inheritance import check_meaning
 
 pytestmark = [pytest.mark.job, pytest.mark.extended]
@@ -135,7 +135,7 @@ def test_another_history_is_refused_for_its_policy(runs):
 
 def test_a_minari_dataset_has_plain_observations_and_gives_the_windows_back(runs, tmp_path):
     minari = pytest.importorskip("minari")
-    from gala_mpi.datasets.minari import write_dataset
+    from gala_mpi.runs.datasets.minari import write_dataset
 
     write_dataset(runs / "sac", tmp_path / "cart-v0")
     assert minari.MinariDataset(tmp_path / "cart-v0" / "data").observation_space == Cart.observation_space

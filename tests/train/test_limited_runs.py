@@ -11,14 +11,14 @@ from several import train_all
 from test_history_runs import BASE, ENV, PATH, as_in_training, stored
 
 import gala_mpi
-from gala_mpi.commands.export import command
-from gala_mpi.datasets.loading import load
-from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.errors import ConfigError
-from gala_mpi.inference.episodes import seeds
-from gala_mpi.storage.resume import check_changes
-from gala_mpi.storage.run_folder import saved_config
-from gala_mpi.storage.transitions import examine, transition_files
+from gala_mpi.evaluation.episodes import seeds
+from gala_mpi.export import command
+from gala_mpi.runs.datasets.loading import load
+from gala_mpi.runs.datasets.spaces import Spaces
+from gala_mpi.runs.resume import check_changes
+from gala_mpi.runs.run_folder import saved_config
+from gala_mpi.runs.transitions import examine, transition_files
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.inheritance import check_meaning
 
@@ -96,7 +96,7 @@ def test_a_run_that_starts_from_it_inherits_the_limit(runs):
 
 def test_a_minari_dataset_keeps_the_limit(runs, tmp_path):
     pytest.importorskip("minari")
-    from gala_mpi.datasets.minari import write_dataset
+    from gala_mpi.runs.datasets.minari import write_dataset
 
     write_dataset(runs / "corrected", tmp_path / "cart-v0")
     spaces = spaces_of(runs / "corrected")

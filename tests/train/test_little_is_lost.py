@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from gala_mpi.storage.turns import INTERVALS_S, checkpoint_interval_s
+from gala_mpi.runs.turns import INTERVALS_S, checkpoint_interval_s
 
 PATH = {"PYTHONPATH": str(Path(__file__).parent)}
 # The clock is the plant's: each step takes a second, and each checkpoint what its callback is told.
 PROGRAM = """
 import json, sys
 import gala_mpi
-from gala_mpi.storage.checkpoint import read_facts
+from gala_mpi.runs.checkpoint import read_facts
 from gala_mpi.train.rank import Position
 from gated_plant import Gated
 from mpi4py import MPI

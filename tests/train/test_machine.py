@@ -13,9 +13,9 @@ import h5py
 import pytest
 import torch
 
-from gala_mpi.config import EnvironmentConfig, RecordConfig, TrainConfig
-from gala_mpi.storage.private_values import Redactor
-from gala_mpi.storage.recorder import Recorder
+from gala_mpi.runs.private_values import Redactor
+from gala_mpi.runs.recorder import Recorder
+from gala_mpi.settings import EnvironmentConfig, RecordConfig, TrainConfig
 from gala_mpi.train.records.announcements import cost
 from gala_mpi.train.records.gauges import Gauges, gpus, processors
 from gala_mpi.train.records.host import commit, host, memory_limit

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 from gymnasium.spaces import Box
 
-from gala_mpi.config import TrainConfig
 from gala_mpi.envs.solvers.solver_log import writers_in
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.learning.algorithms.off_policy.replay import Replay
+from gala_mpi.settings import TrainConfig
 from gala_mpi.train.callbacks import memory_growth
 from gala_mpi.train.callbacks.memory_growth import Growth, MemoryGrowthWarning, notable_growth_bytes
 

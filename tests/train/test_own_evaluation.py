@@ -7,12 +7,12 @@ import pytest
 from ledger_plant import LENGTH
 from toy_plant import task_fixture  # noqa: F401
 
-from gala_mpi.config import EnvironmentConfig, RunConfig, TrainConfig
 from gala_mpi.envs.background import Background
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.inference.baselines import Baseline
-from gala_mpi.inference.episodes import PlayedEpisode
+from gala_mpi.evaluation.baselines import Baseline
+from gala_mpi.evaluation.episodes import PlayedEpisode
+from gala_mpi.settings import EnvironmentConfig, RunConfig, TrainConfig
 from gala_mpi.train.coordination.handover import RolloutAbandonedError
 from gala_mpi.train.evaluation.own_simulator import Order, OwnSimulator
 from gala_mpi.train.evaluation.pool import Pool

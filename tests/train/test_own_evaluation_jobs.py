@@ -14,10 +14,10 @@ from ledger_plant import LENGTH
 from several import train_all
 
 import gala_mpi
+from gala_mpi.evaluation.parameters import find
 from gala_mpi.exit_codes import EXIT_LOST
-from gala_mpi.inference.parameters import find
-from gala_mpi.storage.run_folder import rank_file, saved_config
-from gala_mpi.storage.transitions import examine, transition_files
+from gala_mpi.runs.run_folder import rank_file, saved_config
+from gala_mpi.runs.transitions import examine, transition_files
 
 pytestmark = pytest.mark.job
 HERE = str(Path(ledger_plant.__file__).parent)
@@ -120,7 +120,7 @@ def test_a_resume_goes_on_evaluating(one_mpi, tmp_path):
     program = f"""{PATH}
 import gala_mpi
 from mpi4py import MPI
-from gala_mpi.commands import train as command
+from gala_mpi.cli import train as command
 from gala_mpi.train.signals import StopRequest
 assert command.run({options!r}, MPI.COMM_WORLD, StopRequest(), []) == 0
 # 192 is within a batch of the last budget, so the final evaluation takes its place.

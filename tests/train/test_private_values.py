@@ -12,10 +12,10 @@ from warm import analyse
 
 import gala_mpi
 from gala_analysis.runs import read_run
-from gala_mpi.datasets.minari import write_dataset
 from gala_mpi.errors import ConfigError
-from gala_mpi.storage.checkpoint import CheckpointFolder, read_facts
-from gala_mpi.storage.private_values import Redactor, conceal, new_key
+from gala_mpi.runs.checkpoint import CheckpointFolder, read_facts
+from gala_mpi.runs.datasets.minari import write_dataset
+from gala_mpi.runs.private_values import Redactor, conceal, new_key
 
 ENV = ("--env", "gated_plant:Gated")
 PATH = {"PYTHONPATH": str(Path(__file__).parent)}

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import gala_mpi
-from gala_mpi.config import EnvironmentConfig
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.train.settings.keywords import Keywords
 
 PROGRAM = str(Path(__file__).parent / "programs" / "from_python.py")

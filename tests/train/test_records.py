@@ -9,7 +9,7 @@ from several import train_all
 from test_determinism import ends
 from test_scaling import TRAIN, table
 
-from gala_mpi.storage.run_folder import rank_file
+from gala_mpi.runs.run_folder import rank_file
 
 SMALL = ("--preset", "cartpole", "--simulators", "2", "--rollout-steps", "5", "--learning-rate-decay", "none")
 CRASHES_ONCE = ("--wrapper", "crashing:Fails", "--max-env-restarts", "0")

@@ -23,13 +23,13 @@ from test_cli import start_long_run
 
 from gala_analysis.learning_curves import curve, seams
 from gala_analysis.runs import read_run
-from gala_mpi.config import RunConfig, TrainConfig
+from gala_mpi.diagnostics.status import status_of
 from gala_mpi.errors import ConfigError
-from gala_mpi.storage import lease, run_folder
-from gala_mpi.storage.checkpoint import Checkpoint, CheckpointFolder, encode, ranks_with_checkpoints, read
-from gala_mpi.storage.resume import _Found, _shares, check_changes
-from gala_mpi.storage.run_folder import _reopen, saved_config
-from gala_mpi.tools.status import status_of
+from gala_mpi.runs import lease, run_folder
+from gala_mpi.runs.checkpoint import Checkpoint, CheckpointFolder, encode, ranks_with_checkpoints, read
+from gala_mpi.runs.resume import _Found, _shares, check_changes
+from gala_mpi.runs.run_folder import _reopen, saved_config
+from gala_mpi.settings import RunConfig, TrainConfig
 
 TRAIN = ("-m", "gala_mpi", "train")
 # Every update is 64 steps a rank: T = 8, N = 8.
@@ -39,11 +39,11 @@ CARTPOLE = (*TRAIN, "--preset", "cartpole", "--learning-rate-decay", "none", "--
 # Each rank makes at least 45 updates of a shared budget, however late it starts.
 IN_STEP = """
 import sys
-from gala_mpi.commands import cli
+from gala_mpi.cli import main as cli
 from functools import partial
 from mpi4py import MPI
 from gala_mpi import Callback
-from gala_mpi.commands import train as command
+from gala_mpi.cli import train as command
 class InStep(Callback):
     def on_update(self, state):
         if state.update in (1, 15, 30, 45):
@@ -87,10 +87,10 @@ def resume(mpi: Mpi, run: Path, size: int, *args: str, timeout_s: float = 120) -
 # The last rank asks for the end after an update of a given number.
 STOPS = """
 import sys
-from gala_mpi.commands import cli
+from gala_mpi.cli import main as cli
 from functools import partial
 from gala_mpi import Callback
-from gala_mpi.commands import train as command
+from gala_mpi.cli import train as command
 stop = cli.StopRequest()
 cli.StopRequest = lambda: stop
 number = int(sys.argv.pop(1))
@@ -297,10 +297,10 @@ def test_cartpole_is_solved_by_a_run_that_was_stopped(one_mpi: Mpi, tmp_path: Pa
 # Each rank writes down every update when it is done, at once.
 NOTES = """
 import os, sys
-from gala_mpi.commands import cli
+from gala_mpi.cli import main as cli
 from functools import partial
 from gala_mpi import Callback
-from gala_mpi.commands import train as command
+from gala_mpi.cli import train as command
 folder = sys.argv.pop(1)
 class Noting(Callback):
     def on_start(self, state):
@@ -712,7 +712,7 @@ def test_a_run_that_could_write_no_checkpoint_is_gone_on_with(one_mpi: Mpi, tmp_
     run = tmp_path / "run"
     program = (
         "import errno, sys\n"
-        "from gala_mpi import cli; from gala_mpi.storage import checkpoint\n"
+        "from gala_mpi import cli; from gala_mpi.runs import checkpoint\n"
         "def full(*args, **more): raise OSError(errno.ENOSPC, 'full')\n"
         "checkpoint.CheckpointFolder.save = full\n"
         "sys.exit(cli.train(sys.argv[1:]))\n"

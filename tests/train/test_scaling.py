@@ -14,15 +14,15 @@ from several import train_all
 from test_determinism import ends, same
 
 from gala_mpi import evaluate
-from gala_mpi.commands.train import parse
-from gala_mpi.config.files import load_preset
+from gala_mpi.cli.train import parse
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.ppo.heuristics import clip_factor
 from gala_mpi.learning.algorithms.schedule import learning_rate
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
-from gala_mpi.storage.resume import check_changes
-from gala_mpi.storage.run_folder import rank_file, saved_config
+from gala_mpi.runs.resume import check_changes
+from gala_mpi.runs.run_folder import rank_file, saved_config
+from gala_mpi.settings.files import load_preset
 from gala_mpi.train.control.pacing import REMEMBERED, MixPacer
 from gala_mpi.train.settings.defaults import for_spaces
 from gala_mpi.train.settings.scaling import budget_warning, for_ranks, overridden

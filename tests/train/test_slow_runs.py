@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from gala_mpi.config import RunConfig
-from gala_mpi.tools.watch.view import number
+from gala_mpi.diagnostics.watch.view import number
+from gala_mpi.settings import RunConfig
 from gala_mpi.train.records.monitor import Monitor
 from gala_mpi.train.records.pace import Pace
 

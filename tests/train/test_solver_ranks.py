@@ -15,11 +15,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from test_cli import SIGNALLED_EARLY, assert_closed, has_rows
 
-from gala_mpi.commands.train import check
-from gala_mpi.config import EnvironmentConfig, TrainConfig
+from gala_mpi.cli.train import check
+from gala_mpi.diagnostics.status import status_of
 from gala_mpi.errors import ConfigError
 from gala_mpi.mpi.groups import groups
-from gala_mpi.tools.status import status_of
+from gala_mpi.settings import EnvironmentConfig, TrainConfig
 
 ENV = "solvers:Solver-v0"
 TRAIN = ("-m", "gala_mpi", "train", "--preset", "cartpole", "--env", ENV, "--simulators", "2", "--record-every", "1")

@@ -13,12 +13,12 @@ from gala_analysis.report import verdicts
 from gala_analysis.report.findings import find
 from gala_analysis.runs import read_run
 from gala_analysis.tables import tables_of
-from gala_mpi.commands import dry_run
-from gala_mpi.config import TrainConfig
-from gala_mpi.storage import lease
-from gala_mpi.storage.checkpoint import CheckpointFolder, read_facts
-from gala_mpi.tools.status import status_of
-from gala_mpi.tools.watch import observer
+from gala_mpi.cli import dry_run
+from gala_mpi.diagnostics.status import status_of
+from gala_mpi.diagnostics.watch import observer
+from gala_mpi.runs import lease
+from gala_mpi.runs.checkpoint import CheckpointFolder, read_facts
+from gala_mpi.settings import TrainConfig
 from gala_mpi.train.assembly.replay import StoredTransitions
 from gala_mpi.train.result import TrainResult
 
@@ -26,8 +26,11 @@ from gala_mpi.train.result import TrainResult
 PROGRAM = """
 import errno, functools, os, signal, sys
 import gala_mpi
-from gala_mpi.commands import cli, train
-from gala_mpi.storage import checkpoint, lease, recorder
+from gala_mpi.cli import main as cli
+from gala_mpi.cli import train
+from gala_mpi.runs import checkpoint
+from gala_mpi.runs import lease
+from gala_mpi.runs import recorder
 lease.WAIT_S = 0.01
 fault, steps = sys.argv[1], int(sys.argv[2])
 def full(*args, **keywords):
@@ -128,7 +131,7 @@ def test_the_ranks_of_a_fault_do_not_read_as_a_count(fault):
 
 FINISHED = """
 import gala_mpi
-from gala_mpi.inference.parameters import find
+from gala_mpi.evaluation.parameters import find
 
 def learned(**given):
     result = gala_mpi.train("Pendulum-v1", total_steps=24, **given)

@@ -203,7 +203,7 @@ def test_auto_chooses_a_topology_says_and_records_it_and_chooses_anew_for_anothe
 # As if the warning began at 2 ranks.
 SHORT_RING = """
 import sys
-from gala_mpi.commands import cli
+from gala_mpi.cli import main as cli
 from gala_mpi.gossip.topology import topology
 topology.RING_WARNING_FROM = 2
 cli.main()
@@ -221,7 +221,7 @@ def test_a_long_ring_is_warned_of_once_at_the_start(one_mpi: Mpi, tmp_path: Path
 RATES = """
 from dataclasses import replace
 from mpi4py import MPI
-from gala_mpi.config import ExchangeConfig, LearnerConfig, TrainConfig
+from gala_mpi.settings import ExchangeConfig, LearnerConfig, TrainConfig
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.learning.algorithms.schedule import learning_rate
 from gala_mpi.train.settings.scaling import ranks_that_count
@@ -335,11 +335,11 @@ SILENT = """
 import sys, time
 from collections import deque
 from pathlib import Path
-from gala_mpi.commands import cli
+from gala_mpi.cli import main as cli
 from gala_mpi.learning.rollout import collector as rollout
 from functools import partial
 from gala_mpi import Callback
-from gala_mpi.commands import train as command
+from gala_mpi.cli import train as command
 stop = cli.StopRequest()
 cli.StopRequest = lambda: stop
 from mpi4py import MPI
@@ -394,7 +394,8 @@ LATE = """
 import sys
 from functools import partial
 from gala_mpi import Callback
-from gala_mpi.commands import cli, train as command
+from gala_mpi.cli import main as cli
+from gala_mpi.cli import train as command
 class Jump(Callback):
     def on_update(self, state):
         if state.update == 3:
@@ -475,10 +476,10 @@ def test_atari_trains(mpi: Mpi, tmp_path: Path) -> None:
 # Whoever sees that the task is solved, with some room, asks for the end: what comes after takes most of the time.
 UNTIL_SOLVED = """
 import sys
-from gala_mpi.commands import cli
+from gala_mpi.cli import main as cli
 from functools import partial
 from gala_mpi import Callback
-from gala_mpi.commands import train as command
+from gala_mpi.cli import train as command
 stop = cli.StopRequest()
 cli.StopRequest = lambda: stop
 class UntilSolved(Callback):

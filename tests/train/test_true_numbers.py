@@ -12,18 +12,18 @@ import gala_mpi
 from gala_analysis.curves import curves
 from gala_analysis.report import findings, learning, verdicts
 from gala_analysis.runs import read_run
+from gala_mpi.diagnostics.watch.observer import Observer
 from gala_mpi.envs.environments import Step
-from gala_mpi.inference import episodes
+from gala_mpi.evaluation import episodes
 from gala_mpi.learning.policies.normalisation import Normaliser
-from gala_mpi.storage.checkpoint import BEST, CheckpointFolder, read, read_facts
-from gala_mpi.tools.watch.observer import Observer
+from gala_mpi.runs.checkpoint import BEST, CheckpointFolder, read, read_facts
 
 PROGRAM = """
 import json, shutil, gala_mpi
 from mpi4py import MPI
 from gala_mpi.envs.environments import Step
 from gala_mpi.learning.policies.normalisation import Normaliser
-from gala_mpi.inference import episodes
+from gala_mpi.evaluation import episodes
 from gala_mpi.train.control.tally import Tally
 episodes.LONGEST_EPISODE, rank = 50, MPI.COMM_WORLD.rank
 

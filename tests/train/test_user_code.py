@@ -15,7 +15,7 @@ import pytest
 from conftest import ROOT, Mpi, finish, rank_process
 from test_cli import assert_closed
 
-from gala_mpi.storage.checkpoint import CheckpointFolder, read
+from gala_mpi.runs.checkpoint import CheckpointFolder, read
 from gala_mpi.user_code import END_OF_PROCESS, EndedProgramError, let_go, log_error, summary, user_code
 
 TRAIN = ("-m", "gala_mpi", "train", "--env", "tasks:Task-v0", "--simulators", "4")
@@ -141,9 +141,7 @@ def test_a_value_outside_its_space_is_told_once_on_whichever_rank(
     assert f"[{rank or 0}/3]" in line and "simulator 0 of this rank" in line
 
 
-ENDS_SOON = (
-    "import sys; from gala_mpi.commands import cli, job; job.END_WITHIN_S = 5.0; sys.exit(cli.train(sys.argv[1:]))"
-)
+ENDS_SOON = "import sys; from gala_mpi.cli import cli, job; job.END_WITHIN_S = 5.0; sys.exit(cli.train(sys.argv[1:]))"
 
 
 @pytest.mark.extended

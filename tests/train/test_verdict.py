@@ -8,10 +8,10 @@ import gymnasium
 import numpy as np
 import pytest
 
-from gala_mpi.config import EnvironmentConfig, TrainConfig
 from gala_mpi.envs.environments import Episode
-from gala_mpi.inference.falls import better_than_last
-from gala_mpi.storage.checkpoint import BEST, read_facts
+from gala_mpi.evaluation.falls import better_than_last
+from gala_mpi.runs.checkpoint import BEST, read_facts
+from gala_mpi.settings import EnvironmentConfig, TrainConfig
 from gala_mpi.train.evaluation.stages import Stages
 from gala_mpi.train.evaluation.verdict import merged_stages
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.wording import Verdict
-from gala_mpi.storage.comparisons import BETTER
-from gala_mpi.storage.condition_tests import UNSEEN
+from gala_mpi.runs.comparisons import BETTER
+from gala_mpi.runs.condition_tests import UNSEEN
 
 AGAIN = "Run gala-mpi eval with --baseline."
 

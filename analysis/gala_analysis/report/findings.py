@@ -25,15 +25,15 @@ from gala_analysis.runs import Run
 from gala_analysis.user_metrics import by_metric
 from gala_mpi.episode_means import WINDOW
 from gala_mpi.errors import UsageError
+from gala_mpi.evaluation.choice import Choice, choose
 from gala_mpi.files import first_line
-from gala_mpi.inference.choice import Choice, choose
-from gala_mpi.storage.comparable import OF_ATARI
-from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, checkpoints_mark, read_comparisons
-from gala_mpi.storage.condition_tests import ConditionTest
-from gala_mpi.storage.growing_file import left_open
-from gala_mpi.storage.prediction import PREDICTION_FILE, StoredPrediction, read_prediction
-from gala_mpi.storage.reader import RunError, read_file
-from gala_mpi.storage.stress_tests import StressTest, T, read_test
+from gala_mpi.runs.comparable import OF_ATARI
+from gala_mpi.runs.comparisons import COMPARISONS_FILE, Comparison, checkpoints_mark, read_comparisons
+from gala_mpi.runs.condition_tests import ConditionTest
+from gala_mpi.runs.growing_file import left_open
+from gala_mpi.runs.prediction import PREDICTION_FILE, StoredPrediction, read_prediction
+from gala_mpi.runs.reader import RunError, read_file
+from gala_mpi.runs.stress_tests import StressTest, T, read_test
 
 WHEN = ("time_s", "update")
 INTERVALS = 120

@@ -10,7 +10,7 @@ from gala_analysis import learning_curves
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.wording import BEGINS_LATE, TOO_EARLY, Verdict, clock_time
 from gala_mpi.episode_means import ENOUGH_EPISODES, WINDOW
-from gala_mpi.storage.reader import RunError
+from gala_mpi.runs.reader import RunError
 from gala_mpi.units import count_of, rounded
 
 # With fewer updates, and over half of its budget left, a run that shows no gain may still learn.

@@ -9,8 +9,8 @@ import numpy as np
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.series import Figure, lines, places
 from gala_analysis.report.wording import TOO_EARLY, Verdict
+from gala_mpi.runs.prediction import Course
 from gala_mpi.signals import printable
-from gala_mpi.storage.prediction import Course
 
 # The limits of the errors, where 1 is as bad as a guess without a model.
 TRUSTED_ERROR = 0.3

@@ -26,7 +26,7 @@ from gala_analysis.style import clock
 from gala_analysis.throughput import STRAGGLES, speed
 from gala_analysis.user_metrics import MEANINGS, PANELS
 from gala_mpi.episode_means import coverage
-from gala_mpi.storage.reader import RunError
+from gala_mpi.runs.reader import RunError
 from gala_mpi.units import count_of, legible, rounded
 
 HERE = files(__package__)

@@ -46,11 +46,11 @@ from harness.host import launcher, machine  # noqa: E402
 from measures import measure, measure_peer  # noqa: E402
 
 from gala_analysis.evidence import FACTS, NUMBERS, WHERE_HELP  # noqa: E402
+from gala_mpi.diagnostics.status import Status, status_of  # noqa: E402
 from gala_mpi.errors import UsageError  # noqa: E402
 from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_LOST, EXIT_OK  # noqa: E402
 from gala_mpi.files import write_file  # noqa: E402
 from gala_mpi.output import complain, say  # noqa: E402
-from gala_mpi.tools.status import Status, status_of  # noqa: E402
 
 RESULTS = ROOT / "benchmarks" / "results" / "evidence"
 RUNS = ROOT / "runs" / "evidence"

@@ -47,15 +47,15 @@ from torch import nn
 from gala_analysis import ball, consensus, gradients
 from gala_analysis.learning_curves import curve
 from gala_analysis.runs import Run, read_run
+from gala_mpi.diagnostics.topology.measures import gap_of
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.inference.options import RunOptions, configuration
-from gala_mpi.inference.parameters import MEMBERS, find
-from gala_mpi.inference.policy import make_again
+from gala_mpi.evaluation.options import RunOptions, configuration
+from gala_mpi.evaluation.parameters import MEMBERS, find
+from gala_mpi.evaluation.policy import make_again
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.player import BLOCK_SIZE, Player
-from gala_mpi.storage.checkpoint import ranks_with_checkpoints
-from gala_mpi.tools.topology.measures import gap_of
+from gala_mpi.runs.checkpoint import ranks_with_checkpoints
 
 # A mean return is that of so many episodes.
 EPISODES = 100

@@ -19,8 +19,8 @@ from suite.plants import Array
 from suite.tasks import PROBES, Task
 
 from gala_mpi.envs.instance import Instance
-from gala_mpi.envs.plants.plant_env import PlantEnv
-from gala_mpi.envs.plants.wiring import load_task
+from gala_mpi.plants.plant_env import PlantEnv
+from gala_mpi.plants.wiring import load_task
 from real_plants import outside
 
 Controller = Callable[[Array], Any]

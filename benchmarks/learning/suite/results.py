@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from gala_mpi.inference.estimates import PERCENTILES, RESAMPLES, interquartile_mean
+from gala_mpi.evaluation.estimates import PERCENTILES, RESAMPLES, interquartile_mean
 from suite.peers import DROQ
 from suite.raw_files import read_as
 from suite.tasks import TASKS_AND_PROBES

@@ -21,9 +21,9 @@ from stable_baselines3.common.env_util import make_vec_env
 from stable_baselines3.common.torch_layers import BaseFeaturesExtractor
 from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecEnv
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.making import check_environment, make_one
 from gala_mpi.learning.policies.bodies import convolutions, fitting
+from gala_mpi.settings import EnvironmentConfig
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "learning"))
 from zoo import atari_simulators

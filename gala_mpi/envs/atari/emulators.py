@@ -7,9 +7,9 @@ from typing import Any
 import gymnasium
 from gymnasium.vector import AutoresetMode, VectorEnv
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.lives import FIRE
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
 
 
 def make_emulators(config: EnvironmentConfig, threads: int, **frames: Any) -> Any:

@@ -11,8 +11,8 @@ import re
 
 import gymnasium
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import import_named
 
 OLDER = re.compile(r"(?:ale_py:)?(?P<id>(?P<game>[A-Za-z0-9]+?)(?:NoFrameskip|Deterministic)?-v[045])")

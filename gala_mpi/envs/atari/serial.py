@@ -18,7 +18,7 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space
 
 from gala_mpi import _native
-from gala_mpi.config import EnvironmentConfig
+from gala_mpi.settings import EnvironmentConfig
 
 Bytes = npt.NDArray[np.uint8]
 STACK = (4, 84, 84)

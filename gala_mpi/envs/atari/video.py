@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 from gymnasium.vector import VectorEnv, VectorWrapper
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.atari.emulators import make_emulators
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.pictures import Picture, Shown
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError
 
 FRAMES_A_S = 60

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import numpy as np
 from gymnasium.spaces import Box
 
-from gala_mpi.config import TrainConfig
 from gala_mpi.envs.checks.faint_signals import ShownSignals, has_numbers
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import PLACEHOLDER, UNBOUNDED, Actions, Array, Observations
+from gala_mpi.settings import TrainConfig
 
 # Inputs below these hardly move a freshly initialised network: of an image after scaling, and of other values.
 DIM_IMAGE = 1 / 8

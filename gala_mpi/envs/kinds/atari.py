@@ -6,8 +6,6 @@ import math
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.config import EnvironmentConfig
-from gala_mpi.config.conditions import Condition
 from gala_mpi.envs.atari.emulators import make_vector, rom_of, starts_with_fire
 from gala_mpi.envs.atari.ids import current_id
 from gala_mpi.envs.atari.video import coloured_view
@@ -15,6 +13,8 @@ from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.kinds.kind import Group, Kind, Vector
 from gala_mpi.envs.pictures import Shown
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
+from gala_mpi.settings.conditions import Condition
 
 # Settings that only other kinds serve, and what stands in their place.
 UNAVAILABLE = {

@@ -12,8 +12,6 @@ from typing import Any
 
 import gymnasium
 
-from gala_mpi.config import EnvironmentConfig
-from gala_mpi.config.keywords import has_placeholder
 from gala_mpi.envs.atari.ids import current_id, preprocessing_settings
 from gala_mpi.envs.instance import Instance, instance_being_made, making
 from gala_mpi.envs.kinds.kind import Env, Group, Kind, Vector
@@ -22,6 +20,8 @@ from gala_mpi.envs.kinds.wrapping import wrapped
 from gala_mpi.envs.own_vector import OwnVectorEnv
 from gala_mpi.envs.simulator_state import SAVABLE
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
+from gala_mpi.settings.keywords import has_placeholder
 from gala_mpi.user_code import EndedProgramError, SimulatorError
 
 # The entry points of Gymnasium's own environments begin with this.

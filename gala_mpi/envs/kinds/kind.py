@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import gymnasium
 from gymnasium.vector import VectorEnv
 
-from gala_mpi.config import EnvironmentConfig
-from gala_mpi.config.conditions import Condition, combined
-from gala_mpi.config.keywords import keyword
-from gala_mpi.config.limits import SIMULATORS
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Instance, Site, instance_being_made
 from gala_mpi.envs.kinds.wrapping import wrapped
 from gala_mpi.envs.pictures import Shown, rendered_view
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
+from gala_mpi.settings.conditions import Condition, combined
+from gala_mpi.settings.keywords import keyword
+from gala_mpi.settings.limits import SIMULATORS
 
 if TYPE_CHECKING:
     from gala_mpi.envs.reward_terms import KnownReward

@@ -6,11 +6,11 @@ from typing import Any
 
 import gymnasium
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.kinds.gymnasium import Gymnasium
 from gala_mpi.envs.signatures import adapt_resets
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
+from gala_mpi.settings import EnvironmentConfig
 
 PREFIX = "MinAtar/"
 # The games have no limit of their own, and can last for ever: a ball may hit nothing.

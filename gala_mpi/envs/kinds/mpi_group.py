@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from functools import partial
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.kinds.gymnasium import Gymnasium
 from gala_mpi.envs.kinds.kind import Group, Vector
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
 
 
 class MpiGroup(Gymnasium):

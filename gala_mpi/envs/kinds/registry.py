@@ -7,14 +7,14 @@ import pkgutil
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.kinds.kind import Kind
+from gala_mpi.settings import EnvironmentConfig
 
 # Subclasses of `Kind`. The first that claims the settings serves them, and the last claims all.
 KINDS = [
     "gala_mpi.envs.kinds.solver:Solver",
     "gala_mpi.envs.kinds.solver:MpiSolver",
-    "gala_mpi.envs.kinds.task_file:TaskFileKind",
+    "gala_mpi.plants.kind:TaskFileKind",
     "gala_mpi.envs.kinds.atari:Atari",
     "gala_mpi.envs.kinds.minatar:MinAtar",
     "gala_mpi.envs.kinds.mpi_group:MpiGroup",

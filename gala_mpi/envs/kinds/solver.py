@@ -8,8 +8,6 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.config import EnvironmentConfig
-from gala_mpi.config.conditions import Condition
 from gala_mpi.envs.instance import FOLDER, Instance, Site
 from gala_mpi.envs.kinds.kind import Env, Kind
 from gala_mpi.envs.kinds.wrapping import closed_on_error, wrapped
@@ -21,6 +19,8 @@ from gala_mpi.envs.solvers.solver_log import log_of, writers_in
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.envs.solvers.solver_vector import SolverVectorEnv
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
+from gala_mpi.settings.conditions import Condition
 
 REBUILD = "rebuild the solver with the library in `gala-mpi --solver-dir`, which sends float64"
 log = logging.getLogger(__name__)

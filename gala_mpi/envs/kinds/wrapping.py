@@ -8,13 +8,13 @@ from typing import Any
 
 import gymnasium
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.instance import instance_being_made
 from gala_mpi.envs.kinds.pettingzoo import ParallelAgents, is_parallel
 from gala_mpi.envs.masks import WithMasks
 from gala_mpi.envs.signatures import adapt_resets
 from gala_mpi.envs.spaces import masked_space
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import import_named, provided
 
 Env = gymnasium.Env[Any, Any]

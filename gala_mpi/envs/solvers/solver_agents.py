@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.multi_agent import MultiAgentEnv
 from gala_mpi.envs.solvers.solver_env import SolverEnv
 from gala_mpi.envs.spaces import Array, SpaceError
+from gala_mpi.settings import EnvironmentConfig
 
 
 class SolverAgents(MultiAgentEnv):

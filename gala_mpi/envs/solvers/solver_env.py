@@ -11,7 +11,6 @@ from typing import Any
 import gymnasium
 import numpy as np
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.info_values import DECLARED
 from gala_mpi.envs.instance import Instance, current_instance
 from gala_mpi.envs.solvers.solver_answers import Declaration, Result
@@ -19,6 +18,7 @@ from gala_mpi.envs.solvers.solver_command import words_of
 from gala_mpi.envs.solvers.solver_process import SolverProcess
 from gala_mpi.envs.solvers.solver_protocol import RESET, Channel, Kind, Pool, SolverError, message
 from gala_mpi.envs.spaces import Array
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError, note_progress
 
 # Seeds fit Fortran's default integer.

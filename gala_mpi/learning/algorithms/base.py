@@ -19,12 +19,12 @@ from typing import NamedTuple
 
 import torch
 
-from gala_mpi.config import TrainConfig
 from gala_mpi.envs.environments import Episode, Simulators
 from gala_mpi.learning.algorithms.optimisers import Optimiser
 from gala_mpi.learning.policies.model import Model
 from gala_mpi.learning.rollout.engine import Array, Scalar
 from gala_mpi.learning.rollout.rollout import Observer
+from gala_mpi.settings import TrainConfig
 from gala_mpi.signals import Signal
 from gala_mpi.stopwatch import Stopwatch
 

@@ -14,8 +14,8 @@ from typing import ClassVar, TypeVar
 import torch
 
 from gala_mpi import _native
-from gala_mpi.config import LearnerConfig
 from gala_mpi.learning.rollout.engine import Array
+from gala_mpi.settings import LearnerConfig
 
 Number = TypeVar("Number", float, torch.Tensor)
 # The running means of a unit that gets no gradient sink to denormal numbers, where rounding keeps them for ever.

@@ -2,7 +2,7 @@
 
 import math
 
-from gala_mpi.config import TrainConfig
+from gala_mpi.settings import TrainConfig
 
 REFERENCE_SIMULATORS = 16
 # Beyond so many ranks the batch grows instead of being split further, and scaling by the ranks ends.

@@ -6,24 +6,24 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from gala_mpi.config.learner import LOWER_RATE
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings.learner import LOWER_RATE
 
 if TYPE_CHECKING:
     import numpy as np
     import torch
 
-    from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, TrainConfig
     from gala_mpi.envs.spaces import Actions, Observations
     from gala_mpi.learning.algorithms.base import Algorithm, Context
     from gala_mpi.learning.policies.networks import Policy
+    from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig, TrainConfig
 
 # The names of some settings, and why they change nothing.
 IdleSettings = tuple[tuple[str, ...], str]
 
 
 class Spec(ABC):
-    """Subclasses are named in `gala_mpi.config.algorithms.ALGORITHMS`."""
+    """Subclasses are named in `gala_mpi.settings.algorithms.ALGORITHMS`."""
 
     family: str
     """Algorithms of one family have the same tensors, so one may start from another's policy."""

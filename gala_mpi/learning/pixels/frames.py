@@ -16,12 +16,12 @@ import numpy.typing as npt
 import torch
 
 from gala_mpi import _native
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.learning.policies.inputs import Inputs, PixelScaling, as_buffer
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.running_statistics import RunningStatistics
+from gala_mpi.settings import EnvironmentConfig
 
 # In deviations. A ball is seldom at any one pixel, and would be far beyond.
 FARTHEST = 5.0

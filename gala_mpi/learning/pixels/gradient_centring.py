@@ -23,10 +23,10 @@ import torch
 from torch import nn
 
 from gala_mpi import _native
-from gala_mpi.config import LearnerConfig, TrainConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.pixels.tape import WEIGHTED, serves
 from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.settings import LearnerConfig, TrainConfig
 
 # The weight of a rollout in the means, given enough simulators. They must keep up with the layers below, which learn.
 NEWEST = 0.2

@@ -17,8 +17,8 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import nn
 
-from gala_mpi.config.policy import MLP
 from gala_mpi.envs.spaces import Part
+from gala_mpi.settings.policy import MLP
 
 # Channels, side of the kernel and stride of each convolution, and the units after them.
 CHAINS: dict[str, tuple[tuple[tuple[int, int, int], ...], int]] = {

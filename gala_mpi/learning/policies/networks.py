@@ -15,8 +15,6 @@ import numpy as np
 import torch
 from torch import nn
 
-from gala_mpi.config import PolicyConfig
-from gala_mpi.config.policy import MLP
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.bodies import SideBySide, convolutions, dense, draw, fitting
@@ -24,6 +22,8 @@ from gala_mpi.learning.policies.distributions import FORBIDDEN, Distribution, di
 from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.recurrence import Core
 from gala_mpi.learning.policies.user_module import is_user_module, make_user_module
+from gala_mpi.settings import PolicyConfig
+from gala_mpi.settings.policy import MLP
 
 
 def forbid(logits: torch.Tensor, masks: torch.Tensor) -> torch.Tensor:

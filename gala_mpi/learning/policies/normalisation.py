@@ -20,14 +20,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi.config import LearnerConfig
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.envs.environments import Episode, Simulators, Step
-from gala_mpi.envs.history import HistoryLayout
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.outliers import ObservationOutliers, RewardOutliers, Warnings
 from gala_mpi.learning.policies.reward_centring import RewardCentring, fits
 from gala_mpi.learning.policies.rounding import ZeroInputs, floor_changes
 from gala_mpi.learning.policies.running_statistics import RunningStatistics
+from gala_mpi.settings import LearnerConfig
 
 Array = npt.NDArray[Any]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.learning.policies.running_statistics import Array, RunningStatistics
 
 # What cancellation leaves of a zero is a small multiple of a power of two. A real signal, in however small a unit, uses

@@ -10,23 +10,19 @@ from typing import TYPE_CHECKING, cast
 
 import torch
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import spec_for
-from gala_mpi.datasets.recording import record, transcribe
-from gala_mpi.datasets.spaces import Spaces
+from gala_mpi.control.disturbed import disturbance_lines
+from gala_mpi.control.policy_view import policy_view
+from gala_mpi.control.rate_limit import limit_lines
 from gala_mpi.envs.checks.scales import action_warnings, scale_warnings, watch_signals
 from gala_mpi.envs.conditions import compare_spaces, condition_lines
-from gala_mpi.envs.disturbed import disturbance_lines
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.policy_view import policy_view
-from gala_mpi.envs.rate_limit import limit_lines
 from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.evaluation.episodes import longest_episode
 from gala_mpi.gossip.topology.mixing import effective_neighbours
-from gala_mpi.inference.episodes import longest_episode
 from gala_mpi.learning.algorithms.base import Context, Controls
 from gala_mpi.learning.algorithms.schedule import rate_of_share
 from gala_mpi.learning.policies.model import Model
@@ -34,10 +30,14 @@ from gala_mpi.learning.policies.normalisation import NormalisedSimulators, chang
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
 from gala_mpi.mpi.window import may_call_from_threads
 from gala_mpi.poller import Poller
+from gala_mpi.runs.comparable import environment_of
+from gala_mpi.runs.datasets.recording import record, transcribe
+from gala_mpi.runs.datasets.spaces import Spaces
+from gala_mpi.runs.private_values import concealed
+from gala_mpi.runs.run_folder import complete_config
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.stopwatch import Stopwatch
-from gala_mpi.storage.comparable import environment_of
-from gala_mpi.storage.private_values import concealed
-from gala_mpi.storage.run_folder import complete_config
 from gala_mpi.train.assembly.declared_metrics import with_metrics
 from gala_mpi.train.assembly.device import choose_device, device_for
 from gala_mpi.train.assembly.instruments import device_line, make_gauges, open_records

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from gala_mpi.config import TrainConfig
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.mpi.collective import on_all_ranks
-from gala_mpi.storage.run_folder import RunInfo, complete_config
+from gala_mpi.runs.run_folder import RunInfo, complete_config
+from gala_mpi.settings import TrainConfig
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm

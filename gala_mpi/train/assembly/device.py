@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 import torch
 from torch import nn
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import spec_for
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.rollout.fused import MOST_PARAMETERS
-from gala_mpi.machine.devices import kernel_fault
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.assembly.model import Networks
+from gala_mpi.train.machine.devices import kernel_fault
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm

@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import spec_for
-from gala_mpi.datasets.loading import joined, load, run_of
-from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.errors import ConfigError
-from gala_mpi.inference.parameters import newest_checkpoint
+from gala_mpi.evaluation.parameters import newest_checkpoint
 from gala_mpi.learning.algorithms.base import Inherited
-from gala_mpi.storage.resume import Resumption
+from gala_mpi.runs.datasets.loading import joined, load, run_of
+from gala_mpi.runs.datasets.spaces import Spaces
+from gala_mpi.runs.resume import Resumption
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
 
 log = logging.getLogger(__name__)
 

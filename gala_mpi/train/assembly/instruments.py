@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from gala_mpi.config import TrainConfig
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.gossip.exchange import Exchange
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.collective import on_all_ranks
-from gala_mpi.storage.late_warnings import write_late_warnings
-from gala_mpi.storage.private_values import Redactor
-from gala_mpi.storage.recorder import Recorder
-from gala_mpi.storage.resume import Resumption
-from gala_mpi.storage.run_folder import RunInfo
+from gala_mpi.runs.late_warnings import write_late_warnings
+from gala_mpi.runs.private_values import Redactor
+from gala_mpi.runs.recorder import Recorder
+from gala_mpi.runs.resume import Resumption
+from gala_mpi.runs.run_folder import RunInfo
+from gala_mpi.settings import TrainConfig
 from gala_mpi.train.checkpoints.checkpointer import Parts
 from gala_mpi.train.checkpoints.origin import Origin
 from gala_mpi.train.rank import Position, Setup

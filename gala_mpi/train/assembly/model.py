@@ -10,10 +10,8 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 import torch
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import spec_for
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.history import HistoryLayout
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import refused
 from gala_mpi.envs.seeding import seeds_of
@@ -25,7 +23,9 @@ from gala_mpi.learning.pixels.precision import describe_precision, precision_for
 from gala_mpi.learning.policies.networks import Policy, drawn_by, unused_settings
 from gala_mpi.learning.policies.normalisation import moments_of, normalised
 from gala_mpi.mpi.collective import on_all_ranks
-from gala_mpi.storage.run_folder import RunInfo
+from gala_mpi.runs.run_folder import RunInfo
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.assembly.suitability import checked_network
 from gala_mpi.train.coordination.cores import threads_asked_for
 from gala_mpi.train.process_state import take_process_back

@@ -13,20 +13,20 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import spec_for
-from gala_mpi.datasets.loading import has_spaces, joined, load, newest
-from gala_mpi.datasets.origin import Origin
-from gala_mpi.datasets.recording import AGENT_BITS
-from gala_mpi.datasets.spaces import Spaces
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Earlier
 from gala_mpi.mpi.collective import on_all_ranks
-from gala_mpi.storage.resume import Resumption
-from gala_mpi.storage.stored_steps import Listing, RankProgress, stored_progress
-from gala_mpi.storage.transitions import CHECKSUM, Stored, examine
+from gala_mpi.runs.datasets.loading import has_spaces, joined, load, newest
+from gala_mpi.runs.datasets.origin import Origin
+from gala_mpi.runs.datasets.recording import AGENT_BITS
+from gala_mpi.runs.datasets.spaces import Spaces
+from gala_mpi.runs.resume import Resumption
+from gala_mpi.runs.stored_steps import Listing, RankProgress, stored_progress
+from gala_mpi.runs.transitions import CHECKSUM, Stored, examine
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.assembly.inherited import load_inherited
 from gala_mpi.train.assembly.replayed_controllers import controller_differences
 from gala_mpi.train.checkpoints.origin import NOT_WRITTEN

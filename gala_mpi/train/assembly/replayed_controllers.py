@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from gala_mpi.config import EnvironmentConfig
-from gala_mpi.datasets.loading import run_of
+from gala_mpi.control.controller_digests import edited_parts
 from gala_mpi.errors import UsageError
-from gala_mpi.inference.controller_digests import edited_parts
-from gala_mpi.storage.controller_file import read_digests
-from gala_mpi.storage.run_folder import saved_config
+from gala_mpi.runs.controller_file import read_digests
+from gala_mpi.runs.datasets.loading import run_of
+from gala_mpi.runs.run_folder import saved_config
+from gala_mpi.settings import EnvironmentConfig
 
 
 def controller_differences(source: Path, own: EnvironmentConfig) -> str:

@@ -9,22 +9,22 @@ import logging
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.datasets.loading import run_of
+from gala_mpi.control.controller_digests import check_unedited
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.layout import adopt, layout_of
 from gala_mpi.envs.space_json import describe_spaces
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.files import first_line
-from gala_mpi.inference.controller_digests import check_unedited
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.user_module import is_user_module
 from gala_mpi.mpi.collective import on_all_ranks
-from gala_mpi.storage.controller_file import write_digests
-from gala_mpi.storage.run_folder import RunInfo
-from gala_mpi.storage.signals import compare_signals, write_signals
-from gala_mpi.storage.spaces_file import SPACES_FILE, read_spaces, write_spaces
+from gala_mpi.runs.controller_file import write_digests
+from gala_mpi.runs.datasets.loading import run_of
+from gala_mpi.runs.run_folder import RunInfo
+from gala_mpi.runs.signals import compare_signals, write_signals
+from gala_mpi.runs.spaces_file import SPACES_FILE, read_spaces, write_spaces
+from gala_mpi.settings import TrainConfig
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm

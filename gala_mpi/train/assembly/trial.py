@@ -12,13 +12,13 @@ from dataclasses import replace
 
 import torch
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import spec_for
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.random_env import RandomEnv
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.learning.algorithms.base import Context, Controls
 from gala_mpi.learning.policies.model import Model
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.train.assembly.model import draw_networks, with_statistics
 from gala_mpi.train.process_state import kept_generators

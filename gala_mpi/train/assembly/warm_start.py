@@ -9,21 +9,21 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from gala_mpi.config import TrainConfig
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.layout import adopt
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.errors import ConfigError
+from gala_mpi.evaluation.parameters import AUTO, Learned, find
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.inference.parameters import AUTO, Learned, find
 from gala_mpi.learning.pixels.frames import pixels_of
 from gala_mpi.learning.policies.normalisation import reward_columns
 from gala_mpi.mpi.collective import on_all_ranks
-from gala_mpi.storage.checkpoint import FOLDER
-from gala_mpi.storage.comparable import TASK
-from gala_mpi.storage.run_folder import trained_config
-from gala_mpi.storage.spaces_file import read_spaces
+from gala_mpi.runs.checkpoint import FOLDER
+from gala_mpi.runs.comparable import TASK
+from gala_mpi.runs.run_folder import trained_config
+from gala_mpi.runs.spaces_file import read_spaces
+from gala_mpi.settings import TrainConfig
 from gala_mpi.train.rank import Setup
 from gala_mpi.train.settings.inheritance import check_meaning
 from gala_mpi.user_code import is_nameless

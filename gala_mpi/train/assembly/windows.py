@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import spec_for
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.exchange import Exchange, make_exchange, window_bytes
 from gala_mpi.gossip.membership.table import membership_bytes
@@ -21,16 +19,18 @@ from gala_mpi.gossip.stream import Circulant, Stream, message_bytes
 from gala_mpi.gossip.transport.mailbox import lay_out
 from gala_mpi.gossip.transport.mailboxes import Mailboxes
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
-from gala_mpi.machine.findings import FAIL
-from gala_mpi.machine.preflight import ruinous
 from gala_mpi.mpi.window import library_version, node_leaders
 from gala_mpi.poller import Poller
+from gala_mpi.runs.checkpoint import LARGEST_COUNT
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.stopwatch import Stopwatch
-from gala_mpi.storage.checkpoint import LARGEST_COUNT
 from gala_mpi.train.assembly.lease_holders import lease_holders
 from gala_mpi.train.coordination.handover import Handover
 from gala_mpi.train.coordination.run_table import RunTable, row_type
 from gala_mpi.train.evaluation.pool import episode_row
+from gala_mpi.train.machine.findings import FAIL
+from gala_mpi.train.machine.preflight import ruinous
 from gala_mpi.train.rank import Setup
 from gala_mpi.train.settings.own_simulators import evaluates_on_own
 

@@ -7,16 +7,16 @@ from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import replace
 from typing import Any
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import AUTO, spec_for
+from gala_mpi.control.policy_view import policy_spaces
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.kinds.registry import kind_named_by, kind_of
 from gala_mpi.envs.making import check_environment
-from gala_mpi.envs.policy_view import policy_spaces
 from gala_mpi.envs.seeding import keeping_globals, seed_at_start
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog
-from gala_mpi.storage.run_folder import trained_config
+from gala_mpi.runs.run_folder import trained_config
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import AUTO, spec_for
 from gala_mpi.train.auto import rule
 from gala_mpi.train.auto.probe import make_probe, play
 from gala_mpi.train.settings.checks import read_settings

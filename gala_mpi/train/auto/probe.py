@@ -9,14 +9,14 @@ from dataclasses import replace
 
 import numpy as np
 
-from gala_mpi.config import EnvironmentConfig
-from gala_mpi.config.keywords import keyword
+from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Instance, Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.policy_view import policy_view
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import EnvironmentConfig
+from gala_mpi.settings.keywords import keyword
 from gala_mpi.train.auto.rule import Behaviour
 from gala_mpi.user_code import EndedProgramError, one_line
 

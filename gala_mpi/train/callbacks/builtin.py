@@ -10,9 +10,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from gala_mpi import output
-from gala_mpi.config.algorithms import spec_for
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.decline import DeclineWarning
 from gala_mpi.train.callbacks.memory_growth import MemoryGrowthWarning

@@ -7,12 +7,12 @@ import math
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
-from gala_mpi.config.algorithms import spec_for
+from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.callbacks.base import Callback
 
 if TYPE_CHECKING:
-    from gala_mpi.config import TrainConfig
     from gala_mpi.envs.environments import Episode
+    from gala_mpi.settings import TrainConfig
     from gala_mpi.train.callbacks.state import TrainingState
     from gala_mpi.train.coordination.run_table import Overview, RunTable
 

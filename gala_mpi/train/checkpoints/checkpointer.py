@@ -29,8 +29,7 @@ from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.base import Algorithm, Saved
 from gala_mpi.learning.rollout.unfinished import LARGEST_BYTES
 from gala_mpi.poller import Poller
-from gala_mpi.stopwatch import Stopwatch
-from gala_mpi.storage.checkpoint import (
+from gala_mpi.runs.checkpoint import (
     LARGEST_COUNT,
     MOMENTS,
     PARAMETERS,
@@ -39,10 +38,11 @@ from gala_mpi.storage.checkpoint import (
     CheckpointFolder,
     Facts,
 )
-from gala_mpi.storage.comparable import environment_of, evaluates, task_of
-from gala_mpi.storage.resume import Resumption
-from gala_mpi.storage.run_folder import run_id_of
-from gala_mpi.storage.turns import LONGEST_INTERVAL_S, checkpoint_interval_s, next_turn_s, turn_s
+from gala_mpi.runs.comparable import environment_of, evaluates, task_of
+from gala_mpi.runs.resume import Resumption
+from gala_mpi.runs.run_folder import run_id_of
+from gala_mpi.runs.turns import LONGEST_INTERVAL_S, checkpoint_interval_s, next_turn_s, turn_s
+from gala_mpi.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
     from gala_mpi.gossip.exchange import Exchange

@@ -8,16 +8,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.base import Algorithm
-from gala_mpi.storage.checkpoint import LARGEST_COUNT
-from gala_mpi.storage.lease import End
-from gala_mpi.storage.outcome import outdated_after_s, recorded_steps
-from gala_mpi.storage.resume import Resumption, find_checkpoints
-from gala_mpi.storage.run_folder import RunInfo
+from gala_mpi.runs.checkpoint import LARGEST_COUNT
+from gala_mpi.runs.lease import End
+from gala_mpi.runs.outcome import outdated_after_s, recorded_steps
+from gala_mpi.runs.resume import Resumption, find_checkpoints
+from gala_mpi.runs.run_folder import RunInfo
+from gala_mpi.settings import TrainConfig
 from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Parts, expect, largest_bytes
 from gala_mpi.units import spans
 

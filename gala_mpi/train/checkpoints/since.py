@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from gala_mpi.storage.checkpoint import LARGEST_COUNT
-from gala_mpi.storage.resume import Resumption
-from gala_mpi.storage.stored_steps import StoredProgress, with_records_since
+from gala_mpi.runs.checkpoint import LARGEST_COUNT
+from gala_mpi.runs.resume import Resumption
+from gala_mpi.runs.stored_steps import StoredProgress, with_records_since
 
 
 def count_stored_steps(

@@ -11,11 +11,11 @@ import math
 import threading
 
 from gala_mpi import _native
-from gala_mpi.config import ExchangeConfig, TrainConfig
 from gala_mpi.gossip.membership.shared_rows import FLAGS
 from gala_mpi.gossip.membership.table import MAY_BLOCK
 from gala_mpi.mpi.threads import join_fully
 from gala_mpi.mpi.window import may_call_from_threads
+from gala_mpi.settings import ExchangeConfig, TrainConfig
 from gala_mpi.train.callbacks.base import Dispatcher
 from gala_mpi.train.control.saving import Saver
 from gala_mpi.train.control.stopping import Stopping

@@ -6,7 +6,7 @@ import os
 import platform
 from typing import TYPE_CHECKING
 
-from gala_mpi.machine import placement
+from gala_mpi.train.machine import placement
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm

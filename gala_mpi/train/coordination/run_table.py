@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gala_mpi.config.environment import info_keys
 from gala_mpi.episode_means import Mean, RecentEpisodes, pooled
 from gala_mpi.gossip.membership.news import ROW_BYTES
 from gala_mpi.gossip.membership.table import FINISHED, MAY_BLOCK, SETTLED, MembershipTable
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
+from gala_mpi.settings.environment import info_keys
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm

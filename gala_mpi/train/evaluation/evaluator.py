@@ -12,15 +12,15 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Protocol
 
-from gala_mpi.config import TrainConfig
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import Layout, layout_of
 from gala_mpi.envs.seeding import seeds_of
-from gala_mpi.inference.episodes import PlayedEpisode
+from gala_mpi.evaluation.episodes import PlayedEpisode
 from gala_mpi.learning.policies.player import BLOCK_SIZE
-from gala_mpi.storage.checkpoint import Tensors
+from gala_mpi.runs.checkpoint import Tensors
+from gala_mpi.settings import TrainConfig
 from gala_mpi.train.evaluation.process import ChildEvaluator
 from gala_mpi.train.evaluation.snapshots import SnapshotEvaluator
 from gala_mpi.train.process_state import kept_generators, take_process_back

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.layer import Layer
 from gala_mpi.envs.spaces import Array
-from gala_mpi.inference.baselines import Baseline
-from gala_mpi.inference.episodes import PlayedEpisode, Round
+from gala_mpi.evaluation.baselines import Baseline
+from gala_mpi.evaluation.episodes import PlayedEpisode, Round
 from gala_mpi.train.coordination.handover import RolloutAbandonedError
 
 

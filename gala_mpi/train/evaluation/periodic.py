@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gala_mpi.storage.checkpoint import Checkpoint
+from gala_mpi.runs.checkpoint import Checkpoint
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.control.stopping import Stopping

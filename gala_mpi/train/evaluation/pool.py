@@ -8,9 +8,9 @@ from collections.abc import Collection, Sequence
 
 import numpy as np
 
-from gala_mpi.config.environment import info_keys
 from gala_mpi.envs.spaces import Array
-from gala_mpi.inference.episodes import PlayedEpisode
+from gala_mpi.evaluation.episodes import PlayedEpisode
+from gala_mpi.settings.environment import info_keys
 
 # In the place of an evaluation's number: this is the rank's last row.
 ENDED = -1

@@ -15,9 +15,9 @@ from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.envs.spaces import Array
-from gala_mpi.inference.deployed import make_controller
+from gala_mpi.evaluation.deployed import make_controller
 from gala_mpi.mpi.waiting import wait_until
-from gala_mpi.storage.checkpoint import Checkpoint
+from gala_mpi.runs.checkpoint import Checkpoint
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.control.mixing import STUCK, Mixer

@@ -23,15 +23,15 @@ import gymnasium
 import torch
 
 from gala_mpi import _native
-from gala_mpi.config import TrainConfig
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import Layout
 from gala_mpi.envs.workers.child_process import follow_parent, start_python
 from gala_mpi.envs.workers.vector import CLOSE_WITHIN_S, WorkerError
-from gala_mpi.inference.episodes import PlayedEpisode
+from gala_mpi.evaluation.episodes import PlayedEpisode
 from gala_mpi.learning.policies.player import BLOCK_SIZE
 from gala_mpi.output import event
-from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Tensors
+from gala_mpi.runs.checkpoint import MOMENTS, PARAMETERS, Tensors
+from gala_mpi.settings import TrainConfig
 from gala_mpi.train.evaluation.snapshots import SnapshotEvaluator
 from gala_mpi.user_code import PROGRESS, PROVIDED, SimulatorError, one_line
 

@@ -7,8 +7,8 @@ from statistics import fmean
 
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.episode_means import SUCCESS, info_means
-from gala_mpi.inference.episodes import PlayedEpisode, cap_failures, shortfalls
-from gala_mpi.storage.checkpoint import Checkpoint
+from gala_mpi.evaluation.episodes import PlayedEpisode, cap_failures, shortfalls
+from gala_mpi.runs.checkpoint import Checkpoint
 from gala_mpi.train.callbacks.base import Dispatcher
 from gala_mpi.train.rank import STUCK_FILES, Rank
 from gala_mpi.train.result import Score

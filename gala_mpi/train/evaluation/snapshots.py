@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
-from gala_mpi.config import EnvironmentConfig, TrainConfig
 from gala_mpi.envs.conditions import in_condition
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
@@ -13,14 +12,15 @@ from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import Layout, adopt
 from gala_mpi.envs.making import MakeEnv, make_one
 from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.evaluation.episodes import PlayedEpisode, laid_out
+from gala_mpi.evaluation.evaluator import Case, Evaluator, Monitor, count_episodes
+from gala_mpi.evaluation.fresh_simulators import FreshSimulators
+from gala_mpi.evaluation.parameters import Learned
+from gala_mpi.evaluation.policy import make_again
 from gala_mpi.gossip.moments import NONE
-from gala_mpi.inference.episodes import PlayedEpisode, laid_out
-from gala_mpi.inference.evaluator import Case, Evaluator, Monitor, count_episodes
-from gala_mpi.inference.fresh_simulators import FreshSimulators
-from gala_mpi.inference.parameters import Learned
-from gala_mpi.inference.policy import make_again
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.storage.checkpoint import MOMENTS, PARAMETERS, Tensors
+from gala_mpi.runs.checkpoint import MOMENTS, PARAMETERS, Tensors
+from gala_mpi.settings import EnvironmentConfig, TrainConfig
 from gala_mpi.user_code import PROGRESS, SimulatorError
 
 

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from gala_mpi.envs.environments import Episode
 from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.storage.checkpoint import Checkpoint
+from gala_mpi.runs.checkpoint import Checkpoint
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.control.stopping import Stopping

@@ -12,17 +12,17 @@ from dataclasses import replace
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.files import CONFIG_BYTES, read_config
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.errors import ConfigError
+from gala_mpi.evaluation.choice import choose
+from gala_mpi.evaluation.falls import LEAST_EPISODES, Sample, better_than_last, is_below
 from gala_mpi.files import first_line, read_file
-from gala_mpi.inference.choice import choose
-from gala_mpi.inference.falls import LEAST_EPISODES, Sample, better_than_last, is_below
-from gala_mpi.storage.comparable import environment_of
-from gala_mpi.storage.comparisons import COMPARISONS_FILE, Comparison, read_comparisons
-from gala_mpi.storage.fall import FALL_FILE, Ending, write_ending
-from gala_mpi.storage.run_folder import config_file
+from gala_mpi.runs.comparable import environment_of
+from gala_mpi.runs.comparisons import COMPARISONS_FILE, Comparison, read_comparisons
+from gala_mpi.runs.fall import FALL_FILE, Ending, write_ending
+from gala_mpi.runs.run_folder import config_file
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.files import CONFIG_BYTES, read_config
 from gala_mpi.train.evaluation.stages import Stages
 from gala_mpi.train.rank import STUCK_FILES, Rank
 from gala_mpi.train.result import TrainResult

@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from gala_mpi import __version__
-from gala_mpi.config import TrainConfig
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.exit_codes import EXIT_OK
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called
-from gala_mpi.stopwatch import profile_table
-from gala_mpi.storage.run_folder import (
+from gala_mpi.runs.run_folder import (
     RunInfo,
 )
+from gala_mpi.settings import TrainConfig
+from gala_mpi.stopwatch import profile_table
 from gala_mpi.train.rank import Rank
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.settings.scaling import budget_warning

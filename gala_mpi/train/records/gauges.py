@@ -18,7 +18,7 @@ from typing import Any, Protocol
 import torch
 
 from gala_mpi.files import first_line
-from gala_mpi.storage.schema import text
+from gala_mpi.runs.schema import text
 from gala_mpi.train.records.journal import Journal
 
 POWERCAP = Path("/sys/class/powercap")

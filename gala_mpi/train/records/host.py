@@ -17,8 +17,8 @@ from typing import Any
 import torch
 
 import gala_mpi
-from gala_mpi.machine.libraries import launch
-from gala_mpi.storage.private_values import Redactor
+from gala_mpi.runs.private_values import Redactor
+from gala_mpi.train.machine.libraries import launch
 
 SLURM = (
     *("SLURM_JOB_ID", "SLURM_JOB_NAME", "SLURM_JOB_PARTITION", "SLURM_JOB_NUM_NODES", "SLURM_JOB_NODELIST"),

@@ -12,10 +12,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from gala_mpi.storage.late_warnings import MOST
-from gala_mpi.storage.private_values import Redactor
-from gala_mpi.storage.recorder import Recorder
-from gala_mpi.storage.schema import text
+from gala_mpi.runs.late_warnings import MOST
+from gala_mpi.runs.private_values import Redactor
+from gala_mpi.runs.recorder import Recorder
+from gala_mpi.runs.schema import text
 from gala_mpi.warning_log import Entry
 
 

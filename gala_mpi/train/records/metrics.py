@@ -14,13 +14,13 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi import __version__, _native
-from gala_mpi.config import TrainConfig
 from gala_mpi.errors import ConfigError
+from gala_mpi.runs.private_values import concealed
+from gala_mpi.runs.recorder import Recorder
+from gala_mpi.runs.run_folder import RunInfo, rank_file
+from gala_mpi.runs.schema import LEARNED, stored_name
+from gala_mpi.settings import TrainConfig
 from gala_mpi.stopwatch import LEARN, PARTS, ROLLOUT, Stopwatch
-from gala_mpi.storage.private_values import concealed
-from gala_mpi.storage.recorder import Recorder
-from gala_mpi.storage.run_folder import RunInfo, rank_file
-from gala_mpi.storage.schema import LEARNED, stored_name
 
 if TYPE_CHECKING:
     import torch

@@ -13,8 +13,8 @@ from rich.live import Live
 from rich.text import Text
 
 from gala_mpi import output
-from gala_mpi.config import RunConfig
 from gala_mpi.episode_means import coverage
+from gala_mpi.settings import RunConfig
 from gala_mpi.train.records.pace import Pace
 from gala_mpi.units import count_of, legible, steps_of_budget
 

@@ -6,8 +6,8 @@ import logging
 
 from gala_mpi.files import first_line
 from gala_mpi.learning.algorithms.base import Prediction
-from gala_mpi.storage.prediction import PREDICTION_FILE, Course, StoredPrediction, write_prediction
-from gala_mpi.storage.run_folder import RunInfo
+from gala_mpi.runs.prediction import PREDICTION_FILE, Course, StoredPrediction, write_prediction
+from gala_mpi.runs.run_folder import RunInfo
 
 log = logging.getLogger(__name__)
 

@@ -11,19 +11,19 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.config import TrainConfig, settings
-from gala_mpi.config.files import CONFIG_BYTES, read_preset
-from gala_mpi.config.limits import check_limits
-from gala_mpi.config.sections import DERIVED_FROM
-from gala_mpi.config.sourced import Sourced
-from gala_mpi.envs.controllers import find_controller
+from gala_mpi.control.controllers import find_controller
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import check_environment
 from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.errors import ConfigError, at_home, reaching
 from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
-from gala_mpi.storage.resume import check_changes
-from gala_mpi.storage.run_folder import LEFT_OUT, as_toml, holds_a_run, run_id_of
+from gala_mpi.runs.resume import check_changes
+from gala_mpi.runs.run_folder import LEFT_OUT, as_toml, holds_a_run, run_id_of
+from gala_mpi.settings import TrainConfig, settings
+from gala_mpi.settings.files import CONFIG_BYTES, read_preset
+from gala_mpi.settings.limits import check_limits
+from gala_mpi.settings.sections import DERIVED_FROM
+from gala_mpi.settings.sourced import Sourced
 from gala_mpi.train.settings.own_simulators import evaluates_on_own
 from gala_mpi.train.settings.resolve import Resolution, resolve
 from gala_mpi.train.settings.scaling import for_ranks, overridden

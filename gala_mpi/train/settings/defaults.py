@@ -9,10 +9,10 @@ from typing import Any
 
 from gymnasium import spaces
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import ALGORITHMS, spec_for
-from gala_mpi.config.policy import MLP
 from gala_mpi.envs.spaces import LEAST_SIDE, Actions, Observations, Part, Space
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import ALGORITHMS, spec_for
+from gala_mpi.settings.policy import MLP
 
 # The presets' learning rates suit hidden layers of this width. Adam moves a unit in proportion to its inputs.
 REFERENCE_WIDTH = 64

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from gala_mpi.config import PolicyConfig, TrainConfig, settings
-from gala_mpi.config.action_changes import changes_in_words, same_changes
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import PolicyConfig, TrainConfig, settings
+from gala_mpi.settings.action_changes import changes_in_words, same_changes
 
 # With other values the same tensors would fit, and be another policy.
 MEANING = (

@@ -12,13 +12,13 @@ from typing import Any, get_origin
 
 import numpy as np
 
-from gala_mpi.config import LearnerConfig, TrainConfig, settings, spellings
-from gala_mpi.config.algorithms import spec_for
-from gala_mpi.config.arguments import converted
-from gala_mpi.config.files import load_preset, read_config
-from gala_mpi.config.keywords import as_keyword
 from gala_mpi.errors import ConfigError, UsageError, at_home
-from gala_mpi.storage.run_folder import as_toml, saved_config
+from gala_mpi.runs.run_folder import as_toml, saved_config
+from gala_mpi.settings import LearnerConfig, TrainConfig, settings, spellings
+from gala_mpi.settings.algorithms import spec_for
+from gala_mpi.settings.arguments import converted
+from gala_mpi.settings.files import load_preset, read_config
+from gala_mpi.settings.keywords import as_keyword
 from gala_mpi.user_code import PROVIDED, provide, withdraw
 
 FACTORIES = {

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from gala_mpi.config import TrainConfig
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings import TrainConfig
 
 
 def evaluates_on_own(config: TrainConfig, ranks: int) -> bool:

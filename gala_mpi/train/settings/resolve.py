@@ -13,18 +13,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.config import TrainConfig, settings
-from gala_mpi.config.algorithms import default_preset, spec_for
-from gala_mpi.config.environment import check_named_once
-from gala_mpi.config.files import Preset, load_preset, preset_names, read_preset
-from gala_mpi.config.keywords import merged_keywords
-from gala_mpi.config.sections import DERIVED_FROM
-from gala_mpi.config.sourced import MODIFIED_BY, Sourced
 from gala_mpi.envs.kinds.registry import kind_named_by
 from gala_mpi.errors import ConfigError, at_home, reaching
-from gala_mpi.legacy import migration
-from gala_mpi.storage.resume import check_algorithm
-from gala_mpi.storage.run_folder import saved_config, trained_config
+from gala_mpi.runs import upgrade as migration
+from gala_mpi.runs.resume import check_algorithm
+from gala_mpi.runs.run_folder import saved_config, trained_config
+from gala_mpi.settings import TrainConfig, settings
+from gala_mpi.settings.algorithms import default_preset, spec_for
+from gala_mpi.settings.environment import check_named_once
+from gala_mpi.settings.files import Preset, load_preset, preset_names, read_preset
+from gala_mpi.settings.keywords import merged_keywords
+from gala_mpi.settings.sections import DERIVED_FROM
+from gala_mpi.settings.sourced import MODIFIED_BY, Sourced
 from gala_mpi.train.settings.defaults import lambda_for, largest_batch, longest_caution
 from gala_mpi.train.settings.inheritance import INHERITED
 

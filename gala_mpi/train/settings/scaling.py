@@ -6,11 +6,11 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import spec_for
-from gala_mpi.config.limits import WORKERS
-from gala_mpi.config.sections import DERIVED_FROM
 from gala_mpi.learning.algorithms.schedule import MOST_RANKS, learning_rate
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
+from gala_mpi.settings.limits import WORKERS
+from gala_mpi.settings.sections import DERIVED_FROM
 from gala_mpi.units import count_of
 
 

@@ -6,10 +6,10 @@ import logging
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.algorithms import spec_for
 from gala_mpi.envs.kinds.registry import other_kinds
 from gala_mpi.learning.algorithms.schedule import is_limited
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.settings.defaults import foreign_settings
 
 OF_RMSPROP = ("rmsprop_alpha", "rmsprop_epsilon")

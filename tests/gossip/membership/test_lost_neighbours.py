@@ -25,8 +25,8 @@ from harness.launch import program_of
 from test_cli import has_rows
 from test_training import rows
 
-from gala_mpi.storage.run_folder import rank_file
-from gala_mpi.tools.status import status_of
+from gala_mpi.diagnostics.status import status_of
+from gala_mpi.runs.run_folder import rank_file
 from gala_mpi.units import spans
 
 PACED = str(ROOT / "tests" / "train" / "programs" / "paced.py")

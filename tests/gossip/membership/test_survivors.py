@@ -50,7 +50,6 @@ def check(topology: Topology, gone: np.ndarray) -> None:
     assert strongly_connected(edges, there)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("name", "nodes"), [*((name, None) for name in TOPOLOGIES), *PLACED])
 def test_whoever_is_gone_the_others_are_strongly_connected(name: str, nodes: str | None) -> None:
     """The carriers between nodes too."""
@@ -67,7 +66,6 @@ def test_so_are_those_of_any_number_of_ranks(size: int, data: st.DataObject) -> 
     check(make_topology(data.draw(st.sampled_from(["ring", "torus", "star", "one-peer-exponential"])), size), gone)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("size", "topology", "silent"),
     [

@@ -20,7 +20,7 @@ from stand_in import StandIn
 
 from gala_mpi.gossip import connections
 from gala_mpi.gossip.cuda.driver import Cuda, Device, Done, Work
-from gala_mpi.machine import devices
+from gala_mpi.train.machine import devices
 
 
 class LateCuda(Cuda):

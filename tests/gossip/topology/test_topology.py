@@ -18,6 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import gala_mpi
+from gala_mpi.diagnostics.topology.measures import diameter, is_doubly_stochastic, measure, spectral_gap
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.topology import (
     TOPOLOGIES,
@@ -30,7 +31,6 @@ from gala_mpi.gossip.topology import (
 )
 from gala_mpi.gossip.topology.connectivity import is_one_graph
 from gala_mpi.gossip.topology.mixing import effective_neighbours
-from gala_mpi.tools.topology.measures import diameter, is_doubly_stochastic, measure, spectral_gap
 
 
 @st.composite

@@ -21,7 +21,6 @@ from test_environments import LIVES, TERMINATES, TRUNCATES
 from test_rollout import rollout_of
 
 from gala_mpi import _native
-from gala_mpi.config import EnvironmentConfig, LearnerConfig, TrainConfig
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
@@ -32,6 +31,7 @@ from gala_mpi.learning.algorithms.schedule import learning_rate, rate_of_share
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.learning.rollout.rollout import Rollout
+from gala_mpi.settings import EnvironmentConfig, LearnerConfig, TrainConfig
 
 CONFIG = LearnerConfig(gamma=0.5, value_weight=0.25, entropy_weight=0.1)
 # A new optimiser is among them by itself.

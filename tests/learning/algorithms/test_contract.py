@@ -16,13 +16,13 @@ import gala_mpi
 from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
-from gala_mpi.commands.export import command as export
-from gala_mpi.config import EnvironmentConfig, LearnerConfig, PolicyConfig, TrainConfig
-from gala_mpi.config.algorithms import ALGORITHMS, spec_for
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
+from gala_mpi.export import command as export
 from gala_mpi.learning.algorithms.base import Controls
-from gala_mpi.storage.checkpoint import CheckpointFolder, read
+from gala_mpi.runs.checkpoint import CheckpointFolder, read
+from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig, TrainConfig
+from gala_mpi.settings.algorithms import ALGORITHMS, spec_for
 from gala_mpi.train.assembly.device import device_for
 
 EXAMPLES = {"reinforce": "reinforce:ReinforceSpec", "ddpg": "ddpg:DDPG"}
@@ -46,7 +46,7 @@ CASES = {
 PROGRAM = f"""
 import sys
 import gala_mpi
-from gala_mpi.config.algorithms import ALGORITHMS
+from gala_mpi.settings.algorithms import ALGORITHMS
 from mpi4py import MPI
 ALGORITHMS.update({EXAMPLES})
 

@@ -10,11 +10,11 @@ import torch
 from gymnasium.spaces import Box, Discrete
 from learners import make_algorithm
 
-from gala_mpi.config.files import load_preset
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.learning.algorithms.ppo.heuristics import discount
 from gala_mpi.learning.algorithms.ppo.losses import Coefficients, Samples, total_loss
+from gala_mpi.settings.files import load_preset
 from gala_mpi.train.settings.defaults import for_spaces
 from gala_mpi.train.settings.resolve import resolve
 from gala_mpi.train.settings.scaling import for_ranks

@@ -11,8 +11,8 @@ import torch
 from meta_gpu import agent, meta_gpu
 from toy_rank import toy_rank
 
-from gala_mpi.config import LearnerConfig, PolicyConfig
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
+from gala_mpi.settings import LearnerConfig, PolicyConfig
 
 CONFIG = LearnerConfig(algorithm="ppo", interleave=True, optimiser="adam", rollout_steps=40, gae_lambda=0.9)
 CORES = [PolicyConfig(hidden=(8,), core=core, core_size=4) for core in ("none", "gru", "lstm")]

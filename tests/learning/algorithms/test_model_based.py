@@ -9,9 +9,9 @@ import torch
 from gymnasium.spaces import Box, Dict
 from learners import make_algorithm
 
-from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.control.history import HistoryLayout
+from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.policy_view import policy_view
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.errors import ConfigError

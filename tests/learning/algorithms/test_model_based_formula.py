@@ -14,14 +14,14 @@ from test_model_based_losses import LAYOUTS, SEEDS, Random, assert_agree
 from torch import nn
 from toy_plant import task_fixture  # noqa: F401
 
-from gala_mpi.config.algorithms import spec_for
-from gala_mpi.envs.plants.formula import FUNCTIONS, OPERATORS
-from gala_mpi.envs.plants.known_reward import JUMPING
 from gala_mpi.envs.reward_terms import Action, Applied, Sensor
 from gala_mpi.envs.spaces import Actions
 from gala_mpi.learning.algorithms.model_based.experience import Units
 from gala_mpi.learning.algorithms.model_based.program import OPERATIONS, compile_term
 from gala_mpi.learning.algorithms.model_based.world import features_of
+from gala_mpi.plants.formula import FUNCTIONS, OPERATORS
+from gala_mpi.plants.known_reward import JUMPING
+from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.settings.resolve import resolve
 
 TASK = {

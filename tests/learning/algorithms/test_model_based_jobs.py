@@ -10,9 +10,9 @@ import gala_mpi
 from gala_analysis.report.findings import find
 from gala_analysis.report.model import trusts
 from gala_analysis.runs import read_run
-from gala_mpi.commands.export import command as export
-from gala_mpi.storage.prediction import read_prediction
-from gala_mpi.storage.run_folder import run_id_of
+from gala_mpi.export import command as export
+from gala_mpi.runs.prediction import read_prediction
+from gala_mpi.runs.run_folder import run_id_of
 
 PROGRAM = """
 import gala_mpi

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Autograd, Fused
 from gala_mpi.learning.algorithms.model_based.losses import Objective, Outcomes, Starts, Stretches

@@ -9,8 +9,8 @@ from gymnasium.spaces import Box
 from test_model_based import started, train
 from test_model_based_losses import Random
 
-from gala_mpi.envs.disturbances import LATE, Actuators, with_noise
-from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.control.disturbances import LATE, Actuators, with_noise
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.learning.algorithms.model_based.experience import Experience, Units

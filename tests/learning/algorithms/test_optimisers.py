@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from gala_mpi.config import LearnerConfig
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS, Optimiser
+from gala_mpi.settings import LearnerConfig
 
 CONFIG = LearnerConfig()
 SIZE, STEPS = 100, 40

@@ -14,13 +14,13 @@ from policies import policy_for
 from test_a2c import Remembering, every_edge, small_learner
 from test_rollout import rollout_of
 
-from gala_mpi.config import EnvironmentConfig, LearnerConfig
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.algorithms.ppo.learner import Taken, proximal_loss
 from gala_mpi.learning.algorithms.ppo.losses import Coefficients
 from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.settings import EnvironmentConfig, LearnerConfig
 
 CONFIG = LearnerConfig(
     algorithm="ppo", gamma=0.9, gae_lambda=0.8, optimiser="adam", epochs=3, minibatches=4, learning_rate_warmup=0

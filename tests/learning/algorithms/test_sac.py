@@ -11,7 +11,6 @@ from gymnasium.spaces import Box, Discrete
 from gymnasium.wrappers import TransformObservation, TransformReward
 from learners import make_algorithm
 
-from gala_mpi.config.algorithms import spec_for
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import transition_type
@@ -20,6 +19,7 @@ from gala_mpi.learning.algorithms.base import Controls, Earlier, Saved
 from gala_mpi.learning.algorithms.off_policy.replay import FEW_NEW_ROWS, Replay
 from gala_mpi.learning.algorithms.sac.heuristics import HEURISTICS, caution
 from gala_mpi.learning.policies.distributions import SquashedGaussian
+from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.settings.resolve import resolve
 
 UNIT = Box(-1, 1, (1,))

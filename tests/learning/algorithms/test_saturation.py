@@ -4,13 +4,13 @@ import pytest
 import torch
 from learners import make_learner
 
-from gala_mpi.config import EnvironmentConfig, PolicyConfig
-from gala_mpi.config.files import load_preset
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.learning.rollout.fused import Kernels, can_fuse
+from gala_mpi.settings import EnvironmentConfig, PolicyConfig
+from gala_mpi.settings.files import load_preset
 
 ATARI = load_preset("atari")
 

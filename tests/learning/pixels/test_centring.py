@@ -14,9 +14,7 @@ from policies import policy_for
 from test_a2c import Eager
 from torch import nn
 
-from gala_mpi.commands.train import parse
-from gala_mpi.config import EnvironmentConfig, LearnerConfig
-from gala_mpi.config.algorithms import spec_for
+from gala_mpi.cli.train import parse
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.parameters import FlatParameters
@@ -24,6 +22,8 @@ from gala_mpi.learning.pixels.gradient_centring import NEWEST, Centring, means_o
 from gala_mpi.learning.pixels.tape import WEIGHTED
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.settings import EnvironmentConfig, LearnerConfig
+from gala_mpi.settings.algorithms import spec_for
 
 CONFIG = LearnerConfig(centre_gradients=True, optimiser="adam", learning_rate=0.01)
 IMAGE, NUMBERS = spaces.Box(0, 255, (3, 8, 8), np.uint8), spaces.Box(0, 1, (4,), np.float32)

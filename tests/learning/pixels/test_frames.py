@@ -7,9 +7,9 @@ import pytest
 import torch
 from gymnasium import spaces
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.learning.pixels.frames import FARTHEST, LEAST_DEVIATION, NormalisedFrames, pixels_of
+from gala_mpi.settings import EnvironmentConfig
 
 SEEN = Observations.of(spaces.Box(0, 255, (4, 9, 7), np.uint8))
 CPU = torch.device("cpu")

@@ -10,10 +10,10 @@ import pytest
 import torch
 from gymnasium import spaces
 
-from gala_mpi.config import PolicyConfig
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.learning.pixels import precision
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
+from gala_mpi.settings import PolicyConfig
 
 
 @pytest.mark.parametrize(("core", "several"), [("none", False), ("none", True), ("gru", False)])

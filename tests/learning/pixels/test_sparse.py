@@ -12,13 +12,13 @@ import pytest
 import torch
 from torch import nn
 
-from gala_mpi.config import PolicyConfig
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.pixels import sparse
 from gala_mpi.learning.pixels.frames import normalise_frames
 from gala_mpi.learning.pixels.tape import Tape
 from gala_mpi.learning.policies.networks import make_policy
+from gala_mpi.settings import PolicyConfig
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,6 @@ from gymnasium import spaces
 from gymnasium.wrappers import FilterObservation
 from robots import Robot
 
-from gala_mpi.config import LearnerConfig
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.envs.vector_env import SerialVectorEnv
@@ -22,6 +21,7 @@ from gala_mpi.learning.policies.normalisation import (
     normalised,
 )
 from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
+from gala_mpi.settings import LearnerConfig
 
 GAMMA = 0.9
 

@@ -15,11 +15,11 @@ from test_a2c import Remembering, every_edge
 from test_environments import MODES
 from torch.distributions import Categorical
 
-from gala_mpi.config import LearnerConfig
 from gala_mpi.envs.environments import Step
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.settings import LearnerConfig
 
 STEPS, COUNT, SIZE, RATE = 7, 3, 8, 1e-2
 CONFIG = LearnerConfig(

@@ -7,7 +7,7 @@ import pytest
 import torch
 from gymnasium.spaces import Box
 
-from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.envs.reward_terms import Applied, Sensor
 from gala_mpi.envs.spaces import Actions
 from gala_mpi.learning.algorithms.model_based.experience import Units

@@ -12,7 +12,7 @@ import torch
 from gymnasium import spaces
 from toy_rank import toy_rank
 
-from gala_mpi.config import LearnerConfig, PolicyConfig
+from gala_mpi.settings import LearnerConfig, PolicyConfig
 
 ACTIONS = [spaces.Discrete(3), spaces.MultiDiscrete([2, 1, 9]), spaces.Box(-1, 1, (3,))]
 PPO = LearnerConfig(algorithm="ppo", gae_lambda=0.9, epochs=2, minibatches=2, clip_range=0.02)

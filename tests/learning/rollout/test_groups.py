@@ -16,7 +16,6 @@ from policies import policy_for
 from test_a2c import Eager, joined
 from test_tasks import ODD
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
@@ -24,6 +23,7 @@ from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.rollout import collector as rollout_module
 from gala_mpi.learning.rollout import staging
 from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.settings import EnvironmentConfig
 
 PATIENCE_S = 60.0
 CARTPOLE = EnvironmentConfig(env="CartPole-v1", simulators=6, max_episode_steps=13)

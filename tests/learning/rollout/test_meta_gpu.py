@@ -8,10 +8,10 @@ import pytest
 import torch
 from meta_gpu import DEVICE, GpuFault, agent, meta_gpu
 
-from gala_mpi.config import LearnerConfig
 from gala_mpi.learning.algorithms.descent import Descent
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph
+from gala_mpi.settings import LearnerConfig
 
 # Everything that has a schedule changes between two updates.
 SCHEDULES = {"learning_rate_decay": "linear", "entropy_weight_final": 0.5, "clip_range_final": 0.01}

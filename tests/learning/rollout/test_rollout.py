@@ -12,7 +12,6 @@ from policies import mlp, policy_for
 from scripted import vector
 from test_environments import LIVES, MODES, TERMINATES, TRUNCATES
 
-from gala_mpi.config import EnvironmentConfig
 from gala_mpi.envs.environments import Episode, Simulators
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
@@ -21,6 +20,7 @@ from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.learning.rollout.recomputation import Recomputation
 from gala_mpi.learning.rollout.rollout import Rollout
+from gala_mpi.settings import EnvironmentConfig
 
 
 def rollout_of(

@@ -18,10 +18,10 @@ from pytest import raises
 
 import gala_mpi
 from gala_analysis.runs import read_run
+from gala_mpi.diagnostics import status
+from gala_mpi.diagnostics.watch.observer import Observer
 from gala_mpi.mpi.waiting import wait_until
-from gala_mpi.storage.checkpoint import CheckpointFolder, read
-from gala_mpi.tools import status
-from gala_mpi.tools.watch.observer import Observer
+from gala_mpi.runs.checkpoint import CheckpointFolder, read
 from gala_mpi.train import trainer
 from gala_mpi.train.callbacks import builtin, state
 from gala_mpi.train.control import heartbeat

@@ -28,11 +28,11 @@ from pytest import approx, raises
 
 import gala_mpi
 from gala_mpi import Callback, ConfigError, TrainingError, TrainingInterrupted, UsageError, _native
-from gala_mpi.commands import train as command
-from gala_mpi.config import LearnerConfig, RunConfig, TrainConfig
+from gala_mpi.cli import train as command
 from gala_mpi.gossip.gossip import Gossip
 from gala_mpi.mpi.waiting import wait_until
-from gala_mpi.storage.checkpoint import BEST, CheckpointFolder, read
+from gala_mpi.runs.checkpoint import BEST, CheckpointFolder, read
+from gala_mpi.settings import LearnerConfig, RunConfig, TrainConfig
 from gala_mpi.train.control import heartbeat
 from gala_mpi.train.signals import StopRequest
 

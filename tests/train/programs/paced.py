@@ -18,8 +18,8 @@ from pathlib import Path
 from mpi4py import MPI
 
 from gala_mpi import Callback
-from gala_mpi.commands import cli
-from gala_mpi.commands import train as command
+from gala_mpi.cli import main as cli
+from gala_mpi.cli import train as command
 from gala_mpi.learning.algorithms.a2c import learner
 
 pause_s, args = float(sys.argv[1]), sys.argv[2:]

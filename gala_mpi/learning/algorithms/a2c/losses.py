@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import torch
 
-from gala_mpi.config import LearnerConfig
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.rollout.rollout import Rollout
+from gala_mpi.settings import LearnerConfig
 
 
 def actor_critic_loss(

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 from gala_mpi.learning.algorithms.on_policy.spec import ActorCritic
 
 if TYPE_CHECKING:
-    from gala_mpi.config import LearnerConfig
     from gala_mpi.learning.algorithms.base import Algorithm, Context
     from gala_mpi.learning.policies.networks import Policy
+    from gala_mpi.settings import LearnerConfig
 
 
 class A2C(ActorCritic):

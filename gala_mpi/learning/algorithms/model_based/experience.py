@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.envs.spaces import Actions, Array
 from gala_mpi.learning.policies.rounding import LEAST_CHANGE
 

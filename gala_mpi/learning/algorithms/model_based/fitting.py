@@ -5,8 +5,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from gala_mpi.config import LearnerConfig
-from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.learning.algorithms.descent import Descent
 from gala_mpi.learning.algorithms.model_based.costs import best_and_shortfall, choose_terms, fit_costs, fit_hazard
 from gala_mpi.learning.algorithms.model_based.experience import Experience, tensor
@@ -18,6 +17,7 @@ from gala_mpi.learning.algorithms.model_based.networks import Network
 from gala_mpi.learning.algorithms.model_based.regression import ridge
 from gala_mpi.learning.algorithms.model_based.world import Plant, Reward, features_of
 from gala_mpi.learning.algorithms.optimisers import Adam
+from gala_mpi.settings import LearnerConfig
 
 # A network's outputs count in units of what the simple part leaves, but at least of this.
 LEAST_GAIN = 0.01

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.envs.reward_terms import KnownReward, Sensor, Term, leaves
 from gala_mpi.envs.spaces import Actions, Array
 from gala_mpi.learning.algorithms.model_based.experience import Experience, Units

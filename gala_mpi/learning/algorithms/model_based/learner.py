@@ -10,7 +10,7 @@ from typing import cast
 import numpy as np
 import torch
 
-from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.base import Context

@@ -13,9 +13,9 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from gala_mpi.envs.disturbances import Spread, rest_of
-from gala_mpi.envs.disturbed import RECENT_EPISODES, draw_strengths
-from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.control.disturbances import Spread, rest_of
+from gala_mpi.control.disturbed import RECENT_EPISODES, draw_strengths
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.learning.algorithms.model_based.experience import Experience, tensor
 

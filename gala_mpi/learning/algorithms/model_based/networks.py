@@ -11,13 +11,13 @@ import numpy as np
 import torch
 from torch import nn
 
-from gala_mpi.config import PolicyConfig
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.policies.bodies import ACTIVATIONS
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.settings import PolicyConfig
 
 # The last layer's weights start small: the actor at no control, and a model at its least-squares fit.
 OUTPUT_GAIN = 0.01

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.envs.reward_terms import Action, Applied, Sensor, Term
 from gala_mpi.envs.spaces import Actions
 from gala_mpi.learning.algorithms.model_based.experience import Units

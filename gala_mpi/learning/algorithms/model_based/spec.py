@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from gala_mpi.config.policy import MLP
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.off_policy.pace import replay_ratios
 from gala_mpi.learning.algorithms.off_policy.spec import OffPolicy
+from gala_mpi.settings.policy import MLP
 
 if TYPE_CHECKING:
     import torch
 
-    from gala_mpi.config import EnvironmentConfig, TrainConfig
     from gala_mpi.envs.spaces import Actions, Observations
     from gala_mpi.learning.algorithms.base import Context
     from gala_mpi.learning.algorithms.off_policy.learner import OffPolicyLearner
     from gala_mpi.learning.algorithms.off_policy.replay import Replay
     from gala_mpi.learning.algorithms.off_policy.scales import Scales
     from gala_mpi.learning.policies.networks import Policy
+    from gala_mpi.settings import EnvironmentConfig, TrainConfig
 
 # The time of a least-squares fit grows with the cube of this.
 MOST_INPUTS = 2000

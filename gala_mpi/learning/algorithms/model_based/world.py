@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import torch
 
-from gala_mpi.envs.history import HistoryLayout
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.learning.algorithms.model_based.networks import Network
 from gala_mpi.learning.algorithms.model_based.program import Program
 

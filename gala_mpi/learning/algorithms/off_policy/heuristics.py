@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from gala_mpi.config import TrainConfig
+from gala_mpi.settings import TrainConfig
 
 # The kernels take as long for fewer rows.
 BLOCK_ROWS = 32

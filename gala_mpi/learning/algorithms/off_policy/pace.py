@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from gala_mpi.config import TrainConfig
 from gala_mpi.learning.algorithms.off_policy.heuristics import HEURISTICS
+from gala_mpi.settings import TrainConfig
 
 
 def replay_ratios(config: TrainConfig) -> tuple[float, float]:

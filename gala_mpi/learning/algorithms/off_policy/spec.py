@@ -14,13 +14,13 @@ from gala_mpi.learning.algorithms.spec import IdleSettings, Spec
 if TYPE_CHECKING:
     import numpy as np
 
-    from gala_mpi.config import LearnerConfig, TrainConfig
     from gala_mpi.envs.spaces import Actions, Observations
     from gala_mpi.learning.algorithms.base import Algorithm, Context
     from gala_mpi.learning.algorithms.off_policy.learner import OffPolicyLearner
     from gala_mpi.learning.algorithms.off_policy.replay import Replay
     from gala_mpi.learning.algorithms.off_policy.scales import Scales
     from gala_mpi.learning.policies.networks import Policy
+    from gala_mpi.settings import LearnerConfig, TrainConfig
 
 # The running statistics of `Scales`.
 SCALE_STATISTICS = 3

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 
 import torch
 
-from gala_mpi.config import LearnerConfig
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.base import Controls
 from gala_mpi.learning.algorithms.descent import Descent
@@ -18,6 +17,7 @@ from gala_mpi.learning.algorithms.schedule import decayed
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.learning.rollout.engine import Array, Scalar, Terms
 from gala_mpi.learning.rollout.rollout import Rollout
+from gala_mpi.settings import LearnerConfig
 from gala_mpi.stopwatch import Stopwatch
 
 UNKNOWN = torch.tensor(math.nan)

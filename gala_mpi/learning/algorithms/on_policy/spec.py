@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from gala_mpi.config import TrainConfig
-from gala_mpi.config.policy import MLP
 from gala_mpi.learning.algorithms.spec import IdleSettings, Spec
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.policy import MLP
 
 
 class ActorCritic(Spec):
@@ -18,8 +18,8 @@ class ActorCritic(Spec):
     def default_preset(self, given: Mapping[str, Any]) -> str:
         """Prefer a preset that was tuned for the environment, and for the algorithm if one is `given`."""
         # The first imports this module, and the second the simulators, which the analysis does without.
-        from gala_mpi.config.files import load_preset
         from gala_mpi.envs.kinds.registry import kind_named_by
+        from gala_mpi.settings.files import load_preset
 
         network = given.get("network", "auto")
         can_centre = network != "impala" and ":" not in network and given.get("core", "none") == "none"

@@ -8,7 +8,7 @@ import statistics
 from collections import deque
 from collections.abc import Callable
 
-from gala_mpi.config.learner import LOWER_RATE
+from gala_mpi.settings.learner import LOWER_RATE
 
 MOST_ROWS = 50
 FEWEST_ROWS = 10

@@ -23,7 +23,7 @@ from gala_mpi.learning.algorithms.schedule import optimisers_per_batch
 if TYPE_CHECKING:
     import torch
 
-    from gala_mpi.config import TrainConfig
+    from gala_mpi.settings import TrainConfig
 
 # Added to the divisor of advantages, which may be zero.
 LEAST_DEVIATION = 1e-8

@@ -11,8 +11,8 @@ from gala_mpi.learning.algorithms.on_policy.spec import ActorCritic
 from gala_mpi.learning.algorithms.ppo.heuristics import clip_factor, discount
 
 if TYPE_CHECKING:
-    from gala_mpi.config import LearnerConfig, TrainConfig
     from gala_mpi.learning.algorithms.base import Algorithm, Context
+    from gala_mpi.settings import LearnerConfig, TrainConfig
 
 
 class PPO(ActorCritic):

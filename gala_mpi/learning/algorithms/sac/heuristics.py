@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from gala_mpi.config import TrainConfig
+from gala_mpi.settings import TrainConfig
 
 # The discount's warm-up ends at this horizon, in steps, if that of --gamma is longer.
 LONGEST_HORIZON = 1000

@@ -10,8 +10,6 @@ from itertools import pairwise
 import torch
 from torch import nn
 
-from gala_mpi.config import PolicyConfig
-from gala_mpi.config.policy import MLP
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.learning.algorithms.sac.heuristics import HEURISTICS
 from gala_mpi.learning.policies.bodies import ACTIVATIONS, SideBySide
@@ -19,6 +17,8 @@ from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.user_module import is_user_module, make_user_module
+from gala_mpi.settings import PolicyConfig
+from gala_mpi.settings.policy import MLP
 
 
 def perceptron(widths: Sequence[int], activation: str, generator: torch.Generator) -> list[nn.Module]:

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from gala_mpi.config.policy import MLP
 from gala_mpi.learning.algorithms.off_policy.spec import OffPolicy
+from gala_mpi.settings.policy import MLP
 
 if TYPE_CHECKING:
     import torch
 
-    from gala_mpi.config import PolicyConfig, TrainConfig
     from gala_mpi.envs.spaces import Actions, Observations
     from gala_mpi.learning.algorithms.base import Context
     from gala_mpi.learning.algorithms.off_policy.learner import OffPolicyLearner
@@ -19,6 +18,7 @@ if TYPE_CHECKING:
     from gala_mpi.learning.algorithms.off_policy.scales import Scales
     from gala_mpi.learning.algorithms.spec import IdleSettings
     from gala_mpi.learning.policies.networks import Policy
+    from gala_mpi.settings import PolicyConfig, TrainConfig
 
 
 class SAC(OffPolicy):

@@ -1,0 +1,174 @@
+"""A command on all ranks of a job: how MPI starts, what becomes of an exception, and how MPI ends.
+
+MPI's start and its end wait for all ranks, and hear no signal meanwhile. So both have a limit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import math
+import os
+import shlex
+import shutil
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from gala_mpi import output
+from gala_mpi.errors import UsageError
+from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_ERROR
+from gala_mpi.mpi.collective import RankFailureError
+from gala_mpi.user_code import let_go, log_error
+from gala_mpi.warning_log import keep_for_next_log
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+# Ranks of a large job come one after another. Whoever dies before MPI has started is missed by nobody else.
+START_WITHIN_S = 600.0
+START_VARIABLE = "GALA_MPI_START_TIMEOUT_S"
+LONGEST_START_S = 1e6
+SECOND_WORD_S = 5.0
+# All ranks have met before; a library that has many connections to close may take some time.
+END_WITHIN_S = 30.0
+RANK_VARIABLES = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "SLURM_PROCID")
+
+
+def under_mpi(command: str, run: Callable[[MPI.Intracomm], int], at_end: Sequence[Callable[[int], None]] = ()) -> int:
+    """The exit code of `run`, a command's work, on all ranks. An exception on any rank ends the job. Collective.
+
+    Once all has been said, `at_end` are told the code, before MPI ends.
+    """
+    _look_ahead(command)
+    try:
+        # That import starts MPI, with the interpreter's lock held.
+        with _start_limit(command):
+            from mpi4py import MPI
+    except UsageError as error:
+        return refuse_once(error)
+    except (ImportError, RuntimeError) as error:
+        reason = str(error).strip().split("\n", 1)[0]
+        return refuse_once(UsageError(f"no MPI library can be loaded ({reason}); {_remedy()}"))
+    comm = MPI.COMM_WORLD
+    output.log_as(comm.rank, comm.size)
+    try:
+        code = run(comm)
+    except UsageError as error:
+        # Raised on all ranks alike: one of them speaks.
+        # Ranks that the launcher could not join are all rank 0: it knows them apart.
+        speaks = comm.rank == 0 and (comm.size > 1 or speaks_for_launcher())
+        code = refuse(error) if speaks else error.exit_code
+    except RankFailureError as error:
+        # Raised on all ranks alike: they end together.
+        if error.__cause__ is not None:
+            log_error(error.__cause__, comm.rank, comm.size)
+        code = EXIT_ERROR
+    except BaseException as error:
+        let_go()
+        log_error(error, comm.rank, comm.size)
+        # The other ranks may wait for this one in a collective call: end them too.
+        # But not at once: a launcher may drop what it has not forwarded yet.
+        time.sleep(0.5)
+        comm.Abort(EXIT_ERROR)
+        code = EXIT_ERROR
+    for tell_code in at_end:
+        tell_code(code)
+    _end(code)
+    return code
+
+
+def _remedy() -> str:
+    """What helps where mpi4py finds no MPI library; of the one that is there, if its compiler is."""
+    if os.environ.get("CRAYPE_VERSION"):
+        return "on a Cray, mpi4py's wheel needs the module cray-mpich-abi in place of cray-mpich"
+    compiler = shutil.which("mpicc")
+    if compiler is None:
+        return "load your site's MPI, or install one: pip install mpich"
+    # Without its cache pip would take what it has built for another library.
+    build = "pip install --force-reinstall --no-deps --no-cache-dir --no-binary mpi4py mpi4py"
+    return f"build mpi4py for the MPI of this machine: MPICC={shlex.quote(compiler)} {build}"
+
+
+def _end(code: int) -> None:
+    """End MPI, and see that the process ends. What the run came to is known by now."""
+    from mpi4py import MPI
+
+    from gala_mpi import _native
+
+    let_go()
+    # MPI's end holds the GIL: a thread without Python watches it.
+    complaint = (
+        f"gala-mpi: warning: MPI_Finalize has not returned within {END_WITHIN_S:g} s; this process ends without it"
+    )
+    with contextlib.suppress(MPI.Exception):
+        if not MPI.Is_finalized():
+            _native.watch(END_WITHIN_S, f"{complaint}\n", code)
+            MPI.Finalize()
+    # Python would look through all that is there once more: with torch half a second of a core.
+    gc.freeze()
+    # A user's code may have left threads that Python would wait for.
+    _native.watch(END_WITHIN_S, "", code)
+
+
+def _look_ahead(command: str) -> None:
+    """Say what MPI will not get over as it starts: it would end without a word of the reason, or never."""
+    # Not at the top: help and version need none of it.
+    from gala_mpi.mpi.room import SHARED_MEMORY, room
+    from gala_mpi.train.machine import libraries, storage
+
+    launched = libraries.launch(os.environ)
+    here = libraries.ranks_here(launched, os.environ)
+    small = storage.too_small_to_start(room(SHARED_MEMORY), here)
+    barred = "" if launched.launcher else storage.way_barred(os.getpid())
+    for warning in filter(None, (small, barred)):
+        if libraries.rank_here(launched, os.environ) == 0:
+            output.complain(f"gala-mpi {command}: warning: {warning}")
+            keep_for_next_log(warning)
+
+
+@contextlib.contextmanager
+def _start_limit(command: str) -> Iterator[None]:
+    """End the process if the block takes too long: some rank has died before it came there, and is waited for.
+
+    A thread without Python does that, since no signal is heard either. Raises UsageError.
+    """
+    from gala_mpi import _native
+    from gala_mpi.train.machine import libraries
+
+    given = os.environ.get(START_VARIABLE, "") or str(START_WITHIN_S)
+    try:
+        within_s = float(given)
+    except ValueError:
+        within_s = math.nan
+    if not 0 < within_s <= LONGEST_START_S:
+        allowed = f"a number of seconds above 0, up to {LONGEST_START_S:,.0f}"
+        raise UsageError(f"{START_VARIABLE}: invalid value {given!r}; expected {allowed}")
+    complaint = (
+        f"gala-mpi {command}: error: MPI has not started within {within_s:g} s ({START_VARIABLE}); some rank has not "
+        "reached MPI_Init: it may have died, or its node is slow\n"
+    )
+    # The first rank of each node says it. It may be the one that is dead: a little later the second does.
+    number = libraries.rank_here(libraries.launch(os.environ), os.environ)
+    _native.watch(within_s + (SECOND_WORD_S if number == 1 else 0), complaint if number < 2 else "")
+    try:
+        yield
+    finally:
+        _native.watch(0, "")
+
+
+def refuse(error: UsageError) -> int:
+    """Say what cannot be done; returns the exit code for it."""
+    output.complain(f"gala-mpi: error: {error}")
+    return error.exit_code
+
+
+def refuse_once(error: UsageError) -> int:
+    """Say what cannot be done, on one rank, without starting MPI."""
+    return refuse(error) if speaks_for_launcher() else EXIT_CONFIG
+
+
+def speaks_for_launcher() -> bool:
+    """Whether this is the first process that the launcher started, or the only one; without starting MPI."""
+    ranks = [os.environ[name] for name in RANK_VARIABLES if name in os.environ]
+    return not ranks or ranks[0] == "0"

@@ -1,0 +1,46 @@
+"""What `train` and `eval` do if an MPI solver was launched beside them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from gala_mpi import output
+from gala_mpi.cli.job import refuse
+from gala_mpi.envs.solvers.solver_protocol import SOLVER
+from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.settings import TrainConfig, arguments
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+
+def on_learners(
+    args: list[str],
+    world: Intracomm,
+    at_end: list[Callable[[int], None]],
+    run: Callable[[list[str], Intracomm], int],
+) -> int:
+    """The exit code of `run` on the ranks that belong to no solver. Collective. `at_end` will close the solver."""
+    # Its import starts MPI, which a dry run does without.
+    from gala_mpi.envs.solvers.solver_launch import Launch
+
+    launch = Launch(world)
+    if launch.pool is None:
+        return run(args, world)
+    at_end.append(launch.end)
+    output.log_as(launch.comm.rank, launch.comm.size)
+    try:
+        return run(_for_solver(args), launch.comm)
+    except UsageError as error:
+        # World rank 0 may belong to the solver.
+        return refuse(error) if launch.comm.rank == 0 else error.exit_code
+
+
+def _for_solver(args: list[str]) -> list[str]:
+    """The arguments with the solver as the environment."""
+    given = arguments.split(TrainConfig, args)[0]
+    if "env_command" in given or given.get("env", [SOLVER]) != [SOLVER]:
+        reason = "the MPI solver in this job is the environment; leave out either this option or the solver's ranks"
+        raise ConfigError.because("env_command" if "env_command" in given else "env", reason)
+    return ["--env", SOLVER, *args]

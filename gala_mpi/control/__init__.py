@@ -1,0 +1,1 @@
+"""The controller around a policy: its stages, the user's own controllers, and disturbances."""

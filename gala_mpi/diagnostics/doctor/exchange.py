@@ -1,0 +1,120 @@
+"""A trial of the exchange that training uses: a real `Gossip` on all edges at once, from its start to its close."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from gala_mpi.diagnostics.doctor.peers import Peers
+from gala_mpi.files import first_line
+from gala_mpi.gossip.topology import Topology
+from gala_mpi.mpi.library import ANOTHER_TRANSPORT
+from gala_mpi.mpi.room import NoRoomError
+from gala_mpi.mpi.waiting import wait_until
+from gala_mpi.train.machine.findings import FAIL, OK, WARN, Finding
+
+if TYPE_CHECKING:
+    from gala_mpi.gossip.gossip import Gossip
+
+# Beyond the size that libraries send eagerly.
+PARAMETERS = 65_536
+# On each edge. A later one comes only after the one before was acknowledged.
+MESSAGES = 3
+STEP_S = 0.005
+# Between nodes, for so long before messages count: an exchange may stall after its first few.
+WARM_UP_S = 1.0
+STUCK_AFTER_S = 2.0
+# Tags, beside those of the examination and the command.
+REPORT, VALID = 11, 12
+
+
+@dataclass(frozen=True)
+class Report:
+    """What one rank saw: the messages mixed from each in-neighbour, and what went wrong."""
+
+    mixed: Mapping[int, int] = field(default_factory=dict)
+    stuck: bool = False
+    error: str = ""
+
+
+def try_exchange(peers: Peers, graph: Topology) -> tuple[list[Finding], bool]:
+    """The findings, on rank 0; and on all ranks whether MPI can still be used. Collective."""
+    # Not at the top: that import starts MPI.
+    from gala_mpi.gossip.gossip import Gossip
+
+    peers.watch.doing = "running the exchange"
+    try:
+        gossip = Gossip(np.zeros(PARAMETERS, np.float32), peers.comm, graph, neighbour_timeout_s=3600)
+    except NoRoomError as error:
+        reason, _, fix = str(error).partition("; fix: ")
+        return [Finding("links.exchange", WARN, f"the exchange was not tried: {reason}", fix)], True
+    try:
+        report = _run(gossip, peers)
+    except RuntimeError as error:
+        report = Report(error=first_line(error.__cause__ or error))
+    found, valid = _collect(peers, report)
+    if not valid:
+        return found, False
+    peers.watch.doing = "closing the exchange"
+    try:
+        gossip.close(peers.watch.wait_limit_s())
+    except (RuntimeError, TimeoutError) as error:
+        report = replace(report, stuck=gossip.stuck_s > STUCK_AFTER_S, error=first_line(error))
+    return _collect(peers, report)
+
+
+def _run(gossip: Gossip, peers: Peers) -> Report:
+    """Take steps until every rank has its messages, or has given up."""
+    mixed = {neighbour.rank: 0 for neighbour in gossip.in_neighbours}
+    wait_limit_s = peers.watch.wait_limit_s()
+    count_from_s = time.monotonic() + min(WARM_UP_S, wait_limit_s / 4) * ("background" in gossip.ways.values())
+
+    def step() -> bool:
+        gossip.step()
+        if time.monotonic() >= count_from_s:
+            for neighbour in gossip.in_neighbours:
+                mixed[neighbour.rank] += neighbour.staleness == 0
+        time.sleep(STEP_S)
+        return all(count >= MESSAGES for count in mixed.values())
+
+    def step_for_others() -> bool:
+        step()
+        return met.Test()
+
+    served = wait_until(step, wait_limit_s)
+    met = peers.comm.Ibarrier()
+    wait_until(step_for_others, wait_limit_s * (1.25 if served else 0.25))
+    return Report(mixed, gossip.stuck_s > min(STUCK_AFTER_S, wait_limit_s / 2))
+
+
+def _collect(peers: Peers, mine: Report) -> tuple[list[Finding], bool]:
+    """Rank 0's findings on the reports of all, and whether all are good."""
+    reports = peers.gather(mine, REPORT, peers.watch.left_s() / 2)
+    found = judge({rank: report for rank, report in enumerate(reports) if report is not None})
+    valid: bool = peers.broadcast(not peers.silent and all(finding.status == OK for finding in found), VALID)
+    return [finding for finding in found if valid or finding.status != OK], valid
+
+
+def judge(reports: Mapping[int, Report]) -> list[Finding]:
+    """Findings from the report of each rank. A rank that is stuck or has failed accounts for its edges."""
+    found = []
+    for rank, report in reports.items():
+        if report.stuck:
+            message = "the progress thread is stuck in an MPI call"
+            found.append(Finding("mpi.progress", FAIL, message, ANOTHER_TRANSPORT, {}, (rank,)))
+        elif report.error:
+            message = f"the exchange failed: {report.error}"
+            found.append(Finding("links.exchange", FAIL, message, ANOTHER_TRANSPORT, {}, (rank,)))
+    working = {rank for rank, report in reports.items() if not (report.stuck or report.error)}
+    counts = {(source, rank): count for rank, report in reports.items() for source, count in report.mixed.items()}
+    starved = sorted(edge for edge, count in counts.items() if count < MESSAGES and working.issuperset(edge))
+    values = {"edges": len(counts), "fewest_messages": min(counts.values(), default=0), "starved": starved}
+    if starved:
+        named = ", ".join(f"{source} -> {target}" for source, target in starved[:8])
+        message = f"gossip mixed fewer than {MESSAGES} messages on {len(starved)} of {len(counts)} edges: {named}"
+        found.append(Finding("links.exchange", FAIL, message, ANOTHER_TRANSPORT, values))
+    return found or [Finding("links.exchange", OK, f"gossip mixed messages on all {len(counts)} edges", "", values)]

@@ -1,0 +1,138 @@
+"""Whether runs go on, or how they have ended, by what they wrote: gala-mpi status runs/pong
+
+The exit code is the run's own, which launchers do not always pass on; of several runs the greatest. Local, without MPI.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import shlex
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
+from gala_mpi.exit_codes import AT_TIME_LIMIT, EXIT_DIVERGED, EXIT_HELD, EXIT_LOST, EXIT_OK, EXIT_STOPPED
+from gala_mpi.runs.lease import End, HeldError, LeaseError, how_it_ended
+from gala_mpi.runs.outcome import completed, recorded_steps, state_at_end, steps_at_end, stopping_signal
+from gala_mpi.runs.run_folder import RUN_FILE, run_id_of, saved_config, segments
+from gala_mpi.settings import arguments
+from gala_mpi.settings.marks import Positional
+from gala_mpi.units import steps_of_budget
+
+DESCRIPTION = """Show whether runs are running, or how they ended: gala-mpi status runs/pong
+
+Exit code: that of the run, as `gala-mpi train` gave it; 75 also for a run that was killed, 6 for one that is running,
+2 for a folder without a run. With several runs: the highest."""
+RUN = "RUN"
+KILLED = "killed"
+# Of runs that have noted no end, so many are watched at once.
+AT_ONCE = 64
+
+
+@dataclass(frozen=True)
+class StatusOptions:
+    """Which runs to report on, and what to print."""
+
+    run: Positional[tuple[Path, ...]]
+    """Folders of runs."""
+    json: bool = False
+    """Print a line of JSON for each run instead of text."""
+    only: tuple[Literal["code", "segment", "steps", "total_steps", "state", "signal"], ...] = ()
+    """Print only these, in this order, for scripts: `code` is the exit code, `segment` the number of the last start,
+    counted from 0, `state` has several words, and `signal` is the number of the one that stopped the run, or 0."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "run", tuple(at_home(RUN, run) for run in self.run))
+
+
+@dataclass(frozen=True)
+class Status:
+    """How a run stands. `steps` are agent steps of all ranks so far; of a killed run, those that a resume counts."""
+
+    run: str
+    state: str
+    code: int
+    segment: int
+    steps: int
+    total_steps: int
+    signal: int = 0
+
+
+def report(args: list[str]) -> tuple[str, int]:
+    """What `gala-mpi status` prints, and its exit code. Raises UsageError for what is no run."""
+    options = arguments.parse(StatusOptions, "status", args)
+    if len(options.run) == 1:
+        found: list[Status | UsageError] = [status_of(options.run[0])]
+    else:
+        with ThreadPoolExecutor(AT_ONCE) as pool:
+            found = list(pool.map(_status_or_why_not, options.run))
+    lines = [_line(one, options) for one in found]
+    return "\n".join(lines), max(one.exit_code if isinstance(one, UsageError) else one.code for one in found)
+
+
+def help_text(_args: list[str]) -> str:
+    """What `gala-mpi status --help` prints."""
+    return arguments.help_text(StatusOptions, "status", DESCRIPTION)
+
+
+def status_of(folder: Path) -> Status:
+    """How the run in a folder stands. Takes some seconds if it has noted no end. Raises UsageError."""
+    with reaching(RUN, folder):
+        if not (folder / RUN_FILE).exists() and any(folder.glob(f"*/{RUN_FILE}")):
+            raise ConfigError.because(RUN, f"{folder} is a folder of runs; name them: {shlex.quote(str(folder))}/*/")
+        run_id_of(folder, RUN)
+        last = max(segments(folder), default=0)
+    config = saved_config(folder, RUN)
+    total_steps = 0 if config is None else config.run.total_steps
+    try:
+        end = completed(how_it_ended(folder, last), folder, total_steps)
+    except HeldError:
+        end = End(code=EXIT_HELD)
+    except LeaseError as error:
+        raise ConfigError.because(RUN, f"{folder}: {error}") from error
+    code = EXIT_STOPPED if end.code is None else end.code
+    state = state_at_end(end, folder, total_steps) if end.ended or end.code is not None else KILLED
+    steps = recorded_steps(folder, last) if code == EXIT_HELD else 0
+    steps = steps or steps_at_end(end, folder)
+    signal = stopping_signal(folder, last) if end.code == EXIT_STOPPED else 0
+    return Status(str(folder), state, code, last, steps, total_steps, signal)
+
+
+def _status_or_why_not(folder: Path) -> Status | UsageError:
+    """Among several there may be what is no run: a picture of them, say."""
+    try:
+        return status_of(folder)
+    except UsageError as error:
+        return error
+
+
+def _line(one: Status | UsageError, options: StatusOptions) -> str:
+    if isinstance(one, UsageError):
+        return json.dumps({"error": str(one)}) if options.json else str(one)
+    if options.only:
+        return " ".join(str(getattr(one, name)) for name in options.only)
+    if options.json:
+        return json.dumps(dataclasses.asdict(one))
+    starts = "1 start" if one.segment == 0 else f"{one.segment + 1:,} starts"
+    steps = steps_of_budget(one.steps, one.total_steps)
+    if one.code == EXIT_HELD:
+        return f"{one.run}: {one.state}, {steps}, {starts}; running: see gala-mpi watch"
+    return f"{one.run}: {one.state}, {steps}, {starts} (exit code {one.code}){_onward(one)}"
+
+
+def _onward(one: Status) -> str:
+    """What to do next, if anything."""
+    early = one.code in (EXIT_OK, EXIT_LOST, EXIT_DIVERGED) and one.steps < one.total_steps
+    if not early and one.code != EXIT_STOPPED:
+        return ""
+    config = saved_config(Path(one.run), RUN)
+    unspent = "; the budget is not spent" * early
+    has_target = config is not None and config.run.stop_at_return is not None
+    if early and has_target and one.state not in AT_TIME_LIMIT.values():
+        return f"{unspent}, and the run has --stop-at-return"
+    # A module is imported only if the command line names it.
+    named = "" if config is None else "".join(f" {option} {shlex.quote(value)}" for option, value in config.code)
+    return f"{unspent}; continue with --resume {shlex.quote(one.run)}{named}"

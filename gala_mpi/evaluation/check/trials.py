@@ -1,0 +1,228 @@
+"""What the check plays, in this order and each within its share of the time. Local.
+
+references    episodes of random actions, which are recorded
+replay        the same seeds and actions again: do they repeat?
+effects       the same again, but for one action dimension: does anything change?
+exploration   further episodes, also with actions held at their bounds, for the ranges and for failures
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from itertools import count
+
+import numpy as np
+
+from gala_mpi.envs.spaces import Actions, Array
+from gala_mpi.evaluation.baseline_names import RANDOM
+from gala_mpi.evaluation.baselines import make_baseline
+from gala_mpi.evaluation.check.measuring import Chooser, Meter, Moment, Outcome
+
+REFERENCE_STEPS = 500
+REFERENCE_BYTES = 2**28
+EXPLORATION_STEPS = 4000
+LONGEST_EPISODE = 1000
+# The shares of the time at which the references, the replay and the effects must be over.
+REFERENCES_END, REPLAY_END, EFFECTS_END = 0.15, 0.35, 0.8
+# Sums in another order, as of a parallel solver, do not make another episode. A share of each signal's range.
+ROUNDING = 1e-5
+# An effect must exceed by this factor what the replay has changed.
+ABOVE_NOISE = 10
+
+
+@dataclass(frozen=True)
+class Reference:
+    """A recorded episode, which begins with its reset."""
+
+    seed: int
+    moments: list[Moment]
+
+
+@dataclass
+class Effect:
+    """What changing one action dimension has changed, within so many `steps` that were compared."""
+
+    steps: int = 0
+    longest: int = 0
+    """The most steps of one episode among them."""
+    on_observations: bool = False
+    on_reward: bool = False
+
+
+@dataclass
+class Replay:
+    """How the references repeated. `differs_at` is the first step that did not; 0 stands for the reset."""
+
+    steps: int = 0
+    differs_at: int | None = None
+
+
+@dataclass
+class Trials:
+    """The trials of a `meter`'s simulator. If `play` raises, they hold what is known by then."""
+
+    meter: Meter
+    seed: int
+    references: list[Reference] = field(default_factory=list)
+    replay: Replay = field(default_factory=Replay)
+    effects: list[Effect] = field(default_factory=list)
+    random_outcomes: list[Outcome] = field(default_factory=list)
+    playing: str = "random actions"
+    """What is being played, for the message of an error."""
+
+    def __post_init__(self) -> None:
+        simulators = self.meter.simulators
+        self._actions = simulators.actions
+        self._random = make_baseline(RANDOM, simulators.observations, simulators.actions, simulators.count)
+        self._random.begin(self.seed, range(simulators.count))
+        self._generator = np.random.default_rng(self.seed)
+        self._seeds = count(self.seed)
+        self._noise = np.zeros(len(self.meter.observed.low))
+        self._reward_noise = 0.0
+        self.effects = [Effect() for _ in range(self._actions.count)]
+
+    def play(self, time_limit_s: float) -> None:
+        """Play them all. A call that has begun may pass the limit. Raises what the simulator raises."""
+        began_s = self.meter.clock()
+        end_s = began_s + time_limit_s
+        self.meter.end_s = end_s
+        self._record(began_s + REFERENCES_END * time_limit_s)
+        self._replay(began_s + REPLAY_END * time_limit_s, end_s)
+        if self.replay.steps and self.replay.differs_at is None:
+            self._find_effects(began_s + EFFECTS_END * time_limit_s)
+        self._explore(end_s)
+
+    def _draw(self, _number: int, observations: Array) -> Array:
+        return self._random.act(observations, np.ones(len(observations), np.bool_))
+
+    def _at_bounds(self, signs: Array) -> Array:
+        """Continuous actions (agents, ...) at the lower bound where `signs` (k,) is -1, and else at the upper one."""
+        scaled = Actions.of(self._actions.space, scaled=True)
+        return scaled.decode(np.tile(signs.astype(float), (self.meter.simulators.count, 1)))
+
+    def _record(self, deadline_s: float) -> None:
+        row_bytes = 8 * len(self._noise) * self.meter.simulators.count
+        left = max(1, min(REFERENCE_STEPS, REFERENCE_BYTES // row_bytes))
+        while left > 0 and self.meter.can_begin(deadline_s):
+            seed = next(self._seeds)
+            moments = list(self.meter.episode(seed, self._draw, left, deadline_s))
+            self.random_outcomes.append(self.meter.outcomes[-1])
+            left -= max(1, len(moments) - 1)
+            if len(moments) > 1:
+                self.references.append(Reference(seed, moments))
+
+    def _replay(self, deadline_s: float, end_s: float) -> None:
+        meter = self.meter
+        for reference in self.references:
+            if not meter.can_begin(deadline_s if self.replay.steps else end_s):
+                return
+            again = meter.episode(reference.seed, _recorded(reference), len(reference.moments) - 1, deadline_s)
+            for number, (old, new) in enumerate(zip(reference.moments, again, strict=False)):
+                noise, reward_noise = _differences(old, new, len(self._noise))
+                self._noise = np.maximum(self._noise, noise)
+                self._reward_noise = max(self._reward_noise, reward_noise)
+                if (
+                    old.ended != new.ended
+                    or (noise > ROUNDING * (meter.observed.high - meter.observed.low)).any()
+                    or reward_noise > ROUNDING * (meter.rewarded.high - meter.rewarded.low).max(initial=0)
+                ):
+                    self.replay.differs_at = number
+                    return
+                self.replay.steps += number > 0
+
+    def _find_effects(self, deadline_s: float) -> None:
+        """An action that works usually shows at once. All get a first try before any gets a second."""
+        echoes = _echoes(self.references, len(self._noise))
+        for reference in self.references:
+            for sign in (1, -1):
+                unknown = [index for index, effect in enumerate(self.effects) if not self._is_shown(effect)]
+                for place, index in enumerate(unknown):
+                    if not self.meter.can_begin(deadline_s):
+                        return
+                    # Half of the time is kept for the others, and for the other bound.
+                    now_s = self.meter.clock()
+                    share = 1 if sign < 0 and place == len(unknown) - 1 else 0.5
+                    self._vary(reference, index, sign, echoes, now_s + share * (deadline_s - now_s))
+
+    def _is_shown(self, effect: Effect) -> bool:
+        """A choice may rightly change nothing but the reward, as an answer does. A continuous action moves a plant."""
+        return effect.on_observations or (effect.on_reward and bool(self._actions.choices))
+
+    def _vary(self, reference: Reference, index: int, sign: int, echoes: Array, deadline_s: float) -> None:
+        recorded, effect = _recorded(reference), self.effects[index]
+        held = None if self._actions.choices else self._at_bounds(np.full(self._actions.count, sign))
+        if held is not None:
+            self.playing = f"{self._actions.element(index)} held at {held[0].flat[index]:g}"
+
+        def choose(number: int, observations: Array) -> Array:
+            actions = recorded(number, observations)
+            other = self._draw(number, observations) if held is None else held
+            actions.reshape(len(actions), -1)[:, index] = other.reshape(len(other), -1)[:, index]
+            return actions
+
+        varied = self.meter.episode(reference.seed, choose, len(reference.moments) - 1, deadline_s)
+        for number, (old, new) in enumerate(zip(reference.moments, varied, strict=False)):
+            changes, reward_change = _differences(old, new, len(self._noise))
+            effect.steps += number > 0
+            effect.longest = max(effect.longest, number)
+            effect.on_reward |= reward_change > ABOVE_NOISE * self._reward_noise
+            has_changed = bool((changes > ABOVE_NOISE * self._noise)[~echoes].any())
+            effect.on_observations |= has_changed or old.ended != new.ended
+            if self._is_shown(effect):
+                return
+
+    def _explore(self, deadline_s: float) -> None:
+        meter, left = self.meter, EXPLORATION_STEPS
+        signs = np.ones(self._actions.count)
+        for number in count():
+            if left <= 0 or not meter.can_begin(deadline_s):
+                return
+            choose: Chooser = self._draw
+            is_random = bool(self._actions.choices) or number % 3 == 2
+            self.playing = "random actions"
+            if not is_random:
+                # A corner of the action space, and then the opposite one.
+                signs = -signs if number % 3 or not number else self._generator.choice([-1, 1], len(signs))
+                choose = _constant(self._at_bounds(signs))
+                self.playing = "all actions held at a bound"
+            # A slow simulator gets to play each of the three.
+            now_s = meter.clock()
+            until_s = now_s + (deadline_s - now_s) / max(1, 3 - number)
+            moments = sum(1 for _ in meter.episode(next(self._seeds), choose, min(left, LONGEST_EPISODE), until_s))
+            left -= max(1, moments - 1)
+            if is_random:
+                self.random_outcomes.append(meter.outcomes[-1])
+
+
+def _constant(actions: Array) -> Chooser:
+    return lambda _number, _observations: actions
+
+
+def _recorded(reference: Reference) -> Chooser:
+    return lambda number, _observations: np.array(reference.moments[number + 1].actions)
+
+
+def _differences(old: Moment, new: Moment, width: int) -> tuple[Array, float]:
+    """The greatest difference over the agents, of each observation (width,) and of the reward."""
+    observations, reward = np.zeros(width), 0.0
+    if old.observations is not None and new.observations is not None:
+        observations = np.abs(old.observations.astype(float) - new.observations).max(0)
+    if old.rewards is not None and new.rewards is not None:
+        reward = float(np.abs(old.rewards - new.rewards).max())
+    return observations, reward
+
+
+def _echoes(references: list[Reference], width: int) -> Array:
+    """Which observations (width,) only repeat a continuous action, and so say nothing of its effect."""
+    pairs = [
+        (moment.observations[0], moment.actions[0].ravel())
+        for reference in references
+        for moment in reference.moments[:8]
+        if moment.observations is not None and moment.actions is not None and moment.actions.dtype.kind == "f"
+    ][:8]
+    echoes = np.zeros(width, np.bool_)
+    if pairs:
+        observations, actions = map(np.array, zip(*pairs, strict=True))
+        for action in actions.T:
+            echoes |= np.isclose(observations, action[:, None], rtol=1e-6, atol=0).all(0)
+    return echoes

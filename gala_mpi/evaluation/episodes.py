@@ -1,0 +1,258 @@
+"""The loop that plays whole episodes, and the seeds that make them the same for every controller.
+
+Episodes come in blocks of BLOCK_SIZE. A block has a seed, from which each of its episodes has its own. They are played
+side by side, in several rounds if there are fewer simulators. A round ends with its last episode, so short episodes
+count no more than long ones. Ranks share rounds, and any number of ranks and simulators plays the same episodes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from gala_mpi.envs.environments import Episode, Simulators, Step
+from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.spaces import Array
+from gala_mpi.episode_means import SUCCESS, info_means
+from gala_mpi.evaluation.actuation import Actuation, Odometer
+from gala_mpi.evaluation.baselines import Baseline
+from gala_mpi.evaluation.trajectory import Trajectory
+from gala_mpi.learning.policies.player import BLOCK_SIZE
+from gala_mpi.settings import EnvironmentConfig
+
+# Agent steps of an episode without a known limit: half an hour of an Atari game.
+LONGEST_EPISODE = 27_000
+AroundCall = Callable[[int], AbstractContextManager[object]]
+
+
+@dataclass(frozen=True)
+class PlayedEpisode:
+    """One episode of a controller.
+
+    Attributes:
+        number: Its place among the controller's episodes, which decides its seed.
+        episode_return: The sum of its unclipped rewards.
+        length: Its agent steps.
+        cut: Whether it was ended after the most steps that were allowed, and counts as it stood.
+        values: Those of the logged info keys.
+        crashes: How often the simulator crashed in it, and was restarted.
+        failed: Whether a failure of the plant ended it, or the simulator crashed again when it was repeated.
+        trajectory: Its steps, if they were recorded.
+        start: A digest of its first observation.
+        digest: A digest of all its observations, actions and rewards.
+        actuation: The use of its actuators; None for discrete actions.
+    """
+
+    number: int
+    episode_return: float
+    length: int
+    cut: bool
+    values: Mapping[str, float] = field(default_factory=dict, hash=False)
+    crashes: int = 0
+    failed: bool = False
+    trajectory: Trajectory | None = field(default=None, compare=False, repr=False)
+    start: bytes = field(default=b"", compare=False, repr=False)
+    digest: bytes = field(default=b"", compare=False, repr=False)
+    actuation: Actuation | None = field(default=None, compare=False, repr=False)
+
+
+def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None = None) -> EnvironmentConfig:
+    """The simulators and workers of a rank. By default no process holds more simulators than in training."""
+    count = min(simulators or trained.simulators, episodes, BLOCK_SIZE)
+    processes = min(trained.workers * trained.simulator_groups, trained.simulators)
+    workers = max(processes, math.ceil(count * processes / trained.simulators))
+    return replace(trained, simulators=count, simulator_groups=1, workers=min(workers, count))
+
+
+def longest_episode(config: EnvironmentConfig, simulators: Simulators) -> int:
+    """The default limit of steps, which cuts no episode short of a limit of the run or of its environment."""
+    return max(LONGEST_EPISODE, kind_of(config).longest_episode(), int(simulators.chain.step_limit))
+
+
+def shortfalls(episodes: Sequence[PlayedEpisode]) -> Iterator[tuple[str, str]]:
+    """Subject and text of a warning on episodes that were cut, and on each info key that only some gave."""
+    if cut := [episode.length for episode in episodes if episode.cut]:
+        fault = f"{len(cut):,} of {len(episodes):,} episodes were cut after {cut[0]:,} steps"
+        yield "--max-episode-steps", f"{fault}, and count with their return so far; raise --max-episode-steps"
+    for key, mean in info_means([episode.values for episode in episodes]).items():
+        if mean.episodes < len(episodes) and key != SUCCESS:
+            covered = f"{mean.episodes:,} of {len(episodes):,} episodes"
+            yield key, f"the mean of info[{key!r}] covers the {covered} that gave it"
+
+
+def cap_failures(
+    episodes: Sequence[PlayedEpisode], rivals: Sequence[PlayedEpisode], config: EnvironmentConfig
+) -> list[PlayedEpisode]:
+    """Lower the return of each episode in which the plant failed to the lowest of the `rivals` in which it did not.
+
+    A plant charges a failure by the worst reward of the episode so far, which may be 0 if it fails at once.
+    """
+    has_failed = kind_of(config).has_failed
+    lowest = min((one.episode_return for one in rivals if not has_failed(one.values)), default=math.inf)
+    return [
+        replace(one, episode_return=min(one.episode_return, lowest)) if has_failed(one.values) else one
+        for one in episodes
+    ]
+
+
+def rounds(episodes: int, simulators: int) -> list[range]:
+    """Divide the numbers of the episodes into rounds, each of which lies within one block and fits the simulators."""
+    numbers = range(episodes)
+    blocks = [numbers[first : first + BLOCK_SIZE] for first in range(0, episodes, BLOCK_SIZE)]
+    return [block[first : first + simulators] for block in blocks for first in range(0, len(block), simulators)]
+
+
+def seeds(seed: int, block: int) -> tuple[int, int]:
+    """Of a block: for its first simulator, whose successors the others take, and for the policy's noise."""
+    simulators, noise = np.random.SeedSequence([seed, block]).generate_state(2)
+    # Those of ALE are int32.
+    return int(simulators) >> 2, int(noise)
+
+
+class Round:
+    """One episode on each of the first simulators, side by side. Begin it with `reset` or `join`.
+
+    A simulator that crashes and is restarted plays a new episode in the place of the broken one.
+
+    Args:
+        controller: Chooses the actions, in the environment's units.
+        simulators: One group, with at least one simulator for each episode.
+        max_steps: The steps after which an episode is cut.
+        around_call: Each reset and step of the simulators runs within `around_call(steps so far)`.
+        numbers: The numbers of the episodes, all of one block.
+        records: Whether the first episode keeps its trajectory.
+    """
+
+    def __init__(
+        self,
+        controller: Baseline,
+        simulators: Simulators,
+        *,
+        max_steps: int,
+        around_call: AroundCall = nullcontext,
+        numbers: range = range(1),
+        records: bool = False,
+    ) -> None:
+        self.simulators = simulators
+        self.numbers = numbers
+        self._controller = controller
+        self._max_steps = max_steps
+        self._around_call = around_call
+        self._agents = simulators.agents
+        self._steps = 0
+        self._pauses = False
+        self._finished = np.arange(simulators.count // self._agents) >= len(numbers)
+        self._crashes = np.zeros(len(self._finished), np.int64)
+        self._digests = [hashlib.blake2b(digest_size=8) for _ in numbers]
+        self._trajectory = Trajectory.of(simulators) if records else None
+        actions = simulators.actions
+        self._odometer = None if actions.choices else Odometer(actions, simulators.count, self._agents)
+        self._episodes: dict[int, PlayedEpisode] = {}
+
+    @property
+    def episodes(self) -> list[PlayedEpisode]:
+        """Those that have ended, in the order of their numbers."""
+        return [self._episodes[index] for index in sorted(self._episodes)]
+
+    @property
+    def is_over(self) -> bool:
+        """Whether all episodes have ended."""
+        return bool(self._finished.all())
+
+    def reset(self, seed: int, noise_seed: int = 0) -> Array:
+        """Start new episodes with consecutive seeds, and return their observations (N, ...).
+
+        A simulator without an episode pauses, so that no step and no reset is computed in vain.
+        """
+        self._pauses = True
+        self.simulators.rest(self._finished)
+        with self._around_call(0):
+            observations = self.simulators.reset(seed)
+        self.join(observations, noise_seed)
+        return observations
+
+    def join(self, observations: Array, noise_seed: int) -> None:
+        """Take over episodes that have just begun with `observations` (N, ...). Others begin as soon as they end."""
+        first_row = self.numbers.start % BLOCK_SIZE * self._agents
+        self._controller.begin(noise_seed, range(first_row, first_row + self.simulators.count))
+        self._observations = observations
+        each = np.split(observations, len(self._finished))
+        self._starts = [hashlib.blake2b(rows.tobytes(), digest_size=8).digest() for rows in each]
+
+    def steps(self) -> Iterator[Step]:
+        """Take steps until all episodes have ended. Raises what the simulators and the controller raise."""
+        while not self.is_over:
+            yield self.step()
+
+    def step(self) -> Step:
+        """Ask the controller, and advance all simulators once."""
+        simulators = self.simulators
+        observations = self._observations
+        acting = ~self._finished.repeat(self._agents)
+        if (present := simulators.present) is not None:
+            acting &= present
+        self._digest(observations)
+        actions = self._controller.act(observations, acting)
+        self._digest(actions)
+        with self._around_call(self._steps):
+            step = simulators.take(actions)
+        self._steps += 1
+        self._observations = step.observations
+        self._controller.forget(step.over)
+
+        self._digest(step.rewards)
+        if self._odometer and step.taken is not None:
+            self._odometer.note(step.taken, step.valid, step.over)
+        if self._trajectory and not self._finished[0]:
+            self._trajectory.note(observations, acting, step)
+        self._finish_episodes(step)
+        return step
+
+    def _digest(self, values: Array) -> None:
+        for index, digest in enumerate(self._digests):
+            if not self._finished[index]:
+                digest.update(values[index * self._agents : (index + 1) * self._agents].tobytes())
+
+    def _finish_episodes(self, step: Step) -> None:
+        for episode in step.episodes:
+            if not episode.broken:
+                self._finish(episode, cut=False)
+            elif self._odometer:
+                self._odometer.finish(episode.env_index)
+        # A crash in an episode's first step leaves no episode, but it shows in the flags.
+        has_crashed = (step.truncated & ~step.valid).reshape(-1, self._agents).any(1)
+        self._crashes += has_crashed & ~self._finished
+        may_be_cut = self._steps >= self._max_steps
+        for episode in self.simulators.under_way if may_be_cut else ():
+            if episode.length >= self._max_steps:
+                self._finish(episode, cut=True)
+        if self._pauses and (step.episodes or may_be_cut):
+            self.simulators.rest(self._finished)
+
+    def _finish(self, episode: Episode, *, cut: bool) -> None:
+        index = episode.env_index
+        # A vector that cannot pause plays on.
+        if self._finished[index]:
+            return
+        self._finished[index] = True
+        trajectory = self._trajectory if index == 0 else None
+        if trajectory:
+            # Earlier steps are those of episodes that a crash broke off.
+            del trajectory.steps[: -episode.length]
+        self._episodes[index] = PlayedEpisode(
+            number=self.numbers[index],
+            episode_return=episode.episode_return,
+            length=episode.length,
+            cut=cut,
+            values=dict(episode.values),
+            crashes=int(self._crashes[index]),
+            trajectory=trajectory,
+            start=self._starts[index],
+            digest=self._digests[index].digest(),
+            actuation=self._odometer.finish(index) if self._odometer else None,
+        )

@@ -1,0 +1,313 @@
+"""The one evaluation: controllers play the same episodes in each of some cases.
+
+`eval`, `evaluate` and --eval-every all use it. An operating condition or a disturbance is a case like the plain one.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from gala_mpi.control.disturbances import Disturbance
+from gala_mpi.envs.environments import Step
+from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.making import refused
+from gala_mpi.envs.spaces import Array
+from gala_mpi.errors import UsageError
+from gala_mpi.evaluation.baselines import Baseline, Bools
+from gala_mpi.evaluation.deployed import make_controller
+from gala_mpi.evaluation.episodes import PlayedEpisode, Round, longest_episode, rounds, seeds
+from gala_mpi.evaluation.fresh_simulators import FreshSimulators
+from gala_mpi.evaluation.shares import Series, share_of
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.policies.player import BLOCK_SIZE
+from gala_mpi.settings import EnvironmentConfig
+from gala_mpi.settings.keywords import has_placeholder
+from gala_mpi.user_code import one_line
+
+OPENING_STEPS = 3
+# Sums in another order, as of a parallel solver, do not make another episode.
+RELATIVE_TOLERANCE = 1e-6
+ABSOLUTE_TOLERANCE = 1e-9
+# Is called after a round's reset, with None, and after each of its steps.
+Observer = Callable[[Round, Step | None], None]
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Case:
+    """The circumstances in which all controllers play the same episodes.
+
+    Attributes:
+        environment: The settings of a rank's simulators. All cases must have the same spaces.
+        episodes: The number of episodes of each controller.
+        label: Its name in messages, which no other case has. That of the plain case is empty.
+        max_steps: The steps after which an episode is cut; by default the simulators' own limit decides.
+        disturbance: What comes between the controllers and the simulators.
+        deviations: Those of the sensors, by which a disturbance's noise is scaled.
+        records: Whether each controller's first episode keeps its trajectory.
+        survives_errors: Whether an error is a result of the case, instead of ending the evaluation.
+    """
+
+    environment: EnvironmentConfig
+    episodes: int
+    label: str = ""
+    max_steps: int | None = None
+    disturbance: Disturbance | None = None
+    deviations: Array | None = None
+    records: bool = False
+    survives_errors: bool = False
+
+    @property
+    def prefix(self) -> str:
+        """How a message about it begins."""
+        return f"{self.label}: " if self.label else ""
+
+
+@dataclass
+class CaseResult:
+    """What a rank has played in one case: the `episodes` and the first of the `errors`, by the controllers' numbers."""
+
+    episodes: dict[int, list[PlayedEpisode]] = field(default_factory=dict)
+    errors: dict[int, str] = field(default_factory=dict)
+
+
+def count_episodes(environment: EnvironmentConfig, wanted: int, *, acts_randomly: bool) -> int:
+    """Return the number of episodes to play: fewer than are `wanted` if further ones are known to repeat them."""
+    starts = None if acts_randomly else kind_of(environment).evaluation_starts
+    return min(wanted, starts or wanted)
+
+
+class Monitor:
+    """Follows an evaluation, to set deadlines or to report progress. This one does nothing."""
+
+    def begin_case(self, case: Case, episodes: int) -> None:
+        """Note that this rank is about to play `episodes` of the case, those of all controllers together."""
+
+    def end_round(self, episodes: int) -> None:
+        """Note that further `episodes` have been played."""
+
+    def around_start(self) -> AbstractContextManager[object]:
+        """Return the context in which simulators are made."""
+        return nullcontext()
+
+    def around_call(self, steps: int) -> AbstractContextManager[object]:
+        """Return the context of a reset or a step, which follows `steps` others of its round."""
+        return nullcontext()
+
+
+class Evaluator:
+    """Plays controllers in cases, each controller on new simulators and with the same seeds.
+
+    Args:
+        simulators: Those of this rank. `close` frees them.
+        seed: The same seed gives the same episodes.
+        monitor: Is told of all that takes time.
+        greedy: Whether policies take their likeliest actions, as exported ones do.
+        is_untried: Whether the environment has never been reset, so that a failure to begin is a ConfigError.
+    """
+
+    def __init__(
+        self, simulators: FreshSimulators, seed: int, monitor: Monitor, *, greedy: bool = True, is_untried: bool = False
+    ) -> None:
+        self.simulators = simulators
+        self._seed = seed
+        self._monitor = monitor
+        self._greedy = greedy
+        self._is_untried = is_untried
+        self._opening: _Opening | None = None
+        self._can_replay = False
+
+    def evaluate(
+        self,
+        controllers: Sequence[Policy | Baseline],
+        cases: Sequence[Case],
+        *,
+        rank: int = 0,
+        ranks: int = 1,
+        observers: Sequence[Observer] = (),
+    ) -> dict[str, CaseResult]:
+        """Play this rank's share of each case, and return the results by the cases' labels.
+
+        Args:
+            controllers: Policies and baselines. They get the stages that the settings name, such as a rate limit.
+            cases: They are played in this order.
+            rank: This rank's number among those that share the cases.
+            ranks: How many share them.
+            observers: They follow the rounds of the first controller.
+
+        Raises:
+            UsageError: Simulators cannot be made, or a controller fails. What a simulator raises is passed on.
+        """
+        results = {}
+        for case in cases:
+            share = self._share(case, len(controllers), rank, ranks)
+            self._monitor.begin_case(case, sum(len(numbers) for series in share for numbers in series.rounds))
+            result = results[case.label] = CaseResult()
+            for number, own_rounds in share:
+                self._renew(case)
+                try:
+                    episodes = self._play_series(controllers[number], case, own_rounds, () if number else observers)
+                except Exception as error:
+                    self._survive(case, error)
+                    result.errors.setdefault(number, one_line(error))
+                else:
+                    result.episodes.setdefault(number, []).extend(episodes)
+        return results
+
+    def check_replay(self) -> None:
+        """Take the first steps again, with the same seeds and actions, and warn if they go another way.
+
+        They meet what a further controller would. Simulators that are `kept` repeat their whole first episode, since
+        nothing else guards their controllers. After a restart, which changes the seeds, nothing is checked.
+        """
+        opening = self._opening
+        if opening is None or not self._can_replay:
+            return
+        self._renew(opening.case)
+        self.simulators.current.transcriber = None
+        again = _Opening(opening.case, opening.numbers, len(opening.actions))
+        shortened = replace(opening.case, max_steps=len(opening.actions), records=False)
+        self._play_round(_Replay(opening.actions), shortened, opening.numbers, [again.observe])
+        if self.simulators.current.restarts.events or again.is_like(opening):
+            return
+        state = "that its reset does not restore" if self.simulators.kept else "outside its instance"
+        log.warning(
+            "the episodes that are compared were not the same: equal seeds and actions gave other results later on. "
+            "The simulator keeps state %s, such as its time, or draws numbers that no seed fixes; "
+            "let reset restore all state and use its seed",
+            state,
+        )
+
+    def close(self) -> None:
+        """Free the simulators, unless that is done."""
+        self.simulators.close()
+
+    def _share(self, case: Case, controllers: int, rank: int, ranks: int) -> list[Series]:
+        environment = case.environment
+        arguments = (*environment.env_kwargs, *kind_of(environment).conditions()[0].changes)
+        knows_instance = self.simulators.current.chain.knows_instance or any(map(has_placeholder, arguments))
+        all_rounds = rounds(case.episodes, environment.simulators)
+        return share_of(all_rounds, controllers, rank, ranks, same_rank=knows_instance)
+
+    def _renew(self, case: Case) -> None:
+        try:
+            with self._monitor.around_start():
+                self.simulators.renew(case.environment)
+        except UsageError as error:
+            if not case.label:
+                raise
+            raise UsageError(f"{case.prefix}{error}") from error
+
+    def _survive(self, case: Case, error: Exception) -> None:
+        """Prepare to go on after the error, or raise it."""
+        if not case.survives_errors:
+            raise error
+        if not kind_of(case.environment).can_be_remade:
+            log.warning("%san episode fails, and the simulator cannot be made again", case.prefix)
+            raise error
+        log.warning("%s%s", case.prefix, one_line(error))
+        self.simulators.has_failed = True
+
+    def _play_series(
+        self, source: Policy | Baseline, case: Case, own_rounds: Sequence[range], observers: Sequence[Observer]
+    ) -> list[PlayedEpisode]:
+        kind = kind_of(case.environment)
+        simulators = self.simulators.current
+        controller = make_controller(
+            case.environment,
+            source,
+            simulators,
+            greedy=self._greedy,
+            disturbance=case.disturbance,
+            deviations=case.deviations,
+        )
+        episodes = []
+        for numbers in own_rounds:
+            if self._opening is None and not kind.resets_exactly:
+                self._opening = _Opening(case, numbers, math.inf if self.simulators.kept else OPENING_STEPS)
+                played = self._play_round(controller, case, numbers, [*observers, self._opening.observe])
+                self._can_replay = not simulators.restarts.events
+            else:
+                played = self._play_round(controller, case, numbers, observers)
+            episodes += [self._repeat(controller, case, one) if one.crashes else one for one in played]
+            self._monitor.end_round(len(numbers))
+        return [replace(one, failed=one.failed or kind.has_failed(one.values)) for one in episodes]
+
+    def _repeat(self, controller: Baseline, case: Case, crashed: PlayedEpisode) -> PlayedEpisode:
+        """Play the seed of a crashed episode again. A second crash is no accident, so it counts as a failure."""
+        (again,) = self._play_round(controller, case, range(crashed.number, crashed.number + 1), ())
+        return replace(again, crashes=crashed.crashes + again.crashes, failed=again.crashes > 0)
+
+    def _play_round(
+        self, controller: Baseline, case: Case, numbers: range, observers: Sequence[Observer]
+    ) -> list[PlayedEpisode]:
+        simulators = self.simulators.current
+        round_ = Round(
+            controller,
+            simulators,
+            max_steps=case.max_steps or longest_episode(case.environment, simulators),
+            around_call=self._monitor.around_call,
+            numbers=numbers,
+            records=case.records and numbers.start == 0,
+        )
+        with refused(case.environment.env) if self._is_untried and not case.survives_errors else nullcontext():
+            round_.reset(*self._seeds(case, numbers.start))
+        self._is_untried = False
+        for observe in observers:
+            observe(round_, None)
+        for step in round_.steps():
+            for observe in observers:
+                observe(round_, step)
+        return round_.episodes
+
+    def _seeds(self, case: Case, number: int) -> tuple[int, int]:
+        """Derive the seeds of an episode's simulator, and of the noise in its block."""
+        block, place = divmod(number, BLOCK_SIZE)
+        first_seed, noise_seed = seeds(self._seed, block)
+        if kind_of(case.environment).evaluation_starts:
+            # Such starts are taken in turn, so the seeds must be consecutive across blocks too.
+            return seeds(self._seed, 0)[0] + number, noise_seed
+        return first_seed + place, noise_seed
+
+
+class _Opening:
+    """Of the first round: the actions and rewards of up to `most_steps`, and the observations of the first few."""
+
+    def __init__(self, case: Case, numbers: range, most_steps: float) -> None:
+        self.case = case
+        self.numbers = numbers
+        self._most_steps = most_steps
+        self.actions: list[Array] = []
+        self.results: list[Array] = []
+
+    def observe(self, _round: Round, step: Step | None) -> None:
+        if step is None or len(self.actions) >= self._most_steps:
+            return
+        assert step.taken is not None
+        self.actions.append(step.taken.copy())
+        self.results.append(step.rewards[step.valid])
+        if len(self.actions) <= OPENING_STEPS:
+            self.results.append(step.observations[step.valid & ~step.over])
+
+    def is_like(self, other: _Opening) -> bool:
+        return len(self.results) == len(other.results) and all(
+            own.shape == theirs.shape and np.allclose(own, theirs, RELATIVE_TOLERANCE, ABSOLUTE_TOLERANCE)
+            for own, theirs in zip(self.results, other.results, strict=True)
+        )
+
+
+class _Replay(Baseline):
+    """Takes the actions of some steps again. It keeps to the last, should a restart prolong the episode."""
+
+    def __init__(self, actions: list[Array]) -> None:
+        self._actions = iter(actions)
+        self._last = actions[-1]
+
+    def act(self, observations: Array, where: Bools) -> Array:
+        return next(self._actions, self._last)

@@ -1,0 +1,179 @@
+"""The parameters that a run has learned: one rank's, the best ones, or the mean of all ranks'.
+
+Under gossip the ranks' policies stay near to each other, and their mean is the centre of them all (Assran et al. 2019).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+
+from gala_mpi.errors import ConfigError
+from gala_mpi.evaluation.baseline_names import constant_of
+from gala_mpi.evaluation.choice import BEST_ONE, MEAN, choose, current_comparisons
+from gala_mpi.evaluation.stored_policies import list_best, list_members, none_usable, read_newest, read_usable
+from gala_mpi.gossip.moments import NONE, Moments, merge
+from gala_mpi.runs.checkpoint import MOMENTS, PARAMETERS, Checkpoint, Facts, Tensors, ranks_with_checkpoints
+from gala_mpi.runs.comparable import evaluates
+from gala_mpi.runs.outcome import is_final
+from gala_mpi.runs.stress_tests import DEFEATS
+from gala_mpi.settings import TrainConfig
+from gala_mpi.units import count_of
+
+AUTO, MEMBERS = "auto", "members"
+ALLOWED = f"{MEAN}, {BEST_ONE}, {MEMBERS}, or the number of a rank"
+# Checkpoints that lie so near to each other are of the same time.
+TOGETHER_S = 30.0
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Learned:
+    """A policy's parameters, as a run has stored them.
+
+    Attributes:
+        name: What it is called in tables, such as "mean of 4 ranks".
+        update: The latest update that is in it.
+        tensors: The parameters by name.
+        moments: The statistics by which it sees and learns, if there are any.
+        is_trained: Whether an optimiser has changed it, in this run or in the one of --init-from.
+        reason: Why it is the run's policy although there is a newer one, as a clause; otherwise empty.
+    """
+
+    name: str
+    update: int
+    tensors: Tensors
+    moments: Moments
+    is_trained: bool = True
+    reason: str = ""
+
+
+def find(run: Path, names: Sequence[str], config: TrainConfig) -> list[Learned]:
+    """Read the policies of these names: `mean`, `best`, `members` (each rank's), or a rank's number.
+
+    `auto` is the run's one policy, as `choice.choose` decides. Raises ConfigError if there is none.
+    """
+    members = list_members(run)
+    policies: list[Learned] = []
+    for name in names:
+        if name == AUTO:
+            choice = choose(run)
+            policies += [replace(one, reason=choice.reason) for one in find(run, [choice.policy], config)]
+        elif name == MEAN:
+            policies.append(_mean(run, members))
+        elif name == BEST_ONE:
+            policies.append(_best(run, members))
+        elif name == MEMBERS:
+            policies += [_learned(f"rank {one.facts.rank}", one) for one in _newest_of(run, members)]
+        else:
+            policies.append(_of_rank(run, name))
+    return [replace(one, is_trained=True) for one in policies] if config.run.init_from else policies
+
+
+def refuse_unfit(run: Path, learned: Learned) -> None:
+    """Raise ConfigError if the run's policy, `learned`, is untrained or known to be worse than no control."""
+    choice = choose(run)
+    override = f"or export it all the same with --policy {choice.policy}"
+    if not learned.is_trained:
+        raise ConfigError.because("RUN", f"{run} has stored only an untrained policy; resume the run, {override}")
+    comparisons = [one for one in current_comparisons(run) if choice.is_named(one.policy)]
+    for one in comparisons:
+        if _is_no_control(one.baseline) and one.outcome in DEFEATS:
+            returns = f"{one.policy_return:.4g} against {one.baseline_return:.4g} for baseline {one.baseline}"
+            if one.policy_failures:
+                returns += f", and {one.policy_failures} failures against {one.baseline_failures}"
+            cause = f"eval found its policy worse than no control, {returns}"
+            raise ConfigError.because("RUN", f"{run}: {cause}; train for longer, {override}")
+    if choice.got_worse and not any(_is_no_control(one.baseline) for one in comparisons):
+        cause = "its returns fell in training, and no better trained policy is stored"
+        raise ConfigError.because("RUN", f"{run}: {cause}; check it with gala-mpi eval --baseline zero, {override}")
+
+
+def newest_checkpoint(run: Path) -> Checkpoint:
+    """The newest checkpoint of the first rank that has one. Raises ConfigError if there is none."""
+    return next(_newest_of(run, list_members(run)))
+
+
+def _is_no_control(baseline: str) -> bool:
+    try:
+        numbers = constant_of(baseline)
+    except ConfigError:
+        return False
+    return numbers is not None and not any(numbers)
+
+
+def _of_rank(run: Path, name: str) -> Learned:
+    ranks = ranks_with_checkpoints(run)
+    if not name.isdecimal() or int(name) not in ranks:
+        raise ConfigError("policy", name, f"{ALLOWED} from 0 to {ranks[-1]}")
+    checkpoint = read_newest(run, int(name))
+    if checkpoint is None:
+        raise ConfigError.because("policy", f"rank {name} has no checkpoint that can be used; choose another rank")
+    return _learned(f"rank {name}", checkpoint)
+
+
+def _mean(run: Path, members: list[Facts]) -> Learned:
+    """The mean of the ranks' newest parameters, in float64 until the end, and their statistics together.
+
+    Ranks whose newest checkpoint is older than others' are left out: policies of different times have no centre.
+    So are those that have stored no update yet. A rank that has merely finished sooner stays in: with slow steps, the
+    last rollouts end minutes apart.
+    """
+    newest_s, segment = max(one.time_s for one in members), max(one.segment for one in members)
+    together = [
+        one for one in members if one.time_s >= newest_s - TOGETHER_S or (one.segment == segment and is_final(run, one))
+    ]
+    together = [one for one in together if one.update] or together
+    sums: dict[str, npt.NDArray[np.float64]] = {}
+    parts: list[Learned] = []
+    # One at a time: there may be many.
+    for checkpoint in _newest_of(run, together):
+        one = _learned(f"rank {checkpoint.facts.rank}", checkpoint)
+        for name, value in one.tensors.items():
+            sums[name] = sums.get(name, 0.0) + value.astype(np.float64)
+        parts.append(replace(one, tensors={}))
+    count = len(parts)
+    return Learned(
+        name=parts[0].name if len(members) == 1 else f"{MEAN} of {count_of(count, 'rank')}",
+        update=max(one.update for one in parts),
+        tensors={name: (total / count).astype(np.float32) for name, total in sums.items()},
+        moments=merge(np.array([one.moments for one in parts]), np.full(count, 1 / count)),
+        is_trained=any(one.is_trained for one in parts),
+    )
+
+
+def _best(run: Path, members: list[Facts]) -> Learned:
+    """The policy of the best mean return while it was trained, over all ranks."""
+    for path, _ in list_best(run, members):
+        if (checkpoint := read_usable(run, path)) is not None:
+            return _learned(f"{BEST_ONE} (rank {checkpoint.facts.rank})", checkpoint)
+    needed = "an evaluation" if evaluates(max(members, key=lambda one: one.segment).config) else "enough episodes"
+    reason = f"no rank has finished {needed} to have a best checkpoint; use {MEAN} or the number of a rank"
+    raise ConfigError.because("policy", reason)
+
+
+def _learned(name: str, checkpoint: Checkpoint) -> Learned:
+    stored = checkpoint.tensors
+    tensors = {key.removeprefix(PARAMETERS): value for key, value in stored.items() if key.startswith(PARAMETERS)}
+    # An off-policy learner counts updates before its first gradient step. Format 1 has no counts of such steps.
+    counts = [int(value) for key, value in stored.items() if key.endswith(".steps") and not value.shape]
+    is_trained = any(counts or [checkpoint.facts.update])
+    return Learned(name, checkpoint.facts.update, tensors, stored.get(MOMENTS, NONE), is_trained)
+
+
+def _newest_of(run: Path, members: Sequence[Facts]) -> Iterator[Checkpoint]:
+    """The newest checkpoint of each of these ranks. Raises ConfigError if there is none."""
+    found = 0
+    for rank in (one.rank for one in members):
+        if (checkpoint := read_newest(run, rank)) is None:
+            log.warning("rank %d has no checkpoint that can be used: it is left out", rank)
+            continue
+        found += 1
+        yield checkpoint
+    if not found:
+        raise none_usable(run)

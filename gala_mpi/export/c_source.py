@@ -1,0 +1,234 @@
+"""A policy as C source, with a header and a Fortran module. The user's names enter only comments."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from collections.abc import Mapping
+from importlib import resources
+from pathlib import Path
+from string import Template
+
+import numpy as np
+import torch
+from gymnasium.spaces import Box
+
+from gala_mpi.control.stages import Stages
+from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.spaces import Actions, Array
+from gala_mpi.errors import ConfigError
+from gala_mpi.export.c_layers import ONLY_DENSE, Layers
+from gala_mpi.export.destination import MARK, source_paths, write_exports
+from gala_mpi.export.fortran_module import module_fields
+from gala_mpi.export.program import EXAMPLES, example_rows
+from gala_mpi.export.signal_comments import signal_fields
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
+from gala_mpi.learning.policies.player import Player
+from gala_mpi.learning.policies.user_module import is_user_module
+from gala_mpi.settings import TrainConfig
+
+# Of the self-test, in units of the network's outputs.
+TOLERANCE = 1e-3
+C_TYPES = {
+    "observation": "const double",
+    "action": "double",
+    "state": "float",
+    "mask": "const int",
+    "base_action": "const double",
+}
+
+
+def write_sources(
+    out: Path,
+    prefix: str,
+    config: TrainConfig,
+    policy: Policy,
+    stages: Stages,
+    period_s: float | None = None,
+) -> None:
+    """Write the three files of `source_paths`. Raises ConfigError, rather than replace the user's code."""
+    fields, source = policy_source(prefix, config, policy, stages)
+    fields.update(signal_fields(prefix, stages, period_s))
+    fields["c_ramp"] = filled("ramp.h", fields) if stages.ramp else ""
+    fields["fortran_ramp"] = filled("ramp.f90", fields) if stages.ramp else ""
+    header, alone, module = (filled(name, fields) for name in ("policy.h", "alone.c", "policy.f90"))
+    texts = header + source + alone, header, module
+    write_exports({path: text.encode() for path, text in zip(source_paths(out), texts, strict=True)})
+
+
+def filled(name: str, fields: Mapping[str, object]) -> str:
+    """The text of a template, such as "stages.c", with these fields."""
+    return Template(_template(name)).substitute(fields)
+
+
+def _template(name: str) -> str:
+    return (resources.files(__package__) / "templates" / f"{name}.in").read_text("utf-8")
+
+
+def policy_source(
+    prefix: str, config: TrainConfig, policy: Policy, stages: Stages, *, static: bool = False
+) -> tuple[dict[str, object], str]:
+    """Return the fields of the templates, and C89 that acts. Its functions may be `static`. Raises ConfigError."""
+    if is_user_module(config.policy.network):
+        raise ConfigError.because("out", ONLY_DENSE)
+    layers = Layers(policy, stages.observations)
+    arrays = _observation_arrays(policy, stages)
+    macros = _network_macros(config, policy, layers, stages.actions) | _stage_macros(policy, stages)
+    macros["CLIPPED"] = bool(np.isfinite(arrays["farthest"]).all())
+    modes = _greedy_rows(policy, stages, arrays["examples"].reshape(EXAMPLES, *stages.extended.shape))
+    arrays |= _action_arrays(stages.actions, modes) | _stage_arrays(stages) | layers.arrays
+    fields = dict(
+        _interface(prefix, config, policy, stages),
+        mark=MARK,
+        linkage="static " if static else "",
+        seen="float" if stages.observations.dtype == np.float32 else "double",
+        width=math.prod(stages.observations.shape),
+        examples=EXAMPLES,
+        defines="\n".join(f"#define {name} {int(value)}" for name, value in macros.items()),
+        arrays="\n".join(array_definition(*item) for item in arrays.items()),
+        activations="\n    ".join(layers.declarations),
+        layers="\n    ".join(layers.statements),
+        outputs=layers.outputs,
+    )
+    return fields, filled("network.c", fields) + filled("stages.c", fields)
+
+
+def _interface(prefix: str, config: TrainConfig, policy: Policy, stages: Stages) -> dict[str, object]:
+    """Return the fields that describe the call."""
+    action_shape = stages.applied.space.shape or (1,)
+    state_size = policy.state_size + stages.state_size
+    mask_size = sum(stages.applied.choices) if config.environment.action_masks else 0
+    shapes = {"observation": stages.measured.shape, "action": action_shape}
+    if state_size:
+        shapes["state"] = (state_size,)
+    if mask_size:
+        shapes["mask"] = (mask_size,)
+    if stages.correction:
+        shapes["base_action"] = action_shape
+    return {
+        "prefix": prefix,
+        "PREFIX": prefix.upper(),
+        "observations": math.prod(stages.measured.shape),
+        "actions": stages.applied.count,
+        "state": state_size,
+        "mask": mask_size,
+        "parameters": ", ".join(f"{C_TYPES[name]} *{name}" for name in shapes),
+        "arguments": ", ".join(shapes),
+        **module_fields(prefix, shapes, _template("shaped.f90")),
+    }
+
+
+def _network_macros(config: TrainConfig, policy: Policy, layers: Layers, actions: Actions) -> dict[str, int]:
+    environment = config.environment
+    return {
+        "LAYER_NORM": any(isinstance(layer, torch.nn.LayerNorm) for layer in policy.modules()),
+        "SQUASHES": bool(policy.core) or any("squashed" in statement for statement in layers.statements),
+        "CORE": policy.core.size if policy.core else 0,
+        "CORE_STATE": policy.state_size,
+        "LSTM": config.policy.core == "lstm",
+        "CHOICES": sum(actions.choices),
+        "MASKED": bool(environment.action_masks),
+        "OF_SOLVER": False,
+        "MAX_EPISODE_STEPS": environment.max_episode_steps or 0,
+        **kind_of(environment).c_macros(),
+    }
+
+
+def _stage_macros(policy: Policy, stages: Stages) -> dict[str, int]:
+    history = stages.history
+    macros = {
+        "EXTENDED": math.prod(stages.extended.shape),
+        "CORRECTS": stages.correction is not None,
+        "WINDOW_SIZE": history.layout.size if history else 0,
+        "DOUBLE_WINDOW": history is not None and history.dtype == np.float64,
+        "RATE_LIMITED": stages.limit is not None,
+        "LIMIT_STATE": policy.state_size + stages.limit_columns.start,
+        "ROUNDS": bool(stages.is_whole.any()),
+        "RAMPS": stages.ramp is not None,
+        "RAMP_STATE": policy.state_size + stages.ramp_columns.start,
+    }
+    if history:
+        macros["WINDOW_FIRST_ACTION"] = history.layout.action_columns.start
+        macros["WINDOW_ACTION_SIZE"] = history.layout.action_size
+        macros["DOUBLE_ACTIONS"] = stages.actions.space.dtype == np.float64
+    return macros
+
+
+def _stage_arrays(stages: Stages) -> dict[str, Array]:
+    """Return the arrays that the stages read, and no others, of which a compiler would warn."""
+    space = stages.applied.space
+    if not isinstance(space, Box):
+        return {}
+    arrays = {"lowest": space.low.astype(float), "highest": space.high.astype(float)}
+    if stages.history and stages.history.layout.actions:
+        arrays["window_centre"], arrays["window_unit"] = stages.history.action_scaling
+    if limit := stages.limit:
+        arrays |= {"lowest": limit.low, "highest": limit.high, "limit_initial": limit.initial}
+        arrays |= {"limit_most": limit.most, "limit_rounding": np.array([limit.rounding])}
+        if not stages.correction:
+            arrays["is_limited"] = limit.is_limited.astype(int)
+    if stages.is_whole.any():
+        arrays["is_whole"] = stages.is_whole.astype(int)
+    if stages.ramp:
+        arrays |= {"is_ramped": stages.ramp.is_ramped.astype(int), "ramp_initial": stages.ramp.initial}
+    return arrays
+
+
+def _observation_arrays(policy: Policy, stages: Stages) -> dict[str, Array]:
+    """Return the normalisation of the network's inputs, and examples of the extended observations that begin them."""
+    rows = example_rows(stages.extended).reshape(EXAMPLES, -1).astype(float)
+    mean, factor, farthest = np.outer([0, 1, np.inf], np.ones(math.prod(stages.observations.shape)))
+    if isinstance(policy.inputs, NormalisedInputs):
+        mean, factor, farthest = policy.inputs.scaling
+        # Samples of the space may all lie beyond the clip.
+        own = slice(rows.shape[1])
+        noise = np.random.default_rng(0).standard_normal(rows.shape)
+        usual = mean[own] + noise / np.where(factor > 0, factor, 1)[own]
+        rows = np.where(np.isfinite(farthest[own]), usual, rows)
+    kind = np.float64 if stages.extended.dtype == np.float64 else np.float32
+    return {"mean": mean, "factor": factor, "farthest": farthest, "examples": rows.astype(kind).astype(float)}
+
+
+def _greedy_rows(policy: Policy, stages: Stages, observations: Array) -> Array:
+    """What the network chooses (T, k) in an episode of these extended observations (T, ...), before it is decoded."""
+    player = Player(policy, 1, 0, greedy=True)
+    history = stages.history
+    if history is None:
+        return np.concatenate([player.act(one[None]) for one in observations]).astype(float)
+    rows = []
+    state = history.start(1)
+    for observation in observations:
+        window = history.shown(state, observation[None])
+        rows.append(player.act(window))
+        state = history.after(window, stages.actions.decode(rows[-1]))
+    return np.concatenate(rows).astype(float)
+
+
+def _action_arrays(actions: Actions, rows: Array) -> dict[str, Array]:
+    """Return the arrays that decode the network's outputs, and what the self-test expects, given its `rows`."""
+    space = actions.space
+    ones = np.ones(actions.count)
+    if not isinstance(space, Box):
+        start = np.ravel(getattr(space, "start", 0)) * ones
+        return {
+            "edges": np.cumsum([0, *actions.choices]),
+            "start": start,
+            "expected": rows + start,
+            "tolerance": 0 * ones,
+        }
+    centre, half_range, low, high = (
+        np.ravel(one) * ones for one in (*(actions.scaling or (0, 1)), space.low, space.high)
+    )
+    return {
+        **{"centre": centre, "half_range": half_range, "low": low, "high": high},
+        "expected": (centre + half_range * rows).clip(low, high),
+        "tolerance": TOLERANCE * half_range * np.abs(rows).max(0, initial=1),
+    }
+
+
+def array_definition(name: str, values: Array) -> str:
+    """A static array of C, with all digits. Infinity becomes the largest number."""
+    kind, form = {"f": ("float", "{:.8e}f"), "d": ("double", "{!r}")}.get(values.dtype.char, ("int", "{}"))
+    numbers = ", ".join(map(form.format, np.nan_to_num(values).ravel().tolist()))
+    return "\n    ".join(textwrap.wrap(f"static const {kind} {name}[] = {{{numbers}}};", 116, break_on_hyphens=False))

@@ -1,0 +1,86 @@
+"""A controller as a Modelica block: one file, with the C source inside, that needs no library. Local."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Iterator, Sequence
+
+from gala_mpi.export.c_source import filled
+from gala_mpi.export.controller import PREFIX, Controller, Port
+from gala_mpi.export.destination import MARK
+from gala_mpi.export.modelica_names import KEYWORDS, identifier
+
+# What the template declares or uses.
+OWN_NAMES = ("period", "act", "firstSample", "action", "memory", "failure", "sample", "pre", "assert", "integer")
+RAMP_NAMES = ("lastSample", "lastAction")
+CONNECTORS = [f"{kind}{side}" for kind in ("Real", "Integer", "Boolean") for side in ("Input", "Output")]
+# The unit expressions of the Modelica specification. Any other unit appears only in the description.
+FACTOR = r"[A-Za-z]+(?:[-+]?\d+)?"
+PRODUCT = rf"{FACTOR}(?:\.{FACTOR})*"
+UNIT = re.compile(rf"(?:1|{PRODUCT}|\({PRODUCT}\))(?:/(?:{FACTOR}|\({PRODUCT}\)))?", re.ASCII)
+ARROW = "Icon(graphics = {Polygon(points = {{-100, 100}, {100, 0}, {-100, -100}}, fillPattern = FillPattern.Solid)})"
+
+
+def with_block_names(controller: Controller, name: str) -> Controller:
+    """The controller with the names that its ports have in a block of this name."""
+    return controller.named(identifier, [*KEYWORDS, *OWN_NAMES, *RAMP_NAMES, "FillPattern", *CONNECTORS, name])
+
+
+def block_text(controller: Controller, name: str) -> str:
+    """The content of the file. The controller's ports have their names."""
+    prefix, source = _isolated(controller.source + filled("block.c", controller.fields))
+    measured = [f"pre({port.name})" for port in controller.measurements]
+    outputs = [f"{port.name} = {_output(port, place)};" for place, port in enumerate(controller.outputs, 1)]
+    fields = controller.fields | {
+        "mark": MARK,
+        "name": name,
+        "prefix": prefix,
+        "input_count": len(controller.measurements) + len(controller.base_inputs),
+        "source": _escaped(source),
+        "ports": "\n  ".join([*_ports(controller.inputs, "Input", -120), *_ports(controller.outputs, "Output", 100)]),
+        # One more element, since tools differ on empty arrays.
+        "masks": _array([*(f"if pre({port.name}) then 1.0 else 0.0" for port in controller.masks), "1.0"]),
+        # A sampled base controller changes its action in the same event.
+        "inputs": _array([*measured, *(port.name for port in controller.base_inputs)]),
+        "starts": _array(repr(float(port.start)) for port in controller.outputs),
+        "outputs": "\n  ".join(outputs),
+    }
+    return filled("block.mo", fields)
+
+
+def _output(port: Port, place: int) -> str:
+    """Return the expression of the output that is element `place` of the action."""
+    if port.ramps:
+        return f"lastAction[{place}] + (action[{place}] - lastAction[{place}]) * (time - lastSample) / period"
+    return f"integer(action[{place}])" if port.kind == "Integer" else f"action[{place}]"
+
+
+def _isolated(source: str) -> tuple[str, str]:
+    """A prefix, and the source with it before all global names: tools put the C of all blocks into one file."""
+    prefix = f"gala_{hashlib.sha256(source.encode()).hexdigest()[:12]}"
+    defined = re.findall(r"^(?:static [\w ]+?|typedef \w+|#define) (\w+)\b(?=[(\[;]| \S+$)", source, re.MULTILINE)
+    names = re.compile(rf"\b(?:{'|'.join(defined)})\b")
+    source = re.sub(r" */\*.*?\*/\n?", "", source, flags=re.DOTALL)
+    source = names.sub(lambda name: f"{prefix}_{name[0].removeprefix(f'{PREFIX}_')}", source)
+    return prefix, f"#ifndef {prefix}_INCLUDED\n#define {prefix}_INCLUDED\n{source}#endif\n"
+
+
+def _ports(ports: Sequence[Port], side: str, left: int) -> Iterator[str]:
+    """The declarations of one side's connectors, which connect to those of the standard library."""
+    for kind in dict.fromkeys(port.kind for port in ports):
+        yield f"connector {kind}{side} = {side.lower()} {kind} annotation({ARROW});"
+    for place, port in enumerate(ports):
+        unit = f'(unit = "{port.signal.unit}")' if port.kind == "Real" and UNIT.fullmatch(port.signal.unit) else ""
+        middle = 100 - 200 * (place + 0.5) / len(ports)
+        extent = f"{{{{{left}, {middle - 10:.1f}}}, {{{left + 20}, {middle + 10:.1f}}}}}"
+        yield f'{port.kind}{side} {port.name}{unit} "{_escaped(port.signal.label)}"'
+        yield f"  annotation(Placement(transformation(extent = {extent})));"
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", "\\\\").replace('"', '\\"')
+
+
+def _array(elements: Iterable[str]) -> str:
+    return "{" + ", ".join(elements) + "}"

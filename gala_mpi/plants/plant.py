@@ -1,0 +1,195 @@
+"""What a kind of plant must supply so that task files can name it. Local.
+
+A kind is a `PlantModel`, listed in `PLANTS` under the name of its section. It knows only its variables and how to
+advance in time. Episodes, formulas, series, drawn values and the cost of a failure are the same for all kinds.
+"""
+
+from __future__ import annotations
+
+import importlib
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from types import MappingProxyType
+from typing import ClassVar, Literal
+
+import numpy as np
+
+from gala_mpi.envs.instance import Instance
+from gala_mpi.plants.tables import Table
+
+PLANTS = {
+    "fmu": "gala_mpi.plants.fmu.model:FmuModel",
+    "openfoam": "gala_mpi.plants.openfoam.model:FoamModel",
+}
+# The signal that formulas have whatever the plant.
+TIME = "time"
+
+Value = float | str
+
+
+class PlantFailedError(Exception):
+    """The plant cannot continue this episode, as after a violated assertion or divergence. It can start another."""
+
+
+@dataclass(frozen=True)
+class Variable:
+    """One value of a plant.
+
+    An `input` can be set at any time, a `parameter` only at an episode's start, and an `output` never. `start` is its
+    value unless it is set. `advice` tells a user who tries to set an output what to do instead. One that
+    `is_copy` of another, under a name that a tool has made up, may be used but is never offered as a signal. A
+    further name of another variable is an `alias_of` that one.
+    """
+
+    role: Literal["input", "parameter", "output"]
+    unit: str = ""
+    type: Literal["real", "integer", "text"] = "real"
+    start: float = 0.0
+    low: float = -math.inf
+    high: float = math.inf
+    advice: str = ""
+    is_copy: bool = False
+    alias_of: str = ""
+
+
+@dataclass(frozen=True)
+class Timing:
+    """An episode is `warm_up_periods` without control and `periods` with it, each of `substeps` solver steps."""
+
+    period_s: float
+    periods: int
+    warm_up_periods: int = 0
+    substeps: int = 1
+
+    @property
+    def step_s(self) -> float:
+        """The length of a solver step."""
+        return self.period_s / self.substeps
+
+    @property
+    def total_s(self) -> float:
+        """The time of a whole episode, with its warm-up."""
+        return (self.warm_up_periods + self.periods) * self.period_s
+
+
+@dataclass(frozen=True)
+class StepLimits:
+    """What a plant declares about the number of solver steps in a period.
+
+    Attributes:
+        fixed: The only number at which it runs rightly.
+        most: The number of its internal steps, which any other number must divide.
+        preferred: The number that its maker recommends.
+        unfit_step_s: The step that its maker recommends, if that does not divide the period.
+    """
+
+    fixed: int | None = None
+    most: int | None = None
+    preferred: int | None = None
+    unfit_step_s: float | None = None
+
+
+class Plant(ABC):
+    """One simulator of a plant. Values are in the order of the names that `PlantModel.open` was given.
+
+    All methods but `close` may raise PlantFailedError. Any other exception is a fault of the simulator, which counts
+    against --max-env-restarts.
+    """
+
+    @abstractmethod
+    def start(self, parameters: Mapping[str, Value], inputs: Sequence[float], generator: np.random.Generator) -> None:
+        """Begin an episode at time 0, whatever state the last one is in. `generator` serves any further draws."""
+
+    @abstractmethod
+    def advance(self, inputs: Sequence[list[float]]) -> bool:
+        """Advance by a period, with a row of `inputs` for each solver step. Returns whether the model ended itself."""
+
+    @abstractmethod
+    def read(self) -> list[float]:
+        """The outputs now."""
+
+    def add_calls(self, count: int) -> None:
+        """If the model has `step_limits`: from the next start on, begin each solver step with very short ones.
+
+        A plant that draws random numbers at each call then draws others. One that cannot vary its step does nothing.
+        """
+        raise TypeError(f"{type(self).__name__} controls its own steps")
+
+    def record(self, folder: Path) -> None:
+        """If the model `can_record`: keep what the first episode writes in `folder`, unless that exists by then."""
+        raise TypeError(f"{type(self).__name__} records nothing")
+
+    @abstractmethod
+    def close(self) -> None:
+        """Free all that it holds."""
+
+
+class PlantModel(ABC):
+    """A plant as its files describe it. Making one runs none of the plant's code."""
+
+    keys: ClassVar[tuple[str, ...]]
+    """The keys of its section. The first names its file or folder: `name = "path"` is short for that key alone."""
+    path: Path
+    """Its file or folder."""
+    variables: Mapping[str, Variable]
+    """All that the task may name."""
+    means: Mapping[str, str] = MappingProxyType({})
+    """For some outputs, the variable that is their mean over the period. All formulas but `observe` read that."""
+    one_per_process = False
+    """Whether each simulator needs a process of its own."""
+    occupies_cores = False
+    """Whether one simulator keeps a rank's cores busy, so that a rank gets just one by default."""
+    ramps_inputs = False
+    """Whether inputs move linearly during a period. `Plant.advance` then gets one row, for the period's end."""
+    can_record = False
+    """Whether its simulators have `Plant.record`."""
+    holds_out = False
+    """Whether simulators for evaluation have other starts than those for training."""
+    step_limits: StepLimits | None = None
+    """The limits within which a trial chooses the solver step. None if the plant controls its own step."""
+
+    @abstractmethod
+    def __init__(self, section: Table, timing: Timing) -> None:
+        """Read its section. Raises ValueError with the cause and the remedy."""
+
+    @property
+    def evaluation_starts(self) -> int | None:
+        """The number of states that an evaluation starts from, if nothing else in the plant is random.
+
+        Its simulators must then take them in turn, by the seed of the episode.
+        """
+        return None
+
+    def files(self) -> list[Path]:
+        """The files that describe it."""
+        return [self.path]
+
+    @abstractmethod
+    def digest(self) -> str:
+        """A hash of its files, by which a resumed run notices that the plant has changed."""
+
+    @abstractmethod
+    def open(self, inputs: Sequence[str], outputs: Sequence[str], timing: Timing, instance: Instance) -> Plant:
+        """A simulator that takes these `inputs` and reads these `outputs`. Raises ValueError if none can be made."""
+
+    def verify(self, timing: Timing, instance: Instance) -> list[str]:
+        """Compare a simulator with the user's own plant, if it is an altered copy, and return lines for `check`.
+
+        It works in the folder of `instance`, which no open simulator may have. Raises ValueError if the two differ.
+        """
+        return []
+
+    @classmethod
+    @abstractmethod
+    def draft(cls, path: Path) -> str | None:
+        """A commented task file for the plant at `path`, or None if that is of another kind. Raises ValueError."""
+
+
+def plant_kind(name: str) -> type[PlantModel]:
+    """The class of one of `PLANTS`."""
+    module, _, attribute = PLANTS[name].partition(":")
+    kind: type[PlantModel] = getattr(importlib.import_module(module), attribute)
+    return kind

@@ -1,0 +1,70 @@
+"""Connects simulators to a file of transitions. Local."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.transitions import Transcriber
+from gala_mpi.errors import ConfigError, UsageError, reaching
+from gala_mpi.files import first_line
+from gala_mpi.runs.comparable import describe_environment
+from gala_mpi.runs.datasets.spaces import Spaces
+from gala_mpi.runs.private_values import concealed, key_for
+from gala_mpi.runs.run_folder import holds_a_run
+from gala_mpi.runs.transitions import FOLDER, Rows, TransitionFile
+from gala_mpi.settings import TrainConfig
+
+# A trajectory's number has its segment in the high bits, and its agent's place in the job in these.
+AGENT_BITS = 32
+
+
+def transcribe(config: TrainConfig, simulators: Simulators, segment: int, rank: int) -> Transcriber:
+    """Have the simulators make transitions, from their next reset on. Raises UsageError."""
+    kind_of(config.environment).check_transitions()
+    spaces = Spaces.of(simulators)
+    if spaces.plain.described["spaces"] is None:
+        raise UsageError("transitions cannot be stored: give the observation's Dict strings or integers as keys")
+    first = (segment << AGENT_BITS) + rank * simulators.count
+    simulators.transcriber = Transcriber(spaces.row, simulators.count, first)
+    return simulators.transcriber
+
+
+def record(config: TrainConfig, simulators: Simulators, folder: Path, segment: int, rank: int) -> TransitionFile:
+    """A new file in `folder` that gets those transitions. The caller flushes and closes it. Raises UsageError."""
+    assert simulators.transcriber is not None
+    spaces = Spaces.of(simulators)
+    settings = config.as_played().as_dict()
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        environment = concealed(settings, key_for(folder, settings))["environment"]
+        about = spaces.described | {"environment": describe_environment(environment)}
+        file = TransitionFile(folder, segment, rank, spaces.row, about, config.record.flush_every_s)
+    except OSError as error:
+        remedy = "free disk space, or choose another folder"
+        raise UsageError(f"{folder / FOLDER} cannot be written ({first_line(error)}); {remedy}") from error
+    simulators.transcriber.keep, file.skipped = file.append, simulators.transcriber.skipped
+    return file
+
+
+def check_unused(folder: Path | None) -> None:
+    """Raise ConfigError if an evaluation's transitions would mix with others there."""
+    with reaching("record_transitions", str(folder)):
+        if folder is not None and holds_a_run(folder):
+            raise ConfigError.because("record_transitions", f"{folder} holds a run or transitions; choose a new folder")
+
+
+def record_evaluation(config: TrainConfig, simulators: Simulators, folder: Path, rank: int) -> TransitionFile:
+    """As `record`, from the next reset on, into a file that flushes itself. Raises UsageError."""
+    config = replace(config, environment=replace(config.environment, disturb=False))
+    transcriber = transcribe(config, simulators, 0, rank)
+    file = record(config, simulators, folder, 0, rank)
+
+    def keep(rows: Rows) -> None:
+        file.append(rows)
+        file.flush_if_due()
+
+    transcriber.keep = keep
+    return file

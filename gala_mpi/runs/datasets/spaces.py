@@ -1,0 +1,170 @@
+"""Whether stored transitions fit an environment, and their rows in its layout. Local."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+from gymnasium.spaces import Box
+
+from gala_mpi.control.history import History
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.finite import LARGEST_OBSERVATION, LARGEST_REWARD
+from gala_mpi.envs.space_json import describe_spaces, spaces_from
+from gala_mpi.envs.spaces import ROUNDING, UNBOUNDED, Actions, Array, Observations
+from gala_mpi.envs.transitions import transition_type
+from gala_mpi.errors import ConfigError
+from gala_mpi.settings.action_changes import changes_in_words, same_changes
+
+# Of a bound. A logger may have rounded it to float32.
+RELATIVE_ROUNDING = float(np.finfo(np.float32).eps)
+
+
+@dataclass(frozen=True)
+class Spaces:
+    """Those of some transitions. `flattened` names the parts that a wrapper has put into one Box, if that is known.
+
+    With a `history`, the observations are its windows. With a `max_action_change`, they end with the last action, and
+    the actions are moves or corrections.
+    """
+
+    observations: Observations
+    actions: Actions
+    flattened: tuple[str, ...] = ()
+    history: History | None = None
+    max_action_change: tuple[float, ...] = ()
+
+    @classmethod
+    def of(cls, simulators: Simulators) -> Spaces:
+        """Without action masks."""
+        history = getattr(simulators, "history", None)
+        limit = getattr(simulators, "rate_limit", None)
+        flattened = tuple(simulators.chain.flattened)
+        changes = tuple(limit.most.tolist()) if limit else ()
+        return cls(simulators.observations.unmasked, simulators.actions, flattened, history, changes)
+
+    @classmethod
+    def read(cls, about: dict[str, Any]) -> Spaces:
+        """The inverse of `described`. Raises ValueError."""
+        seen, taken = spaces_from(about.get("spaces"))
+        spaces = cls(Observations.of(seen), Actions.of(taken), tuple(about.get("flattened", ())))
+        spaces = replace(spaces, max_action_change=read_changes(about.get("max_action_change", [])))
+        return replace(spaces, history=_read_history(about["history"], spaces)) if "history" in about else spaces
+
+    @property
+    def plain(self) -> Spaces:
+        """Those without the history. A window begins with such an observation, so its columns are the same there."""
+        return self if self.history is None else replace(self, observations=self.history.plain, history=None)
+
+    @property
+    def described(self) -> dict[str, Any]:
+        """As JSON values."""
+        spaces = describe_spaces(self.observations.space, self.actions.space)
+        found: dict[str, Any] = {"spaces": spaces, "flattened": self.flattened}
+        if self.max_action_change:
+            found["max_action_change"] = self.max_action_change
+        if self.history is None:
+            return found
+        layout = self.history.layout
+        plain = self.plain.described["spaces"]
+        return found | {"history": {"changes": layout.changes, "actions": layout.actions, "spaces": plain}}
+
+    @property
+    def row(self) -> np.dtype[np.void]:
+        """The type of a transition."""
+        return transition_type(self.observations, self.actions)
+
+    def columns_in(self, other: Spaces, *, bounds: bool = True) -> Array:
+        """Where each observed value lies in the rows of `other`. Raises ValueError, which names what differs."""
+        if not same_changes(self.max_action_change, other.max_action_change):
+            here, there = (changes_in_words(one.max_action_change) for one in (self, other))
+            fault = f"--max-action-change is {there} there, but {here} here"
+            raise ValueError(f"{fault}; use the transitions of training under the same limit")
+        for difference in self._differences(other, bounds):
+            raise ValueError(f"{difference}; use transitions of the same environment and wrappers")
+        parts = dict(zip(other.observations.boxes, other.observations.parts, strict=True))
+        return np.concatenate([parts[name].start + np.arange(parts[name].size) for name in self.observations.boxes])
+
+    def _differences(self, other: Spaces, bounds: bool) -> Iterator[str]:
+        own, theirs = ({**one.observations.boxes, "action": one.actions.space} for one in (self, other))
+        for name in theirs | own:
+            here, there = own.get(name, "absent"), theirs.get(name, "absent")
+            if isinstance(here, Box) and isinstance(there, Box) and here.shape == there.shape:
+                ends = [np.array([box.low, box.high], float).clip(-UNBOUNDED, UNBOUNDED) for box in (here, there)]
+                same = not bounds or np.allclose(ends[0], ends[1], atol=0)
+            else:
+                same = here == there
+            if not same:
+                yield " ".join(f"{name} is {there!s:.150} there, but {here!s:.150} here".split())
+        if self.flattened and other.flattened and self.flattened != other.flattened:
+            yield f"a wrapper flattens {', '.join(other.flattened)} there, but {', '.join(self.flattened)} here"
+
+    def adopt(self, rows: Array, columns: Array) -> Array:
+        """Foreign `rows` as its own, given their `columns_in`. Raises ValueError for a value that they cannot hold."""
+        found = np.zeros(len(rows), self.row)
+        for name in self.row.names or ():
+            fill_column(found, name, rows[name][:, columns] if name.endswith("observation") else rows[name])
+        for name in ("observation", "next_observation", "action", "reward"):
+            # Nothing is learned from what follows a termination.
+            values = found[name][~found["terminated"]] if name == "next_observation" else found[name]
+            if not (
+                np.abs(values.astype(float)) <= (LARGEST_REWARD if name == "reward" else LARGEST_OBSERVATION)
+            ).all():
+                raise ValueError(f"a value of {name} is not finite, or too large; remove that episode")
+        return found
+
+    def outside(self, rows: Array) -> Iterator[str]:
+        """Yield a phrase if observations of `rows` (n,) leave their bounds, and one if actions do."""
+        seen = [rows["observation"], rows["next_observation"][~rows["terminated"]]]
+        if phrase := _outside(seen, self.observations):
+            yield phrase
+        if not isinstance(self.actions.space, Box):
+            return
+        if phrase := _outside([rows["action"]], Observations.of(self.actions.space)):
+            yield phrase.replace("observation", "action", 1)
+
+
+def read_changes(stored: Any) -> tuple[float, ...]:
+    """The `max_action_change` of JSON values. Raises ValueError."""
+    if not isinstance(stored, list | tuple) or not all(isinstance(value, float) for value in stored):
+        raise ValueError("its rate limit is damaged")
+    return tuple(stored)
+
+
+def _read_history(described: Any, windows: Spaces) -> History:
+    """Raises ValueError unless it describes these `windows`."""
+    try:
+        plain = Observations.of(spaces_from(described["spaces"])[0])
+        lengths = described["changes"], described["actions"]
+        if all(0 <= length < windows.observations.shape[0] for length in lengths):
+            history = History(*lengths, plain, windows.actions)
+            if history.observations.shape == windows.observations.shape:
+                return history
+    except (LookupError, TypeError, ConfigError) as error:
+        raise ValueError(f"its history is damaged ({error!r:.80})") from error
+    raise ValueError("its history does not fit its observations")
+
+
+def _outside(arrays: list[Array], layout: Observations) -> str | None:
+    """Describe the first column of the `arrays` (n, m) that leaves the bounds of `layout`, if there is one."""
+    if not (arrays := [values for values in arrays if len(values)]):
+        return None
+    least = np.min([values.min(0) for values in arrays], 0).astype(float)
+    greatest = np.max([values.max(0) for values in arrays], 0).astype(float)
+    low, high = layout.bounds
+    slack = ROUNDING + RELATIVE_ROUNDING * np.abs([least, greatest])
+    for column in np.flatnonzero((least + slack[0] < low) | (greatest - slack[1] > high)):
+        found = f"{layout.element(int(column))} ranges from {least[column]:g} to {greatest[column]:g}"
+        return f"{found}, outside its bounds of {low[column]:g} to {high[column]:g}"
+    return None
+
+
+def fill_column(rows: Array, name: str, values: Array) -> None:
+    """Set a column of `rows`. Real numbers may be rounded. Raises ValueError if any other value would change."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        rows[name] = values
+    kind = rows[name].dtype
+    if kind.kind != "f" and kind != values.dtype and (changed := rows[name] != values).any():
+        raise ValueError(f"{name} has the value {values[changed][0]}, which its type {kind} cannot hold")

@@ -1,0 +1,194 @@
+"""The reader of a rank's HDF5 file, which may still be written, be damaged, or be made by a stranger.
+
+Nothing is read but from the file itself, no more than it can hold, and never for ever. `watch` and the analysis both
+read through it. With `segments`, which finds a run's files, it needs only h5py and NumPy.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, TypeVar
+
+import h5py
+import numpy as np
+import numpy.typing as npt
+from h5py import h5d, h5l, h5o, h5s, h5t
+
+from gala_mpi.formats import NewerFormatError, check_format
+from gala_mpi.runs.growing_file import growing_file, left_open
+from gala_mpi.runs.schema import FIRST_TABLES, LATER_COLUMNS, SCHEMA_VERSION, TABLES
+
+T = TypeVar("T")
+Rows = npt.NDArray[Any]
+# What is half written in one moment is whole in another: so often is it read, so far apart.
+TRIES, APART_S = 5, 0.1
+TYPES = {table.name: table.dtype(sketch_dimension=1) for table in TABLES}
+# What h5py raises depends on what is wrong with the file.
+UNREADABLE = (OSError, LookupError, ValueError, TypeError, RuntimeError, AttributeError, ArithmeticError)
+# Of steps and seconds: what the tables can hold.
+LARGEST_NUMBER = 2.0**63
+LONGEST_S = 1e10
+
+
+class RunError(Exception):
+    """A folder that cannot be read as a run; the text is the one line that says why."""
+
+
+class DamagedError(RunError):
+    """A file that cannot be read, without which others of its run can be."""
+
+
+class NewerRunError(RunError):
+    """A file of a later version of gala-mpi."""
+
+
+def refuse_newer(path: Path, version: object, supported: int) -> None:
+    """Raise RunError if `version`, the format of the file at `path`, is an integer above `supported`."""
+    if isinstance(version, int | np.integer) and version > supported:
+        try:
+            check_format(int(version), supported)
+        except NewerFormatError as error:
+            raise NewerRunError(f"{path}: {error}") from error
+
+
+def head_of(path: Path, file: h5py.File) -> dict[str, Any]:
+    """What is needed of the root's attributes. Raises RunError for an unknown schema, or one of UNREADABLE."""
+    attributes = file.attrs
+    version = attributes.get("schema")
+    refuse_newer(path, version, SCHEMA_VERSION)
+    if version not in range(1, SCHEMA_VERSION + 1):
+        raise RunError(f"{path}: schema {version} is unknown; expected 1 to {SCHEMA_VERSION}")
+    for name in TYPES:
+        if not _holds(file, name) and not predates(file, name):
+            raise RunError(f"{path}: table {name} is missing; expected {', '.join(FIRST_TABLES)}")
+    resumed = json.loads(attributes["resumed"]) if "resumed" in attributes else None
+    if resumed is not None:
+        numbers = [resumed["time_s"], resumed["agent_steps"], resumed.get("update", 0), *resumed["updates"]]
+        numbers += resumed.get("times_s", [])
+        if not all(type(number) in (int, float) and 0 <= number < LARGEST_NUMBER for number in numbers):
+            raise ValueError("its attribute resumed is not what a run writes")
+    size, config = int(attributes["size"]), json.loads(attributes["config"])
+    if not 0 < size < 10**6:
+        raise ValueError(f"its attribute size is {size}")
+    if not isinstance(config, dict):
+        raise ValueError("its attribute config has no settings")
+    return {
+        "run_id": str(attributes["run_id"]),
+        "env_id": str(attributes["env_id"]),
+        "size": size,
+        "config": config,
+        "resumed": resumed,
+        "node": str(attributes.get("node", "")),
+    }
+
+
+def _holds(file: h5py.File, name: str) -> bool:
+    """Whether the name is of an object in the file itself: a link could point anywhere."""
+    links = file.id.links
+    return bool(links.exists(name.encode()) and links.get_info(name.encode()).type == h5l.TYPE_HARD)
+
+
+def predates(file: h5py.File, name: str) -> bool:
+    """Whether a file is from before there was such a table. To readers the table is empty then."""
+    return name not in FIRST_TABLES and not file.id.links.exists(name.encode())
+
+
+class StoredTable:
+    """A table that lies in this file, has the schema's columns, and no more rows than the file can hold.
+
+    Raises ValueError for any other. It uses h5py's low-level calls, which take half the time of its `Dataset`.
+    """
+
+    def __init__(self, file: h5py.File, name: str) -> None:
+        if not _holds(file, name):
+            raise ValueError(f"it has no table {name}")
+        self._name, self._id = name, h5o.open(file.id, name.encode())
+        if not isinstance(self._id, h5d.DatasetID) or len(shape := self._id.shape) != 1:
+            raise ValueError(f"{name} is no table")
+        self._encoded = self._id.get_type().encode()
+        self.dtype = _row_type(name, self._encoded)
+        self.length: int = shape[0]
+        made = self._id.get_create_plist()
+        if made.get_external_count() or made.get_layout() == h5d.VIRTUAL:
+            raise ValueError(f"{name} takes its rows from other files")
+        # Of a file that is being written the length may be known a little before the rows. A chunk is read whole.
+        rows = self.length and max(self.length, made.get_chunk()[0] if made.get_layout() == h5d.CHUNKED else 0)
+        if rows * self.dtype.itemsize > file.id.get_filesize() + 2**20:
+            raise ValueError(f"{name} declares {rows:,} rows, more than the file holds")
+
+    def read(self, columns: Sequence[str], rows: slice) -> Rows:
+        """Some columns of some rows. Raises ValueError if their times are damaged."""
+        dtype, in_memory = _columns_type(self._name, self._encoded, tuple(columns))
+        chosen = range(self.length)[rows]
+        found = np.zeros(len(chosen), dtype)
+        if not chosen:
+            return found
+        space = self._id.get_space()
+        space.select_hyperslab((chosen.start,), found.shape, (chosen.step,))
+        self._id.read(h5s.create_simple(found.shape), space, found, in_memory)
+        # Rows have no checksum, and every command divides the run by these times.
+        if "time_s" in columns and not np.abs(found["time_s"]).max() < LONGEST_S:
+            raise ValueError(f"{self._name} has damaged times")
+        return found
+
+
+# All files of a run have the same few types, and converting one takes longer than reading a table's last rows.
+@lru_cache
+def _row_type(name: str, encoded: bytes) -> np.dtype[np.void]:
+    dtype: np.dtype[np.void] = h5t.decode(encoded).dtype
+    if not dtype.names or dtype.hasobject:
+        raise ValueError(f"{name} is no table")
+    for column in TYPES[name].names or ():
+        if column in dtype.names:
+            kind, expected = dtype[column], TYPES[name][column]
+            if kind.base.kind not in ("S" if expected.kind == "S" else "iufb") or kind.ndim != expected.ndim:
+                raise ValueError(f"{name} has a column {column} of type {kind}")
+        elif column not in LATER_COLUMNS:
+            raise ValueError(f"{name} has no column {column}")
+    return dtype
+
+
+@lru_cache
+def _columns_type(name: str, encoded: bytes, columns: tuple[str, ...]) -> tuple[np.dtype[np.void], h5t.TypeID]:
+    dtype = np.dtype([(column, _row_type(name, encoded)[column]) for column in columns])
+    return dtype, h5t.py_create(dtype)
+
+
+def lengths_of(file: h5py.File) -> dict[str, int]:
+    """The number of rows of each table that can be read."""
+    found = {}
+    for name in TYPES:
+        with contextlib.suppress(ValueError):
+            found[name] = StoredTable(file, name).length
+    return found
+
+
+def read_file(path: Path, read: Callable[[h5py.File], T]) -> T:
+    """What `read` gives of a file that may still be written. Raises DamagedError, soon, for one that cannot be read."""
+    if not path.is_file():
+        raise RunError(f"{path}: cannot be read; expected an HDF5 file of a run")
+    left = TRIES
+    while True:
+        growing, left = False, left - 1
+        try:
+            growing = left_open(path)
+            with growing_file(path) as (file, _):
+                return read(file)
+        except UNREADABLE as error:
+            if not (growing and left):
+                reason = (str(error).strip() or type(error).__name__).splitlines()[0]
+                raise DamagedError(f"{path}: cannot be read; expected an HDF5 file of a run ({reason})") from error
+        time.sleep(APART_S)
+
+
+def last_rows(file: h5py.File, name: str, columns: Sequence[str], count: int) -> tuple[Rows, int]:
+    """The last `count` rows of a table, or all of a shorter one, and its length."""
+    if predates(file, name):
+        return np.zeros(0, TYPES[name])[list(columns)], 0
+    table = StoredTable(file, name)
+    return table.read(columns, slice(-count, None)), table.length

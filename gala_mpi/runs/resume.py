@@ -1,0 +1,329 @@
+"""Going on with a run: which checkpoint each rank takes, where counting goes on, and what is no longer as it was.
+
+Ranks write their checkpoints when it suits them, and are killed when it suits nobody: those of a run differ by some
+updates. Gossip needs no consistent cut. A rank averages with whatever its neighbours have sent, however old, so a set
+of policies of different ages is one that the run could have come to by itself, had messages been late; a policy that
+falls back by an interval is no staler than a neighbour's whose rank was stopped for as long. That of a rank which was
+lost hours before the others is far from theirs, though, and would spoil them: it takes another's. Under all-reduce all
+ranks must have the same parameters and optimiser, and take them from one checkpoint.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.mpi.collective import on_all_ranks
+from gala_mpi.runs.checkpoint import (
+    BEST,
+    LARGEST_COUNT,
+    Checkpoint,
+    CheckpointError,
+    CheckpointFolder,
+    NewerCheckpointError,
+    ranks_with_checkpoints,
+    read,
+    read_facts,
+)
+from gala_mpi.runs.comparable import task_of
+from gala_mpi.runs.outcome import is_final, shares_budget, steps_of_checkpoints, was_synchronous
+from gala_mpi.runs.private_values import SETTINGS, concealed, new_key
+from gala_mpi.runs.run_folder import LEFT_OUT
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.sections import DERIVED_FROM
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+# What would make another run of it: its parameters, streams or metrics would not fit.
+FIXED = (
+    "env",
+    *("network", "hidden", "critic_hidden", "activation", "core", "core_size"),
+    *("normalise_observations", "normalise_rewards", "centre_rewards", "normalise_frames", "centre_gradients"),
+    *("scale_actions", "variance_floor", "image_scale", "action_masks"),
+    *("base_controller", "max_correction", "history", "action_history"),
+    *("max_action_change", "initial_action"),
+    *("algorithm", "optimiser"),
+    "seed",
+    *("sketch_every_s", "sketch_dimension"),
+)
+MEANING = {
+    "total_steps": "the learning rate schedule follows the new budget",
+    "learning_rate": "applies from now on, scaled by the run's --learning-rate-scaling and --critic-rate-factor",
+    "clip_range": "applies from now on, scaled by the run's --clip-range-scaling",
+    "budget": "applies to the remaining steps",
+    "simulators": "the batch size may change, and the learning rate with it",
+    "total_simulators": "each rank's simulators follow from it",
+    "simulator_groups": "simulators are regrouped; a derived number of them may change, and the batch with it",
+    "workers": "simulators step in other processes; a derived number of them may change, and the batch with it",
+    "rollout_steps": "the batch size may change",
+    "exchange": "applies from now on (under allreduce all ranks resume from one rank's policy)",
+    "initial_log_std": "no effect: the learned standard deviation is restored",
+    "initial_value_gain": "no effect: the learned critic is restored",
+    "initial_value_bias": "no effect: the learned critic is restored",
+    "init_from": "no effect: the run continues from its own checkpoints",
+    "max_env_restarts": "applies from now on",
+    "log_info": "applies from now on",
+    "simulator_timeout_s": "applies from now on",
+    "device": "action sampling is reseeded if the device type changes",
+}
+OTHER_TASK = "returns before and after the change may not be comparable"
+
+
+@dataclass(frozen=True)
+class Resumption:
+    """What a rank goes on from.
+
+    `checkpoint` is the one whose streams and counters it takes, `learner` the one of its parameters and optimiser (the
+    same but under all-reduce). `own` says that the checkpoint was this rank's: another's streams must not be drawn
+    twice. `agent_steps` has where each rank's count begins, `updates` the update that each rank of before counts to,
+    and `times_s` when it wrote that checkpoint.
+    """
+
+    checkpoint: Checkpoint
+    learner: Checkpoint
+    own: bool
+    size_before: int
+    agent_steps: list[int]
+    updates: list[int]
+    time_s: float
+    times_s: Sequence[float] = ()
+    segment: int = 0
+    """The last segment that left a checkpoint."""
+    beyond_checkpoints: bool = False
+    """Whether the counts include steps that were stored after the checkpoints."""
+
+    @property
+    def current(self) -> bool:
+        """Whether the rank's own checkpoint is of the update that it learns from next."""
+        own, other = ((one.facts.segment, one.facts.update) for one in (self.checkpoint, self.learner))
+        return self.own and own == other
+
+    @property
+    def in_step(self) -> bool:
+        """Whether that is an update of an all-reduce. Each rank then has the statistics of its own rollout."""
+        return self.current and was_synchronous(self.learner.facts)
+
+    def steps_beside(self, kept: int) -> list[int]:
+        """`agent_steps`, where all ranks together have `kept` so many steps of unfinished rollouts.
+
+        Ranks that left no checkpoint count from all steps that no other's whole updates explain, so from those too.
+        """
+        missing = [update == LARGEST_COUNT for update in self.updates]
+        if len(missing) != len(self.agent_steps) or not any(missing):
+            return self.agent_steps
+        each = kept // sum(missing)
+        return [max(steps - each * gone, 0) for steps, gone in zip(self.agent_steps, missing, strict=True)]
+
+
+@dataclass(frozen=True)
+class _Found:
+    """The newest checkpoint of a rank that can be used, but for its tensors."""
+
+    path: Path
+    segment: int
+    size: int
+    update: int
+    agent_steps: int
+    total_steps: int
+    time_s: float
+
+
+def find_checkpoints(
+    comm: Intracomm,
+    run: Path,
+    check: Callable[[Checkpoint], None],
+    largest_bytes: int,
+    warn: Callable[[str], None],
+    *,
+    synchronous: bool,
+    outdated_s: float,
+    per_rank: bool = False,
+) -> Resumption | None:
+    """What this rank goes on from, or None if no rank has left a checkpoint. Collective.
+
+    `check` raises CheckpointError for what does not fit. Rank r takes the checkpoint of rank r modulo their number
+    then. One that cannot be used is named by `warn`, and the one before it taken; raises UsageError, on all ranks, if
+    no rank left any that can. One that is more than `outdated_s` of training behind the newest counts as none,
+    unless its rank had merely finished sooner. `per_rank`: whether each rank now has a budget of its own.
+    """
+    before: list[int] = comm.bcast(on_all_ranks(comm, lambda: _ranks_before(run) if comm.rank == 0 else []))
+
+    # Most ranks go on from the one that they have examined.
+    @lru_cache(maxsize=1)
+    def examine(path: Path) -> Checkpoint:
+        checkpoint = read(path, largest_bytes)
+        check(checkpoint)
+        return checkpoint
+
+    mine = on_all_ranks(comm, lambda: _examine(run, before[comm.rank :: comm.size], examine, warn))
+    found: dict[int, _Found] = {}
+    refused = 0
+    for part, bad in comm.allgather(mine):
+        found |= part
+        refused += bad
+    if not found and not refused:
+        return None
+    if not found:
+        raise ConfigError.because(
+            "resume", f"{run}: none of its {refused} checkpoints can be used; restore them, or start a new run"
+        )
+    oldest_s = max(one.time_s for one in found.values()) - outdated_s
+    outdated = {rank for rank, one in found.items() if one.time_s < oldest_s}
+    if outdated:
+        segment = max(one.segment for one in found.values())
+        asked = {rank: one.path for rank, one in mine[0].items() if rank in outdated and one.segment == segment}
+        outdated.difference_update(*comm.allgather([rank for rank, path in asked.items() if _is_final(run, path)]))
+    found = {rank: one for rank, one in found.items() if rank not in outdated}
+    last = max(found.values(), key=lambda one: one.segment)
+    present = [rank for rank in sorted(found) if rank < last.size]
+    source = comm.rank % last.size
+    if source not in found:
+        late = f" of the last {outdated_s / 60:g} minutes" if source in outdated else ""
+        left, source = source, present[comm.rank % len(present)]
+        warn(f"rank {left} left no checkpoint{late}: rank {comm.rank} resumes from that of rank {source}")
+    leader = max(present, key=lambda rank: (found[rank].segment, found[rank].update)) if synchronous else source
+
+    def load() -> tuple[Checkpoint, Checkpoint]:
+        try:
+            checkpoint = examine(found[source].path)
+            return checkpoint, checkpoint if leader == source else examine(found[leader].path)
+        except CheckpointError as error:
+            raise UsageError(f"--resume: {error}") from error
+
+    checkpoint, learner = on_all_ranks(comm, load)
+    current = {rank: one for rank, one in found.items() if one.segment == last.segment}
+    # What a shared budget has left is divided equally, however unevenly the rest was spent.
+    alike = synchronous or (per_rank and comm.bcast(shares_budget(checkpoint.facts)))
+    if synchronous and was_synchronous(learner.facts):
+        steps = [learner.facts.agent_steps * last.size // comm.size] * comm.size
+        current = dict.fromkeys(range(last.size), found[leader])
+    else:
+        steps = _shares(current, max(one.total_steps for one in current.values()), last.size, comm.size, alike)
+    return Resumption(
+        checkpoint=checkpoint,
+        learner=learner,
+        own=source == comm.rank,
+        size_before=last.size,
+        agent_steps=steps,
+        # Of a rank that left none all rows stay: its steps are counted.
+        updates=[current[rank].update if rank in current else LARGEST_COUNT for rank in range(last.size)],
+        time_s=max(one.time_s for one in current.values()),
+        times_s=[found[rank].time_s if rank in found else 0.0 for rank in range(last.size)],
+        segment=last.segment,
+    )
+
+
+def _shares(found: dict[int, _Found], total: int, before: int, size: int, alike: bool) -> list[int]:
+    """The steps that each rank counts from: its own, if ranks are as before, else equal shares of those of all.
+
+    `found` has checkpoints of the last segment, of `before` ranks; `total` is the most that any rank knew of.
+    """
+    own = {rank: one.agent_steps for rank, one in found.items() if rank < before}
+    total = steps_of_checkpoints(own, total, before)
+    if size != before or alike:
+        return [total // size] * size
+    rest = (total - sum(own.values())) // max(size - len(own), 1)
+    return [own.get(rank, rest) for rank in range(size)]
+
+
+def _is_final(run: Path, path: Path) -> bool:
+    with contextlib.suppress(CheckpointError):
+        return is_final(run, read_facts(path))
+    return False
+
+
+def _ranks_before(run: Path) -> list[int]:
+    try:
+        return ranks_with_checkpoints(run)
+    except OSError as error:
+        raise ConfigError("resume", str(run), f"a folder that can be read ({error.strerror})") from error
+
+
+def _examine(
+    run: Path, ranks: list[int], examine: Callable[[Path], Checkpoint], warn: Callable[[str], None]
+) -> tuple[dict[int, _Found], int]:
+    """The newest checkpoint of each of some ranks, and how many could not be used."""
+    refused: list[CheckpointError] = []
+
+    def usable(path: Path, rank: int) -> _Found | None:
+        try:
+            facts = examine(path).facts
+            if facts.rank != rank:
+                raise CheckpointError(f"{path}: cannot be used: it belongs to rank {facts.rank}")
+        except NewerCheckpointError as error:
+            raise ConfigError.because("resume", str(error)) from error
+        except CheckpointError as error:
+            refused.append(error)
+            warn(str(error))
+            return None
+        about = (facts.segment, facts.size, facts.update, facts.agent_steps, facts.total_steps, facts.time_s)
+        return _Found(path, *about)
+
+    found: dict[int, _Found] = {}
+    for rank in ranks:
+        try:
+            folder = CheckpointFolder(run, rank)
+            paths, best = folder.newest_first(), list(folder.path.glob(BEST))
+        except (CheckpointError, OSError) as error:
+            raise UsageError(f"--resume: {error}") from error
+        newest = next((one for path in paths if (one := usable(path, rank))), None)
+        if newest is None or newest.path != paths[0]:
+            # The best one may be newer than what is left of the others.
+            left = [one for one in (newest, *(usable(path, rank) for path in best)) if one]
+            newest = max(left, key=lambda one: (one.segment, one.update), default=None)
+            if newest is not None:
+                warn(f"rank {rank} resumes from {newest.path.name}, of update {newest.update}, instead")
+        if newest is not None:
+            found[rank] = newest
+    return found, len(refused)
+
+
+def _as_chosen(section: dict[str, Any]) -> dict[str, Any]:
+    """A section without the values that the scaling rule derives: they vary with the ranks and the agents."""
+    return section | {name: "derived" for name, source in DERIVED_FROM.items() if section.get(source) is not None}
+
+
+def _fixed(name: str, before: object, now: object, run: Path) -> ConfigError:
+    reason = f"cannot change from {before!r} to {now!r} when resuming {run}"
+    return ConfigError.because(name, f"{reason}; keep the value, or start a new run")
+
+
+def check_algorithm(before: str, now: str, run: Path) -> None:
+    """Raise ConfigError if another algorithm would resume the run, whose settings were not made for it."""
+    if before != now:
+        raise _fixed("algorithm", before, now, run)
+
+
+def check_changes(before: TrainConfig, now: TrainConfig, run: Path) -> list[str]:
+    """A line for each setting that is no longer as it was in the run. Raises ConfigError for one that must be."""
+    lines = []
+    key = new_key()
+    earlier = concealed(before.as_dict(), key)
+    present = concealed(now.as_dict(), key)
+    # A task file may be named by another path. Its kind compares the content.
+    is_task_file = before.environment.is_task_file and now.environment.is_task_file
+    for section, old in earlier.items():
+        new = _as_chosen(present[section])
+        for name, value in _as_chosen(old).items():
+            if name in LEFT_OUT or new[name] == value or (name == "env" and is_task_file):
+                continue
+            if name in FIXED:
+                raise _fixed(name, value, new[name], run)
+            meaning = MEANING.get(name, OTHER_TASK if section == "environment" else "applies from now on")
+            how = _changed_keys(value, new[name]) if name in SETTINGS else f"from {value} to {new[name]}"
+            if how:
+                lines.append(f"changed: --{name.replace('_', '-')} {how}: {meaning}")
+    if task_of(earlier) != task_of(present) and lines:
+        lines.append("returns are now scored differently, so the best checkpoint is chosen anew; the old one is kept")
+    return lines
+
+
+def _changed_keys(before: Sequence[str], now: Sequence[str]) -> str:
+    """Name the arguments that were added, dropped or changed, without their private values."""
+    return ", ".join(sorted({text.partition("=")[0] for text in set(before) ^ set(now)}))

@@ -1,0 +1,204 @@
+"""The section [environment]: settings of the environment and its simulators."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from gala_mpi.errors import ConfigError
+from gala_mpi.legacy.positional import takes_released_orders
+from gala_mpi.settings.action_changes import checked_changes
+from gala_mpi.settings.conditions import parse_conditions
+from gala_mpi.settings.keywords import keyword
+from gala_mpi.settings.marks import Repeated, Stored
+from gala_mpi.settings.ranges import above_zero, at_least, fraction
+
+
+def info_keys(log_info: Sequence[str]) -> tuple[str, ...]:
+    """The keys of an environment's info that are recorded, given those of --log-info."""
+    return tuple(dict.fromkeys(("is_success", *log_info)))
+
+
+def check_named_once(env: str | None, env_command: str | None) -> None:
+    """Raise ConfigError if the user has given both a command and the name of another environment."""
+    if env_command and env not in (None, "solver"):
+        raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
+
+
+@takes_released_orders
+@dataclass(frozen=True)
+class EnvironmentConfig:
+    """The environment and its instances (simulators). The Atari settings act on ids that begin with ALE/ only."""
+
+    env: str = "ALE/Pong-v5"
+    """Gymnasium id: an Atari game (ALE/Pong-v5), a MinAtar game (MinAtar/Breakout-v1), or any other that is registered
+    (CartPole-v1); module:Id-v0 imports the module first, which registers it; module:Class and module:function need
+    no registration, and may give a PettingZoo environment (module:parallel_env). The module may be in the current
+    directory. Without a --wrapper, older Atari ids such as PongNoFrameskip-v4 stand for ALE/Pong-v5. solver stands
+    for a program in C or Fortran, started by --env-command or launched beside gala-mpi. A path that ends in .toml
+    is a task file, which names an FMU or an OpenFOAM case."""
+    env_kwargs: Repeated = ()
+    """An argument for the environment, as key=value. The value is JSON, a Python literal such as (128,64), or else
+    text. Repeat the option for each argument; in a preset write a table. {index}, {seed} and {folder} stand for each
+    simulator's index in the job, its seed and its working folder; {index+5000} adds a number. They are merged by
+    key with those of a preset or a resumed run."""
+    import_: Repeated = ()
+    """A module to import first, such as one that registers environments. Repeat the option for each."""
+    wrapper: Repeated = ()
+    """A wrapper for each simulator, as module:callable: it takes an environment and returns one. Repeat the option for
+    each wrapper, the innermost first."""
+    max_episode_steps: int | None = None
+    """Steps after which an episode is truncated; by default the environment's own limit, and 10,000 for MinAtar, which
+    has none."""
+    scale_actions: bool = True
+    """Continuous actions: map the policy's range of -1 to 1 onto the bounds of the action space. If off, actions are
+    only clipped to the bounds."""
+    simulators: int = 16
+    """Environment instances of each rank: at most 65,536, for Atari 1,024."""
+    total_simulators: int | None = None
+    """Simulators of all ranks together, in place of --simulators. Each rank gets its share, rounded up."""
+    simulator_groups: int = 1
+    """Groups of equal size in which a rank's simulators step. With 2, a GPU chooses actions for one group while the
+    other steps. On a CPU more than 1 gains nothing."""
+    workers: int = 0
+    """Processes that step a rank's simulators, each on its own core. Each simulator group has so many. 0: the rank
+    steps them itself. Workers pay off if the simulators take longer than the network."""
+    ranks_per_simulator: int = 1
+    """MPI ranks that run each simulator together, if the environment is itself an MPI program. It gets their
+    communicator as `comm`. The first of these ranks learns."""
+    frame_skip: int = 4
+    """Atari: emulator frames for each agent step."""
+    noop_max: int = 30
+    """Atari: greatest number of random no-op emulator frames (not agent steps) at the start of an episode."""
+    episodic_life: bool = True
+    """Atari: learning treats a lost life as the end of an episode. The game continues."""
+    clip_rewards: bool = True
+    """Atari: learn from the sign of the reward. Recorded returns are never clipped."""
+    normalise_frames: bool = False
+    """Atari: scale each pixel by its running mean and standard deviation, so that what moves stands out."""
+    sticky_actions: float = 0.0
+    """Atari: probability that the emulator repeats the previous action. Off by default, although ALE/*-v5 registers
+    0.25."""
+    max_frames: int = 108_000
+    """Atari: emulator frames after which an episode is truncated."""
+    simulator_timeout_s: float = 600.0
+    """Seconds that one step or reset of one simulator may take. After that a worker or a solver is replaced. A
+    simulator within the rank's own process ends the rank with an error."""
+    max_env_restarts: int | None = None
+    """Times that each rank may rebuild a simulator after an exception, a value that is not finite, a dead worker or a
+    worker's timeout. By default there is no fixed number: simulators are rebuilt as long as failures are rare."""
+    action_masks: bool | None = None
+    """Never choose an action that the environment forbids. The mask is info["action_mask"], the observation's key
+    action_mask, or the result of the method action_masks(). By default masks are used if the first reset offers one."""
+    log_info: Repeated = ()
+    """A key of the environment's info, whose last value in each episode is recorded. Repeat the option for each key.
+    is_success is recorded without this option."""
+    env_command: str | None = None
+    """A solver in C, C++ or Fortran, in place of --env: the command that starts it, once for each simulator."""
+    base_controller: str | None = None
+    """Your controller, as module:name: a function from an observation to an action, or a class whose instances are
+    called so. The policy sees its action too, and learns a correction to it. Needs bounded continuous actions."""
+    max_correction: float = 0.25
+    """With --base-controller: the largest correction either way, as a share of each action's range."""
+    history: int = field(default=0, kw_only=True)
+    """Show the policy so many of the observation's last changes too, and as many of its own last actions. Use it if
+    the sensors miss a part of the state, such as velocities, or if actions take effect late. Not for images."""
+    action_history: int | None = field(default=None, kw_only=True)
+    """The last actions that the policy sees, if not as many as --history. Cover the plant's dead time."""
+    max_action_change: tuple[float, ...] = field(default=(), kw_only=True)
+    """The most that a continuous action may change in one step, in its own units: one number, or one for each action,
+    with inf for no limit. It holds in training, evaluation and exports. A task file has [max_rates] for it."""
+    initial_action: tuple[float, ...] = field(default=(), kw_only=True)
+    """With --max-action-change: where the actuators stand when an episode begins. By default as near to 0 as their
+    bounds allow; for a task file, at their values during the warm-up."""
+    disturb: bool = field(default=False, kw_only=True)
+    """Train for robustness: each episode draws sensor noise, a delay of the actions and a gain of the actuators, up to
+    the milder strengths of eval --stress. Evaluations and exports have none. A policy without memory then gets
+    --history 2, by which it can tell them. The model-based learner disturbs only its imagined rollouts, unless there
+    is a base controller or a rate limit."""
+    condition: Repeated = field(default=(), kw_only=True)
+    """An operating condition to train in, as NAME:key=value: an argument of the environment or the solver, or a key of
+    the task file. Repeat the option for each key and each condition. A name alone is one of the task file's, or
+    nominal: the environment as it is. The simulators take the conditions in turn, and eval reports each."""
+    unseen_condition: Repeated = field(default=(), kw_only=True)
+    """The same for a condition that only eval plays."""
+    float32_history: Stored[bool] = field(default=False, kw_only=True)
+    """Whether a history rounds observations to float32 first, as that of a policy from before format 5 does."""
+
+    def __post_init__(self) -> None:
+        # The emulators' own spelling: they are imported in any case.
+        if self.env.startswith("ale_py:ALE/"):
+            object.__setattr__(self, "env", self.env.removeprefix("ale_py:"))
+        if self.env_command:
+            object.__setattr__(self, "env", "solver")
+        above_zero(self, "simulator_timeout_s")
+        at_least(self, 1, "simulators", "total_simulators", "simulator_groups", "ranks_per_simulator", below=2**20)
+        if self.total_simulators is None and self.simulators % self.simulator_groups:
+            raise ConfigError("simulator_groups", self.simulator_groups, f"a divisor of --simulators {self.simulators}")
+        at_least(self, 0, "workers", below=2**16)
+        at_least(self, 1, "max_episode_steps", below=2**31)
+        _ = self.keywords
+        parse_conditions(self.condition)
+        parse_conditions(self.unseen_condition, unseen=True)
+        at_least(self, 0, "max_env_restarts", below=2**31)
+        for key in self.log_info:
+            if not key.isprintable() or not 0 < len(key.encode()) <= 48:
+                raise ConfigError("log_info", key, "a key of the environment's info, of 1 to 48 printable bytes")
+        object.__setattr__(self, "log_info", tuple(dict.fromkeys(self.log_info)))
+        if self.env_command is not None and not self.env_command.strip():
+            raise ConfigError("env_command", self.env_command, "the command that starts a solver, such as ./solver")
+        at_least(self, 1, "frame_skip", "max_frames", below=2**31)
+        at_least(self, 0, "noop_max", below=2**31)
+        fraction(self, "sticky_actions")
+        if self.base_controller is not None and not all(self.base_controller.partition(":")):
+            raise ConfigError(
+                "base_controller", self.base_controller, "module:name, such as my_pid:PID for ./my_pid.py"
+            )
+        if not 0 < self.max_correction <= 1:
+            raise ConfigError("max_correction", self.max_correction, "a share of the action range above 0, up to 1")
+        at_least(self, 0, "history", "action_history", below=2**10)
+        object.__setattr__(self, "max_action_change", checked_changes(self.max_action_change))
+        for value in self.initial_action:
+            if not math.isfinite(value):
+                raise ConfigError("initial_action", value, "a finite number")
+
+    def require_wrappers(self, trained: tuple[str, ...]) -> None:
+        """Raise ConfigError unless the wrappers that a run was `trained` with are among these, in their order."""
+        given = iter(self.wrapper)
+        for wrapper in trained:
+            if wrapper not in given:
+                wrong = "missing" if self.wrapper.count(wrapper) < trained.count(wrapper) else "out of order"
+                options = " ".join(f"--wrapper {name}" for name in trained)
+                raise ConfigError.because("wrapper", f"{wrapper} is {wrong}; the run was trained with {options}")
+
+    @property
+    def groups(self) -> list[range]:
+        """The numbers of the simulators in each group."""
+        size = self.simulators // self.simulator_groups
+        return [range(first, first + size) for first in range(0, self.simulators, size)]
+
+    @property
+    def history_lengths(self) -> tuple[int, int]:
+        """How many changes of the observation the policy sees, and how many actions."""
+        return self.history, self.history if self.action_history is None else self.action_history
+
+    @property
+    def keywords(self) -> dict[str, Any]:
+        """What `env_kwargs` says, by name."""
+        return dict(map(keyword, self.env_kwargs))
+
+    @property
+    def is_task_file(self) -> bool:
+        """Whether `env` is the path of a task file, whose plant is native code."""
+        return self.env.lower().endswith(".toml")
+
+    @property
+    def code(self) -> list[tuple[str, str]]:
+        """The options, with their values, that name code to be run."""
+        named = [("--env", self.env)] if ":" in self.env or self.is_task_file else []
+        named += [("--env-command", self.env_command)] if self.env_command else []
+        named += [("--base-controller", self.base_controller)] if self.base_controller else []
+        named += [("--import", module) for module in self.import_]
+        return named + [("--wrapper", wrapper) for wrapper in self.wrapper]

@@ -1,0 +1,35 @@
+"""Returns from the time when a failure of the plant could pay do not choose the policy of a resumed run."""
+
+import dataclasses
+
+import pytest
+from toy_plant import task_fixture  # noqa: F401
+
+import gala_mpi
+from gala_mpi.evaluation.stored_policies import list_best, list_members
+from gala_mpi.runs import checkpoint
+
+PROFIT = 1e6
+
+
+@pytest.mark.extended
+def test_a_resume_chooses_the_best_checkpoint_anew(task, tmp_path, monkeypatch):
+    run = tmp_path / "run"
+    env = str(task().file.path)
+    gala_mpi.train(env, out=run, algorithm="ppo", total_steps=256, simulators=2, rollout_steps=32, workers=0)
+    with monkeypatch.context() as patch:
+        stored = [checkpoint.read(path, 2**24) for path in run.rglob("*.safetensors")]
+        patch.setattr(checkpoint, "CHECKPOINT_FORMAT", 4)
+        for one in stored:
+            recent = [[simulator, PROFIT] for simulator, _ in one.facts.recent]
+            facts = dataclasses.replace(one.facts, best_return=PROFIT, recent=recent)
+            one.path.write_bytes(checkpoint.encode(one.tensors, facts))
+
+    def best_returns():
+        return [facts.best_return for _, facts in list_best(run, list_members(run))]
+
+    assert best_returns() == [PROFIT]
+    gala_mpi.train(env, resume=run, total_steps=512)
+    [best_return] = best_returns()
+    assert best_return < 100
+    assert len(checkpoint.CheckpointFolder(run, 0).best_files()) == 2
