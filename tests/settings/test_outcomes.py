@@ -1,8 +1,8 @@
 """What flags, keywords, presets and stored runs resolve to, on 1, 8 and 128 ranks.
 
 `outcomes.json` has, for each case, the settings that differ from those of `TrainConfig()`, or the one that is refused.
-`python tests/settings/test_outcomes.py` records it anew. Retuning a preset may change only the rows of new runs that use
-it. `stored` has configurations as the releases wrote them.
+`python tests/settings/test_outcomes.py` records it anew. Retuning a preset may change only the rows of new runs that
+use it. `stored` has configurations as the releases wrote them.
 """
 
 import contextlib

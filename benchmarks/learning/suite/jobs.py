@@ -27,7 +27,7 @@ RUN_WITHIN_S = 3600
 
 def our_version(algorithm: str = "ppo") -> str:
     """With a checksum of the default preset, so that a retuned one does not inherit results."""
-    preset = tomllib.loads((resources.files("gala_mpi") / f"config/presets/{algorithm}.toml").read_text())
+    preset = tomllib.loads((resources.files("gala_mpi") / f"settings/presets/{algorithm}.toml").read_text())
     return f"{__version__}, preset {zlib.crc32(json.dumps(preset, sort_keys=True).encode()):08x}"
 
 

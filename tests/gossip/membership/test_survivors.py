@@ -50,6 +50,7 @@ def check(topology: Topology, gone: np.ndarray) -> None:
     assert strongly_connected(edges, there)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "nodes"), [*((name, None) for name in TOPOLOGIES), *PLACED])
 def test_whoever_is_gone_the_others_are_strongly_connected(name: str, nodes: str | None) -> None:
     """The carriers between nodes too."""
