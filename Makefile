@@ -1,6 +1,6 @@
 # make demo      learns to control a crane, solves CartPole on 4 ranks and writes its report, then trains Pong briefly
 # make test      tests every subsystem, with real ranks on MPICH; needs no root and no system package
-# make test-rest the other tests: Open MPI, Slurm, virtual hosts, the browser, trackers, long ones (tests/tiers.py)
+# make test-rest the other tests: Open MPI, Slurm, virtual hosts, the browser, trackers, long ones (tests/support/tiers.py)
 # make test-all  both
 # make setup     sets up .venv and .venv-openmpi, and runs nothing
 # make quick     ruff, mypy and the tests T: make quick T="tests/test_docs.py"
@@ -23,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTHON ?= python3
 RANKS ?= 4
 DEMO_SECONDS ?= 45
-# More than there are cores: many tests wait for Slurm, or for ranks that are slow, silent or gone (tests/lanes.py).
+# More than there are cores: many tests wait for Slurm, or for ranks that are slow, silent or gone (tests/support/lanes.py).
 WORKERS = 4
 test-rest test-all: WORKERS = 8
 PYTEST_ARGS ?= -n $(WORKERS) --dist worksteal

@@ -42,6 +42,7 @@ from tiers import mark_extended
 # Test modules take these from here.
 __all__ = ["ROOT", "SECOND_ENV", "clean_environment", "rank_process"]
 
+SUPPORT = ROOT / "tests" / "support"
 # Imports and figures make millions of objects. By default Python looks for garbage after every 700.
 gc.set_threshold(50_000)
 # An example may be held up for seconds. Every run draws the same ones.
@@ -72,6 +73,13 @@ class Mpi(launch.Mpi):
         """The command line that runs Python with `args` on `size` ranks."""
         python = forks(self.python).command if forked else [self.python]
         return [*self.prefix, self.mpirun, *self.options, "-n", str(size), *self.under, *python, *args]
+
+    def spawn(self, command: list[str], env: Mapping[str, str] | None, cwd: Path | None) -> subprocess.Popen[str]:
+        """Start a launcher's command line, with the tests' support code last on the path of modules."""
+        variables = dict(env or {})
+        first = variables.get("PYTHONPATH", os.environ.get("PYTHONPATH"))
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, [first, str(SUPPORT)]))
+        return super().spawn(command, variables, cwd)
 
     def start(
         self,

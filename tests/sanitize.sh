@@ -17,7 +17,7 @@ cmake=$(dirname "$python")/cmake
 mkdir -p "$scratch/gala_mpi"
 touch "$scratch/gala_mpi/__init__.py"
 cp "$scratch"/build/_native*.so "$scratch/gala_mpi/"
-cp "$root"/tests/ground/test_native*.py "$root/tests/ground/native_reference.py" "$scratch/"
+cp "$root"/tests/ground/test_native*.py "$root/tests/support/native_reference.py" "$scratch/"
 # As in tests/conftest.py: beside other work an example may be held up for seconds.
 cat > "$scratch/conftest.py" <<PY
 from hypothesis import HealthCheck, settings

@@ -2,7 +2,7 @@
 
     python benchmarks/soak/soak_mailbox.py --exchanges 10_000_000 --out benchmarks/results/soak-mailbox.json
 
-Runs tests/gossip/programs/stress_mailbox.py over and over: round by round, one piece on each transport, until each has
+Runs tests/support/programs/stress_mailbox.py over and over: round by round, one piece on each transport, until each has
 its share. An exchange is a message taken and verified whole, in order, and no older than announced. The result is
 written anew after each piece, so what a cut leaves is valid; the same command goes on from there. Needs both MPI
 libraries and, for the virtual cluster of three hosts, root (see harness/launch.py and harness/cluster.py).

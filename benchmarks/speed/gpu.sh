@@ -75,7 +75,7 @@ step() {
 
 if ((${#dry[@]})); then
     all=(2) alone=(32) grouped=(2) profiled=(1) seconds=3 sizes=(--parameters 1000 --rounds 5) ranks=2
-    learns=(--env CartPole-v1 --device cpu) learning_s=3 stand_in=(tests/gossip/programs/on_device.py)
+    learns=(--env CartPole-v1 --device cpu) learning_s=3 stand_in=(tests/support/programs/on_device.py)
 else
     all=(16 8 4 2 1) alone=(256 128 64 32) grouped=(16 1) profiled=(1 8) seconds=7 sizes=() ranks=32
     learns=(--env ALE/Pong-v5 --simulators 16 --device cuda) stand_in=()

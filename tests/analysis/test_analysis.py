@@ -14,6 +14,7 @@ import matplotlib.font_manager
 import numpy as np
 import pandas as pd
 import pytest
+from analysis_files import assert_png
 from harness.stories import Story, make
 from made_runs import episode, make_older, write_rank
 from matplotlib.figure import Figure
@@ -26,10 +27,6 @@ from gala_analysis.staleness import FATES, draw_fates
 from gala_analysis.style import COLOURS, fill, look
 from gala_mpi import _native
 from gala_mpi.settings import TrainConfig
-
-
-def assert_png(path: Path) -> None:
-    assert path.read_bytes()[:8] == b"\x89PNG\r\n\x1a\n" and path.stat().st_size > 5000
 
 
 @pytest.mark.extended

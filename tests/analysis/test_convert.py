@@ -15,8 +15,7 @@ import h5py
 import numpy as np
 import pandas as pd
 import pytest
-from test_analysis import write_rank
-from test_reading_a_run import row
+from made_runs import row, write_rank
 
 from gala_analysis import convert, runs
 from gala_analysis.rank_file import RunError

@@ -2,7 +2,7 @@
 
 import pytest
 from made_runs import CONFIG, episode, write_rank
-from test_reading_a_run import steady
+from metric_rows import steady
 from warm import analyse
 
 from gala_analysis.command_line import options, read_runs

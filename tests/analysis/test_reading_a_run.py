@@ -9,9 +9,10 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from analysis_files import assert_png
 from made_runs import CONFIG, episode, row, write_rank
 from matplotlib.figure import Figure
-from test_analysis import assert_png
+from metric_rows import steady
 from warm import analyse
 
 from gala_analysis.command_line import options, read_runs
@@ -25,17 +26,6 @@ from gala_analysis.staleness import distribution, neighbours, oldest
 from gala_analysis.throughput import PARTS, phases, stragglers, where
 from gala_mpi.runs.reader import DamagedError, RunError
 from gala_mpi.runs.run_folder import rank_file
-
-
-def steady(folder: Path, rank: int, size: int, update_s: float, emulator_s: float, **about: object) -> None:
-    """A rank that takes 8 steps in each update of `update_s`, 0.01 s of it for the exchange."""
-    recorder = write_rank(folder, rank, size=size, **{"config": CONFIG, **about})
-    for update in range(10, 1 + round(20 / update_s), 10):
-        when = {"time_s": update * update_s, "update": update}
-        row(recorder, "updates", **when, agent_steps=8 * update, explained_variance=0.5)
-        spent = {"emulator_s": emulator_s, "backward_s": update_s - emulator_s - 0.01, "exchange_s": 0.01}
-        row(recorder, "profile", **when, **{part: update * seconds for part, seconds in spent.items()})
-    recorder.close()
 
 
 @pytest.mark.extended

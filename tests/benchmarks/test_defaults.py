@@ -1,7 +1,7 @@
 """Three tasks of the suite are learned with no setting but the budget. Version 0.2.0 scores below 0.3 on each."""
 
 import pytest
-from test_suite import read, suite
+from suite_runs import read, suite
 
 BOUNDS = {"gantry": 0.8, "design": 0.9, "pendulum": 0.8}
 

@@ -1,14 +1,12 @@
 """The suite's scores mean what they say, and its command trains all sides once."""
 
 import pkgutil
-import subprocess
-import sys
 from dataclasses import replace
 from importlib.util import find_spec
 
 import pytest
 from conftest import ROOT
-from harness.launch import clean_environment
+from suite_runs import suite
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "benchmarks" / "learning")
@@ -17,11 +15,6 @@ with pytest.MonkeyPatch.context() as patch:
     from suite.tasks import TASKS, baseline, evaluate
 
 RUN = Run("default", 1, "gossip", 1.0, "gantry", 1, {}, "earlier", processor_s=2)
-
-
-def suite(out, *words):
-    command = [sys.executable, ROOT / "benchmarks/learning/suite", "--out", out, *words]
-    return subprocess.run(command, env=clean_environment(), capture_output=True, text=True, timeout=900)
 
 
 @pytest.mark.extended

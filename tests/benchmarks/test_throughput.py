@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from conftest import ROOT
-from test_cluster import runs, wait_for
+from virtual_hosts import runs, wait_for
 
 sys.path.insert(0, str(ROOT / "benchmarks" / "speed"))
 import throughput

@@ -1,7 +1,7 @@
 """An older id of an Atari game never trains on raw frames unasked."""
 
 import pytest
-from test_pitfalls import read_settings
+from pitfall_settings import read_settings
 
 from gala_mpi.errors import ConfigError
 

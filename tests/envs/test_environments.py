@@ -13,29 +13,13 @@ from gymnasium.vector import AutoresetMode, VectorEnv
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scripted import ScriptedEnv, vector
+from scripted_episodes import LIVES, MODES, NEXT, SAME, TERMINATES, TRUNCATES
 
 from gala_mpi.envs.environments import Episode, Simulators, Step
 from gala_mpi.envs.making import check_environment, make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError
-
-NEXT, SAME = AutoresetMode.NEXT_STEP, AutoresetMode.SAME_STEP
-MODES = pytest.mark.parametrize("mode", [NEXT, SAME])
-
-# Three steps, then the game is over; two steps, then it is cut short.
-TERMINATES = [[(1.0, False, False, 1), (2.0, False, False, 1), (4.0, True, False, 1)]]
-TRUNCATES = [[(8.0, False, False, 1), (16.0, False, True, 1)]]
-# Three lives: the first is lost at step 2, the next at step 3, the last at step 5, with the game.
-LIVES = [
-    [
-        (5.0, False, False, 3),
-        (-7.0, False, False, 2),
-        (2.0, False, False, 1),
-        (0.0, False, False, 1),
-        (3.0, True, False, 0),
-    ]
-]
 
 
 def steps_of(simulators: Simulators, count: int, action: int = 0) -> list[Step]:

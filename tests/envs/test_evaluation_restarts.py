@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from test_restarts import assert_ended
+from ended_programs import assert_ended
 
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import layout_of

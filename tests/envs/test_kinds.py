@@ -2,10 +2,10 @@
 
 import os
 from contextlib import closing
-from pathlib import Path
 
 import numpy as np
 import pytest
+from conftest import SUPPORT
 from room_kind import RoomKind
 
 from gala_mpi.envs.kinds import registry
@@ -24,7 +24,7 @@ from pathlib import Path
 import gala_mpi
 from gala_mpi.envs.kinds.registry import KINDS
 
-sys.path.append({str(Path(__file__).parent)!r})
+sys.path.append({str(SUPPORT)!r})
 KINDS.insert(0, {EXAMPLE!r})
 
 small = dict(batch_steps=128, hidden=(8,), learning_rate=0.01, eval_every=2048, eval_episodes=4)
@@ -108,7 +108,7 @@ def test_a_kind_that_takes_no_communicator_refuses_several_ranks(room, env):
 
 @pytest.mark.extended
 def test_simulators_that_cannot_share_a_process_get_workers(room, monkeypatch):
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
+    monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=os.pathsep)
     config = EnvironmentConfig(env=room, simulators=3)
     with closing(make_simulators(config, 1)) as together:
         expected = together.reset(5)

@@ -11,9 +11,10 @@ import pytest
 import torch
 from gymnasium import spaces, wrappers
 from learned import Alone, Patient
+from pitfall_settings import read_settings
 from torch import nn
 
-from gala_mpi.cli.train import flags, parse
+from gala_mpi.cli.train import parse
 from gala_mpi.envs.atari.ids import preprocessing_settings
 from gala_mpi.envs.checks.scales import scale_warnings
 from gala_mpi.envs.kinds.registry import kind_of
@@ -38,7 +39,6 @@ from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig, Ru
 from gala_mpi.settings.keywords import keyword
 from gala_mpi.settings.limits import check_limits
 from gala_mpi.train.assembly.suitability import checked_network, match_simulators
-from gala_mpi.train.settings import checks
 
 WRAPPERS = ("pitfalls:unchanged", "pitfalls:also_unchanged")
 CODE = ["--env", "pitfalls:Sensors", "--wrapper", WRAPPERS[0], "--wrapper", WRAPPERS[1]]
@@ -247,10 +247,6 @@ def test_a_flawed_network_is_refused_unless_its_run_exists(tmp_path, caplog):
         checked_network(config, policy, 0)
     checked_network(replace(config, run=RunConfig(resume=tmp_path)), policy, 0)
     assert "use LayerNorm" in caplog.text
-
-
-def read_settings(args, size):
-    return checks.read_settings(flags(args), size).settings.config
 
 
 @pytest.mark.parametrize("env", ["BreakoutNoFrameskip-v4", "ale_py:Breakout-v0", "BreakoutDeterministic-v4"])

@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-import time
 import weakref
 from functools import partial
 from pathlib import Path
@@ -12,9 +11,10 @@ import h5py
 import numpy as np
 import pytest
 import torch
+from conftest import SUPPORT
+from ended_programs import assert_ended
 from fragile import Fragile
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
-from test_workers import _runs
 
 from gala_mpi.envs import restarts
 from gala_mpi.envs.environments import Simulators
@@ -88,13 +88,6 @@ def test_a_lost_worker_is_replaced_and_leaves_no_process(tmp_path):
     assert_ended(tmp_path, "die", "hang")
 
 
-def assert_ended(root, *names):
-    deadline_s = time.monotonic() + 30
-    while any(_runs(int((root / "simulators" / "00001" / name).read_text())) for name in names):
-        assert time.monotonic() < deadline_s
-        time.sleep(0.05)
-
-
 @pytest.mark.extended
 def test_no_program_outlives_its_worker_or_a_killed_rank(tmp_path):
     """The first is started in the step in which its worker dies; the second runs when the rank is killed."""
@@ -109,10 +102,7 @@ for _ in range(3):
     simulators.step(numpy.zeros((1, 1), int))
 os.kill(os.getpid(), 9)
 """
-    assert (
-        subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[1] / "learning", timeout=240).returncode
-        == -9
-    )
+    assert subprocess.run([sys.executable, "-c", code], cwd=SUPPORT, timeout=240).returncode == -9
     assert_ended(tmp_path, "orphan", "die")
 
 
@@ -149,7 +139,7 @@ def test_the_old_simulator_is_freed_before_the_new_one_is_made():
 
 def train(mpi, run, options):
     common = f"-m gala_mpi train --algorithm a2c --budget per-rank --total-steps 400 {options} --out".split()
-    return mpi.run(2, *common, str(run), env={"PYTHONPATH": str(Path(__file__).parents[1] / "learning")})
+    return mpi.run(2, *common, str(run), env={"PYTHONPATH": str(SUPPORT)})
 
 
 def test_a_job_records_each_restart_and_checkpoints_after_the_last(one_mpi, tmp_path):
@@ -254,7 +244,7 @@ def test_eval_has_a_deadline_for_each_call_of_a_simulator(one_mpi, tmp_path):
     assert train(one_mpi, tmp_path, "--env fragile:Fragile --simulators 8 --simulator-timeout-s 3").returncode == 0
     code = "from gala_mpi.evaluation.eval import progress; from gala_mpi.cli.main import main; {}main()"
     args = f"eval {tmp_path} --env fragile:Fragile --episodes 8 --max-episode-steps 1 --env-kwargs".split()
-    path = {"PYTHONPATH": str(Path(__file__).parents[1] / "learning")}
+    path = {"PYTHONPATH": str(SUPPORT)}
     done = one_mpi.run(1, "-c", code.format(""), *args, "pause_s=0.6", env=path)
     assert done.returncode == 0, done.stderr
     at_once = code.format("progress.IMPORTS_WITHIN_S = 0; ")

@@ -9,7 +9,7 @@ import torch
 from gymnasium.vector import AutoresetMode
 from policies import mlp
 from scripted import vector
-from test_environments import TERMINATES
+from scripted_episodes import TERMINATES
 
 from gala_mpi.envs import simulator_state
 from gala_mpi.envs.environments import Simulators, Step

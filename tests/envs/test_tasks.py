@@ -10,8 +10,8 @@ import numpy as np
 import odd_tasks
 import pytest
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
+from same_steps import ODD, assert_same, play
 
-from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import check_environment, make_one, make_simulators
 from gala_mpi.envs.own_vector import OwnVectorEnv
@@ -19,25 +19,6 @@ from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError
-
-ODD = EnvironmentConfig(env="odd_tasks:Odd-v0", simulators=5, env_kwargs=("length=6",))
-
-
-def play(simulators: Simulators, steps: int = 40) -> list[Step]:
-    """Steps by actions that are the same each time, some of them out of bounds."""
-    rng = np.random.default_rng(1)
-    first = simulators.reset(10)
-    played = [simulators.step(rng.normal(size=(simulators.count, 2)).astype(np.float32)) for _ in range(steps)]
-    return [dataclasses.replace(played[0], observations=first), *played]
-
-
-def assert_same(ours: list[Step], others: list[Step]) -> None:
-    for one, other in zip(ours, others, strict=True):
-        for field in dataclasses.fields(Step):
-            pair = getattr(one, field.name), getattr(other, field.name)
-            # These are arrays of arrays.
-            for rows in zip(*pair, strict=True) if field.name == "finals" and one.finals is not None else [pair]:
-                np.testing.assert_array_equal(*rows)
 
 
 def own_vector(mode: AutoresetMode, monkeypatch: pytest.MonkeyPatch, **changes: Any) -> None:

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 from harness.launch import PATIENCE
-from test_tasks import ODD, assert_same, play
+from same_steps import ODD, assert_same, play
+from worker_processes import _runs
 
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.workers.descendants import descendants, read_proc
@@ -108,11 +109,3 @@ def test_no_worker_outlives_its_rank() -> None:
     while any(_runs(pid) for pid in workers):
         assert time.monotonic() < deadline_s
         time.sleep(0.05)
-
-
-def _runs(pid: int) -> bool:
-    """Whether a process is there, and more than an entry that nobody has asked for."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False

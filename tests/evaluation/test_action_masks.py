@@ -2,13 +2,12 @@
 
 import csv
 import math
-from pathlib import Path
 
 import numpy as np
 import onnxruntime
 import pytest
 import torch
-from conftest import either
+from conftest import SUPPORT, either
 from learned import Alone, Patient
 from masked_tasks import Strict, team
 from several import train_all
@@ -41,7 +40,7 @@ RUNS = {
 @pytest.fixture(scope="module")
 def runs(once):
     def make(folder):
-        first = f"import sys; sys.path.insert(0, {str(Path(__file__).parent)!r})"
+        first = f"import sys; sys.path.insert(0, {str(SUPPORT)!r})"
         train_all(either(), 2, {k: f"{SHORT} {v}".split() for k, v in RUNS.items()}, folder, first=first)
 
     return once("masks", make)

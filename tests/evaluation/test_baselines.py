@@ -11,7 +11,7 @@ import gymnasium
 import ledgers
 import numpy as np
 import pytest
-from conftest import ROOT
+from conftest import ROOT, SUPPORT
 from learned import Alone, Patient, learned_run
 from played_by_ranks import played_by_ranks
 from scipy import stats
@@ -34,7 +34,6 @@ from gala_mpi.runs import comparisons
 from gala_mpi.runs.run_folder import run_id_of
 from gala_mpi.settings import EnvironmentConfig
 
-HERE = Path(__file__).parent
 TANK = ("--env", "ledgers:Tank")
 
 
@@ -81,7 +80,7 @@ def solver(once):
     library = ROOT / "gala_mpi" / "solver"
 
     def build(folder):
-        sources = HERE / "tank.c", library / "gala_solver.c"
+        sources = SUPPORT / "tank_solver.c", library / "gala_solver.c"
         subprocess.run(["cc", f"-I{library}", *sources, "-o", folder / "tank"], check=True, timeout=300)
 
     return once("tank", build) / "tank"
@@ -314,7 +313,7 @@ def test_ranks_with_few_simulators_share_the_same_episodes_evenly(simulators, si
 def test_ranks_share_the_baselines_and_the_failure_of_one(one_mpi, evaluate, tmp_path):
     given = [*TANK, "--baseline", "random", "--baseline", "ledgers:Counter", "--episodes", "3"]
     evaluate(*given, "--csv", "alone.csv", "--trace", "alone-steps.csv")
-    shutil.copy(HERE / "ledgers.py", tmp_path)
+    shutil.copy(SUPPORT / "ledgers.py", tmp_path)
     start = 2, "-m", "gala_mpi", "eval"
     done = one_mpi.run(*start, *given, "--csv", "all.csv", "--trace", "steps.csv", cwd=tmp_path)
     assert done.returncode == 0, done.stderr

@@ -8,7 +8,7 @@ import sys
 import time
 
 import pytest
-from conftest import ROOT
+from conftest import SUPPORT
 
 from gala_mpi.envs.workers.descendants import start_time
 
@@ -128,7 +128,7 @@ def test_check_plays_each_condition(start):
 
 
 def test_check_takes_a_task_file_with_several_conditions(one_mpi, tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(ROOT / "tests/plants")
+    monkeypatch.syspath_prepend(SUPPORT)
     tank_fmu = pytest.importorskip("tank_fmu")
     tank_fmu.write_fmu(tmp_path / "tank.fmu")
     task = tank_fmu.write_task(tmp_path, "[conditions.slow]\nparameters.lag = 2\n[conditions.fast]\nparameters.lag = 1")

@@ -7,7 +7,7 @@ from dataclasses import replace
 import gymnasium
 import numpy as np
 import pytest
-from conftest import ROOT
+from conftest import ROOT, SUPPORT
 from gymnasium.spaces import Box
 from learned import Patient
 from solver_programs import beside, built_jets
@@ -185,7 +185,7 @@ def test_a_task_file_whose_end_is_free_is_judged_by_its_own_duration(tmp_path, m
     said = []
     monkeypatch.setattr(output, "say", said.append)
     monkeypatch.setattr(trials, "EXPLORATION_STEPS", 100)
-    monkeypatch.syspath_prepend(ROOT / "tests/plants")
+    monkeypatch.syspath_prepend(SUPPORT)
     tank_fmu = pytest.importorskip("tank_fmu")
     tank_fmu.write_fmu(tmp_path / "tank.fmu")
     task = tank_fmu.write_task(tmp_path, duration="30", end_when='"level > 50"')

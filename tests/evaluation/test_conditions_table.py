@@ -10,7 +10,7 @@ import pytest
 from conftest import either
 from gauges import STEPS
 from several import train_all
-from test_stress import QUICK, evaluate_fixture  # noqa: F401
+from stress_runs import QUICK, evaluate_fixture  # noqa: F401
 from toy_plant import task_fixture  # noqa: F401
 
 import gala_mpi

@@ -12,7 +12,7 @@ import pytest
 import vessels
 from learned import learned_run
 from scipy import stats
-from test_stress import evaluate_fixture  # noqa: F401
+from stress_runs import evaluate_fixture  # noqa: F401
 from toy_plant import task_fixture  # noqa: F401
 
 import gala_mpi

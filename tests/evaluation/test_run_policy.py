@@ -3,11 +3,10 @@
 import dataclasses
 import json
 import shutil
-from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import either
+from conftest import SUPPORT, either
 from shifting_target import Target
 
 import gala_mpi
@@ -38,7 +37,7 @@ gala_mpi.train(Target, out="untrained", algorithm="sac", total_steps=1000, callb
 @pytest.fixture
 def runs(once, tmp_path):
     def make(folder):
-        done = either().run(1, "-c", PROGRAM, cwd=folder, env={"PYTHONPATH": str(Path(__file__).parent)})
+        done = either().run(1, "-c", PROGRAM, cwd=folder, env={"PYTHONPATH": str(SUPPORT)})
         assert done.returncode == 0, done.stderr
 
     return shutil.copytree(once("run-policy", make), tmp_path / "runs")

@@ -5,12 +5,11 @@ import shutil
 import subprocess
 import threading
 from dataclasses import replace
-from pathlib import Path
 
 import clocks
 import numpy as np
 import pytest
-from conftest import ROOT
+from conftest import ROOT, SUPPORT
 from learned import Alone, Patient
 from played_by_ranks import played_by_ranks
 
@@ -22,7 +21,6 @@ from gala_mpi.evaluation.protocol import prepare
 from gala_mpi.evaluation.results import summarise
 from gala_mpi.runs.transitions import examine, transition_files
 
-HERE = Path(__file__).parent
 SAME = ("zero", "0.0")
 NOTHING = Estimate(0, 0, 0)
 UNEQUAL = "were not the same"
@@ -63,7 +61,7 @@ def test_players_spread_over_ranks_unless_simulators_know_their_index(start, pla
 
 def test_so_it_does_on_a_solver(tmp_path, caplog):
     library = ROOT / "gala_mpi" / "solver"
-    sources = HERE / "clock.c", library / "gala_solver.c"
+    sources = SUPPORT / "clock.c", library / "gala_solver.c"
     subprocess.run(["cc", f"-I{library}", *sources, "-o", tmp_path / "clock"], check=True, timeout=300)
     assert difference(None, env_command=str(tmp_path / "clock"), simulators=2) == NOTHING and not caplog.messages
 
@@ -124,7 +122,7 @@ print(json.dumps([[score.mean_return for score in clock.evaluations], returns.me
 
 @pytest.mark.extended
 def test_evaluations_during_training_disturb_neither_each_other_nor_training(one_mpi, tmp_path):
-    shutil.copy(HERE / "clocks.py", tmp_path)
+    shutil.copy(SUPPORT / "clocks.py", tmp_path)
     done = one_mpi.run(1, "-c", TRAINING, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     scores, trained, evaluated = json.loads(done.stdout.splitlines()[-1])

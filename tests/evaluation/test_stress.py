@@ -3,13 +3,17 @@
 import json
 import shutil
 from dataclasses import replace
-from pathlib import Path
 
 import gymnasium
 import numpy as np
 import pytest
 import ramps
-from learned import Alone, Patient, learned_run
+from conftest import SUPPORT
+from learned import Alone, learned_run
+from stress_runs import (
+    QUICK,
+    evaluate_fixture,  # noqa: F401
+)
 from toy_plant import task_fixture  # noqa: F401
 
 from gala_analysis.report import stress
@@ -23,26 +27,10 @@ from gala_mpi.errors import UsageError
 from gala_mpi.evaluation.baselines import Baseline
 from gala_mpi.evaluation.disturbances import Disturbed
 from gala_mpi.evaluation.episodes import seeds
-from gala_mpi.evaluation.eval import command
 from gala_mpi.evaluation.eval import stress as stress_command
 from gala_mpi.settings import EnvironmentConfig
 
 RAMP = ["--env", "Ramp-v0", "--import", "ramps", "--episodes", "3", "--stress"]
-# Several simulators need no worker, which takes a second to start.
-QUICK = ["--env", "Ramp-v0", "--import", "ramps", "--episodes", "2", "--baseline", "4"]
-
-
-@pytest.fixture(name="evaluate")
-def evaluate_fixture(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(command, "Watchdog", lambda name: Patient())
-    monkeypatch.syspath_prepend(Path(__file__).parent)
-    monkeypatch.chdir(tmp_path)
-
-    def evaluated(*args, comm=None):
-        assert command.run(list(map(str, args)), comm or Alone()) == 0
-        return capsys.readouterr()
-
-    return evaluated
 
 
 def conditions(printed):
@@ -149,7 +137,7 @@ def test_ranks_share_the_conditions_and_find_the_same(evaluate, one_mpi):
     options = [*RAMP, "--baseline", "ramps:doubting", "--baseline", "random", "--json"]
     alone = conditions(evaluate(*options).out)
     assert alone["sensor noise of 30 %"][0] < alone["none"][0] == 0
-    done = one_mpi.run(5, "-m", "gala_mpi", "eval", *options, cwd=Path(__file__).parent)
+    done = one_mpi.run(5, "-m", "gala_mpi", "eval", *options, cwd=SUPPORT)
     assert done.returncode == 0, done.stderr
     assert "on 4 ranks" in done.stderr
     assert conditions(done.stdout) == alone

@@ -2,18 +2,17 @@
 
 import shutil
 import subprocess
-from pathlib import Path
 
 import numpy as np
 import pytest
+from c_exports import CASES, VALVES, VECTOR, exported, run
+from conftest import SUPPORT
 from gymnasium.spaces import Box
 from solver_programs import LIBRARY
-from test_c_source import CASES, VALVES, VECTOR, exported, run
-from test_solver_command import started
+from started_solvers import started
 
 from gala_mpi.user_code import SimulatorError
 
-HERE = Path(__file__).parent
 BUILDS = ["gcc -O0", "gcc -Ofast", "gcc -O2 -ffinite-math-only", "clang-16 -O2", "clang-16 -Ofast"]
 SIGNALLING = np.uint64(0x7FF4000000000000).view(float)
 LARGEST, LARGEST_FLOAT = np.finfo(float).max, float(np.finfo(np.float32).max)
@@ -34,7 +33,7 @@ def build(request, tmp_path):
 
     def build(ours, main, *defines):
         run(tmp_path, compiler, *flags, *defines, "-Wall", "-Werror", "-c", ours, "-o", "ours.o")
-        run(tmp_path, "cc", *defines, "-I.", f"-I{LIBRARY}", HERE / main, "ours.o", "-lm")
+        run(tmp_path, "cc", *defines, "-I.", f"-I{LIBRARY}", SUPPORT / main, "ours.o", "-lm")
 
     return build
 
@@ -75,7 +74,7 @@ def test_no_observation_traps_or_passes_the_guard(build, case, tmp_path):
 def test_no_history_traps(build, taken, tmp_path):
     """The changes of the largest observations, and the actions that these cause, are beyond float32."""
     exported(tmp_path, VECTOR, taken, {"history": 2, "activation": "relu"})
-    source = (HERE / "extremes.c").read_text().replace("float state[", "static float state[")
+    source = (SUPPORT / "extremes.c").read_text().replace("float state[", "static float state[")
     kept = tmp_path / "kept.c"
     kept.write_text(source.replace("memset(state, count > 1 ? 0xff : 0,", "if (count > 1) memset(state, 0xff,"))
     build("p.c", kept, "-DRECURRENT")
@@ -116,7 +115,7 @@ def test_a_solver_alone(build, tmp_path):
 def test_a_solver_alone_declares_its_own_bounds_under_a_rate_limit(tmp_path):
     given = {"env": "solver", "max_action_change": (0.1,), "normalise_observations": False}
     exported(tmp_path, Box(-1, 1, (1,), float), Box(-1, 1, (1,), float), given)
-    run(tmp_path, "cc", "-DGALA_ALONE", "-I.", f"-I{LIBRARY}", HERE / "trapping.c", "p.c", "-lm")
+    run(tmp_path, "cc", "-DGALA_ALONE", "-I.", f"-I{LIBRARY}", SUPPORT / "trapping.c", "p.c", "-lm")
     assert "return 3" in run(tmp_path, *solver(high=1)).stderr
 
 

@@ -4,10 +4,10 @@ import subprocess
 
 import numpy as np
 import pytest
+from c_exports import exported, run
 from gymnasium.spaces import Box
 from solver_programs import LIBRARY, STRICT, require_fortran
-from test_c_source import exported, run
-from test_solver_command import started
+from started_solvers import started
 
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.export.fortran_module import order_notes

@@ -1,13 +1,11 @@
 """ONNX, torch.export, Fortran and a solver that runs alone keep the history as `predict` does."""
 
-import io
-
 import numpy as np
 import pytest
-import torch
+from c_exports import CASES, VECTOR, exported, run
 from gymnasium.spaces import Box, Discrete, MultiBinary
+from history_policies import player
 from solver_programs import HERE, LIBRARY, STRICT, built_probe, require_fortran
-from test_c_source import CASES, VECTOR, exported, run
 
 import gala_mpi
 from gala_mpi.export import command
@@ -34,20 +32,6 @@ do step = 0, 11
 end do
 end
 """
-
-
-def player(suffix, data):
-    """A function from the inputs by name to the actions and the new state."""
-    if suffix == ".onnx":
-        session = pytest.importorskip("onnxruntime").InferenceSession(data)
-        return lambda inputs: session.run(["actions", "new_state"], inputs)
-    module = torch.export.load(io.BytesIO(data)).module()
-
-    def play(inputs):
-        actions, *_, state = module(*map(torch.from_numpy, inputs.values()))
-        return actions.detach().numpy(), state.detach().numpy()
-
-    return play
 
 
 @pytest.mark.extended

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from c_exports import VALVES, VECTOR, run
 from gymnasium.spaces import Box, Dict, Discrete
+from history_policies import player
 from solver_programs import STRICT
-from test_c_source import VALVES, VECTOR, run
-from test_history_exports import player
 
 from gala_mpi.control.stages import Stages
 from gala_mpi.envs.spaces import Actions, Observations
@@ -128,7 +128,7 @@ def test_onnx_and_torch(case, suffix):
 
 @pytest.mark.parametrize(("case", "version"), [("valves", 2), ("doubles", 3), ("corrected", 2)])
 def test_fmu(case, version, tmp_path):
-    from test_sampled import Imported
+    from fmu_imports import Imported
 
     one = Limited(case)
     write_fmu(tmp_path / "c.fmu", Controller.of(one.config, one.policy, one.stages, 2.0), version)

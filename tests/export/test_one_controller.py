@@ -10,19 +10,18 @@ import zipfile
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import numpy as np
 import pytest
 import rigs
 import torch
-from conftest import either
+from c_exports import run
+from conftest import SUPPORT, either
+from fmu_imports import Imported, simulated
 from rigs import PERIOD_S, STEPS, VALVE_START, Rig
 from several import train_all
 from solver_programs import STRICT, require_fortran
 from tank_fmu import write_fmu, write_task
-from test_c_source import run
-from test_sampled import Imported, simulated
 
 import gala_mpi
 from gala_mpi.control.policy_view import policy_view
@@ -44,7 +43,7 @@ RUNS = {
     "moves": [*COMMON, *LIMIT, "--algorithm", "model-based", "--total-steps", "150", "--replay-ratio", "0.5"],
     "all": [*PPO, *BASE, *LIMIT, "--history", "2", "--core", "gru", "--core-size", "4", "--disturb"],
 }
-FIND_RIGS = f"import sys; sys.path.insert(0, {str(Path(__file__).parent)!r})\n"
+FIND_RIGS = f"import sys; sys.path.insert(0, {str(SUPPORT)!r})\n"
 NAMES = ["p.onnx", "p.pt2", "p.c", "p.fmu", "P.mo"]
 
 

@@ -5,16 +5,16 @@ import os
 import re
 import shutil
 import zipfile
-from pathlib import Path
 from types import SimpleNamespace
 
 import boilers
 import numpy as np
 import pytest
 from boilers import ODD, PERIOD_S, STEPS, Boiler
-from conftest import either
+from c_exports import CASES, exported, run
+from conftest import SUPPORT, either
+from fmu_imports import Imported, fmpy, simulated
 from solver_programs import STRICT, require_fortran
-from test_c_source import CASES, exported, run
 
 import gala_mpi
 from gala_mpi.errors import ConfigError, UsageError
@@ -25,9 +25,7 @@ from gala_mpi.export.sampled import write_block, write_fmu
 from gala_mpi.settings import TrainConfig, settings
 from gala_mpi.signals import printable
 
-fmpy = pytest.importorskip("fmpy")
 pytestmark = [pytest.mark.extended, pytest.mark.job]
-HERE = Path(__file__).parent
 ENV = ["--env", "boilers:Boiler"]
 BASE = ["--base-controller", "boilers:proportional"]
 HISTORY = [*BASE, "--history", "2"]
@@ -42,7 +40,7 @@ def trained(once, *flags):
     def make(folder):
         args = [*ENV, *flags, "--core", "gru", "--core-size", "8", "--hidden", "16", "--simulators", "4"]
         args += ["--total-steps", "500", "--learning-rate", "0.02", "--out", str(folder / "run")]
-        done = either().run(1, "-m", "gala_mpi", "train", *args, cwd=HERE)
+        done = either().run(1, "-m", "gala_mpi", "train", *args, cwd=SUPPORT)
         assert done.returncode == 0, done.stderr
 
     return once(f"boiler-{len(flags)}", make) / "run"
@@ -54,43 +52,6 @@ def export(run_folder, out, *flags):
 
 def evaluated(run_folder, **given):
     return gala_mpi.evaluate(run_folder, Boiler, episodes=1, greedy=True, **given).mean_return
-
-
-class Imported:
-    """One instance of an FMU in FMPy, by the same calls for both versions."""
-
-    def __init__(self, path, kind="CoSimulation"):
-        folder = path.with_suffix("")
-        if not folder.exists():
-            fmpy.extract(path, folder)
-        described = fmpy.read_model_description(folder)
-        self.is_two, self.messages = described.fmiVersion == "2.0", []
-        self.inputs, self.outputs = (
-            [one for one in described.modelVariables if one.causality == side] for side in ("input", "output")
-        )
-        self.fmu = fmpy.instantiate_fmu(folder, described, kind, logger=self.log)
-
-    def log(self, *words):
-        self.messages.append(words[-1].decode())
-
-    def begin(self, start=0.0):
-        if self.is_two:
-            self.fmu.setupExperiment(startTime=start)
-        self.fmu.enterInitializationMode(**({} if self.is_two else {"startTime": start}))
-        self.fmu.exitInitializationMode()
-        return self
-
-    def set(self, values):
-        for variable, value in zip(self.inputs, values, strict=True):
-            getattr(self.fmu, f"set{variable.type}")([variable.valueReference], [value])
-
-    def get(self):
-        return np.array([getattr(self.fmu, f"get{one.type}")([one.valueReference])[0] for one in self.outputs])
-
-    def step(self, values, time, size):
-        self.set(values)
-        self.fmu.doStep(time, size)
-        return self.get()
 
 
 def closed_loop(act):
@@ -258,7 +219,7 @@ def test_names_and_the_period_are_text_in_c_and_fortran(once, tmp_path):
 
 def test_names_and_the_period_are_text_in_traces_and_plots(once, tmp_path):
     files = ["--trace", str(tmp_path / "t.csv"), "--plot", str(tmp_path / "p.svg")]
-    done = either().run(1, "-m", "gala_mpi", "eval", str(trained(once)), *ENV, "--episodes", "1", *files, cwd=HERE)
+    done = either().run(1, "-m", "gala_mpi", "eval", str(trained(once)), *ENV, "--episodes", "1", *files, cwd=SUPPORT)
     assert done.returncode == 0, done.stderr
     names, *rows = csv.reader((tmp_path / "t.csv").read_text().splitlines())
     observed = ["drum.p [bar]", f"'{printable(ODD)} [°C]", "valve [%]_2"]
@@ -289,22 +250,6 @@ equation
   end when;
 end Loop;
 """
-
-
-def simulated(folder, blocks, stop_s):
-    """The rows of OpenModelica's results for Loop.mo, which uses these blocks."""
-    loads = " ".join(f'loadFile("{name}.mo");' for name in (*blocks, "Loop"))
-    (folder / "loop.mos").write_text(
-        f'setCompiler("cc"); setCXXCompiler("c++");\n{loads}\n'
-        f'simulate(Loop, stopTime = {stop_s}, tolerance = 1e-9, outputFormat = "csv"); getErrorString();\n'
-    )
-    # Without an index of libraries, omc tries to download one.
-    libraries = folder / ".openmodelica" / "libraries"
-    libraries.mkdir(parents=True)
-    (libraries / "index.json").write_text('{"libs":{},"mirrors":[]}')
-    done = run(folder, "omc", "loop.mos", env=os.environ | {"HOME": str(folder)})
-    assert "finished successfully" in done.stdout, done.stdout
-    return list(csv.DictReader((folder / "Loop_res.csv").read_text().splitlines()))
 
 
 @pytest.mark.parametrize(("flags", "case"), [(BASE, "lstm"), (HISTORY, "choices"), (LIMIT, "lstm")])

@@ -109,7 +109,7 @@ def export(run):
 
 
 def fmu(run):
-    sys.path.append(str(ROOT / "tests" / "envs" / "plants"))
+    sys.path.append(str(ROOT / "tests" / "support"))
     from tank_fmu import write_fmu, write_task
 
     write_fmu("tank.fmu")

@@ -7,14 +7,14 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from conftest import PATIENCE, ROOT, ROUND_TRIPS_S, Mpi, finish, round_trips, told
+from conftest import PATIENCE, ROOT, ROUND_TRIPS_S, SUPPORT, Mpi, finish, round_trips, told
 from harness.cluster import NAMESPACES, Cluster
+from virtual_hosts import runs, wait_for
 
-PROGRAMS = Path(__file__).parent / "programs"
+PROGRAMS = SUPPORT / "programs"
 TRANSFER = str(PROGRAMS / "cluster_transfer.py")
 # Well beyond what the launchers and MPI's start-up exchange.
 MEGABYTES = 4
@@ -25,21 +25,6 @@ def transfer(mpi: Mpi, size: int, *args: str) -> dict:
     done = mpi.run(size, TRANSFER, *args, timeout_s=40)
     assert done.returncode == 0, done.stderr
     return told(done)
-
-
-def wait_for(condition: Callable[[], object], timeout_s: float = 60 * PATIENCE) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {timeout_s} s"
-        time.sleep(0.02)
-
-
-def runs(pid: int) -> bool:
-    """Whether the process exists and has not ended (a zombie has)."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except OSError:
-        return False
 
 
 @pytest.mark.parametrize("ranks_per_host", [1, 2])

@@ -1,12 +1,12 @@
 """Open MPI's osc/ucx and osc/rdma between hosts: messages on every edge, a stopped rank harms no other, MPI ends."""
 
 import json
-from pathlib import Path
 
 import h5py
 import pytest
+from conftest import SUPPORT
 
-PROGRAM = str(Path(__file__).parent / "programs" / "across_hosts.py")
+PROGRAM = str(SUPPORT / "programs" / "across_hosts.py")
 VERSION = """
 import ctypes
 from mpi4py import MPI

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import pytest
 import torch
-from conftest import Mpi
+from conftest import SUPPORT, Mpi
 from torch import nn
 
 from gala_mpi.gossip.consensus import mean_buffers
@@ -40,5 +39,5 @@ def test_no_two_layouts_of_buffers_pass_for_one() -> None:
 
 @pytest.mark.extended
 def test_who_has_taken_the_mean_has_diverged_no_longer(one_mpi: Mpi) -> None:
-    done = one_mpi.run(3, "-m", "mpi4py", str(Path(__file__).parent / "programs" / "mean_on_device.py"))
+    done = one_mpi.run(3, "-m", "mpi4py", str(SUPPORT / "programs" / "mean_on_device.py"))
     assert done.returncode == 0 and done.stdout.count("ok") == 3, done.stderr

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
-from conftest import Mpi
+from conftest import SUPPORT, Mpi
 from harness.cluster import Cluster
 
-PROGRAM = ("-m", "mpi4py", str(Path(__file__).parent / "programs" / "killed_in_library.py"))
+PROGRAM = ("-m", "mpi4py", str(SUPPORT / "programs" / "killed_in_library.py"))
 
 
 @pytest.mark.extended

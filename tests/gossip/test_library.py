@@ -8,11 +8,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from conftest import ROUND_TRIPS_S, Mpi, Once, round_trips
+from conftest import ROUND_TRIPS_S, SUPPORT, Mpi, Once, round_trips
 
 import gala_mpi
 
-PROGRAM = Path(__file__).parent / "programs" / "library.py"
+PROGRAM = SUPPORT / "programs" / "library.py"
 COMMAND = ("-W", "error", "-m", "mpi4py", str(PROGRAM))
 SCENARIOS = re.search(r"^SCENARIOS.*?= \((.*?)^\)", PROGRAM.read_text("utf-8"), re.M | re.S)
 

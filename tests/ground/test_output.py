@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 from conftest import ROOT, Mpi, finish
-from test_cli import assert_closed, has_rows
+from long_runs import assert_closed, has_rows
 
 TRAIN = [sys.executable, "-m", "gala_mpi", "train", "--preset", "cartpole"]
 SPEAKS = """

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from conftest import ROOT, finish, forks
-from test_jobs import CARTPOLE, SLURM, command, stand_ins, start
+from job_scripts import CARTPOLE, SLURM, command, stand_ins, start
 
 from gala_mpi.diagnostics.status import status_of
 from gala_mpi.errors import UsageError

@@ -4,9 +4,9 @@ import shlex
 import subprocess
 
 import pytest
+from array_members import PRINTS_ARGUMENTS, run_member
 from conftest import ROOT, finish
-from test_jobs import LSF, SLURM, command, pbs, stand_ins, start
-from test_schedulers import PRINTS_ARGUMENTS, run_member
+from job_scripts import LSF, SLURM, command, pbs, stand_ins, start
 
 LINES = [
     "--seed 1   # baseline",

@@ -6,11 +6,10 @@ import shlex
 import signal
 
 import pytest
+from array_members import PRINTS_ARGUMENTS, run_member
 from conftest import ROOT, finish
 from harness.slurm import wait_for
-from test_jobs import LSF, SLURM, command, pbs, stand_ins, start
-
-PRINTS_ARGUMENTS = "printf '<%s>' \"$@\"; echo"
+from job_scripts import LSF, command, pbs, stand_ins, start
 
 
 def through_qsub(value):
@@ -92,14 +91,6 @@ def test_bkill_lets_the_ranks_checkpoint_and_does_not_requeue(tmp_path):
     wait_for((tmp_path / "started").exists, "the launcher")
     job.send_signal(signal.SIGINT)
     assert finish(job, 60).returncode == 75 and (tmp_path / "saved").exists()
-
-
-def run_member(folder, content, member):
-    environment = stand_ins(folder)
-    command(environment, "mpirun", PRINTS_ARGUMENTS)
-    (folder / "members").write_bytes(content)
-    given = {**SLURM, "SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": str(member), "GALA_MPI_MEMBERS": "members"}
-    return finish(start(folder, script="array.sbatch", environment=environment, given=given), 60)
 
 
 @pytest.mark.extended

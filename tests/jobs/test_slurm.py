@@ -17,14 +17,14 @@ from pathlib import Path
 
 import pytest
 import wheels
-from conftest import ROOT, SECOND_ENV, Mpi, Once, forks
+from conftest import ROOT, SECOND_ENV, SUPPORT, Mpi, Once, forks
 from harness.slurm import ONE_NODE, TWO_NODES, Site, Slurm, SlurmUnavailable, wait_for
 from solver_programs import compile_probe, noted
 
 from gala_mpi.diagnostics.status import status_of
 
 # A stand-in for NVIDIA's.
-MPS = Path(__file__).parent / "programs" / "nvidia-cuda-mps-control"
+MPS = SUPPORT / "programs" / "nvidia-cuda-mps-control"
 ENVIRONMENT = Path(sys.executable).parent.parent
 # Over UCX, its default, MPICH sends PMI stray bytes of the heap, which can make a line too long. Forked ranks would
 # send the same at every retry, so only real ones use it.
@@ -67,7 +67,7 @@ def slurm() -> Iterator[Slurm]:
             if os.environ.get("GALA_MPI_REQUIRE_SLURM"):
                 pytest.fail(f"a Slurm is required: {error}")
             pytest.skip(f"no Slurm: {error}")
-        made.environment["PYTHONPATH"] = str(ROOT / "tests" / "train" / "programs")
+        made.environment["PYTHONPATH"] = str(SUPPORT / "programs")
         made.environment |= OVER_LIBFABRIC
         yield made
 
@@ -524,7 +524,7 @@ def test_a_solver_built_from_the_installed_library_trains_by_multi_prog(site: Si
     program = once("installed", lambda folder: wheels.install(wheel, folder)) / "bin" / "gala-mpi"
     library = Path(site.slurm.run(str(program), "--solver-dir").strip())
     assert ROOT not in library.parents and len([*library.glob("*.f90"), *library.glob("*.cmake")]) == 2
-    sources = [ROOT / "tests" / "solver" / "probe.c", *library.glob("*.c")]
+    sources = [SUPPORT / "probe.c", *library.glob("*.c")]
     wheels.run(ENVIRONMENT / "bin" / "mpicc", "-DWITH_MPI", f"-I{library}", *sources, "-o", site.folder / "probe")
     # The solver may come first.
     (site.folder / "both.conf").write_text(f"0-1 ./probe\n2 {program} train --algo ppo --total-steps 64 --out run\n")

@@ -5,8 +5,8 @@ import signal
 import pytest
 from conftest import finish, forks
 from foam_cases import openfoam_fixture  # noqa: F401
+from job_scripts import SLURM, begun, start
 from tank_fmu import write_fmu, write_task
-from test_jobs import SLURM, begun, start
 
 pytestmark = pytest.mark.extended
 

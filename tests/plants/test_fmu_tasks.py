@@ -64,7 +64,7 @@ def write_probe(flags=VARIABLE_STEP, step_size=None, lag=1.0, options=()):
     )
     with zipfile.ZipFile("probe.fmu", "w") as archive:
         archive.writestr("modelDescription.xml", description)
-        archive.writestr(f"binaries/{fmpy.platform}/probe.so", library("probe.c", *options))
+        archive.writestr(f"binaries/{fmpy.platform}/probe.so", library("probe_fmu.c", *options))
         archive.writestr("resources/lag.txt", str(lag))
 
 

@@ -113,7 +113,7 @@ def along_episode(policy, observations):
 
 
 def add_plant(folder, tar):
-    sys.path += [str(Path(__file__).parents[1] / "envs/plants"), str(plant := folder / "plant")]
+    sys.path += [str(Path(__file__).parents[1] / "support"), str(plant := folder / "plant")]
     from tank_fmu import write_fmu
 
     from gala_mpi import load_policy

@@ -5,7 +5,7 @@ import platform
 import numpy as np
 import pytest
 from make_run import along_episode
-from test_old_runs import FIFTH, contents, newest, unpack
+from released_runs import FIFTH, contents, newest, unpack
 from warm import analyse
 
 import gala_mpi

@@ -4,9 +4,7 @@ import dataclasses
 import json
 import subprocess
 import sys
-import tarfile
 import tomllib
-from pathlib import Path
 
 import h5py
 import numpy as np
@@ -15,6 +13,7 @@ import pytest
 import torch
 from conftest import ROOT
 from make_run import SMALL, TASKS
+from released_runs import FIFTH, FIRST, FOURTH, SECOND, THIRD, contents, newest, unpack
 from torch import nn
 from warm import analyse
 
@@ -34,17 +33,8 @@ from gala_mpi.runs.run_folder import as_toml, saved_config
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.files import load_preset, read_config
 
-FIRST, SECOND, THIRD, FOURTH, FIFTH = "95fbe65", "58a1182", "899859e", "edaacd01", "66b89b68"
 of_format_1 = pytest.mark.parametrize("run", [FIRST, SECOND], indirect=True)
 NEWER = r"written by a newer gala-mpi \(format 99; this version reads up to \d\); upgrade"
-
-
-def unpack(commit, folder):
-    with tarfile.open(Path(__file__).with_name(f"{commit}.tar.xz")) as tar:
-        # Python has such filters from 3.11.4.
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)
-        tar.extractall(folder / commit)
-    return folder / commit / "run"
 
 
 @pytest.fixture(params=[FIRST, SECOND, THIRD, FOURTH, FIFTH])
@@ -55,14 +45,6 @@ def run(request, tmp_path):
 @pytest.fixture
 def first(tmp_path):
     return unpack(FIRST, tmp_path)
-
-
-def newest(run, rank=0):
-    return checkpoint.read(checkpoint.CheckpointFolder(run, rank).newest_first()[0], 2**30)
-
-
-def contents(run, pattern="**/*.*"):
-    return {path: path.read_bytes() for path in run.glob(pattern)}
 
 
 def edit(run, old, new):

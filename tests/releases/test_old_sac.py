@@ -7,7 +7,7 @@ import h5py
 import numpy as np
 import pytest
 import torch
-from test_old_runs import FOURTH, contents, newest, unpack
+from released_runs import FOURTH, contents, newest, unpack
 from warm import analyse
 
 import gala_mpi

@@ -3,8 +3,8 @@
 import subprocess
 
 import pytest
+from released_runs import FOURTH, THIRD, unpack
 from solver_programs import beside, mpicc
-from test_old_runs import FOURTH, THIRD, unpack
 
 from gala_analysis.runs import read_run
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from conftest import ROOT
-from test_outcomes import SPACES, lay_out, resolved
+from settings_cases import SPACES, lay_out, resolved
 
 from gala_mpi.cli import dry_run
 from gala_mpi.cli.train_options import help_text

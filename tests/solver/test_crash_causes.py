@@ -6,7 +6,7 @@ import time
 
 import pytest
 from solver_programs import built_jets, require_fortran
-from test_solver_command import started
+from started_solvers import started
 
 from gala_mpi.envs.solvers import solver_log
 from gala_mpi.envs.solvers.solver_log import LogLimit, log_of, open_log, quoted

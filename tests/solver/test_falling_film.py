@@ -10,8 +10,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 from conftest import PATIENCE, ROOT
+from solver_builds import build
 from solver_programs import require_fortran
-from test_solver_example import build
 
 from gala_mpi.envs.solvers.solver_env import SolverEnv
 from gala_mpi.envs.solvers.solver_process import SolverProcess

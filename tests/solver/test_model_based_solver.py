@@ -6,7 +6,7 @@ import signal
 import pytest
 from conftest import finish, rank_process, wait_while_running
 from solver_programs import built_probe
-from test_sac_jobs import stored
+from stored_transitions import stored
 
 from gala_mpi.runs.prediction import read_prediction
 from gala_mpi.runs.run_folder import run_id_of

@@ -7,8 +7,9 @@ import signal
 
 import h5py
 import pytest
-from conftest import ROOT, finish, rank_process, read_until, wait_while_running
+from conftest import SUPPORT, finish, rank_process, read_until, wait_while_running
 from solver_programs import assert_all_ended, beside, built_probe, noted
+from stored_transitions import stored
 
 import gala_mpi
 from gala_analysis.report import verdicts
@@ -17,10 +18,10 @@ from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
 from gala_mpi.diagnostics.watch.observer import Observer
 from gala_mpi.runs.checkpoint import CheckpointFolder, read
-from gala_mpi.runs.transitions import examine, transition_files
+from gala_mpi.runs.transitions import transition_files
 
 SAC = ("-m", "gala_mpi", "train", "--algorithm", "sac")
-PATH = {"PYTHONPATH": str(ROOT / "tests" / "learning")}
+PATH = {"PYTHONPATH": str(SUPPORT)}
 REUSING = """
 import gala_mpi
 gala_mpi.train("untidy:Follow", total_steps=512, record_transitions=True, out="ppo")
@@ -66,10 +67,6 @@ class Fill(gala_mpi.Callback):
 train.run = functools.partial(train.run, callbacks=[Fill()])
 sys.exit(cli.train(sys.argv[1:]))
 """
-
-
-def stored(run, segment=None):
-    return sum(examine(path).count for key, path in transition_files(run).items() if segment in (None, key[0]))
 
 
 def scalars(path):

@@ -6,7 +6,7 @@ import subprocess
 import numpy as np
 import pytest
 from solver_programs import HERE, LIBRARY, STRICT, built_jets, mpicc, require_fortran
-from test_solver_command import started
+from started_solvers import started
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import SimulatorError

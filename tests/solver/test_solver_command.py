@@ -1,6 +1,5 @@
 """A program behind --env-command: values arrive intact, each fault gives one line, and no process stays."""
 
-import contextlib
 import os
 import signal
 import subprocess
@@ -10,9 +9,10 @@ import numpy as np
 import pytest
 from gymnasium import Wrapper, spaces
 from solver_programs import assert_all_ended, built_probe, noted, probe_of_the_next_version
+from started_solvers import started
 
-from gala_mpi.envs.instance import Site, current_instance
-from gala_mpi.envs.making import check_environment, make_simulators
+from gala_mpi.envs.instance import current_instance
+from gala_mpi.envs.making import check_environment
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError, provide, withdraw
@@ -23,11 +23,6 @@ STILL = np.zeros((2, 2), np.float32)
 @pytest.fixture
 def probe(once):
     return built_probe(once)
-
-
-def started(command, root, first=0, **settings):
-    config = EnvironmentConfig(env_command=command, **{"simulators": 2, "simulator_timeout_s": 60} | settings)
-    return contextlib.closing(make_simulators(config, 2, site=Site(first=first, seed=40, root=root)))
 
 
 @pytest.mark.parametrize("settings", [{}, {"workers": 1}, {"wrapper": ("gymnasium.wrappers:ClipAction",)}])

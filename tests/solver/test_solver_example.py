@@ -1,13 +1,11 @@
 """The Fortran example, built by CMake as a user builds it, is damped by a trained policy."""
 
 import json
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 from conftest import ROOT
-from solver_programs import HERE, STRICT, beside, mpicc, require_fortran
+from solver_builds import build
+from solver_programs import HERE, beside, mpicc, require_fortran
 
 from gala_mpi.envs.instance import Instance, making
 from gala_mpi.envs.solvers.solver_env import make_solver
@@ -39,13 +37,6 @@ end do
 call gala_close()
 end
 """
-
-
-def build(source, folder, *options):
-    library = subprocess.check_output([sys.executable, "-m", "gala_mpi", "--solver-dir"], text=True).strip()
-    strict = [f"-DCMAKE_C_FLAGS={' '.join(STRICT)}", "-DCMAKE_Fortran_FLAGS=-Wall -Werror -std=f2008"]
-    for args in (["-S", source, "-B", folder, f"-DGalaSolver_DIR={library}", *strict, *options], ["--build", folder]):
-        subprocess.run([Path(sys.executable).with_name("cmake"), *args], check=True, timeout=600)
 
 
 def test_a_project_in_cxx_and_fortran_needs_no_mpi(tmp_path):

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from solver_programs import built_jets
-from test_solver_command import started
+from started_solvers import started
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import SimulatorError

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
-from conftest import Mpi
+from conftest import SUPPORT, Mpi
 
-PROGRAM = str(Path(__file__).parent / "programs" / "board_properties.py")
+PROGRAM = str(SUPPORT / "programs" / "board_properties.py")
 
 
 @pytest.mark.extended

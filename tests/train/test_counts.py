@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from conftest import ROOT
+from conftest import SUPPORT
 
 from gala_mpi.units import count_of, steps_of_budget
 
@@ -20,9 +20,7 @@ def test_plurals_and_budgets():
 def test_a_run_beyond_its_budget_with_slow_simulators(mpich, tmp_path):
     slow = ("--env", "valves:Leaky", "--env-kwargs", "pause_s=0.01", "--simulators", "4", "--rollout-steps", "32")
     options = ("--total-steps", "8", "--progress-every-s", "0.01", "--out", str(tmp_path))
-    done = mpich.run(
-        1, "-m", "gala_mpi", "train", *slow, *options, env={"PYTHONPATH": str(ROOT / "tests" / "learning")}
-    )
+    done = mpich.run(1, "-m", "gala_mpi", "train", *slow, *options, env={"PYTHONPATH": str(SUPPORT)})
     assert done.returncode == 0, done.stderr
     assert "steps (budget: 8)" in done.stdout
     assert all(int(steps) <= 8 for steps in re.findall(r"(\d+) of 8 steps", done.stdout))

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import Path
 
 import h5py
 import numpy as np
 import pytest
 from conftest import Mpi, Once, either
-from several import train_all
+from repeated_runs import check_same, ends, make_runs, same
 
-from gala_mpi.runs.checkpoint import PARAMETERS, Checkpoint, CheckpointFolder, read
+from gala_mpi.runs.checkpoint import PARAMETERS, CheckpointFolder, read
 from gala_mpi.runs.run_folder import rank_file
 
-CARTPOLE = ("--preset", "cartpole", "--total-steps", "12_800")
 # Runs of 3 ranks; those of one library are made together.
 IN_STEP = {"in step": ("--exchange", "allreduce")}
 OTHERS = {
@@ -23,38 +21,6 @@ OTHERS = {
     "gossip": ("--total-steps", "64"),
     "noise": ("--exchange", "allreduce", "--parameter-noise", "0.5", "--sketch-gradients"),
 }
-
-
-def ends(run: Path, size: int) -> list[Checkpoint]:
-    """The last checkpoint of each rank."""
-    return [read(CheckpointFolder(run, rank).newest_first()[0], 10**8) for rank in range(size)]
-
-
-def same(first: Checkpoint, second: Checkpoint) -> bool:
-    return first.tensors.keys() == second.tensors.keys() and all(
-        np.array_equal(values, second.tensors[name]) for name, values in first.tensors.items()
-    )
-
-
-def make_runs(mpi: Mpi, size: int, runs: Mapping[str, tuple[str, ...]], folder: Path) -> None:
-    """Each run with one seed in two launches, `first` and `again`; in the second with another seed too."""
-    # Runs of several ranks must keep their first checkpoint.
-    interval = ("--checkpoint-every-s", "1e6") if size > 1 else ()
-    for launch, seeds in (("first", (5,)), ("again", (5, 6))):
-        seeded = {
-            f"{name} {seed}": (*CARTPOLE, *args, "--seed", str(seed), *interval)
-            for name, args in runs.items()
-            for seed in seeds
-        }
-        train_all(mpi, size, seeded, folder / launch)
-
-
-def check_same(folder: Path, name: str, size: int) -> None:
-    """Two runs with one seed are the same to the bit, and one with another is not."""
-    places = (f"first/{name} 5", f"again/{name} 5", f"again/{name} 6")
-    for first, again, other in zip(*(ends(folder / place, size) for place in places), strict=True):
-        assert first.facts.update == again.facts.update > 0
-        assert same(first, again) and not same(first, other)
 
 
 def runs_of_3(once: Once, mpi: Mpi) -> Path:

@@ -14,15 +14,15 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
 import h5py
 import numpy as np
 import pytest
-from conftest import Mpi, finish, forks, read_until
-from test_cli import assert_closed
+from conftest import SUPPORT, Mpi, finish, forks, read_until
+from long_runs import assert_closed
+from small_disks import small_disk_fixture  # noqa: F401
 
 from gala_mpi import files
 from gala_mpi.diagnostics.status import status_of
@@ -34,7 +34,7 @@ from gala_mpi.runs.schema import TABLES
 from gala_mpi.settings import RecordConfig
 
 TRAIN = ("-m", "gala_mpi", "train", "--preset", "cartpole", "--record-every", "1", "--flush-every-s", "0.2")
-PACED = str(Path(__file__).parent / "programs" / "paced.py")
+PACED = str(SUPPORT / "programs" / "paced.py")
 LONG = ("--total-steps", "100_000_000")
 
 # A fault in rank 1, after some updates.
@@ -207,21 +207,6 @@ def test_a_clock_that_is_set_back_changes_nothing(one_mpi: Mpi, tmp_path: Path) 
         assert (np.diff(times) > 0).all() and times[-1] > 7 and (times[:-1] < 8).all()
         with h5py.File(rank_file(run, rank), "r") as file:
             assert (np.diff(file["sketches"]["time_s"]) >= 0).all()
-
-
-@pytest.fixture
-def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 3 MB of its own."""
-    place = tmp_path / "small"
-    place.mkdir()
-    mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=3m", "tmpfs", str(place)], check=False)
-    if mounted.returncode != 0:
-        if os.environ.get("GALA_MPI_REQUIRE_CLUSTER"):
-            pytest.fail("a small file system is required: only root may mount one")
-        pytest.skip("only root may mount a small file system")
-    yield place
-    with contextlib.suppress(subprocess.CalledProcessError):
-        subprocess.run(["umount", "-l", str(place)], check=True)
 
 
 def resize(place: Path, options: str) -> None:

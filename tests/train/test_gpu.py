@@ -12,12 +12,12 @@ import numpy as np
 import pytest
 import torch
 from choices import LEARNERS, named
-from conftest import ROOT, Mpi
+from conftest import SUPPORT, Mpi
+from device_jobs import survivors_go_on
 from learners import make_learner
 from policies import atari
-from test_determinism import check_same, make_runs
-from test_device_exchange import survivors_go_on
-from test_resume import CARTPOLE, assert_goes_on_to_the_bit, assert_same_parameters, newest, resume
+from repeated_runs import check_same, make_runs
+from resumed_runs import CARTPOLE, assert_goes_on_to_the_bit, assert_same_parameters, newest, resume
 
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
@@ -27,7 +27,7 @@ from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig
 
-PROGRAMS = ROOT / "tests" / "gossip" / "programs"
+PROGRAMS = SUPPORT / "programs"
 pytestmark = [
     pytest.mark.gpu,
     pytest.mark.skipif(not torch.cuda.is_available(), reason="torch can use no GPU here"),

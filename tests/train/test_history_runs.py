@@ -1,7 +1,6 @@
 """A run with --history trains, resumes and is evaluated, and all of these see the same windows as `predict`."""
 
 import shutil
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,16 +9,12 @@ import numpy as np
 import pytest
 from conftest import either
 from hidden_speed import Cart, check_windows
+from history_jobs import BASE, ENV, PATH, as_in_training, stored
 from several import train_all
 
 import gala_mpi
-from gala_mpi.control.policy_view import policy_view
-from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.episodes import seeds
-from gala_mpi.evaluation.parameters import find
-from gala_mpi.evaluation.policy import make_again
-from gala_mpi.learning.policies.player import Player
 from gala_mpi.runs.datasets.loading import load
 from gala_mpi.runs.datasets.spaces import Spaces
 from gala_mpi.runs.resume import check_changes
@@ -28,13 +23,10 @@ from gala_mpi.runs.transitions import examine, transition_files
 from gala_mpi.train.settings.inheritance import check_meaning
 
 pytestmark = [pytest.mark.job, pytest.mark.extended]
-PATH = f"import sys; sys.path.insert(0, {str(Path(hidden_speed.__file__).parent)!r})\n"
-ENV = ["--env", "hidden_speed:Cart"]
 CART = [*ENV, "--simulators", "2", "--total-steps", "300", "--budget", "per-rank", "--hidden", "16"]
 HISTORY = ["--history", "2", "--action-history", "3"]
 SAC = ["--algorithm", "sac", "--critic-hidden", "16", "--replay-ratio", "0.2"]
 FAST = ["--learning-rate", "0.02", "--record-transitions"]
-BASE = ["--base-controller", "hidden_speed:spring"]
 EVALUATED = ["--eval-every", "200", "--eval-episodes", "3", "--eval-greedy"]
 RUNS = {
     # A test needs a policy that its history moves. By all-reduce it is the same one each time.
@@ -49,29 +41,9 @@ def runs(once):
     return once("history", lambda folder: train_all(either(), 2, RUNS, folder, first=PATH))
 
 
-def stored(run):
-    return np.concatenate([rows for path in transition_files(run).values() for rows in examine(path).chunks()])
-
-
 def test_training_stores_whole_windows(runs):
     assert check_windows(stored(runs / "ppo"), 2, 3) > 30 and check_windows(stored(runs / "sac"), 2, 3) > 30
     assert check_windows(stored(runs / "corrected"), 2, 3, size=3, scale=lambda correction: correction / 10) > 30
-
-
-def as_in_training(run, count):
-    """The greedy policy on the simulators of training: the rewards of so many steps."""
-    config = saved_config(run)
-    environment = replace(config.environment, simulators=1, workers=0)
-    with closing(make_simulators(environment, 1)) as raw:
-        simulators = policy_view(environment, raw)
-        policy = make_again(config, raw.observations, raw.actions, *find(run, ["auto"], config))
-        player, shown, rewards = Player(policy, 1, 0, greedy=True), simulators.reset(7), []
-        for _ in range(count):
-            step = simulators.step(player.act(shown))
-            player.forget(step.over)
-            shown = step.observations
-            rewards.append(step.rewards[0])
-    return rewards
 
 
 @pytest.mark.parametrize("name", RUNS)

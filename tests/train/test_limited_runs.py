@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from conftest import either
 from hidden_speed import Cart
+from history_jobs import BASE, ENV, PATH, as_in_training, stored
 from several import train_all
-from test_history_runs import BASE, ENV, PATH, as_in_training, stored
 
 import gala_mpi
 from gala_mpi.errors import ConfigError

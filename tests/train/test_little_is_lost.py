@@ -2,13 +2,13 @@
 
 import json
 from itertools import pairwise
-from pathlib import Path
 
 import pytest
+from conftest import SUPPORT
 
 from gala_mpi.runs.turns import INTERVALS_S, checkpoint_interval_s
 
-PATH = {"PYTHONPATH": str(Path(__file__).parent)}
+PATH = {"PYTHONPATH": str(SUPPORT)}
 # The clock is the plant's: each step takes a second, and each checkpoint what its callback is told.
 PROGRAM = """
 import json, sys

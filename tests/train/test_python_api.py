@@ -5,12 +5,13 @@ import re
 from pathlib import Path
 
 import pytest
+from conftest import SUPPORT
 
 import gala_mpi
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.train.settings.keywords import Keywords
 
-PROGRAM = str(Path(__file__).parent / "programs" / "from_python.py")
+PROGRAM = str(SUPPORT / "programs" / "from_python.py")
 ROOT = Path(__file__).parents[2]
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import h5py
 import numpy as np
 import pytest
+from repeated_runs import ends
+from scaled_runs import TRAIN, table
 from several import train_all
-from test_determinism import ends
-from test_scaling import TRAIN, table
 
 from gala_mpi.runs.run_folder import rank_file
 

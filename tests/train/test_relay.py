@@ -1,8 +1,8 @@
 """Relayed gradients on real ranks: who shares them, at which rate, and what a faulty rank does to the others."""
 
 import pytest
+from scaled_runs import configured, table
 from several import train_all
-from test_scaling import configured, table
 
 from gala_mpi.gossip.topology.relay_groups import relay_group_of
 from gala_mpi.learning.algorithms.schedule import critic_factor, learning_rate, rate_of_share

@@ -4,40 +4,29 @@ from __future__ import annotations
 
 import math
 
-import h5py
 import numpy as np
 import pytest
 import torch
-from conftest import ROOT
+from conftest import SUPPORT
 from gymnasium import spaces
+from repeated_runs import ends, same
+from scaled_runs import TRAIN, configured, table
 from several import train_all
-from test_determinism import ends, same
 
 from gala_mpi import evaluate
-from gala_mpi.cli.train import parse
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.ppo.heuristics import clip_factor
 from gala_mpi.learning.algorithms.schedule import learning_rate
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.runs.resume import check_changes
-from gala_mpi.runs.run_folder import rank_file, saved_config
+from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.settings.files import load_preset
 from gala_mpi.train.control.pacing import REMEMBERED, MixPacer
 from gala_mpi.train.settings.defaults import for_spaces
 from gala_mpi.train.settings.scaling import budget_warning, for_ranks, overridden
 
 RATE = load_preset("ppo").learner.learning_rate
-TRAIN = ("-m", "gala_mpi", "train")
-
-
-def configured(args, ranks=1):
-    return for_ranks(parse(["--env", "Pendulum-v1", *args.split()]), ranks)
-
-
-def table(run, name, rank=0):
-    with h5py.File(rank_file(run, rank), swmr=True) as file:
-        return file[name][:]
 
 
 @pytest.mark.parametrize(
@@ -284,7 +273,7 @@ def test_the_critic_does_not_diverge_in_the_first_updates_on_space_invaders(one_
 def test_the_default_learns_short_truncated_episodes_from_a_small_budget(one_mpi, tmp_path):
     """Runs end near -6, and random play gets -27. With this seed, a critic that does not start flat mostly fails."""
     args = ("--env", "tank:Tank-v0", "--total-steps", "20k", "--seed", "1", "--max-staleness", "0")
-    programs = {"PYTHONPATH": str(ROOT / "tests" / "train" / "programs")}
+    programs = {"PYTHONPATH": str(SUPPORT / "programs")}
     done = one_mpi.run(3, *TRAIN, *args, "--out", str(tmp_path / "run"), env=programs)
     assert done.returncode == 0, done.stderr
     assert np.mean([table(tmp_path / "run", "episodes", rank)["episode_return"][-30:] for rank in range(3)]) > -9

@@ -1,16 +1,16 @@
 """A run with long rollouts shows its steps as they happen, and keeps them over a signal or a time limit."""
 
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from conftest import SUPPORT
 
 from gala_mpi.diagnostics.watch.view import number
 from gala_mpi.settings import RunConfig
 from gala_mpi.train.records.monitor import Monitor
 from gala_mpi.train.records.pace import Pace
 
-PROGRAM = str(Path(__file__).with_name("programs") / "chains.py")
+PROGRAM = str(SUPPORT / "programs" / "chains.py")
 
 
 @pytest.mark.extended

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import h5py
 import pytest
-from conftest import ROOT, Mpi, finish, rank_process
+from conftest import SUPPORT, Mpi, finish, rank_process
 from hypothesis import given
 from hypothesis import strategies as st
-from test_cli import SIGNALLED_EARLY, assert_closed, has_rows
+from long_runs import SIGNALLED_EARLY, assert_closed, has_rows
 
 from gala_mpi.cli.train import check
 from gala_mpi.diagnostics.status import status_of
@@ -29,7 +29,7 @@ LONG = ("--total-steps", "1_000_000_000")
 
 def doing(task: str = "", **more: str) -> dict[str, str]:
     """The environment of a launch in which rank 3, the second of the second group, does something."""
-    return {"PYTHONPATH": str(ROOT / "tests" / "train" / "programs"), "TASK": task, **more}
+    return {"PYTHONPATH": str(SUPPORT / "programs"), "TASK": task, **more}
 
 
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=24), st.integers(1, 6))

@@ -13,15 +13,11 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from conftest import ROOT, Mpi, Once, finish, read_until
+from conftest import SUPPORT, Mpi, Once, finish, read_until
+from run_tables import rows
 from several import train_all
 
 COMMAND = ("-m", "gala_mpi", "train", "--preset", "cartpole", "--flush-every-s", "0.5", "--record-every", "1")
-
-
-def rows(folder: Path, rank: int, table: str) -> np.ndarray:
-    with h5py.File(folder / f"rank-{rank:05d}.h5", "r", swmr=True, locking=False) as file:
-        return file[table][:]
 
 
 def attribute(folder: Path, rank: int, name: str) -> object:
@@ -419,7 +415,7 @@ def test_a_time_limit_ends_all_ranks(one_mpi: Mpi, tmp_path: Path) -> None:
 
 # A run that lasts for some time need not compute meanwhile.
 ASLEEP = ("--wrapper", "slow:all_slow", "--simulators", "1", "--rollout-steps", "4")
-PROGRAMS = {"PYTHONPATH": str(ROOT / "tests" / "train" / "programs")}
+PROGRAMS = {"PYTHONPATH": str(SUPPORT / "programs")}
 
 
 @pytest.mark.extended

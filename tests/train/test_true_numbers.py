@@ -5,7 +5,7 @@ import os
 
 import numpy as np
 import pytest
-from conftest import ROOT
+from conftest import SUPPORT
 from untidy import Follow, Lottery
 
 import gala_mpi
@@ -69,7 +69,7 @@ train(["cut", "limited"][rank], "Lottery", 1500, {"share": 0}, max_episode_steps
 @pytest.fixture
 def runs(one_mpi, once):
     def make(folder):
-        done = one_mpi.run(2, "-c", PROGRAM, cwd=folder, env={"PYTHONPATH": os.fspath(ROOT / "tests/learning")})
+        done = one_mpi.run(2, "-c", PROGRAM, cwd=folder, env={"PYTHONPATH": os.fspath(SUPPORT)})
         assert done.returncode == 0, done.stderr[-3000:]
         (folder / "said").write_text(done.stdout)
 

@@ -12,8 +12,8 @@ import time
 from pathlib import Path
 
 import pytest
-from conftest import ROOT, Mpi, finish, rank_process
-from test_cli import assert_closed
+from conftest import SUPPORT, Mpi, finish, rank_process
+from long_runs import assert_closed
 
 from gala_mpi.runs.checkpoint import CheckpointFolder, read
 from gala_mpi.user_code import END_OF_PROCESS, EndedProgramError, let_go, log_error, summary, user_code
@@ -25,7 +25,7 @@ NO_RESTARTS = ("--max-env-restarts", "0")
 
 def doing(task: str, rank: int | None = None) -> dict[str, str]:
     """The environment of a launch whose task does something in the wrong place."""
-    found = {"PYTHONPATH": str(ROOT / "tests" / "train" / "programs"), "TASK": task}
+    found = {"PYTHONPATH": str(SUPPORT / "programs"), "TASK": task}
     return found if rank is None else found | {"TASK_RANK": str(rank)}
 
 

@@ -8,7 +8,7 @@ device works on after a call returned:
 - a message is published once the device has copied it;
 - a slot is given back once the device has read it.
 
-`device_traffic` keeps both; tests/gossip/device_model.py shows that each is needed.
+`device_traffic` keeps both; tests/support/device_model.py shows that each is needed.
 
     word           written by                                   read by
     device slot    the sender's device, in a copy beside the    the receiver's device, in the mix

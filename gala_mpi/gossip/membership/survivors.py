@@ -16,7 +16,7 @@ learner itself carries these messages, else the progress thread.
 
 Numbers rise over all ranks that this one sends to, so that the answer of an earlier one is none to a later message. It
 may land over the answer to that, which then comes again (see `background`;
-tests/gossip/programs/progress_thread_properties.py turns such edges in any order).
+tests/support/programs/progress_thread_properties.py turns such edges in any order).
 
 A rank may be dead and not lost yet, and a call of MPI to a dead one may never return (`progress_thread`). So no rank
 turns to another that has given no sign since it was found. What remains is a death while such a sign is on its way.

@@ -28,7 +28,7 @@ MPICH's flush waits with the library locked, its remote atomics leak memory, and
 - An answer may be lost too, under an older one that lands late, or another rank's (see `survivors`). So each Put of a
   message has another `attempt`, and a receiver that sees another one in the slot answers again what it has taken.
 
-`tests/gossip/background_model.py` goes through every order of a few messages of a few words.
+`tests/support/background_model.py` goes through every order of a few messages of a few words.
 
 For each such edge a sender needs three snapshots (one is written, one waits, one is under way), a receiver one slot
 and three copies (one is filled, one waits, one is held).

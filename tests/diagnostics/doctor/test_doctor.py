@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from conftest import ROOT, Mpi, clean_environment, finish
+from conftest import SUPPORT, Mpi, clean_environment, finish
 from harness.cluster import Cluster
 from rights import without_rights
 
@@ -434,7 +434,7 @@ def test_a_singleton_is_ruinous(mpi: Mpi) -> None:
 @pytest.mark.extended
 def test_ways_between_gpus_are_tried(one_mpi: Mpi, tmp_path: Path) -> None:
     """On a stand-in for GPUs. The last rank has none, and the one before it cannot use its own."""
-    program = str(ROOT / "tests" / "gossip" / "programs" / "on_device.py")
+    program = str(SUPPORT / "programs" / "on_device.py")
     command = ("-m", "mpi4py", program, "-m", "gala_mpi", "doctor", "--json", "--out", str(tmp_path))
     done = one_mpi.run(4, *command, env={"HOST_RANKS": "3", "BUSY_RANKS": "2"})
     found = json.loads(done.stdout)

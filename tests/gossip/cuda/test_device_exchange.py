@@ -11,14 +11,8 @@ from pathlib import Path
 import h5py
 import pytest
 from conftest import Mpi, told
+from device_jobs import GOSSIP, KILLED, ON_DEVICE, STRESS, survivors_go_on
 from harness.cluster import Cluster
-
-PROGRAMS = Path(__file__).parents[1] / "programs"
-STRESS = str(PROGRAMS / "stress_device.py")
-GOSSIP = ("-m", "mpi4py", str(PROGRAMS / "gossip_on_device.py"))
-ON_DEVICE = str(PROGRAMS / "on_device.py")
-KILLED = str(PROGRAMS / "killed_on_device.py")
-
 
 ENDS = """
 import subprocess
@@ -93,12 +87,6 @@ def test_who_diverges_in_the_last_update_is_told(one_mpi: Mpi, tmp_path: Path) -
     done = one_mpi.run(2, "-m", "mpi4py", ON_DEVICE, *agent, *one_update, "--out", str(tmp_path / "run"))
     assert done.returncode == 4, done.stderr
     assert "diverged: ranks 0-1" in done.stdout and "without a new checkpoint" in done.stderr
-
-
-def survivors_go_on(mpi: Mpi, folder: Path, **env: str) -> None:
-    """The last of four ranks dies in a copy to its neighbour's device."""
-    done = mpi.surviving().run(4, KILLED, str(folder), env=env)
-    assert done.stdout.count("goes on with 0.75") == 3, done.stdout + done.stderr
 
 
 @pytest.mark.extended

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from conftest import Mpi, told
+from device_jobs import GOSSIP, ON_DEVICE, STRESS
 from harness.cluster import Cluster
-from test_device_exchange import GOSSIP, ON_DEVICE, STRESS
 
 from gala_mpi.gossip.cuda.put_probe import NOT_TRIED, SETTINGS, VARIABLE, doubt_of
 

@@ -19,17 +19,17 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from conftest import ROOT, Mpi, finish, kill, rank_process, wait_while_running
+from conftest import SUPPORT, Mpi, finish, kill, rank_process, wait_while_running
 from harness.cluster import Cluster
 from harness.launch import program_of
-from test_cli import has_rows
-from test_training import rows
+from long_runs import has_rows
+from run_tables import rows
 
 from gala_mpi.diagnostics.status import status_of
 from gala_mpi.runs.run_folder import rank_file
 from gala_mpi.units import spans
 
-PACED = str(ROOT / "tests" / "train" / "programs" / "paced.py")
+PACED = str(SUPPORT / "programs" / "paced.py")
 # 8 steps in 50 ms or more: some 8 s for three ranks, 12 s for two. Alone, the budget outlasts what happens to ranks.
 BUDGET = 4_000
 ARGS = ("--preset", "cartpole", "--simulators", "2", "--rollout-steps", "4", "--flush-every-s", "0.2")
@@ -261,7 +261,7 @@ def test_a_rank_in_a_long_update_is_waited_for(one_mpi: Mpi, tmp_path: Path) -> 
     """Updates of rank 1 take three times the timeout; rank 0 is done at once, and waits."""
     args = ("--preset", "cartpole", "--simulators", "1", "--rollout-steps", "300", "--total-steps", "600")
     args += ("--budget", "per-rank", "--neighbour-timeout-s", "2", "--wrapper", "slow:slow")
-    env = {"PYTHONPATH": str(ROOT / "tests" / "train" / "programs")}
+    env = {"PYTHONPATH": str(SUPPORT / "programs")}
     done = one_mpi.run(2, "-m", "gala_mpi", *args, "--out", str(tmp_path / "run"), env=env)
     assert done.returncode == 0 and "600 steps in" in done.stdout, (done.stdout, done.stderr)
     assert_nobody_else_was_missed(done, set())

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import ROUND_TRIPS_S, Mpi, round_trips
+from conftest import ROUND_TRIPS_S, SUPPORT, Mpi, round_trips
 
 from gala_mpi.gossip.membership.detector import FailureDetector
 from gala_mpi.gossip.membership.news import Standbys, standbys_among
 
-PROGRAM = str(Path(__file__).parents[1] / "programs" / "roster_properties.py")
+PROGRAM = str(SUPPORT / "programs" / "roster_properties.py")
 TIMEOUT_S = 10.0
 
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import itertools
-from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import Mpi
+from conftest import SUPPORT, Mpi
 from harness.cluster import Cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -16,7 +15,7 @@ from gala_mpi.gossip.topology import TOPOLOGIES, Topology, make_topology
 from gala_mpi.gossip.topology.connectivity import is_one_graph, ring_neighbours
 
 PLACED = [("hierarchical", nodes) for nodes in ("aaaabbbb", "aabbccdd", "aaaaabbc")]
-PROGRAM = str(Path(__file__).parents[1] / "programs" / "survivors.py")
+PROGRAM = str(SUPPORT / "programs" / "survivors.py")
 # What it says after its acts.
 ACTS = ["survivors are one graph", "all are back", "they go on without who has ended"]
 

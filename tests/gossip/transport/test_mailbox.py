@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
-from conftest import ROUND_TRIPS_S, Mpi, round_trips, told
+from conftest import ROUND_TRIPS_S, SUPPORT, Mpi, round_trips, told
 from harness.cluster import UCX_OVER_TCP
 
 pytestmark = round_trips
-PROGRAMS = Path(__file__).parents[1] / "programs"
+PROGRAMS = SUPPORT / "programs"
 PROGRAM = str(PROGRAMS / "stress_mailbox.py")
 # MPICH's, Intel's, and those of Debian's MPICH, which has UCX alone.
 TCP = {

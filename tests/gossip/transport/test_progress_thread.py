@@ -5,12 +5,10 @@ A program of its own checks this, since the progress thread imports MPI, which t
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
-from conftest import Mpi
+from conftest import SUPPORT, Mpi
 
-PROGRAM = str(Path(__file__).parents[1] / "programs" / "progress_thread_properties.py")
+PROGRAM = str(SUPPORT / "programs" / "progress_thread_properties.py")
 
 
 @pytest.mark.extended

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -16,17 +15,15 @@ from choices import LEARNERS, named
 from gymnasium.vector import AutoresetMode
 from learners import make_learner, replace_graphs, sees_again
 from policies import atari, mlp
-from scripted import vector
-from test_environments import LIVES, TERMINATES, TRUNCATES
-from test_rollout import rollout_of
+from rollouts import rollout_of
+from small_learners import Eager, Remembering, every_edge, small_learner
 
 from gala_mpi import _native
-from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.a2c.learner import A2CLearner
 from gala_mpi.learning.algorithms.a2c.losses import actor_critic_loss
-from gala_mpi.learning.algorithms.on_policy.learner import Learner
 from gala_mpi.learning.algorithms.schedule import learning_rate, rate_of_share
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
@@ -99,45 +96,6 @@ def test_what_a_row_that_is_not_valid_holds_changes_nothing(size: float) -> None
     assert torch.equal(results[0].detach(), results[1].detach())
 
 
-def joined(steps: Sequence[Step]) -> Step:
-    """What one step of all simulators would have given, of those that their groups have taken."""
-    names = ("observations", "rewards", "terminated", "truncated", "valid", "over")
-    finals = [step.final_observations for step in steps if step.final_observations is not None]
-    return Step(
-        **{name: np.concatenate([getattr(step, name) for step in steps]) for name in names},
-        final_observations=np.concatenate(finals) if finals else None,
-        episodes=[episode for step in steps for episode in step.episodes],
-    )
-
-
-class Remembering:
-    """Simulators that remember observations and actions for the plain implementation, which knows of no groups."""
-
-    def __init__(self, simulators: Simulators) -> None:
-        self._simulators = simulators
-        self.count, self.actions = simulators.count, simulators.actions
-        self.groups, self.rows = simulators.groups, simulators.rows
-        self.observations: list[np.ndarray] = []
-        self.steps: list = []
-        self.taken: list[np.ndarray] = []
-        self._turns: list[tuple[np.ndarray, Step]] = []
-
-    def reset(self, seed: int) -> np.ndarray:
-        self.observations.append(np.array(self._simulators.reset(seed)))
-        return self.observations[-1]
-
-    def step(self, actions: np.ndarray, group: int) -> Step:
-        step = self._simulators.step(actions, group)
-        self._turns.append((actions[:, 0].copy(), step))
-        if len(self._turns) == len(self.groups):
-            taken, steps = zip(*self._turns, strict=True)
-            self._turns.clear()
-            self.taken.append(np.concatenate(taken))
-            self.steps.append(joined(steps))
-            self.observations.append(self.steps[-1].observations)
-        return step
-
-
 def plain_update(policy: Policy, optimizer: torch.optim.Optimizer, tape: Remembering, config: LearnerConfig) -> None:
     """A2C as in a textbook: forward over stored observations, returns by a loop, norm clipped, one step.
 
@@ -183,12 +141,6 @@ def cut_short() -> Simulators:
             max_episode_steps=20,
         )
     )
-
-
-def every_edge(groups: int = 1, mode: AutoresetMode = AutoresetMode.NEXT_STEP) -> Simulators:
-    """Lost lives, FIRE, ends, cuts and, by default, steps that only reset."""
-    envs = [vector(mode, LIVES, TERMINATES, TRUNCATES) for _ in range(groups)]
-    return Simulators(*envs, clip_rewards=True, episodic_life=True, fire_after_life=True)
 
 
 @pytest.mark.extended
@@ -253,15 +205,6 @@ def test_updates_give_the_parameters_of_a_plain_implementation(env: str, updates
     assert all(step.valid.all() for step in tape.steps) == (not env.startswith("every edge"))
 
 
-def small_learner(config: LearnerConfig, **options: object) -> tuple[Learner, FlatParameters, Collector]:
-    policy = mlp(4, (8,), 2, torch.Generator().manual_seed(1))
-    flat, several = FlatParameters(policy), sees_again(config)
-    simulators = make_simulators(EnvironmentConfig(env="CartPole-v1", simulators=2), threads=1)
-    config = dataclasses.replace(config, learning_rate=1e-2)
-    collector = Collector(simulators, policy, 5, 1, torch.Generator(), several=several)
-    return make_learner(flat, config, 1e-2, **options), flat, collector
-
-
 def test_the_measured_norm_is_that_of_the_change() -> None:
     learner, flat, collector = small_learner(LearnerConfig())
     before = flat.data.clone()
@@ -285,14 +228,6 @@ def test_decay_scales_the_step_and_ends_at_none(decay: str, left: dict[float, fl
         changes.append(learner.update(collector.collect(), progress, measure=True).update_norm.item())
     assert changes[1:-2] == pytest.approx([changes[0] * share for share in left.values()], rel=1e-3)
     assert changes[-2:] == [0, 0]
-
-
-class Eager:
-    """In place of a CUDA graph where there is no GPU: the work itself, each time."""
-
-    def __init__(self, work: Callable[[], object], rehearsal: Callable[[], object] | None = None) -> None:
-        (rehearsal or work)()
-        self.replay = work
 
 
 @pytest.mark.extended

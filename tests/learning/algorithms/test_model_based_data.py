@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 import torch
-from test_model_based import drift, fitted, single_steps, started, tracking, train
-from test_model_based_formula import CORRECTED, LIMITED, fit_after, settings_for
+from known_rewards import CORRECTED, LIMITED, fit_after, settings_for
+from model_based_learners import drift, fitted, single_steps, started, tracking, train
 from toy_plant import task_fixture  # noqa: F401
 
 from gala_mpi.learning.algorithms.base import Earlier

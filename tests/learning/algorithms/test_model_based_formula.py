@@ -5,12 +5,12 @@ import re
 import gymnasium
 import numpy as np
 import pytest
-import torch
 from gymnasium.spaces import Box
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
-from test_model_based import started, train
-from test_model_based_losses import LAYOUTS, SEEDS, Random, assert_agree
+from known_rewards import CORRECTED, LIMITED, fit_after, settings_for
+from model_based_inputs import LAYOUTS, SEEDS, Random, assert_agree
+from model_based_learners import started, train
 from torch import nn
 from toy_plant import task_fixture  # noqa: F401
 
@@ -18,30 +18,16 @@ from gala_mpi.envs.reward_terms import Action, Applied, Sensor
 from gala_mpi.envs.spaces import Actions
 from gala_mpi.learning.algorithms.model_based.experience import Units
 from gala_mpi.learning.algorithms.model_based.program import OPERATIONS, compile_term
-from gala_mpi.learning.algorithms.model_based.world import features_of
 from gala_mpi.plants.formula import FUNCTIONS, OPERATORS
 from gala_mpi.plants.known_reward import JUMPING
 from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.settings.resolve import resolve
 
-TASK = {
-    "period": "0.5",
-    "duration": "5",
-    "observe": '["level", "level - target", "price(+0.5)"]',
-    "actions": "{ inflow = [-1, 2] }",
-    "parameters": "{ tank.level_start = 12 }",
-    "set_points": "{ target = [11, 14], floor = 3 }",
-    "csv": "time,price\n0,1\n3,5\n9,2",
-}
 EVERY_FUNCTION = (
     "-(level - target)^2 + sqrt(level) * exp(-price) - log(level / floor) + sin(level(-1.5)) * cos(inflow)"
     " - abs(inflow - inflow(-0.5)) + tanh(inflow(-1)) + min(level, tank.level_start, 13 - inflow)"
     " + max(inflow, 0)^1.5 + clip(level - level(-0.5), -0.1, 0.2) + gear"
 )
-
-
-def pump(observation):
-    return np.clip(observation[2] - 2.5, -1, 2)
 
 
 def doubled_rewards(env):
@@ -50,29 +36,6 @@ def doubled_rewards(env):
 
 def only_the_level(env):
     return gymnasium.wrappers.TransformObservation(env, lambda seen: seen[:1], Box(-np.inf, np.inf, (1,), np.float64))
-
-
-def settings_for(task, reward, keys=None, **given):
-    path = task(**TASK | (keys or {}), reward=f'"{reward}"').file.path
-    return {"algorithm": "model-based", "env": str(path), "workers": 0} | given
-
-
-def fit_after(steps, given):
-    """The first fit of a run, and its rewards (n,) and their extras at a termination, in the environment's unit."""
-    algorithm, _ = started(**given, learning_starts=10_000)
-    generator = np.random.default_rng(0)
-    algorithm.learner.act = lambda observations: generator.uniform(-1, 1, (1, 1)).astype(np.float32)
-    train(algorithm, steps)
-    fit = algorithm.learner._current_fit()
-    real = fit.experience
-    with torch.no_grad():
-        rewards, _ = fit.reward.with_flexibility(0).of(features_of(real.windows, real.actions, real.changes))
-    unit = real.units.reward
-    return fit, algorithm.learner.replay.newest(steps)[0], unit * rewards, unit * fit.reward.extra(rewards)
-
-
-CORRECTED = {"base_controller": "test_model_based_formula:pump", "max_correction": 0.5}
-LIMITED = {"max_action_change": (0.2,)}
 
 
 @pytest.mark.parametrize("given", [{}, CORRECTED, LIMITED, CORRECTED | LIMITED])

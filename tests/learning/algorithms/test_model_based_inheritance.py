@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
-from test_model_based import ROW, started, train
-from test_model_based_formula import settings_for
+from known_rewards import settings_for
+from model_based_learners import ROW, started, train
 from toy_plant import task_fixture  # noqa: F401
 
 from gala_mpi.learning.algorithms.base import Inherited

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from test_model_based import Tank
+from model_based_learners import Tank
 
 import gala_mpi
 from gala_analysis.report.findings import find
@@ -16,7 +16,7 @@ from gala_mpi.runs.run_folder import run_id_of
 
 PROGRAM = """
 import gala_mpi
-from test_model_based import Tank
+from model_based_learners import Tank
 from test_model_based_jobs import half_open
 
 # Neither the clock nor a rank that runs ahead may decide how much is learned from how much data.
@@ -50,5 +50,5 @@ def test_it_learns_from_its_own_and_earlier_steps_and_beside_a_controller(one_mp
         assert read_prediction(tmp_path / run, run_id_of(tmp_path / run)).courses[-1].name == "reward"
     for kind in ("c", "pt2"):
         out = tmp_path / f"policy.{kind}"
-        export.report([str(tmp_path / "first"), "--env", "test_model_based:Tank", "--out", str(out)])
+        export.report([str(tmp_path / "first"), "--env", "model_based_learners:Tank", "--out", str(out)])
         assert out.stat().st_size

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 from gymnasium.spaces import Box
-from test_model_based import started, train
-from test_model_based_losses import Random
+from model_based_inputs import Random
+from model_based_learners import started, train
 
 from gala_mpi.control.disturbances import LATE, Actuators, with_noise
 from gala_mpi.control.history import HistoryLayout

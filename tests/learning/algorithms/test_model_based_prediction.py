@@ -1,7 +1,7 @@
 """The prediction for the report is of real steps, and was made before the model was fitted to them."""
 
 import numpy as np
-from test_model_based import started, train
+from model_based_learners import started, train
 
 
 def test_it_shows_real_steps_beside_what_the_earlier_model_expected():

@@ -11,8 +11,8 @@ import pytest
 import torch
 from learners import make_learner
 from policies import policy_for
-from test_a2c import Remembering, every_edge, small_learner
-from test_rollout import rollout_of
+from rollouts import rollout_of
+from small_learners import Remembering, every_edge, small_learner
 
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters

@@ -9,9 +9,8 @@ import torch
 from gymnasium.envs.classic_control import PendulumEnv
 from gymnasium.spaces import Box, Discrete
 from gymnasium.wrappers import TransformObservation, TransformReward
-from learners import make_algorithm
+from sac_learners import configured, started
 
-from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.errors import ConfigError
@@ -20,7 +19,6 @@ from gala_mpi.learning.algorithms.off_policy.replay import FEW_NEW_ROWS, Replay
 from gala_mpi.learning.algorithms.sac.heuristics import HEURISTICS, caution
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.settings.algorithms import spec_for
-from gala_mpi.train.settings.resolve import resolve
 
 UNIT = Box(-1, 1, (1,))
 ROW = transition_type(Observations.of(UNIT), Actions.of(UNIT))
@@ -34,17 +32,6 @@ class Falls(PendulumEnv):
     def step(self, action):
         self.steps += 1
         return *super().step(action)[:2], self.steps % 100 == 0, False, {}
-
-
-def configured(**given):
-    usual = {"algorithm": "sac", "simulators": 2, "learning_starts": 0, "normalise_observations": True}
-    return resolve(usual | given).settings.config
-
-
-def started(controls=None, **given):
-    config = configured(**given)
-    simulators = make_simulators(config.environment, 2, apart=True)
-    return *make_algorithm(config, simulators, controls), simulators
 
 
 def test_the_density_of_actions_is_that_of_their_samples():

@@ -5,7 +5,7 @@ import inspect
 import numpy as np
 import pytest
 import torch
-from test_sac import started
+from sac_learners import started
 
 from gala_mpi.learning.algorithms.off_policy.replay import Batch
 from gala_mpi.learning.algorithms.sac import losses

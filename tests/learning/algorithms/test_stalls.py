@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from conftest import Mpi
-from test_training import rows
+from run_tables import rows
 
 from gala_mpi.learning.algorithms.on_policy.stalls import MOST_ROWS, StallWatch
 

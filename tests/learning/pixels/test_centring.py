@@ -11,7 +11,7 @@ import torch
 from gymnasium import spaces
 from learners import make_learner, replace_graphs
 from policies import policy_for
-from test_a2c import Eager
+from small_learners import Eager
 from torch import nn
 
 from gala_mpi.cli.train import parse

@@ -5,7 +5,7 @@ import json
 
 import numpy as np
 import pytest
-from conftest import ROOT
+from conftest import SUPPORT
 from spiky import error
 
 import gala_mpi
@@ -226,7 +226,7 @@ SETTINGS = {
 
 @pytest.mark.slow
 def test_every_algorithm_learns_despite_an_impulsive_start_on_two_ranks(one_mpi, tmp_path):
-    done = one_mpi.run(2, "-c", PROGRAM, str(tmp_path), json.dumps(SETTINGS), cwd=ROOT / "tests/learning")
+    done = one_mpi.run(2, "-c", PROGRAM, str(tmp_path), json.dumps(SETTINGS), cwd=SUPPORT)
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("observation[1] has outliers") == len(SETTINGS)
     assert done.stderr.count("the reward has outliers") == len(SETTINGS)

@@ -11,8 +11,8 @@ import torch
 from gymnasium.vector import AutoresetMode
 from learners import make_learner, sees_again
 from policies import policy_for
-from test_a2c import Remembering, every_edge
-from test_environments import MODES
+from scripted_episodes import MODES
+from small_learners import Remembering, every_edge
 from torch.distributions import Categorical
 
 from gala_mpi.envs.environments import Step

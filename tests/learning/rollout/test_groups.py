@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 import torch
 from policies import policy_for
-from test_a2c import Eager, joined
-from test_tasks import ODD
+from same_steps import ODD
+from small_learners import Eager, joined
 
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.making import make_simulators

@@ -9,8 +9,9 @@ from gymnasium.vector import AutoresetMode
 from hypothesis import given
 from hypothesis import strategies as st
 from policies import mlp, policy_for
+from rollouts import rollout_of
 from scripted import vector
-from test_environments import LIVES, MODES, TERMINATES, TRUNCATES
+from scripted_episodes import LIVES, MODES, TERMINATES, TRUNCATES
 
 from gala_mpi.envs.environments import Episode, Simulators
 from gala_mpi.envs.making import make_simulators
@@ -18,35 +19,8 @@ from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
-from gala_mpi.learning.rollout.recomputation import Recomputation
 from gala_mpi.learning.rollout.rollout import Rollout
 from gala_mpi.settings import EnvironmentConfig
-
-
-def rollout_of(
-    rewards: list[list[float]],
-    terminated: list[list[bool]],
-    truncated: list[list[bool]],
-    truncated_values: list[list[float]],
-    last_values: list[float],
-    valid: list[list[bool]] | None = None,
-) -> Rollout:
-    shape = torch.tensor(rewards).shape
-    zeros = torch.zeros(shape)
-    return Rollout(
-        evaluate=lambda _: (zeros.clone(), zeros.clone(), zeros.clone()),
-        taken=lambda: (zeros, zeros),
-        split=lambda _: iter(()),
-        is_last=lambda: True,
-        rewards=torch.tensor(rewards),
-        terminated=torch.tensor(terminated),
-        truncated=torch.tensor(truncated),
-        valid=torch.ones(shape, dtype=torch.bool) if valid is None else torch.tensor(valid),
-        truncated_values=torch.tensor(truncated_values),
-        last_values=torch.tensor(last_values),
-        episodes=[],
-        engine=Recomputation(mlp(1, (1,), 2, torch.Generator()), 1, 1, (1,), torch.float32),
-    )
 
 
 def n_step_returns(rollout: Rollout, gamma: float) -> torch.Tensor:

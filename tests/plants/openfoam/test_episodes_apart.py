@@ -5,15 +5,19 @@ import time
 
 import numpy as np
 import pytest
-import test_openfoam
 from foam_cases import append, both_builds, openfoam_fixture  # noqa: F401
-from test_openfoam import FORCES, TOP, episode, observed
+from foam_episodes import (
+    FORCES,
+    TOP,
+    cylinder_fixture,  # noqa: F401
+    episode,
+    observed,
+)
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.errors import ConfigError
 from gala_mpi.plants.plant_env import PlantEnv
 
-cylinder = test_openfoam.cylinder
 LIBS = 'libs ("libfieldFunctionObjects.so");'
 
 

@@ -13,9 +13,9 @@ import pytest
 from cavity import PROBE, SLIDE, SPEED, TOP, Cavity, cavity_fixture  # noqa: F401
 from conftest import wait_while_running
 from foam_cases import both_builds, openfoam_fixture  # noqa: F401
+from foam_episodes import contents, wait_until
 from harness.launch import finish
-from test_faults import small_disk  # noqa: F401
-from test_openfoam import contents, wait_until
+from small_disks import small_disk_fixture  # noqa: F401
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.errors import ConfigError
@@ -323,7 +323,7 @@ def test_a_copy_is_private_and_ends_with_a_rank_that_is_killed(cavity, one_mpi):
     wait_until(lambda: not copy.exists(), "the copy is left behind")
 
 
-def test_a_full_disk_is_named_and_the_next_simulator_works_elsewhere(cavity, small_disk, monkeypatch):  # noqa: F811
+def test_a_full_disk_is_named_and_the_next_simulator_works_elsewhere(cavity, small_disk, monkeypatch):
     cavity.solve()
     task = cavity.task(top=TOP.replace("0.4", "900"))
     (temporary := cavity.folder / "temporary").mkdir()

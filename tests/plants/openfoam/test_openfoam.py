@@ -4,13 +4,22 @@ import contextlib
 import os
 import shutil
 import signal
-import time
 from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import PATIENCE, wait_while_running
+from conftest import wait_while_running
 from foam_cases import append, both_builds, coefficients, load, openfoam_fixture  # noqa: F401
+from foam_episodes import (
+    FORCES,
+    JET,
+    TOP,
+    contents,
+    cylinder_fixture,  # noqa: F401
+    episode,
+    observed,
+    wait_until,
+)
 from harness.launch import finish
 
 from gala_mpi.envs.instance import Instance
@@ -18,31 +27,7 @@ from gala_mpi.envs.workers.descendants import numbered
 from gala_mpi.errors import ConfigError
 from gala_mpi.plants.plant_env import PlantEnv
 
-TOP = 'period = 0.025\nduration = 0.1\nobserve = ["drag", "lift"]\nreward = "-drag"\nfailure_reward = -9999\n'
-FORCES = """
-drag = { function = "coefficients", column = "Cd" }
-lift = { function = "coefficients", column = "Cl" }
-"""
-JET = 'jet = { type = "blowing", patch = "cylinder", box = [[0.187, 0.2, 0], [0.213, 0.3, 0.01]] }'
 SPIN = 'spin = { type = "rotation", patch = "cylinder", origin = [0.2, 0.2, 0], axis = [0, 0, 1] }'
-
-
-@pytest.fixture
-def cylinder(openfoam, once, tmp_path):
-    """Loads a task on a copy of the example's case."""
-    openfoam.cylinder(once, tmp_path)
-    return lambda actuators=JET, sensors=FORCES, section="", top=TOP: load(
-        tmp_path, actuators, sensors, section, top, "flow"
-    )
-
-
-def observed(env, actions, seed=0):
-    return np.array([env.reset(seed=seed)[0], *(env.step(np.array(action))[0] for action in actions)])
-
-
-def episode(task, actions, **keys):
-    with PlantEnv(task, Instance(root=task.file.path.parent), **keys) as env:
-        return observed(env, actions)
 
 
 def solvers_in(folder):
@@ -52,17 +37,6 @@ def solvers_in(folder):
         with contextlib.suppress(OSError):
             found += [pid] * Path(f"/proc/{pid}/cwd").readlink().is_relative_to(folder)
     return found
-
-
-def wait_until(happened, complaint):
-    deadline_s = time.monotonic() + 30 * PATIENCE
-    while not happened():
-        assert time.monotonic() < deadline_s, complaint
-        time.sleep(0.1)
-
-
-def contents(folder):
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 @both_builds

@@ -1,0 +1,82 @@
+"""What several test modules share with test_c_source.py."""
+
+import subprocess
+from types import SimpleNamespace
+
+import numpy as np
+import torch
+from gymnasium.spaces import Box, Dict, Discrete, MultiBinary, MultiDiscrete
+
+from gala_mpi.control.stages import Stages
+from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.evaluation.policy import make_again
+from gala_mpi.evaluation.trained import TrainedPolicy
+from gala_mpi.export.c_source import write_sources
+from gala_mpi.settings import TrainConfig, settings
+from gala_mpi.settings.algorithms import spec_for
+
+VECTOR, IMAGE, VALVES = (
+    Box(-3, 5, (5,)),
+    Box(0, 255, (5, 6, 2), np.uint8),
+    Box(np.float32([0, -2]), np.float32([100, 2])),
+)
+CASES = {
+    "ppo": (Box(101325, 101325.001, (3,), float), VALVES, {"normalise_observations": True}),
+    "sac": (VECTOR, VALVES, {"algorithm": "sac", "activation": "relu", "normalise_observations": True}),
+    "relu": (VECTOR, Box(-np.inf, np.inf, (3,)), {"activation": "relu"}),
+    "gru": (VECTOR, Box(-np.inf, np.inf, (2, 2)), {"core": "gru"}),
+    "lstm": (VECTOR, MultiDiscrete([3, 4], start=[-1, 5]), {"core": "lstm", "action_masks": True}),
+    "image": (IMAGE, MultiBinary(6), {"network": "mlp"}),
+    "parts": (
+        Dict({"*/ #error": Discrete(3), "b": IMAGE}),
+        Discrete(5, start=2),
+        {"network": "mlp", "normalise_observations": True},
+    ),
+    "history": (
+        VECTOR,
+        VALVES,
+        {"algorithm": "sac", "history": 2, "action_history": 3, "normalise_observations": True},
+    ),
+    "changes": (Box(-3, 5, (2, 2), float), Box(-np.inf, np.inf, (2,), float), {"history": 3, "action_history": 0}),
+    "actions": (Dict(a=Discrete(3), b=VECTOR), VALVES, {"action_history": 1, "scale_actions": False}),
+    "choices": (VECTOR, MultiDiscrete([3, 4], start=[-1, 5]), {"history": 2, "core": "lstm", "action_masks": True}),
+    "model-based": (
+        Dict(a=Discrete(3), b=VECTOR),
+        VALVES,
+        {"algorithm": "model-based", "history": 2, "action_history": 8, "normalise_observations": True},
+    ),
+}
+
+
+def exported(folder, seen, taken, given, seed=0):
+    """A policy with random weights and widths."""
+    rng, (observations, actions) = (
+        np.random.default_rng(seed),
+        (Observations.of(seen), Actions.of(taken, scaled=given.get("scale_actions", True))),
+    )
+    config = settings.build(
+        TrainConfig, {"hidden": tuple(rng.integers(3, 40, 1 + seed).tolist()), "core_size": 11, **given}
+    )
+    stages = Stages(config.environment, observations, actions)
+    history, shown = stages.history, stages.observations
+    drawn = spec_for(config.learner.algorithm).make_actor(config, shown, actions, torch.Generator())
+    tensors = {
+        name: rng.standard_normal(one.shape, "f") / one.shape[-1] ** 0.5 for name, one in drawn.named_parameters()
+    }
+    seen.seed(seed)
+    rows = np.array([observations.encode(seen.sample()).ravel()[observations.numbers] for _ in range(2)], float)
+    if history:
+        rows = np.hstack([rows, np.outer([-1, 2], rng.uniform(0.5, 2, history.layout.size - rows.shape[1]))])
+    learned = SimpleNamespace(
+        name="", update=1, tensors=tensors, moments=np.array([0 * rows[0] + 1, rows.mean(0), rows.var(0)])
+    )
+    policy = make_again(config, observations, actions, learned)
+    write_sources(folder / "p.c", "Jet", config, policy, stages)
+    source, masked = (folder, learned, None), "action_masks" in given
+    return TrainedPolicy(policy, stages, source, masked=masked, seed=0)
+
+
+def run(folder, *words, code=0, env=None):
+    done = subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=300, env=env)
+    assert done.returncode == code, done.stderr
+    return done
