@@ -75,7 +75,7 @@ class DryRunOptions:
         at_least(self, 1, "ranks", below=2**20)
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class TrainOptions(TrainConfig):
     """The sections of the command's options."""
 

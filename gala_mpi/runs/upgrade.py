@@ -165,6 +165,8 @@ def upgrade_settings(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
         for name, values in added.items() if version <= last_without else ():
             if isinstance(given := sections.get(name, {}), dict):
                 sections[name] = values | given
+    if isinstance(learner := sections.get("learner"), dict) and learner.get("learning_rate_scaling") == "sqrt-all":
+        learner["learning_rate_scaling"] = "sqrt"
     for (name, key), lossy in LOSSY_DEFAULTS.items() if version < 5 else ():
         if isinstance(section := sections.get(name), dict) and section.get(key) == lossy:
             section[key] = None
@@ -173,11 +175,6 @@ def upgrade_settings(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
 
 def _keep_meaning(sections: dict[str, Any]) -> None:
     """Respell values of format 1 that mean something else today."""
-    match sections:
-        # Only the earlier layout lacks `algorithm`. There independent ranks scaled their rate by all ranks.
-        case {"exchange": {"exchange": "none"}, "learner": {"learning_rate_scaling": "sqrt", **others}}:
-            if "algorithm" not in others:
-                sections["learner"]["learning_rate_scaling"] = "sqrt-all"
     match sections:
         case {"environment": {"env_kwargs": list(given)}}:
             sections["environment"]["env_kwargs"] = [keep_text(one) if isinstance(one, str) else one for one in given]

@@ -1,6 +1,7 @@
 """The settings of a run: their types and ranges, spellings, presets and files."""
 
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings.config import TrainConfig
 from gala_mpi.settings.environment import EnvironmentConfig
 from gala_mpi.settings.exchange import ExchangeConfig
 from gala_mpi.settings.learner import LearnerConfig
@@ -8,7 +9,6 @@ from gala_mpi.settings.marks import Repeated
 from gala_mpi.settings.policy import NETWORKS, PolicyConfig
 from gala_mpi.settings.record import RecordConfig
 from gala_mpi.settings.run import RunConfig
-from gala_mpi.settings.sections import TrainConfig
 
 __all__ = [
     "ConfigError",

@@ -1,40 +1,363 @@
-"""The registry of algorithms. Local."""
+"""The declaration of each algorithm: its settings, its preset, and what it can train with. Nothing here needs torch."""
 
 from __future__ import annotations
 
-import functools
+import math
 import pkgutil
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields
+from typing import Any
 
 from gala_mpi.errors import ConfigError
+from gala_mpi.settings.environment import EnvironmentConfig
+from gala_mpi.settings.learner import (
+    LOWER_RATE,
+    A2CSettings,
+    OnPolicySettings,
+    PPOSettings,
+    ReplaySettings,
+    SACSettings,
+    SharedSettings,
+)
+from gala_mpi.settings.policy import MLP, PolicyConfig
+from gala_mpi.settings.sections import Sections
 
-if TYPE_CHECKING:
-    from gala_mpi.learning.algorithms.spec import Spec
-
-# The choices of --algorithm, each with its subclass of `Spec`.
-ALGORITHMS = {
-    "a2c": "gala_mpi.learning.algorithms.a2c.spec:A2C",
-    "ppo": "gala_mpi.learning.algorithms.ppo.spec:PPO",
-    "sac": "gala_mpi.learning.algorithms.sac.spec:SAC",
-    "model-based": "gala_mpi.learning.algorithms.model_based.spec:ModelBased",
-}
-# Stands for one of them, which `train.auto` chooses before a run has any settings.
+# Stands for the algorithm that `train.auto` chooses before a run has any settings.
 AUTO = "auto"
+# A rank's share of --replay-batch is a multiple of this.
+BLOCK_ROWS = 32
+
+# The names of some settings, and why they change nothing.
+UnusedSettings = tuple[tuple[str, ...], str]
 
 
-@functools.cache
-def spec_for(name: str) -> Spec:
-    """That of a name in ALGORITHMS. Raises ConfigError for another."""
+@dataclass(frozen=True, kw_only=True)
+class AlgorithmSpec:
+    """What the package knows of an algorithm without importing it."""
+
+    name: str
+    """Its name in the output of a run."""
+    implementation: str
+    """Its class, as module:name."""
+    preset: str
+    """The built-in preset that holds its defaults."""
+    family: str
+    """Algorithms of one family have the same tensors, so one may start from another's policy."""
+    learner_settings: type[SharedSettings]
+    """The part of [learner] that it reads. The flags of other algorithms get a warning."""
+    other_settings: tuple[str, ...] = ()
+    """The settings in other sections that it reads, and some other algorithm does not."""
+    adam_settings: tuple[str, ...] = ("adam_beta1", "adam_beta2", "adam_epsilon")
+    """The settings that it reads only with --optimiser adam."""
+    off_policy: bool = False
+    """Whether it learns from a replay. A resume then counts the stored transitions beyond the checkpoints."""
+    fewer_steps_with: str | None = None
+    """The algorithm that a hint names if the simulators are slow, and if that one could take the run."""
+    asynchronous_simulators: bool = False
+    """Whether it can step each worker or solver at its own pace."""
+    gpus: bool = True
+    """Whether --device auto may choose a GPU."""
+    shortest_rollout: int = 1
+    """The length below which more ranks enlarge the batch, and no longer shorten the rollout."""
+    fewest_updates: int = 1
+    """The updates that the easiest environments take. A smaller budget gets a warning."""
+    usual_updates: int = 1
+    """The updates that harder environments take."""
+    inherited_transitions: int = 0
+    """The most transitions that it takes from the run of --init-from, for its model."""
+
+    def __getattr__(self, name: str) -> Any:
+        module, _, kind = self.implementation.partition(":")
+        return getattr(pkgutil.resolve_name(f"{module.replace('.learner', '.spec')}:{kind}")(), name)
+
+    @property
+    def settings(self) -> tuple[str, ...]:
+        """The names of its `learner_settings` and `other_settings`."""
+        return *(field.name for field in fields(self.learner_settings)), *self.other_settings
+
+    def refusal(self, setting: str, problem: str) -> ConfigError:
+        """Return the error for a `setting` that it cannot take. The `problem` follows its name, and has a remedy."""
+        return ConfigError.because(setting, f"{self.name} {problem}, or use PPO (--algorithm ppo)")
+
+    def check(self, config: Sections) -> None:
+        """Raise ConfigError for settings that it cannot train with."""
+
+    def hidden_widths(self, policy: PolicyConfig) -> tuple[int, ...]:
+        """Return the widths of --hidden that its actor has. By default a user's network replaces them."""
+        return () if ":" in policy.network else policy.hidden
+
+    def budget_warning(self, config: Sections, fewest_steps: int) -> str | None:
+        """Return a warning if one of its settings wastes the budget. The batch alone needs `fewest_steps`."""
+        return None
+
+    def unused_settings(self, config: Sections, ranks: int) -> Iterator[UnusedSettings]:
+        """Yield the settings that it reads in general, but not in this configuration on the learning `ranks`."""
+        return iter(())
+
+    def remedies_for_decline(self, config: Sections) -> list[str]:
+        """Return what a user may try if the mean return falls, with the most promising first."""
+        return [LOWER_RATE if config.learner.learning_rate_max else "a lower --learning-rate"]
+
+    def records_transitions(self, config: Sections) -> bool:
+        """Return whether the run stores its transitions. A resume refills a replay from them."""
+        return self.off_policy or config.record.record_transitions
+
+    def shares_transitions(self, config: Sections) -> bool:
+        """Return whether ranks send each other transitions. An all-reduce averages over all replays anyway."""
+        return self.off_policy and config.exchange.exchange == "gossip"
+
+    def prior_sources(self, config: Sections) -> Sequence[str]:
+        """Return the folders of earlier data that it learns from."""
+        return config.run.replay_from if self.off_policy else ()
+
+    def interleaves(self, learner: Mapping[str, object]) -> bool:
+        """Return whether it mixes within an update under gossip, given the values of the section [learner]."""
+        return self.off_policy
+
+    def mixes(self, learner: PPOSettings) -> int:
+        """Estimate how often it mixes in an update, if it interleaves."""
+        return learner.rollout_steps
+
+    def can_relay(self, config: Sections, ranks: int) -> bool:
+        """Return whether --relay-gradients would take effect on the learning `ranks`, if they compute on CPUs."""
+        return False
+
+    def imagines_disturbances(self, environment: EnvironmentConfig) -> bool:
+        """Return whether it would apply --disturb inside a model of its own, so that real episodes need none."""
+        return False
+
+    def describe(self, config: Sections, ranks: int, rows: int) -> list[str]:
+        """Return its parts of a run's opening line. `rows` is the number of steps in a rank's rollout."""
+        return []
+
+
+@dataclass(frozen=True, kw_only=True)
+class OnPolicySpec(AlgorithmSpec):
+    """An actor-critic that learns from each rollout. The value is an output of the policy, so it is exported too."""
+
+    family: str = "actor-critic"
+    learner_settings: type[SharedSettings] = OnPolicySettings
+    other_settings: tuple[str, ...] = ("initial_value_gain", "initial_value_bias", "probability_floor")
+    fewer_steps_with: str | None = "sac"
+
+    def unused_settings(self, config: Sections, ranks: int) -> Iterator[UnusedSettings]:
+        if not config.learner.learning_rate_warmup:
+            yield ("warmup_from_zero",), "--learning-rate-warmup is 0"
+        if config.policy.core != "none" or config.policy.network not in ("auto", MLP):
+            yield ("critic_rate_factor", "initial_value_bias"), "actor and critic share their layers"
+
+    def remedies_for_decline(self, config: Sections) -> list[str]:
+        learner = config.learner
+        remedies = []
+        if learner.interleave and not learner.kl_penalty:
+            remedies.append("--kl-penalty 1")
+        if not learner.normalise_rewards:
+            remedies.append("--normalise-rewards")
+        if learner.gamma > 0.95:
+            remedies.append("--gamma 0.95 if actions take effect within 20 steps")
+        return [*remedies, *super().remedies_for_decline(config)]
+
+
+class PPOSpec(OnPolicySpec):
+    """PPO: epochs of minibatches, after each rollout or with --interleave on a sliding window."""
+
+    def unused_settings(self, config: Sections, ranks: int) -> Iterator[UnusedSettings]:
+        yield from super().unused_settings(config, ranks)
+        if config.run.init_from:
+            yield ("gamma_warmup",), "the critic of --init-from is trained"
+        if not config.learner.interleave:
+            yield ("relay_gradients",), "--interleave is off"
+        if ranks > 1 and (not self.can_relay(config, ranks) or config.run.device == "cuda"):
+            needs = "gossip on CPUs, --topology auto, and --learning-rate-scaling ranks or none"
+            yield ("relay_gradients",), f"it needs {needs}"
+
+    def interleaves(self, learner: Mapping[str, object]) -> bool:
+        return learner.get("interleave") is True
+
+    def mixes(self, learner: PPOSettings) -> int:
+        return max(learner.rollout_steps, learner.epochs * learner.minibatches)
+
+    def can_relay(self, config: Sections, ranks: int) -> bool:
+        gossips = ranks > 1 and config.exchange.exchange == "gossip" and config.exchange.topology == "auto"
+        return gossips and config.learner.interleave and config.learner.learning_rate_scaling in ("ranks", "none")
+
+    def describe(self, config: Sections, ranks: int, rows: int) -> list[str]:
+        learner = config.learner
+        parts = [f"clip range {learner.clip_range:.2g}"]
+        if learner.kl_penalty:
+            parts.append(f"KL penalty {learner.kl_penalty:g}")
+        parts.append(f"{learner.epochs} epochs")
+        parts.append(f"minibatches of {max(rows // learner.minibatches, 1):,} per rank")
+        return parts
+
+
+@dataclass(frozen=True, kw_only=True)
+class OffPolicySpec(AlgorithmSpec):
+    """An algorithm that learns from a replay, on CPUs, for bounded continuous actions."""
+
+    learner_settings: type[SharedSettings] = SACSettings
+    other_settings: tuple[str, ...] = ("replay_from", "critic_hidden")
+    off_policy: bool = True
+    asynchronous_simulators: bool = True
+    gpus: bool = False
+    fewest_updates: int = 100
+    usual_updates: int = 100
+
+    def check(self, config: Sections) -> None:
+        if config.policy.core != "none":
+            raise self.refusal("core", "has no recurrent policy; stack past observations in a --wrapper")
+        if config.run.device == "cuda":
+            raise self.refusal("device", "computes on CPUs; leave this out")
+        if config.learner.precision == "bfloat16":
+            raise self.refusal("precision", "computes in float32; leave this out")
+        if config.learner.parameter_noise:
+            raise self.refusal("parameter_noise", "explores by the noise of its actions; leave this out")
+        if not config.environment.scale_actions:
+            raise self.refusal("scale_actions", "maps actions onto their bounds; leave this on")
+        if not -5 < config.policy.initial_log_std < 1:
+            raise self.refusal("initial_log_std", "keeps it between -5 and 1; change it")
+
+    def budget_warning(self, config: Sections, fewest_steps: int) -> str | None:
+        learning_starts = config.learner.learning_starts
+        if config.run.replay_from or config.run.total_steps >= 2 * learning_starts:
+            return None
+        remedy = f"raise --total-steps to at least {max(2 * learning_starts, fewest_steps)}"
+        if config.run.total_steps >= fewest_steps:
+            remedy += ", or lower --learning-starts"
+        return f"nothing is learned in the first {learning_starts:,} steps: {remedy}"
+
+    def unused_settings(self, config: Sections, ranks: int) -> Iterator[UnusedSettings]:
+        if config.exchange.exchange == "allreduce":
+            yield ("replay_ratio_max",), "--exchange allreduce fixes the ratio"
+
+    def describe(self, config: Sections, ranks: int, rows: int) -> list[str]:
+        floor, cap = replay_ratios(config)
+        ratio = f"{floor:g} to {cap:g}" if cap > floor else f"{floor:g}"
+        return [f"{ratio} gradient steps per step of the job"]
+
+
+class SACSpec(OffPolicySpec):
+    """SAC: a stochastic actor, two critics with target networks, and a learned temperature."""
+
+    def check(self, config: Sections) -> None:
+        super().check(config)
+        policy = config.policy
+        if policy.network not in ("auto", MLP) and ":" not in policy.network:
+            raise self.refusal("network", "has no built-in convolutions; give your own network")
+        if min(policy.hidden) < 3:
+            raise self.refusal("hidden", "normalises each layer; give it at least 3 units")
+
+    def hidden_widths(self, policy: PolicyConfig) -> tuple[int, ...]:
+        """Return the widths of --hidden, whose layers follow a user's network too."""
+        return policy.hidden
+
+    def unused_settings(self, config: Sections, ranks: int) -> Iterator[UnusedSettings]:
+        yield from super().unused_settings(config, ranks)
+        if config.run.init_from:
+            yield ("cautious_steps",), "the critic of --init-from is trained"
+
+    def remedies_for_decline(self, config: Sections) -> list[str]:
+        return ["--return-steps 10 if actions take effect late", "--algorithm ppo"]
+
+    def describe(self, config: Sections, ranks: int, rows: int) -> list[str]:
+        return [*super().describe(config, ranks, rows), f"batches of {batch_rows(config, ranks):,} per rank"]
+
+
+class ModelBasedSpec(OffPolicySpec):
+    """The model-based learner: a deterministic actor, which each rank improves inside a model of its own."""
+
+    def refusal(self, setting: str, problem: str) -> ConfigError:
+        return ConfigError.because(setting, f"the model-based learner {problem}, or use PPO (--algorithm ppo)")
+
+    def check(self, config: Sections) -> None:
+        super().check(config)
+        if config.policy.network not in ("auto", MLP):
+            raise self.refusal("network", "has only dense layers; leave this out")
+
+    def imagines_disturbances(self, environment: EnvironmentConfig) -> bool:
+        """Return False behind a base controller or a rate limit: the model has neither, so it lacks their action."""
+        return not (environment.base_controller or environment.max_action_change)
+
+    def remedies_for_decline(self, config: Sections) -> list[str]:
+        return ["a longer --history if actions take effect late", "--algorithm sac"]
+
+    def describe(self, config: Sections, ranks: int, rows: int) -> list[str]:
+        return [*super().describe(config, ranks, rows), "a model on each rank"]
+
+
+# The choices of --algorithm.
+ALGORITHMS: dict[str, AlgorithmSpec] = {
+    "a2c": OnPolicySpec(
+        name="A2C",
+        implementation="gala_mpi.learning.algorithms.a2c.learner:A2C",
+        preset="a2c",
+        learner_settings=A2CSettings,
+        shortest_rollout=5,
+        fewest_updates=250,
+        usual_updates=10_000,
+    ),
+    "ppo": PPOSpec(
+        name="PPO",
+        implementation="gala_mpi.learning.algorithms.ppo.learner:PPO",
+        preset="ppo",
+        learner_settings=PPOSettings,
+        # Advantages of shorter rollouts would rest on the critic alone.
+        shortest_rollout=32,
+        fewest_updates=25,
+        usual_updates=200,
+    ),
+    "sac": SACSpec(
+        name="SAC",
+        implementation="gala_mpi.learning.algorithms.sac.learner:SAC",
+        preset="sac",
+        family="sac",
+        # The temperature always has Adam, with a momentum of its own.
+        adam_settings=("adam_beta1",),
+    ),
+    "model-based": ModelBasedSpec(
+        name="model-based",
+        implementation="gala_mpi.learning.algorithms.model_based.learner:ModelBased",
+        preset="model-based",
+        family="model-based",
+        learner_settings=ReplaySettings,
+        other_settings=("replay_from",),
+        inherited_transitions=10_000,
+    ),
+}
+
+
+def spec_for(name: str) -> AlgorithmSpec:
+    """Return the declaration of an algorithm. Raises ConfigError for an unknown name."""
     if name == AUTO:
         reason = "a preset or config is made for one algorithm; name that there, and give auto as a flag or keyword"
         raise ConfigError.because("algorithm", reason)
     if name not in ALGORITHMS:
-        raise ConfigError("algorithm", name, " or ".join(ALGORITHMS))
-    spec: Spec = pkgutil.resolve_name(ALGORITHMS[name])()
-    return spec
+        raise ConfigError("algorithm", name, f"one of {', '.join(map(repr, [*ALGORITHMS, AUTO]))}")
+    return ALGORITHMS[name]
+
+
+def foreign_settings(algorithm: str) -> tuple[str, ...]:
+    """Return the settings that only other algorithms read."""
+    own = spec_for(algorithm).settings
+    return tuple(dict.fromkeys(name for spec in ALGORITHMS.values() for name in spec.settings if name not in own))
+
+
+def replay_ratios(config: Sections) -> tuple[float, float]:
+    """Return the floor and the cap of the gradient steps for each transition. They are equal if the ratio is fixed."""
+    floor = config.learner.replay_ratio
+    cap = config.learner.replay_ratio_max
+    # Under all-reduce all ranks must take the same number of steps.
+    if cap is None or config.exchange.exchange == "allreduce":
+        return floor, floor
+    return floor, cap
+
+
+def batch_rows(config: Sections, ranks: int) -> int:
+    """Return the number of transitions in one rank's gradient step, when the learning `ranks` divide the batch."""
+    batch = config.learner.replay_batch
+    return min(batch, BLOCK_ROWS * math.ceil(batch / config.sharing(ranks) / BLOCK_ROWS))
 
 
 def default_preset(given: Mapping[str, Any]) -> str:
     """Name the built-in preset for the algorithm and the environment among the `given` settings."""
-    return spec_for(given.get("algorithm", "ppo")).default_preset(given)
+    return str(spec_for(given.get("algorithm", "ppo")).default_preset(given))

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from gala_mpi.errors import ConfigError
-from gala_mpi.legacy.positional import takes_released_orders
 from gala_mpi.settings.action_changes import checked_changes
 from gala_mpi.settings.conditions import parse_conditions
 from gala_mpi.settings.keywords import keyword
@@ -27,12 +26,11 @@ def check_named_once(env: str | None, env_command: str | None) -> None:
         raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
 
 
-@takes_released_orders
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class EnvironmentConfig:
     """The environment and its instances (simulators). The Atari settings act on ids that begin with ALE/ only."""
 
-    env: str = "ALE/Pong-v5"
+    env: str = field(default="ALE/Pong-v5", kw_only=False)
     """Gymnasium id: an Atari game (ALE/Pong-v5), a MinAtar game (MinAtar/Breakout-v1), or any other that is registered
     (CartPole-v1); module:Id-v0 imports the module first, which registers it; module:Class and module:function need
     no registration, and may give a PettingZoo environment (module:parallel_env). The module may be in the current
@@ -102,29 +100,29 @@ class EnvironmentConfig:
     called so. The policy sees its action too, and learns a correction to it. Needs bounded continuous actions."""
     max_correction: float = 0.25
     """With --base-controller: the largest correction either way, as a share of each action's range."""
-    history: int = field(default=0, kw_only=True)
+    history: int = 0
     """Show the policy so many of the observation's last changes too, and as many of its own last actions. Use it if
     the sensors miss a part of the state, such as velocities, or if actions take effect late. Not for images."""
-    action_history: int | None = field(default=None, kw_only=True)
+    action_history: int | None = None
     """The last actions that the policy sees, if not as many as --history. Cover the plant's dead time."""
-    max_action_change: tuple[float, ...] = field(default=(), kw_only=True)
+    max_action_change: tuple[float, ...] = ()
     """The most that a continuous action may change in one step, in its own units: one number, or one for each action,
     with inf for no limit. It holds in training, evaluation and exports. A task file has [max_rates] for it."""
-    initial_action: tuple[float, ...] = field(default=(), kw_only=True)
+    initial_action: tuple[float, ...] = ()
     """With --max-action-change: where the actuators stand when an episode begins. By default as near to 0 as their
     bounds allow; for a task file, at their values during the warm-up."""
-    disturb: bool = field(default=False, kw_only=True)
+    disturb: bool = False
     """Train for robustness: each episode draws sensor noise, a delay of the actions and a gain of the actuators, up to
     the milder strengths of eval --stress. Evaluations and exports have none. A policy without memory then gets
     --history 2, by which it can tell them. The model-based learner disturbs only its imagined rollouts, unless there
     is a base controller or a rate limit."""
-    condition: Repeated = field(default=(), kw_only=True)
+    condition: Repeated = ()
     """An operating condition to train in, as NAME:key=value: an argument of the environment or the solver, or a key of
     the task file. Repeat the option for each key and each condition. A name alone is one of the task file's, or
     nominal: the environment as it is. The simulators take the conditions in turn, and eval reports each."""
-    unseen_condition: Repeated = field(default=(), kw_only=True)
+    unseen_condition: Repeated = ()
     """The same for a condition that only eval plays."""
-    float32_history: Stored[bool] = field(default=False, kw_only=True)
+    float32_history: Stored[bool] = False
     """Whether a history rounds observations to float32 first, as that of a policy from before format 5 does."""
 
     def __post_init__(self) -> None:

@@ -10,7 +10,7 @@ from gala_mpi.errors import at_home
 from gala_mpi.settings.ranges import above_zero, at_least
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class ExchangeConfig:
     """How ranks share what they learn."""
 

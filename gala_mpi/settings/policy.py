@@ -6,15 +6,13 @@ from dataclasses import dataclass
 from typing import Literal
 
 from gala_mpi.errors import ConfigError
-from gala_mpi.legacy.positional import takes_released_orders
 from gala_mpi.settings.ranges import above_zero, at_least, fraction
+from gala_mpi.settings.spellings import NETWORKS as NETWORKS
 
 MLP = "mlp"
-NETWORKS = ("auto", MLP, "gala-cnn", "nature-cnn", "small-cnn", "impala")
 
 
-@takes_released_orders
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class PolicyConfig:
     """The policy and value network."""
 

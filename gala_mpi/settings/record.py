@@ -6,12 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gala_mpi.errors import ConfigError, at_home
-from gala_mpi.legacy.positional import takes_released_orders
 from gala_mpi.settings.ranges import above_zero, at_least
 
 
-@takes_released_orders
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class RecordConfig:
     """What a run writes: an HDF5 file and checkpoints for each rank."""
 

@@ -11,7 +11,7 @@ from gala_mpi.settings.marks import Repeated
 from gala_mpi.settings.ranges import above_zero, at_least
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class RunConfig:
     """Budget, seed and device."""
 

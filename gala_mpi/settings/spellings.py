@@ -9,8 +9,7 @@ from collections.abc import Collection, Iterable
 from fractions import Fraction
 from importlib import resources
 
-from gala_mpi.settings import NETWORKS
-
+NETWORKS = ("auto", "mlp", "gala-cnn", "nature-cnn", "small-cnn", "impala")
 # American spellings, and the names that stable-baselines3 and CleanRL use for the same quantity.
 ALIASES = {
     "algorithm": ("algo",),
@@ -50,6 +49,7 @@ RELATED = {
 }
 # The built-in names of settings that also take a path or a user's code.
 NAMED_CHOICES = {
+    "algorithm": ("a2c", "ppo", "sac", "model-based", "auto"),
     "network": NETWORKS,
     "policy": ("auto", "mean", "best", "members"),
     "topology": (

@@ -16,11 +16,10 @@ from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog
 from gala_mpi.runs.run_folder import trained_config
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.algorithms import AUTO, spec_for
+from gala_mpi.settings.algorithms import AUTO, foreign_settings, spec_for
 from gala_mpi.train.auto import rule
 from gala_mpi.train.auto.probe import make_probe, play
 from gala_mpi.train.settings.checks import read_settings
-from gala_mpi.train.settings.defaults import foreign_settings
 from gala_mpi.train.settings.resolve import Resolution, resolve, saved_run, with_file
 from gala_mpi.train.settings.scaling import for_ranks
 from gala_mpi.units import count_of

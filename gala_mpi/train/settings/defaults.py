@@ -11,7 +11,7 @@ from gymnasium import spaces
 
 from gala_mpi.envs.spaces import LEAST_SIDE, Actions, Observations, Part, Space
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.algorithms import ALGORITHMS, spec_for
+from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.settings.policy import MLP
 
 # The presets' learning rates suit hidden layers of this width. Adam moves a unit in proportion to its inputs.
@@ -34,12 +34,6 @@ CAUTIOUS_SHARE = 0.75
 SHORT_BUDGET = 60_000
 SHORT_LAMBDA = 0.9
 MOST_LENGTHENING = 2.5
-
-
-def foreign_settings(algorithm: str) -> tuple[str, ...]:
-    """The settings that only other algorithms use."""
-    named = dict.fromkeys(name for other in ALGORITHMS for name in spec_for(other).settings)
-    return *(name for name in named if name not in spec_for(algorithm).settings), *spec_for(algorithm).ignores
 
 
 def largest_batch(total_steps: int) -> int:

@@ -19,7 +19,7 @@ def _simulators(config: TrainConfig, wanted: float) -> int:
     groups, workers = config.environment.simulator_groups, config.environment.workers
     # More workers than a rank may have stand for one per simulator.
     unit = groups * workers if 0 < groups * workers <= WORKERS else groups
-    return unit * math.ceil(max(wanted, spec_for(config.learner.algorithm).fewest_simulators(config)) / unit)
+    return unit * math.ceil(max(wanted, 1) / unit)
 
 
 def for_ranks(config: TrainConfig, ranks: int, agents: int = 1) -> TrainConfig:
@@ -34,7 +34,7 @@ def for_ranks(config: TrainConfig, ranks: int, agents: int = 1) -> TrainConfig:
         steps = math.ceil(learner.batch_steps / sharing / environment.simulators / agents)
         learner = replace(learner, rollout_steps=max(steps, spec_for(learner.algorithm).shortest_rollout))
     derived = replace(config, environment=environment, learner=learner)
-    derived.check_minibatches()
+    spec_for(learner.algorithm).check(derived)
     return derived
 
 
@@ -65,9 +65,7 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, g
     how += spec_for(learner.algorithm).describe(config, ranks, _job_steps(config, 1, agents))
     how += ["interleaved with gossip"] * config.interleaves(ranks)
     how += [f"gradients relayed among {group_size} ranks of a node"] * (group_size > 1)
-    how += [f"entropy weight {learner.entropy_weight:g}"] * (
-        "entropy_weight" not in spec_for(learner.algorithm).ignores
-    )
+    how += [f"entropy weight {learner.entropy_weight:g}"] * ("entropy_weight" in spec_for(learner.algorithm).settings)
     how += ["normalised observations"] * learner.normalise_observations
     return [
         f"batch: {count_of(batch, 'step')} (ranks x simulators x rollout = {sizes}), {count_of(updates, 'update')}",
@@ -104,7 +102,7 @@ def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | No
     """What to change if the budget leaves too few updates to learn; None if it leaves enough."""
     spec, steps = spec_for(config.learner.algorithm), _job_steps(config, ranks, agents)
     updates = math.ceil(config.run.total_steps / steps)
-    if fault := spec.budget_fault(config, spec.fewest_updates * steps):
+    if fault := spec.budget_warning(config, spec.fewest_updates * steps):
         return fault
     if updates < (fewest := spec.fewest_updates):
         fault = f"the budget ends after update {updates}, which may be too early to learn"
@@ -127,4 +125,4 @@ def ranks_that_count(config: TrainConfig, ranks: int, effective: Callable[[], fl
     exchange, scaling = config.exchange.exchange, config.learner.learning_rate_scaling
     if exchange == "gossip" and scaling == "effective":
         return effective()
-    return 1.0 if exchange == "none" and scaling != "sqrt-all" else float(ranks)
+    return 1.0 if exchange == "none" else float(ranks)

@@ -9,8 +9,7 @@ from typing import Any
 from gala_mpi.envs.kinds.registry import other_kinds
 from gala_mpi.learning.algorithms.schedule import is_limited
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.algorithms import spec_for
-from gala_mpi.train.settings.defaults import foreign_settings
+from gala_mpi.settings.algorithms import foreign_settings, spec_for
 
 OF_RMSPROP = ("rmsprop_alpha", "rmsprop_epsilon")
 log = logging.getLogger(__name__)
@@ -57,4 +56,4 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
         yield ("core_size",), "--core is none"
     if not spec.hidden_widths(policy):
         yield ("hidden", "activation"), f"--network is {policy.network}"
-    yield from spec.idle_settings(config, ranks)
+    yield from spec.unused_settings(config, ranks)
