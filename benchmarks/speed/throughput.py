@@ -194,7 +194,7 @@ def operations(game: str, algorithm: Algorithm, network: str) -> float:
     from gala_mpi.settings import EnvironmentConfig, PolicyConfig
 
     made = make_simulators(EnvironmentConfig(env=game, simulators=1), 1)
-    policy = make_policy(PolicyConfig(network), made.observations, made.actions, torch.Generator())
+    policy = make_policy(PolicyConfig(network=network), made.observations, made.actions, torch.Generator())
     frames = torch.as_tensor(made.reset(0))
     with FlopCounterMode(display=False) as forward, torch.no_grad():
         policy(frames)

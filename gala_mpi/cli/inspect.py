@@ -1,34 +1,41 @@
-"""Draft a task file for a plant: gala-mpi inspect PLANT. Local, without MPI."""
+"""The command `gala-mpi inspect`, which prints a draft of a task file."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from pathlib import Path
 
-from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
+from gala_mpi import output
+from gala_mpi.errors import ConfigError, at_home, reaching
+from gala_mpi.exit_codes import EXIT_OK
+from gala_mpi.settings.marks import Positional
 
-USAGE = "usage: gala-mpi inspect PLANT > task.toml"
-HELP = f"""{USAGE}
+HELP = """Print a commented draft of a task file: gala-mpi inspect plant.fmu > task.toml
 
-PLANT is an .fmu file, or the folder of an OpenFOAM case that has a mesh.
-
-Print a commented draft of a task file, with the plant's own names, units, limits and parameters. It runs none of the
-plant's code. Fill in the lines marked TODO, and train with --env task.toml.
-
+The draft has the plant's own names, units, limits and parameters. None of the
+plant's code runs. Fill in the lines marked TODO, and train with --env task.toml.
 The draft names the plant by the path given here, so save it in the current folder."""
 
 
-def help_text(_args: list[str]) -> str:
-    """What `gala-mpi inspect --help` prints."""
-    return HELP
+@dataclass(frozen=True)
+class InspectOptions:
+    """The plant to describe."""
+
+    plant: Positional[Path]
+    """An .fmu file, or the folder of an OpenFOAM case that has a mesh."""
 
 
-def report(args: list[str]) -> str:
-    """What `gala-mpi inspect` prints. Raises UsageError."""
+def run(options: InspectOptions) -> int:
+    """Print the draft, and return the exit code. Raises UsageError."""
+    output.say(draft_task(options.plant))
+    return EXIT_OK
+
+
+def draft_task(plant: Path) -> str:
+    """Return the draft of a task file for the plant at this path. Raises UsageError."""
     from gala_mpi.plants.plant import PLANTS, plant_kind
 
-    if len(args) != 1 or not args[0] or args[0].startswith("-"):
-        raise UsageError(f"inspect: expected the path of one plant; {USAGE}")
-    path = at_home("PLANT", Path(args[0]))
+    path = at_home("PLANT", plant)
     with reaching("PLANT", path):
         path.stat()
     for name in PLANTS:
@@ -38,4 +45,4 @@ def report(args: list[str]) -> str:
             raise ConfigError.because("PLANT", str(error)) from error
         if draft is not None:
             return draft
-    raise ConfigError("PLANT", args[0], "an .fmu file, or the folder of an OpenFOAM case")
+    raise ConfigError("PLANT", str(plant), "an .fmu file, or the folder of an OpenFOAM case")
