@@ -1,4 +1,4 @@
-"""What cannot be done for a user, told in one line that names the setting, the value and what is allowed."""
+"""Errors of usage, each with one line that names the setting, its value and what is allowed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ LONGEST_QUOTE = 400
 
 
 class UsageError(Exception):
-    """What the user asked for cannot be done; the text is the one line that says why."""
+    """A request that cannot be carried out. The text is one line that says why."""
 
     exit_code = EXIT_CONFIG
 
@@ -29,7 +29,12 @@ class ConfigError(UsageError):
 
     @classmethod
     def because(cls, name: str, reason: str) -> ConfigError:
-        """The error of a setting whose value is not simply out of range. `reason` gives the cause and the remedy."""
+        """Make the error of a setting whose value is not simply out of range.
+
+        Args:
+            name: The setting.
+            reason: The cause and the remedy.
+        """
         error = cls(name, None, "")
         error.args = (f"{_option(name)}: {reason}",)
         return error
@@ -40,7 +45,7 @@ class ConfigError(UsageError):
 
 
 def abridged(text: str) -> str:
-    """The text, without its middle if it is too long for a one-line message."""
+    """Cut the middle out of a text that is too long for a one-line message."""
     half = LONGEST_QUOTE // 2
     return text if len(text) <= LONGEST_QUOTE else f"{text[:half]}...{text[-half:]}"
 
@@ -51,7 +56,7 @@ def _option(name: str) -> str:
 
 @contextlib.contextmanager
 def reaching(name: str, value: object) -> Iterator[None]:
-    """Ask the file system about a path that a user gave: where it does not answer, ConfigError names the setting."""
+    """Turn the file system's errors within the block into a ConfigError of the setting that gave the path."""
     try:
         yield
     except (OSError, ValueError) as error:
@@ -60,7 +65,7 @@ def reaching(name: str, value: object) -> Iterator[None]:
 
 
 def at_home(name: str, path: Path) -> Path:
-    """The path, with the user's home for `~`: a shell leaves it as it is in --out=~/runs. Raises ConfigError."""
+    """Expand `~` in a setting's path, as a shell does not in --out=~/runs. Raises ConfigError."""
     if not str(path).startswith("~"):
         return path
     try:

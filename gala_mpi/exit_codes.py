@@ -1,4 +1,4 @@
-"""What the exit code of `gala-mpi` says."""
+"""The exit codes of `gala-mpi`."""
 
 from __future__ import annotations
 
@@ -8,16 +8,24 @@ EXIT_CONFIG = 2  # a setting that cannot be used; nothing was written
 EXIT_LOST = 3  # as 0, but ranks were lost on the way
 EXIT_DIVERGED = 4  # as 0, but ranks ended as their parameters were not finite
 EXIT_UNWRITTEN = 5  # as 0 or 75, but not all could be written
-EXIT_HELD = 6  # the run still goes on, by another start; nothing was written
-EXIT_STOPPED = 75  # stopped by a signal, or as another start goes on with the run: --resume goes on
+EXIT_HELD = 6  # another start of the run is still running; nothing was written
+EXIT_STOPPED = 75  # stopped by a signal, or because another start took over; --resume continues the run
 
 
 def code_of_run(*, failed: bool, stopped: bool, lost: bool, diverged: bool, unwritten: bool) -> int:
-    """The exit code of a run by what has become of it."""
+    """Return the exit code of a run that has ended.
+
+    Args:
+        failed: A rank raised an error.
+        stopped: A signal or another start of the run ended it early.
+        lost: Ranks were lost.
+        diverged: Ranks ended because their parameters were not finite.
+        unwritten: Some metrics or checkpoints could not be written.
+    """
     if failed:
         return EXIT_ERROR
     if stopped:
-        # Whoever goes on by itself with what was stopped would lose the same again and again.
+        # A job script that resumed such a run would lose the same data again and again.
         return EXIT_UNWRITTEN if unwritten else EXIT_STOPPED
     if lost:
         return EXIT_LOST
@@ -35,7 +43,7 @@ MEANING = {
     EXIT_STOPPED: "stopped by a signal",
     EXIT_HELD: "goes on",
 }
-"""How a run that has this code stands."""
+"""The state of a run that has this exit code, in words."""
 
 AT_TIME_LIMIT = {
     EXIT_OK: "time limit reached",

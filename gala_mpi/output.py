@@ -1,4 +1,4 @@
-"""Standard output and error: what cannot be written there is dropped, and the program goes on.
+"""Standard output and error: what cannot be written there is dropped, and the program continues.
 
 A reader may leave, or stay and not read; a terminal be closed or held; a disk fill; a descriptor be closed from the
 start, or by a user's code; and a letter may not be one of the encoding's. None of these is a reason to end a run, or to
@@ -25,19 +25,20 @@ from gala_mpi.warning_log import Listener, note_printed
 # A reader that is there but does not read (a pager, a terminal that is held) is waited for so long, once.
 PATIENCE_S = 10.0
 PIECE_BYTES = 4096
-STDOUT, STDERR = 1, 2
+STDOUT = 1
+STDERR = 2
 NAMES = {STDOUT: "stdout", STDERR: "stderr"}
 _streams: dict[int, TextIO] = {}
-_guests: list[logging.Handler] = []
+_embedded_handlers: list[logging.Handler] = []
 
 
 def stdout() -> TextIO:
-    """Standard output: the guarded one, wherever a user's code has sent `sys.stdout`."""
+    """Return the guarded standard output, wherever a user's code has sent `sys.stdout`."""
     return _of_process(STDOUT)
 
 
 def stderr() -> TextIO:
-    """Standard error, likewise."""
+    """Return the guarded standard error, wherever a user's code has sent `sys.stderr`."""
     return _of_process(STDERR)
 
 
@@ -50,8 +51,8 @@ def _of_process(descriptor: int) -> TextIO:
 def log_as(rank: int, size: int) -> None:
     """From now on log as this rank, on standard error."""
     layout = f"[{rank}/{size}] %(levelname)s: %(message)s"
-    if _guests:
-        _guests[-1].setFormatter(logging.Formatter(layout))
+    if _embedded_handlers:
+        _embedded_handlers[-1].setFormatter(logging.Formatter(layout))
     else:
         listeners = [handler for handler in logging.root.handlers if isinstance(handler, Listener)]
         logging.basicConfig(format=layout, stream=stderr(), force=True)
@@ -61,20 +62,26 @@ def log_as(rank: int, size: int) -> None:
 
 @contextlib.contextmanager
 def logging_as(rank: int, size: int) -> Iterator[None]:
-    """The same within the block, in another program: if that has handlers of its own, they alone get the warnings."""
-    package, handler = logging.getLogger("gala_mpi"), logging.StreamHandler(stderr())
+    """Log as this rank within the block. A calling program's own handlers, if it has any, get the warnings instead."""
+    package = logging.getLogger("gala_mpi")
+    handler = logging.StreamHandler(stderr())
     if not package.hasHandlers():
         package.addHandler(handler)
-    _guests.append(handler)
+    _embedded_handlers.append(handler)
     log_as(rank, size)
     try:
         yield
     finally:
-        package.removeHandler(_guests.pop())
+        package.removeHandler(_embedded_handlers.pop())
 
 
 def event(kind: str, ranks: Sequence[int] | None = None) -> dict[str, Any]:
-    """For `extra` of a warning that a run is to keep as an event of a kind, on some ranks; None: on this one."""
+    """Return the `extra` of a warning that the run is to store as an event.
+
+    Args:
+        kind: The kind of event.
+        ranks: The ranks that it concerns, or None for this one.
+    """
     return {"event": kind, "ranks": ranks}
 
 
@@ -98,8 +105,9 @@ class _Guarded(io.FileIO):
 
     def __init__(self, descriptor: int) -> None:
         super().__init__(descriptor, "wb", closefd=False)
-        self._way = _without_waiting(descriptor)
-        self._patient, self._failure_logged = True, False
+        self._nonblocking = _without_waiting(descriptor)
+        self._patient = True
+        self._failure_logged = False
 
     def write(self, data: Any, /) -> int:
         """Write some of `data`, at most PIECE_BYTES; how many bytes are done with."""
@@ -107,7 +115,7 @@ class _Guarded(io.FileIO):
         until = time.monotonic() + (PATIENCE_S if self._patient else 0.0)
         while True:
             try:
-                done = os.write(self._way, view)
+                done = os.write(self._nonblocking, view)
             except BlockingIOError:
                 self._patient = time.monotonic() < until
             except OSError as error:
@@ -123,22 +131,22 @@ class _Guarded(io.FileIO):
     def _wait(self) -> None:
         """Wait a little for room."""
         poll = select.poll()
-        poll.register(self._way, select.POLLOUT)
+        poll.register(self._nonblocking, select.POLLOUT)
         if poll.poll(50):
             # A terminal may say that it has room, and take nothing.
             time.sleep(0.002)
 
     def _log_failure(self, error: OSError) -> None:
-        """Say once, where it can be, that there is no standard output; one that has been left is no news."""
+        """Warn once that standard output cannot be written, unless its reader has merely left."""
         if not self._failure_logged and self.fileno() == STDOUT and error.errno not in (errno.EPIPE, errno.EIO):
             self._failure_logged = True
             complain(f"warning: standard output cannot be written ({error.strerror}): going on without")
 
 
 def _without_waiting(descriptor: int) -> int:
-    """The same pipe or terminal by a descriptor of our own, whose writes never wait; others share the given one.
+    """Open the same pipe or terminal again, without blocking, as other processes share the given descriptor.
 
-    Of anything else, and where that cannot be had, the given one.
+    For any other file, and if opening fails, return the given descriptor.
     """
     try:
         kind = os.fstat(descriptor).st_mode
@@ -163,14 +171,14 @@ class _Stream(io.TextIOWrapper):
     """A stream that a user's code cannot close for all others."""
 
     def close(self) -> None:
-        """Flush alone."""
+        """Flush, and leave the stream open."""
         self.flush()
 
 
 def guard() -> None:
-    """Put the guard under standard output and error; before anything else opens a file. Local.
+    """Put the guard under standard output and error. Call this before anything opens a file.
 
-    Streams that are not those of the process (a test's, say) stay as they are.
+    Streams that are not those of the process, such as a test's, stay as they are.
     """
     for descriptor in range(3):
         _open_if_closed(descriptor)
@@ -194,7 +202,7 @@ def guard() -> None:
 
 
 def _open_if_closed(descriptor: int) -> None:
-    """Give a daemon what it has not: else the next file, of metrics, say, gets the number, and all that is said."""
+    """Open a closed standard descriptor on /dev/null, or the next file would get its number and all output."""
     try:
         os.fstat(descriptor)
     except OSError:

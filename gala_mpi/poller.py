@@ -1,4 +1,4 @@
-"""Periodic work of the training loop's thread, such as heartbeats: an update may be long. Local."""
+"""Periodic work of the training loop's thread, such as heartbeats during a long update."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ class _Duty:
 
 
 class Poller:
-    """Long computations call `poll` between their steps."""
+    """Makes periodic calls whenever a long computation calls `poll` between its steps."""
 
     def __init__(self) -> None:
         self._duties: list[_Duty] = []
 
     def every(self, every_s: float, call: Callable[[], object]) -> None:
-        """Have `poll` make the call each time that so many seconds have passed."""
+        """Have `poll` make `call` each time that `every_s` seconds have passed."""
         self._duties.append(_Duty(call, every_s, time.perf_counter() + every_s))
 
     def poll(self) -> None:

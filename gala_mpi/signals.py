@@ -1,6 +1,6 @@
 """The names and units of an environment's observations and actions, and its control period.
 
-An environment declares them in its attribute `signals`. The run stores them (see `storage.signals`).
+An environment declares them in its attribute `signals`, and the run stores them in signals.json.
 """
 
 from __future__ import annotations
@@ -12,23 +12,25 @@ from dataclasses import dataclass, field
 
 
 def printable(text: str) -> str:
-    """The text on one line: line breaks, terminal codes and the like are written as Python's escapes."""
+    """Put a text on one line, by writing line breaks, terminal codes and the like as Python's escapes."""
     return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
 
 
 def distinct(names: Sequence[str], reserved: Iterable[str]) -> list[str]:
-    """The names, with a number such as _2 behind each that is reserved or has come before."""
-    given, taken, found = set(names), set(reserved), []
+    """Append a number such as _2 to each of `names` that is `reserved` or has come before."""
+    given = set(names)
+    used = set(reserved)
+    unique = []
     for plain in names:
         name = plain
         number = 1
         # A numbered name must not be that of another signal.
-        while name in taken or (number > 1 and name in given):
+        while name in used or (number > 1 and name in given):
             number += 1
             name = f"{plain}_{number}"
-        taken.add(name)
-        found.append(name)
-    return found
+        used.add(name)
+        unique.append(name)
+    return unique
 
 
 @dataclass(frozen=True)

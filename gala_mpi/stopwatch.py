@@ -47,12 +47,12 @@ class Stopwatch:
         self._since = now
 
     def sum(self, *parts: str) -> float:
-        """Seconds of some parts together."""
+        """Return the seconds of some parts together."""
         return sum(self.seconds[part] for part in parts)
 
 
 def profile_table(seconds: Mapping[str, float], updates: int) -> str:
-    """Milliseconds an update, and share, of each part."""
+    """Format each part's milliseconds per update, and its share of the total."""
     total = max(sum(seconds.values()), 1e-12)
     rows = [
         f"  {part:<10} {1e3 * spent / max(updates, 1):9.3f} ms  {spent / total:6.1%}  {PARTS[part]}"

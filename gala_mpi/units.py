@@ -1,4 +1,4 @@
-"""Numbers, with their units, and lists of them, for people."""
+"""Formatting of numbers, durations and lists of ranks for people."""
 
 from __future__ import annotations
 
@@ -6,32 +6,40 @@ from collections.abc import Sequence
 
 
 def legible(value: float, decimals: int = 0, *, digits: int = 2, commas: bool = True) -> str:
-    """A number with so many decimals, or so many significant `digits` if it is too small for those: "1,250", "0.2"."""
+    """Format a number, as in "1,250" or "0.2".
+
+    Args:
+        value: The number.
+        decimals: The decimals to show.
+        digits: The significant digits to show if the number is too small for `decimals`.
+        commas: Whether to separate thousands.
+    """
     if 0 < abs(value) < 10 ** (digits - 1 - decimals):
         return f"{value:.{digits}g}"
     return f"{value:{',' * commas}.{decimals}f}"
 
 
 def rounded(value: float) -> str:
-    """A measurement to three significant digits, or to a whole number if that has more: "12,345", "47.5", "0.2"."""
+    """Format a measurement to three significant digits, or as a whole number if that has more: "12,345", "47.5"."""
     return legible(value, digits=3)
 
 
 def count_of(count: float, noun: str) -> str:
-    """A whole number with a noun whose plural ends in s: "1 episode", "1,250 episodes"."""
+    """Format a whole number with a noun whose plural ends in s: "1 episode", "1,250 episodes"."""
     return f"{count:,.0f} {noun}" if 0.5 < count < 1.5 else f"{count:,.0f} {noun}s"
 
 
 def steps_of_budget(steps: int, budget: int) -> str:
-    """How far a run is: "32 of 64 steps". Updates are whole, so it may also be "512 steps (budget: 64)"."""
+    """Format a run's progress: "32 of 64 steps". Updates are whole, so it may also be "512 steps (budget: 64)"."""
     if steps > budget:
         return f"{count_of(steps, 'step')} (budget: {budget:,})"
     return f"{steps:,} of {count_of(budget, 'step')}"
 
 
 def in_units(nbytes: float) -> str:
-    """A number of bytes for people: "64 MB", "1.2 TB"."""
-    size, units = float(nbytes), ["bytes", "kB", "MB", "GB", "TB", "PB"]
+    """Format a number of bytes: "64 MB", "1.2 TB"."""
+    size = float(nbytes)
+    units = ["bytes", "kB", "MB", "GB", "TB", "PB"]
     while size >= 999.5 and len(units) > 1:
         size /= 1000
         units.pop(0)
@@ -39,7 +47,7 @@ def in_units(nbytes: float) -> str:
 
 
 def duration(seconds: float) -> str:
-    """A span of time for people: "40 s", "4.3 minutes", "35 hours"."""
+    """Format a span of time: "40 s", "4.3 minutes", "35 hours"."""
     for unit, length_s in (("hours", 3600), ("minutes", 60)):
         if seconds >= 1.5 * length_s:
             return f"{seconds / length_s:,.{1 if seconds < 9.95 * length_s else 0}f} {unit}"
@@ -47,7 +55,7 @@ def duration(seconds: float) -> str:
 
 
 def spans(ranks: Sequence[int]) -> str:
-    """Ranks as a reader takes them in: "rank 3", "ranks 0-31", "ranks 0-2,7"."""
+    """Format a list of ranks: "rank 3", "ranks 0-31", "ranks 0-2,7"."""
     runs: list[list[int]] = []
     for rank in sorted(ranks):
         if runs and rank == runs[-1][1] + 1:

@@ -1,8 +1,7 @@
-"""Code of the user's: what it raises is an error of its rank, whatever it is. Nothing in it ends the program by itself.
+"""Calls of the user's code, in which every exception or exit becomes an error of the calling rank.
 
-A simulator's module, constructor, wrapper, reset or step may call sys.exit, as programs with a window do when it is
-closed, or argparse, or exit of C. The other ranks would wait for this one, and a batch system would take exit code 0
-for a run that is done.
+A simulator's module, constructor, wrapper, reset or step may call sys.exit, as argparse does, or the exit of C. The
+other ranks would wait for this one, and a batch system would take exit code 0 for a finished run.
 """
 
 from __future__ import annotations
@@ -30,12 +29,13 @@ PROGRESS: Any = types.SimpleNamespace(calls=0)
 """`calls` grows with each call of a simulator, and while we wait for one under a deadline of its own."""
 _inside = False
 _watched_process = 0
-LONG_CALL_S, TURN_OF_THREADS_S = 2.0, 0.02
+LONG_CALL_S = 2.0
+TURN_OF_THREADS_S = 0.02
 _progress_s = float("inf")
 
 
 class SimulatorError(RuntimeError):
-    """A simulator gave what nothing can be learned from, or cannot begin. The text says which one, and what."""
+    """A simulator cannot start, or returned values that cannot be learned from. The text names it and the cause."""
 
 
 class EndedProgramError(SimulatorError):
@@ -43,11 +43,12 @@ class EndedProgramError(SimulatorError):
 
 
 class UserCode:
-    """Run a user's code. `name()` is the part of it that runs; it stands beside what is raised.
+    """A context that runs a user's code. `name()` describes that code, and is added to what it raises.
 
     What would end the program (SystemExit, KeyboardInterrupt and the like, os._exit) becomes an EndedProgramError. An
-    exit within C cannot be undone: the process ends with its stack, and exit code 1. So does one by os._exit(0) in a
-    thread of the user's, from here on until `let_go`. Local; other threads only get the errors. Does not nest.
+    exit within C cannot be undone: the process prints its stack, and ends with exit code 1. So does os._exit(0) in a
+    thread of the user's, until `let_go` is called. Outside the main thread only exceptions are translated. Contexts do
+    not nest.
     """
 
     def __init__(self, name: Callable[[], str]) -> None:
@@ -58,7 +59,8 @@ class UserCode:
         self._guards = threading.current_thread() is threading.main_thread()
         if self._guards:
             os._exit = _end_of_process  # type: ignore[assignment]
-            _inside, _watched_process = True, os.getpid()
+            _inside = True
+            _watched_process = os.getpid()
             _native.guard_exit(True)
 
     def __exit__(self, kind: object, error: BaseException | None, stack: object) -> None:
@@ -91,33 +93,36 @@ def note_progress() -> None:
 
 
 def within_user_code() -> bool:
-    """Whether we have called the code that runs."""
+    """Return whether a `UserCode` context is open."""
     return _inside
 
 
-def provide(found: Callable[..., Any]) -> str:
-    """A name, module:qualname, by which settings refer to any callable until `withdraw`. Namesakes are numbered."""
-    named = found if hasattr(found, "__qualname__") else type(found)
+def provide(function: Callable[..., Any]) -> str:
+    """Register a callable until `withdraw`, and return the name, module:qualname, by which settings refer to it.
+
+    Callables with the same name are numbered.
+    """
+    named = function if hasattr(function, "__qualname__") else type(function)
     name = plain = f"{named.__module__}:{named.__qualname__}"
     for number in itertools.count(2):
-        if PROVIDED.setdefault(name, found) is found:
+        if PROVIDED.setdefault(name, function) is function:
             break
         name = f"{plain}#{number}"
     return name
 
 
 def is_nameless(name: str) -> bool:
-    """Whether `provide` gives this name to unrelated callables: lambdas, closures, or any `functools.partial`."""
+    """Return whether `provide` gives this name to unrelated callables: lambdas, closures, or any `functools.partial`."""
     return "<" in name or name.startswith("functools:")
 
 
 def provided(name: str) -> Callable[..., Any] | None:
-    """The callable that `provide` has given this name, if any."""
+    """Return the callable that `provide` has registered under this name, if any."""
     return PROVIDED.get(name)
 
 
 def pack_provided(names: Iterable[str]) -> bytes:
-    """Those of these names that are provided, for `unpack_provided` in a child process. Raises ConfigError."""
+    """Pickle the callables that are registered under `names`, for `unpack_provided` in a child. Raises ConfigError."""
     import cloudpickle
 
     try:
@@ -138,7 +143,7 @@ def withdraw(name: str) -> None:
 
 
 def import_named(setting: str, value: str, module: str) -> Any:
-    """The module that a setting's value names; what goes wrong within it is told as it is.
+    """Import the module that a setting's value names, and pass on any error that its code raises.
 
     The current directory is searched last, so that no file in it hides an installed package. Raises ConfigError if
     there is no module of that name.
@@ -160,12 +165,12 @@ def import_named(setting: str, value: str, module: str) -> Any:
 
 
 def let_go() -> None:
-    """Let the process end as it is told to: all is done. Local."""
+    """Restore os._exit, once the process has finished its work."""
     os._exit = END_OF_PROCESS
 
 
 def _end_of_process(code: int) -> NoReturn:
-    """In place of os._exit."""
+    """Stand in for os._exit, so that a user's code cannot end the rank with exit code 0."""
     # A child of fork ends as it means to.
     if os.getpid() == _watched_process:
         if _inside and threading.current_thread() is threading.main_thread():
@@ -179,7 +184,7 @@ def _end_of_process(code: int) -> NoReturn:
 
 
 def kind_and_text(error: BaseException) -> str:
-    """An exception's name and its text, in one line."""
+    """Format an exception's name and text on one line."""
     try:
         text = " ".join(str(error).split())[:200]
     except Exception:
@@ -188,23 +193,23 @@ def kind_and_text(error: BaseException) -> str:
 
 
 def summary(error: BaseException) -> str:
-    """An exception in one line, with the place that raised it."""
+    """Format an exception on one line, with the place that raised it."""
     frames = traceback.extract_tb(error.__traceback__)
     place = f", {frames[-1].filename}:{frames[-1].lineno}" if frames else ""
     return f"{kind_and_text(error)}{place}"
 
 
 def one_line(error: Exception) -> str:
-    """What a simulator has raised, with its name."""
+    """Format a simulator's exception on one line, with the simulator's name."""
     if isinstance(error, SimulatorError):
         return " ".join(str(error).split())
     return " ".join([summary(error), *getattr(error, "__notes__", [])])
 
 
 def log_error(error: BaseException, rank: int, size: int) -> None:
-    """Print an error of this rank, with its traceback: of a SimulatorError that of the user's code alone, if any."""
+    """Print an error of this rank with its traceback. For a SimulatorError, print only the traceback of its cause."""
     ours = isinstance(error, SimulatorError)
-    shown = error.__cause__ if ours else error
-    lines = "".join(traceback.format_exception(shown)).splitlines() if shown is not None else []
+    traced = error.__cause__ if ours else error
+    lines = "".join(traceback.format_exception(traced)).splitlines() if traced is not None else []
     for line in [*lines, *([f"{type(error).__name__}: {error}"] if ours else [])]:
         output.complain(f"[{rank}/{size}] {line}")

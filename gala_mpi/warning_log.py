@@ -134,7 +134,14 @@ class WarningLog:
 
 
 def relay(logger: str, level: int, text: str, extra: dict[str, Any] | None = None) -> None:
-    """Log what another process has logged on `logger`. This package's logger is heard in any program."""
+    """Log a record of another process, so that the listeners of this package's logger get it in any program.
+
+    Args:
+        logger: The name of the logger in that process.
+        level: The record's level.
+        text: Its message.
+        extra: Its event, as `output.event` makes it.
+    """
     if logger.partition(".")[0] == PACKAGE:
         logging.getLogger(logger).log(level, "%s", text, extra=extra)
     else:
