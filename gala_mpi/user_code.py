@@ -112,7 +112,7 @@ def provide(function: Callable[..., Any]) -> str:
 
 
 def is_nameless(name: str) -> bool:
-    """Return whether `provide` gives this name to unrelated callables: lambdas, closures, or any `functools.partial`."""
+    """Return whether `provide` gives this name to unrelated callables: lambdas, closures or `functools.partial`."""
     return "<" in name or name.startswith("functools:")
 
 
