@@ -42,8 +42,8 @@ class SimulatedRun:
     ) -> None:
         record = RecordConfig(out=folder, sketch_dimension=2)
         self.config = TrainConfig(
-            RunConfig(total_steps=total_steps),
-            EnvironmentConfig("ALE/Pong-v5", simulators=simulators, log_info=log_info),
+            run=RunConfig(total_steps=total_steps),
+            environment=EnvironmentConfig("ALE/Pong-v5", simulators=simulators, log_info=log_info),
             record=record,
         )
         self.folder, self.size = folder, size
