@@ -58,7 +58,7 @@ def test_what_goes_wrong_in_a_worker_names_its_simulator(fault: str, said: str) 
     env = simulators.groups[0]
     assert isinstance(env, WorkerVectorEnv)
     if fault == "hang":
-        env._timeout_s = 4.0
+        env._workers[1].timeout_s = 4.0
     processes = [worker._process for worker in env._workers]
     with pytest.raises(SimulatorError, match=said):
         play(simulators)
@@ -83,7 +83,7 @@ def start_rank(fault: str, then: str) -> subprocess.Popen[str]:
 def test_simulators_that_were_stopped_with_their_rank_are_not_late() -> None:
     """As a job that a scheduler suspends."""
     timeout_s = 3.0 * PATIENCE
-    then = f"made.groups[0]._timeout_s = {timeout_s}\ntest_tasks.play(made, 3)\nprint('went on')\n"
+    then = f"made.groups[0]._workers[1].timeout_s = {timeout_s}\ntest_tasks.play(made, 3)\nprint('went on')\n"
     with start_rank("pause", then) as rank:
         assert os.WIFSTOPPED(os.waitpid(rank.pid, os.WUNTRACED)[1])
         # The worker stops itself after the rank, and would miss an earlier SIGCONT.

@@ -25,8 +25,8 @@ from gala_mpi.envs.solvers.solver_protocol import (
     message,
     silence,
 )
+from gala_mpi.envs.workers.channel import CLOSE_WITHIN_S
 from gala_mpi.envs.workers.child_process import ProcessTree, child_environment
-from gala_mpi.envs.workers.vector import CLOSE_WITHIN_S
 
 SOCKET_VARIABLE = "GALA_MPI_SOLVER_FD"
 POLL_EVERY_S = 0.2

@@ -12,172 +12,58 @@ The memory has no name, and is gone with the last process that has it: nothing i
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import logging
 import math
 import mmap
 import os
-import pickle
-import signal
-import socket
-import subprocess
-import time
 import weakref
 from collections.abc import Collection, Sequence
-from multiprocessing.connection import Pipe
 from typing import Any
 
 import numpy as np
 from gymnasium.vector import AutoresetMode
 
-from gala_mpi import _native, output
+from gala_mpi import output
 from gala_mpi.envs.rows import Failure, Info, RowVectorEnv, Stepped, successors
 from gala_mpi.envs.spaces import Array, Space
-from gala_mpi.envs.workers.child_process import start_python
+from gala_mpi.envs.workers.channel import CLOSE_WITHIN_S, STACK_WITHIN_S, ChildProcess, LostWorkerError
+from gala_mpi.envs.workers.channel import WorkerError as WorkerError
 from gala_mpi.envs.workers.descendants import private_bytes
-from gala_mpi.envs.workers.worker import BeforeReset, Logged, Made, Maker, Packed, Progress, row_of
+from gala_mpi.envs.workers.worker import BeforeReset, Made, Maker, Requests, row_of
 from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER
-from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S
-from gala_mpi.user_code import SimulatorError, note_progress
+from gala_mpi.user_code import SimulatorError
 
-PROGRAM = "import sys; sys.path[:] = sys.argv[5:]; from gala_mpi.envs.workers.worker import serve; serve()"
 # Of --simulator-timeout-s: the rank's own deadline cannot tell which simulators hang.
 SHARE = 0.9
-CLOSE_WITHIN_S = 5.0
-# For a worker that hangs to print its stack.
-STACK_WITHIN_S = 0.1
-# At the process that is waited for.
-LOOK_EVERY_S = 1.0
 # A worker has grown once its memory has doubled since its first episode, and by at least this much.
 GROWTH_BYTES = 256e6
 log = logging.getLogger(__name__)
 
 
-class LostWorkerError(SimulatorError):
-    """A worker has ended, or has not answered in time."""
+class Worker(ChildProcess):
+    """A child process that makes and steps the simulators `numbers`. Its first answer is that of `Requests.make`."""
 
-
-class WorkerError(Exception):
-    """What a worker raised, with its traceback as text."""
-
-
-def _unpacked(packed: Packed) -> SimulatorError:
-    kind, text, lines = packed
-    error = kind(text)
-    if lines:
-        error.__cause__ = WorkerError(f"in a worker\n{lines}")
-    return error
-
-
-class Worker:
-    """A worker as the rank sees it: it steps the simulators `numbers`. The programs that they start end with it."""
-
-    def __init__(self, make: Maker, numbers: range, memory_fd: int, restarts: Sequence[int] = ()) -> None:
+    def __init__(
+        self, make: Maker, numbers: range, memory_fd: int, timeout_s: float, restarts: Sequence[int] = ()
+    ) -> None:
+        which = f"simulator {numbers[0]}" if len(numbers) == 1 else f"simulators {numbers[0]} to {numbers[-1]}"
+        super().__init__(Requests, f"{which} of this rank", timeout_s, fds=[memory_fd])
         self.numbers = numbers
         self.lost = False
         self._first_bytes = 0
-        self._pipe, theirs = Pipe()
-        progress_fd = os.memfd_create("progress")
-        self._progress = Progress.of(progress_fd)
-        fds = (theirs.fileno(), memory_fd, progress_fd)
-        try:
-            self.tree = start_python(PROGRAM, fds)
-        finally:
-            theirs.close()
-            os.close(progress_fd)
-        self._process = self.tree.process
-        self.ask("make", make, numbers, restarts)
-
-    @property
-    def name(self) -> str:
-        """The simulators that it steps."""
-        first, last = self.numbers[0], self.numbers[-1]
-        return f"simulator {first} of this rank" if first == last else f"simulators {first} to {last} of this rank"
-
-    def ask(self, method: str, *arguments: object) -> None:
-        """Send a request. If the worker has ended, `answer` tells."""
-        with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-            self._pipe.send_bytes(pickle.dumps((method, *arguments)))
-
-    def answer(self, timeout_s: float, trial_limit_s: float = math.inf) -> Any:
-        """What the worker answers. Raises SimulatorError: its own, or if it has ended, or is late.
-
-        Each call of a simulator may take `timeout_s`. Time for which the job was stopped does not count. For
-        `trial_limit_s`, see `Site`.
-        """
-        note_progress()
-        calls = self._progress.calls
-        trial = self._progress.trial
-        began_s = called_s = _native.running_s()
-        # Before its first call of a simulator, a worker only imports.
-        deadline_s = began_s + timeout_s + (0 if calls else IMPORTS_WITHIN_S)
-        try:
-            while True:
-                if self._pipe.poll(min(timeout_s / 10, LOOK_EVERY_S)):
-                    found, error = pickle.loads(self._pipe.recv_bytes())
-                    if not isinstance(found, Logged):
-                        break
-                    found.relay()
-                note_progress()
-                if calls != (calls := self._progress.calls):
-                    called_s = _native.running_s()
-                    deadline_s = called_s + timeout_s
-                # A child of its own may hold the pipe open.
-                if self._process.poll() is not None and not self._pipe.poll():
-                    raise EOFError
-                # A call that the job was stopped in ends early.
-                now_s = _native.running_s()
-                if now_s >= deadline_s:
-                    raise self._late("no answer in time (--simulator-timeout-s)")
-                if now_s - began_s >= trial_limit_s and trial.hangs(now_s - called_s):
-                    raise self._late(f"it hangs: no answer within {now_s - called_s:.0f} s (--time-limit-s)")
-        except (EOFError, ConnectionResetError) as end:
-            code = self._process.wait(CLOSE_WITHIN_S)
-            how = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
-            raise LostWorkerError(trial.locate(f"{self.name}: the worker has ended {how}")) from end
-        if error is not None:
-            raise _unpacked(error)
-        return found
-
-    def _late(self, fault: str) -> LostWorkerError:
-        """Have the worker print its stack, and return the error to raise."""
-        self._process.send_signal(signal.SIGRTMAX)
-        return LostWorkerError(self._progress.trial.locate(f"{self.name}: {fault}"))
+        self.send("make", make, numbers, restarts, memory_fd)
 
     def growth(self) -> float:
         """Its memory's growth since the first call, as a multiple of the growth that is worth a new worker."""
-        now_bytes = private_bytes(self._process.pid)
+        now_bytes = private_bytes(self.tree.process.pid)
         self._first_bytes = self._first_bytes or now_bytes
         return (now_bytes - self._first_bytes) / max(self._first_bytes, GROWTH_BYTES)
 
     def abandon(self, within_s: float = STACK_WITHIN_S) -> None:
         """End it, with the programs that it has started. It has `within_s` to close its simulators."""
         self.lost = True
-        self.close()
-        self.end(within_s)
-
-    def close(self) -> None:
-        """Let the process end. It reads no further request, but can still send what it logs as it closes."""
-        if not self._pipe.closed:
-            with contextlib.suppress(OSError), socket.socket(fileno=os.dup(self._pipe.fileno())) as pipe:
-                pipe.shutdown(socket.SHUT_WR)
-
-    def end(self, within_s: float = CLOSE_WITHIN_S) -> None:
-        """Wait for its end, or bring it about."""
-        deadline_s = time.monotonic() + within_s
-        with contextlib.suppress(EOFError, OSError):
-            # A child of its own may hold the pipe open.
-            while time.monotonic() < deadline_s and (self._process.poll() is None or self._pipe.poll()):
-                if self._pipe.poll(STACK_WITHIN_S):
-                    found, _ = pickle.loads(self._pipe.recv_bytes())
-                    if isinstance(found, Logged):
-                        found.relay()
-        self._pipe.close()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(max(deadline_s - time.monotonic(), 0))
-        self.tree.kill()
-        self._process.wait()
+        self.close(within_s)
 
 
 class WorkerVectorEnv(RowVectorEnv):
@@ -213,7 +99,7 @@ class WorkerVectorEnv(RowVectorEnv):
         self._workers: list[Worker] = []
         try:
             for first, following in itertools.pairwise(edges):
-                self._workers.append(Worker(make, range(first, following), self._memory_fd))
+                self._workers.append(Worker(make, range(first, following), self._memory_fd, self._timeout_s))
             self._take_spaces([self._started(place) for place in range(len(self._workers))])
             self.num_envs = len(numbers) * self.agents
             row, own = row_of(self.observations), self.rows_of(numbers)
@@ -232,15 +118,17 @@ class WorkerVectorEnv(RowVectorEnv):
         worker = self._workers[place]
         made: Made
         try:
-            made = worker.answer(self._timeout_s, self._trial_limit_s)
+            made = worker.receive(self._trial_limit_s)
         except LostWorkerError as error:
             # One with several simulators may have been lost in its trial for shared state, which it now leaves out.
             if not self.tolerant and len(worker.numbers) == 1:
                 raise
             worker.abandon()
             restarts = [0] * len(worker.numbers)
-            worker = self._workers[place] = Worker(self._make, worker.numbers, self._memory_fd, restarts)
-            made = worker.answer(self._timeout_s, self._trial_limit_s)
+            worker = self._workers[place] = Worker(
+                self._make, worker.numbers, self._memory_fd, self._timeout_s, restarts
+            )
+            made = worker.receive(self._trial_limit_s)
             log.warning("simulator restart at the start: %s", error, extra=output.event("env_restart"))
         return made
 
@@ -264,7 +152,7 @@ class WorkerVectorEnv(RowVectorEnv):
         """Have all workers make rows in the key order of `space`."""
         super().arrange(space)
         for worker in self._workers:
-            worker.ask("arrange", space)
+            worker.send("arrange", space)
         self._answers()
 
     def rest(self, indices: Collection[int]) -> None:
@@ -272,18 +160,19 @@ class WorkerVectorEnv(RowVectorEnv):
         # An evaluation chooses the seeds of its episodes, and is short.
         self._replaces_grown = False
         for worker in self._workers:
-            worker.ask("rest", [place for place, index in enumerate(self._indices(worker)) if index in indices])
+            places = [place for place, index in enumerate(self._indices(worker)) if index in indices]
+            worker.send("rest", places, answered=False)
 
     def picture(self) -> tuple[Array, float | None]:
         """What the first simulator renders, and its frames per second. Raises SimulatorError."""
-        self._workers[0].ask("picture")
-        found: tuple[Array, float | None] = self._workers[0].answer(self._timeout_s)
+        self._workers[0].send("picture")
+        found: tuple[Array, float | None] = self._workers[0].receive()
         return found
 
     def values_so_far(self) -> list[dict[str, float]]:
         """The user's metrics of each simulator's current episode."""
         for worker in self._workers:
-            worker.ask("values_so_far")
+            worker.send("values_so_far")
         return list(itertools.chain.from_iterable(self._answers()))
 
     def reset(
@@ -305,10 +194,10 @@ class WorkerVectorEnv(RowVectorEnv):
             return list(self._request("rebuild", indices, restarts).get("failures", ()))
         try:
             own = restarts[indices.start : indices.stop]
-            worker = self._workers[place] = Worker(self._make, old.numbers, self._memory_fd, own)
-            self._compare(worker, worker.answer(self._timeout_s))
-            worker.ask("arrange", self.single_observation_space)
-            worker.answer(self._timeout_s)
+            worker = self._workers[place] = Worker(self._make, old.numbers, self._memory_fd, self._timeout_s, own)
+            self._compare(worker, worker.receive())
+            worker.send("arrange", self.single_observation_space)
+            worker.receive()
         except (SimulatorError, OSError) as error:
             self._workers[place].abandon()
             return [Failure(indices, error)]
@@ -327,7 +216,7 @@ class WorkerVectorEnv(RowVectorEnv):
     def step(self, actions: Array) -> Stepped:
         """Take `actions` (N, ...), and begin a new episode where one ends."""
         for worker in self._workers:
-            worker.ask("step", actions[self.rows_of(self._indices(worker))])
+            worker.send("step", actions[self.rows_of(self._indices(worker))])
         info, rows = self._gather(self._workers), self._rows
         terminated, truncated = rows["terminated"].copy(), rows["truncated"].copy()
         if over := (terminated | truncated).nonzero()[0].tolist():
@@ -342,7 +231,7 @@ class WorkerVectorEnv(RowVectorEnv):
         for worker in self._workers:
             own = self._indices(worker)
             if within := range(max(indices.start - own.start, 0), min(indices.stop, own.stop) - own.start):
-                worker.ask(method, within, values[own.start : own.stop])
+                worker.send(method, within, values[own.start : own.stop])
                 asked.append(worker)
         info = self._gather(asked)
         for worker in asked:
@@ -355,7 +244,7 @@ class WorkerVectorEnv(RowVectorEnv):
         for worker in workers:
             ahead: BeforeReset | None = None
             try:
-                while isinstance(told := worker.answer(self._timeout_s), BeforeReset):
+                while isinstance(told := worker.receive(), BeforeReset):
                     ahead = told
                 if told:
                     self._join(info, worker, told)
@@ -382,7 +271,7 @@ class WorkerVectorEnv(RowVectorEnv):
         for index, values in told.get("ended", {}).items():
             info.setdefault("ended", {})[own[index]] = values
         for index, error in told.get("failures", ()):
-            info.setdefault("failures", []).append(Failure(own[index : index + 1], _unpacked(error)))
+            info.setdefault("failures", []).append(Failure(own[index : index + 1], error.unpack()))
         if self.tolerant and "ended" in told:
             # Many engines start a program for each episode.
             worker.tree.note()
@@ -390,9 +279,9 @@ class WorkerVectorEnv(RowVectorEnv):
     def close_extras(self, **_: Any) -> None:
         """End all workers."""
         for worker in self._workers:
-            worker.close()
+            worker.begin_close()
         for worker in self._workers:
-            worker.end()
+            worker.close()
         self._workers.clear()
         self._free_memory()
 
@@ -402,4 +291,4 @@ class WorkerVectorEnv(RowVectorEnv):
 
     def _answers(self) -> list[Any]:
         """The answers of all workers."""
-        return [worker.answer(self._timeout_s) for worker in self._workers]
+        return [worker.receive() for worker in self._workers]
