@@ -10,34 +10,54 @@ endif()
 if(NOT CMAKE_SYSTEM_NAME STREQUAL Linux)
   message(FATAL_ERROR " gala-mpi needs Linux, not ${CMAKE_SYSTEM_NAME}: use a container, a virtual machine or WSL 2")
 endif()
-include(src/flags.cmake)
+include(src/common/flags.cmake)
 
 set(THREADS_PREFER_PTHREAD_FLAG ON)
 find_package(Threads REQUIRED)
 find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.SABIModule)
 
-set(KERNELS centre.c checksum.c delta.c dense.c imagine.c kernels.c learn.c mix.c relay.c sac.c screens.c sparse.c
-            wire.c)
-list(TRANSFORM KERNELS PREPEND "${PROJECT_SOURCE_DIR}/src/")
-file(GLOB OTHERS CONFIGURE_DEPENDS src/*.c)
-list(REMOVE_ITEM OTHERS ${KERNELS})
-Python_add_library(_native MODULE USE_SABI 3.11 WITH_SOABI ${OTHERS})
-target_compile_definitions(_native PRIVATE COMPILER="${COMPILER}")
-target_link_libraries(_native PRIVATE Threads::Threads m)
-
-# The kernels for one instruction set. src/bind_build.c chooses among them on import.
-function(add_kernels variant)
-  add_library(${variant} OBJECT ${KERNELS})
-  target_compile_definitions(${variant} PRIVATE VARIANT="${variant}")
-  target_compile_options(${variant} PRIVATE ${ARGN})
-  target_link_libraries(_native PRIVATE ${variant})
+# The kernels of an extension for one instruction set. src/common/dispatch.c chooses among them on import.
+function(add_variant extension variant)
+  set(target ${extension}_${variant})
+  add_library(${target} OBJECT ${kernels} src/common/dispatch.c)
+  target_include_directories(${target} PRIVATE ${folder} src/common)
+  target_compile_definitions(${target} PRIVATE VARIANT="${variant}")
+  target_compile_options(${target} PRIVATE ${ARGN})
+  target_link_libraries(${extension} PRIVATE ${target})
 endfunction()
 
-add_kernels(baseline)
-if(X86_64)
-  add_kernels(avx2 -mavx2 -mfma -mbmi -mbmi2)
-  add_kernels(avx512 -mavx2 -mfma -mbmi -mbmi2 -mavx512f -mavx512bw -mavx512dq -mavx512vl -mprefer-vector-width=512)
-endif()
+# gala_mpi._NAME, from src/NAME. Its C files are compiled for each instruction set, but for those listed after ONCE.
+function(add_extension name)
+  cmake_parse_arguments(PARSE_ARGV 1 ARG "" "" ONCE)
+  set(folder "${PROJECT_SOURCE_DIR}/src/${name}")
+  list(TRANSFORM ARG_ONCE PREPEND "${folder}/")
+  file(GLOB kernels CONFIGURE_DEPENDS "${folder}/*.c")
+  list(REMOVE_ITEM kernels ${ARG_ONCE})
 
-install(TARGETS _native LIBRARY DESTINATION gala_mpi)
+  set(bindings "${PROJECT_BINARY_DIR}/_${name}.c")
+  file(GLOB cython_sources CONFIGURE_DEPENDS "${folder}/*.pyx" "${folder}/*.px[di]" src/common/*.pxi)
+  add_custom_command(
+    OUTPUT "${bindings}"
+    COMMAND Python::Interpreter -m cython -3 --module-name gala_mpi._${name} -I "${folder}"
+            -I "${PROJECT_SOURCE_DIR}/src/common" -X binding=False,cdivision=True,auto_pickle=False
+            "$<$<BOOL:${GALA_MPI_WERROR}>:--warning-errors>" -o "${bindings}" "${folder}/_${name}.pyx"
+    DEPENDS ${cython_sources}
+    COMMAND_EXPAND_LISTS VERBATIM)
+
+  Python_add_library(_${name} MODULE USE_SABI 3.11 WITH_SOABI "${bindings}" src/common/dispatch.c ${ARG_ONCE})
+  target_include_directories(_${name} PRIVATE ${folder} src/common)
+  target_compile_definitions(_${name} PRIVATE COMPILER_NAME="${COMPILER}")
+  target_link_libraries(_${name} PRIVATE Threads::Threads m)
+  add_variant(_${name} baseline)
+  if(X86_64)
+    set(avx2 -mavx2 -mfma -mbmi -mbmi2)
+    add_variant(_${name} avx2 ${avx2})
+    add_variant(_${name} avx512 ${avx2} -mavx512f -mavx512bw -mavx512dq -mavx512vl -mprefer-vector-width=512)
+  endif()
+  install(TARGETS _${name} LIBRARY DESTINATION gala_mpi)
+endfunction()
+
+add_extension(native ONCE merge.c touch.c watch.c)
+add_extension(learning ONCE moments.c)
+
 install(DIRECTORY jobs DESTINATION gala_mpi/templates)

@@ -1,4 +1,4 @@
-"""A check of the C kernels against NumPy, before anything relies on them. Local.
+"""A check of the C kernels against NumPy, before anything relies on them.
 
 A compiler that reorders arithmetic or assumes finite values builds them without a warning, and runs still learn.
 """
@@ -6,6 +6,7 @@ A compiler that reorders arithmetic or assumes finite values builds them without
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 import numpy as np
 import numpy.typing as npt
@@ -18,30 +19,29 @@ REBUILD = "remove the folder build, and reinstall gala-mpi with another compiler
 COUNT = 301
 
 
-def check_kernels() -> None:
-    """Raise UsageError if a kernel gives wrong results on this processor, or an unknown one is asked for. Local."""
+def check_kernels(*, learning: bool = True) -> None:
+    """Raise UsageError if a kernel gives wrong results on this processor, or an unknown instruction set is asked for.
+
+    Without `learning`, only the kernels of gossip are loaded and checked.
+    """
     wanted = os.environ.get("GALA_MPI_INSTRUCTION_SET", "")
     if wanted not in ("", "sse2", "avx2", "avx512", _native.INSTRUCTION_SET):
         raise UsageError(f"GALA_MPI_INSTRUCTION_SET: invalid value {wanted!r}; expected sse2, avx2 or avx512")
-    if wrong := wrong_kernels():
+    if wrong := wrong_kernels(learning=learning):
         raise UsageError(f"{describe(wrong)}; fix: {REBUILD}")
 
 
-def wrong_kernels() -> list[str]:
-    """The names of the checks that fail. Local; takes about a millisecond."""
-    checks = {
-        "tanh networks": _dense,
-        "sparse layers": _sparse,
-        "Adam": _adam,
-        "mixing": _mixing,
-        "NaN detection": _non_finite,
-    }
+def wrong_kernels(*, learning: bool = True) -> list[str]:
+    """Return the names of the checks that fail. This takes about a millisecond."""
+    checks: dict[str, Callable[[], bool]] = {"mixing": _mixing, "NaN detection": _non_finite}
+    if learning:
+        checks = {"tanh networks": _dense, "sparse layers": _sparse, "Adam": _adam} | checks
     with np.errstate(all="ignore"):
         return [name for name, passes in checks.items() if not passes()]
 
 
 def describe(wrong: list[str]) -> str:
-    """The compiler, the instruction set in use and the outcome of `wrong_kernels`, in one line."""
+    """Name the compiler, the instruction set in use and the outcome of `wrong_kernels`, in one line."""
     outcome = f"give wrong results for {', '.join(wrong)}" if wrong else "pass the numeric self-check"
     return f"the C kernels ({_native.COMPILER}, {_native.INSTRUCTION_SET}) {outcome}"
 
@@ -50,27 +50,33 @@ def _values(rows: int, columns: int) -> npt.NDArray[np.float32]:
     return np.sin(np.arange(1, 1 + rows * columns) ** 2).astype(np.float32).reshape(rows, columns)
 
 
-def _close(found: npt.ArrayLike, expected: npt.ArrayLike, tolerance: float = 1e-5) -> bool:
-    return bool(np.abs(np.subtract(found, expected)).max() <= tolerance)
+def _close(result: npt.ArrayLike, expected: npt.ArrayLike, tolerance: float = 1e-5) -> bool:
+    return bool(np.abs(np.subtract(result, expected)).max() <= tolerance)
 
 
 def _dense() -> bool:
-    data, inputs, found = _values(4, 5), 3 * _values(COUNT, 1), np.empty(COUNT, np.float32)
+    from gala_mpi import _learning
+
+    data, inputs, result = _values(4, 5), 3 * _values(COUNT, 1), np.empty(COUNT, np.float32)
     layers = np.array([[[0, 5, 1, 5], [10, 15, 5, 1]]] * 2, np.int64)
-    _native.dense_values((data.ravel(), layers, False, np.ones(1, np.int64), 0), inputs, found)
-    return _close(found, (np.tanh(inputs * data[0] + data[1]) * data[2]).sum(1) + data[3, 0])
+    _learning.dense_values((data.ravel(), layers, False, np.ones(1, np.int64), 0), inputs, result)
+    return _close(result, (np.tanh(inputs * data[0] + data[1]) * data[2]).sum(1) + data[3, 0])
 
 
 def _sparse() -> bool:
-    x, weight, bias, found = _values(3, 5).clip(0), _values(5, 96), _values(1, 96)[0], _values(3, 96)
-    _native.linear_forward(x, weight, bias, found)
-    return _close(found, ((x[:, :, None] * weight).sum(1) + bias).clip(0))
+    from gala_mpi import _learning
+
+    x, weight, bias, result = _values(3, 5).clip(0), _values(5, 96), _values(1, 96)[0], _values(3, 96)
+    _learning.linear_forward(x, weight, bias, result)
+    return _close(result, ((x[:, :, None] * weight).sum(1) + bias).clip(0))
 
 
 def _adam() -> bool:
+    from gala_mpi import _learning
+
     (data, grad, mean), square = _values(3, COUNT), np.ones(COUNT, np.float32)
     expected = data - (0.9 * mean + 0.1 * grad) / (np.sqrt(0.5 + 0.5 * grad**2) + 0.01)
-    _native.adam(data, grad, mean, square, 1.0, 1.0, 0.9, 0.5, 0.01)
+    _learning.adam(data, grad, mean, square, 1.0, 1.0, 0.9, 0.5, 0.01)
     return _close(data, expected)
 
 

@@ -12,11 +12,11 @@ cmake=$(dirname "$python")/cmake
     -DPython_EXECUTABLE="$python" --log-level=WARNING
 "$cmake" --build "$scratch/build"
 
-# A package with the sanitized extension alone, first on the path of modules. Without site (-S) no import hook
+# A package with the sanitized extensions alone, first on the path of modules. Without site (-S) no import hook
 # of an editable install comes before it.
 mkdir -p "$scratch/gala_mpi"
 touch "$scratch/gala_mpi/__init__.py"
-cp "$scratch"/build/_native*.so "$scratch/gala_mpi/"
+cp "$scratch"/build/*.so "$scratch/gala_mpi/"
 cp "$root"/tests/ground/test_native*.py "$root/tests/support/native_reference.py" "$scratch/"
 # As in tests/conftest.py: beside other work an example may be held up for seconds.
 cat > "$scratch/conftest.py" <<PY
@@ -32,9 +32,10 @@ LD_PRELOAD="$(gcc -print-file-name=libasan.so) $(gcc -print-file-name=libubsan.s
 export LD_PRELOAD
 cd "$scratch"
 "$python" -S - <<PY
-import gala_mpi._native as native
-assert native.__file__.startswith("$scratch"), native.__file__
-assert "__asan" in open(native.__file__, "rb").read().decode("latin-1"), "not the sanitized build"
+from gala_mpi import _learning, _native
+for module in (_native, _learning):
+    assert module.__file__.startswith("$scratch"), module.__file__
+    assert "__asan" in open(module.__file__, "rb").read().decode("latin-1"), "not the sanitized build"
 PY
 # Each width of vectors that this processor has.
 for GALA_MPI_INSTRUCTION_SET in sse2 avx2 ""; do

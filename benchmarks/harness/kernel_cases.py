@@ -19,8 +19,8 @@ VALUES = 100_003
 
 
 def cases(native: ModuleType) -> dict[str, list[Call]]:
-    """The calls of each case, for one build of `gala_mpi._native`. Every build gets equal arguments."""
-    groups = _messages, _learning, _dense, _sac, _sparse, _frames
+    """Return the calls of each case, for one build of either extension. Every build gets equal arguments."""
+    groups = (_messages,) if hasattr(native, "mix") else (_learning, _dense, _sac, _sparse, _frames)
     return {name: calls for group in groups for name, calls in group(native, np.random.default_rng(0))}
 
 
@@ -67,6 +67,7 @@ def _messages(native: ModuleType, rng: np.random.Generator) -> Cases:
     yield "exchange", [(native.exchange, state, [copy], 0.7, [other], [0.3])]
     yield "checksum", [(native.checksum, other.view("B")), (native.checked_copy, other.view("B"), copy.view("B"))]
     yield "digest", [(native.digest, other.view("B"))]
+    yield "relay", [(native.relay, other[:9000].copy(), np.zeros((8, 9216), np.uint32), 3, np.zeros(9001, np.uint32))]
     yield "sketch", [(native.sketch, state, _floats(rng, 256), 1)]
 
 
@@ -74,7 +75,6 @@ def _learning(native: ModuleType, rng: np.random.Generator) -> Cases:
     data, grad, mean, square = (_floats(rng, VALUES, least=least) for least in (-1, -1, -1, 0.1))
     yield "rmsprop", [(native.rmsprop, data, grad, square, 0.5, 1e-3, 0.99, 1e-5, 0)]
     yield "adam", [(native.adam, data, grad, mean, square, 0.5, 1e-3, 0.9, 0.999, 1e-5)]
-    yield "relay", [(native.relay, grad[:9000].copy(), np.zeros((8, 9216), np.uint32), 3, np.zeros(9001, np.uint32))]
     yield "squared_norm", [(native.squared_norm, grad)]
     layers = [(64,), (64, 9, 64), (64,), (64, 9, 64), (64,)], [(196,), (196, 512), (512,), (196, 512), (512,)]
     yield "centre", [(native.centre, *(_floats(rng, *shape) for shape in shapes)) for shapes in layers]
@@ -126,14 +126,14 @@ def _moving(rng: np.random.Generator, count: int, height: int, width: int) -> Ar
 
 
 def _sparse(native: ModuleType, rng: np.random.Generator) -> Cases:
-    chain = native.delta_chain(5, 2, 84, 84, ((32, 8, 4), (64, 4, 2), (64, 3, 1)))
+    chain = native.DeltaChain(5, 2, 84, 84, ((32, 8, 4), (64, 4, 2), (64, 3, 1)))
     shapes = (32, 8, 8, 4), (32,), (64, 4, 4, 32), (64,), (64, 3, 3, 64), (64,)
     parameters, gradients = ([_floats(rng, *shape, scale=0.1) for shape in shapes] for _ in range(2))
     scaling, out = (np.full((84, 84), 87, "f"), _floats(rng, 84, 84, scale=0.02), 5), _floats(rng, 10, 3136)
-    forward = [(native.delta_forward, chain, 0, parameters, *scaling, _moving(rng, 40, 84, 84), out)]
+    forward = [(chain.forward, 0, parameters, *scaling, _moving(rng, 40, 84, 84), out)]
     run(forward)
     yield "convolutions forward", forward
-    yield "convolutions backward", [(native.delta_backward, chain, _floats(rng, 10, 3136), gradients)]
+    yield "convolutions backward", [(chain.backward, _floats(rng, 10, 3136), gradients)]
     x, weight, y = _floats(rng, 20, 784, least=0), _floats(rng, 784, 512), _floats(rng, 20, 512)
     yield "linear forward", [(native.linear_forward, x, weight, _floats(rng, 512), y)]
     yield "linear backward", [(native.linear_backward, x, weight, y, _aligned(weight), _aligned(x))]

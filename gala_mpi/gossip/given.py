@@ -80,7 +80,7 @@ def given_to_gossip(
 
     Raises ValueError, and ConfigError for a topology that is none. Local.
     """
-    check_kernels()
+    check_kernels(learning=False)
     for name, allowed in ALLOWED.items():
         if options[name] not in allowed:
             raise ValueError(f"{name}: invalid value {options[name]!r}; expected one of {', '.join(allowed)}")

@@ -7,13 +7,13 @@ all rows, and takes the difference to its previous total.
     of row r   rank r: stores      every rank of the group: loads
 
 Sums are 32-bit integers that wrap around, so differences are exact however long a run lasts. Each aligned word is read
-and written whole (`src/relay.c` says why), and no order between words is needed: what a reader misses of a row that is
-being written, it gets the next time. So every gradient reaches every rank once. The row of a slow or dead rank just
-stands still.
+and written whole (`src/native/relay.c` says why), and no order between words is needed: what a reader misses of a row
+that is being written, it gets the next time. So every gradient reaches every rank once. The row of a slow or dead rank
+just stands still.
 
-There are three exceptions (`src/relay.c`). A gradient that is not finite stays with its rank, which then adopts a
-neighbour's parameters. One with a value above 4 is scaled down to that. A reader over 8 steps behind its group
-scales the backlog down, and drops one of over 3,000 gradients, whose sum could have wrapped.
+There are three exceptions (`src/native/relay.c`). A gradient that is not finite stays with its rank, which then adopts
+a neighbour's parameters. One with a value above 4 is scaled down to that. A reader over 8 steps behind its group scales
+the backlog down, and drops one of over 3,000 gradients, whose sum could have wrapped.
 
 The sums have a resolution of 8e-6. That and the bound of 4 suit normalised rewards.
 

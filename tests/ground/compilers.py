@@ -8,14 +8,17 @@ import pytest
 from harness.builds import INSTRUCTION_SETS, ROOT, build, load
 from harness.kernel_cases import digests
 
-from gala_mpi import _native, self_check
+import gala_mpi
+from gala_mpi import _learning, _native, self_check
 
 KERNEL_TESTS = """
 import sys, gala_mpi, pytest
+from pathlib import Path
 from harness.builds import load
-gala_mpi._native = sys.modules["gala_mpi._native"] = load(sys.argv[1], "")
+gala_mpi._native = sys.modules["gala_mpi._native"] = load(Path(sys.argv[1]), "")
+gala_mpi._learning = sys.modules["gala_mpi._learning"] = load(Path(sys.argv[2]), "")
 assert sys.float_info.min / 2 > 0, "the import flushes denormals"
-sys.exit(pytest.main(["-q", *sys.argv[2:]]))
+sys.exit(pytest.main(["-q", *sys.argv[3:]]))
 """
 
 
@@ -32,11 +35,14 @@ def test_a_build_is_right(variables, tmp_path):
     wrapper = tmp_path / "cc"
     wrapper.write_text('#!/bin/sh\nexec gcc -Ofast -ffast-math -march=native "$@"\n')
     wrapper.chmod(0o755)
-    path, expected = build(variables.format(wrapper=wrapper), tmp_path / "build"), digests(_native)
+    paths = build(variables.format(wrapper=wrapper), tmp_path / "build")
     tests = Path(__file__).parent.glob("test_native*.py")
-    subprocess.run([sys.executable, "-c", KERNEL_TESTS, path, *tests], cwd=ROOT / "benchmarks", check=True, timeout=900)
-    for instruction_set in INSTRUCTION_SETS:
-        assert digests(load(path, instruction_set)) == expected, instruction_set
+    command = [sys.executable, "-c", KERNEL_TESTS, paths["_native"], paths["_learning"], *tests]
+    subprocess.run(command, cwd=ROOT / "benchmarks", check=True, timeout=900)
+    for name, installed in (("_native", _native), ("_learning", _learning)):
+        expected = digests(installed)
+        for instruction_set in INSTRUCTION_SETS:
+            assert digests(load(paths[name], instruction_set)) == expected, instruction_set
 
 
 def test_the_self_check_finds_a_compiler_that_hides_its_fast_math(tmp_path, monkeypatch):
@@ -44,5 +50,7 @@ def test_the_self_check_finds_a_compiler_that_hides_its_fast_math(tmp_path, monk
     hidden = "-O1 -ffast-math -U__FAST_MATH__ -U__FINITE_MATH_ONLY__"
     wrapper.write_text(f'#!/bin/sh\ncase "$*" in *" -c "*) exec gcc "$@" {hidden};; esac\nexec gcc "$@"\n')
     wrapper.chmod(0o755)
-    monkeypatch.setattr(self_check, "_native", load(build(f"CC={wrapper}", tmp_path / "build"), ""))
+    paths = build(f"CC={wrapper}", tmp_path / "build")
+    monkeypatch.setattr(self_check, "_native", load(paths["_native"], ""))
+    monkeypatch.setattr(gala_mpi, "_learning", load(paths["_learning"], ""))
     assert self_check.wrong_kernels() == ["tanh networks", "NaN detection"]

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gala_mpi import _native
+from gala_mpi import _learning, _native
 
 WIRES = ("float32", "bfloat16", "float16")
 SPECIAL = [0.0, -0.0, 1.0, -1.0, 1e-45, -1e-40, 1.1754944e-38, 3.4028235e38, -3.4028235e38, 65504.0, 65519.9, 65520.0]
@@ -590,16 +590,16 @@ def test_frames_are_scaled_and_their_planes_put_side_by_side(planes: int, side: 
     frames = np.random.default_rng(planes).integers(0, 256, (3, planes, side, side), np.uint8)
     frames.flat[:256] = np.arange(frames.size)[:256]
     out = np.full((3, side, side, planes), np.nan, np.float32)
-    _native.scale_frames(frames, out)
+    _learning.scale_frames(frames, out)
     np.testing.assert_array_equal(out, frames.transpose(0, 2, 3, 1).astype(np.float32) / np.float32(255))
     narrow = np.zeros(out.shape, np.uint16)
-    _native.scale_frames(frames, narrow)
+    _learning.scale_frames(frames, narrow)
     np.testing.assert_array_equal(narrow.ravel(), reference.encode(out.ravel(), "bfloat16").view(np.uint16))
 
 
 def test_normalise_frames_refuses_what_it_cannot_take() -> None:
     frames, out, ones = np.ones((2, 4, 6, 5), np.uint8), np.zeros((2, 6, 5, 4), np.float32), np.ones(30, np.float32)
-    _native.normalise_frames(frames, out, -ones, 2 * ones, 5.0)
+    _learning.normalise_frames(frames, out, -ones, 2 * ones, 5.0)
     assert (out == 4).all()
     for wrong, said in (
         ((frames[:, :3].copy(), out[..., :3].copy(), ones, ones), "expected 4 planes"),
@@ -609,23 +609,23 @@ def test_normalise_frames_refuses_what_it_cannot_take() -> None:
         ((frames, out, ones, out.ravel()[:30]), "overlaps"),
     ):
         with pytest.raises(ValueError, match=said):
-            _native.normalise_frames(*wrong, 5.0)
+            _learning.normalise_frames(*wrong, 5.0)
 
 
 def test_scale_frames_refuses_what_it_cannot_take() -> None:
     frames, out = np.zeros((2, 4, 6, 5), np.uint8), np.zeros((2, 6, 5, 4), np.float32)
-    _native.scale_frames(frames[:0], out[:0])
+    _learning.scale_frames(frames[:0], out[:0])
     for wrong in (out[:1], out.reshape(2, 5, 6, 4), out.reshape(2, 4, 6, 5), out.ravel()):
         with pytest.raises(ValueError, match="shape"):
-            _native.scale_frames(frames, wrong)
+            _learning.scale_frames(frames, wrong)
     with pytest.raises(ValueError, match="contiguous"):
-        _native.scale_frames(frames, out.transpose(0, 2, 1, 3))
+        _learning.scale_frames(frames, out.transpose(0, 2, 1, 3))
     with pytest.raises(ValueError, match="overlaps"):
-        _native.scale_frames(out.view(np.uint8).reshape(-1)[:240].reshape(2, 4, 6, 5), out)
+        _learning.scale_frames(out.view(np.uint8).reshape(-1)[:240].reshape(2, 4, 6, 5), out)
     with pytest.raises(TypeError):
-        _native.scale_frames(frames.astype(np.float32), out)
+        _learning.scale_frames(frames.astype(np.float32), out)
     with pytest.raises(TypeError):
-        _native.scale_frames(frames, out.astype(np.float64))
+        _learning.scale_frames(frames, out.astype(np.float64))
 
 
 @given(seeds, sizes)
@@ -636,9 +636,9 @@ def test_optimisers_agree_with_their_twins(seed: int, size: int) -> None:
     scale, learning_rate, epsilon = np.float32([rng.random(), 10 ** rng.uniform(-4, 0), 1e-5])
     decay, other = rng.uniform(0.9, 1, 2)
     for kernel, twin, state, numbers in (
-        (_native.rmsprop, reference.rmsprop, [square], (decay, 0.0, epsilon)),
-        (_native.rmsprop, reference.rmsprop, [square], (decay, epsilon, 0.0)),
-        (_native.adam, reference.adam, [mean, square], (decay, other, epsilon)),
+        (_learning.rmsprop, reference.rmsprop, [square], (decay, 0.0, epsilon)),
+        (_learning.rmsprop, reference.rmsprop, [square], (decay, epsilon, 0.0)),
+        (_learning.adam, reference.adam, [mean, square], (decay, other, epsilon)),
     ):
         changed = [data.copy(), *(values.copy() for values in state)]
         kernel(changed[0], grad, *changed[1:], scale, learning_rate, *numbers)
@@ -646,11 +646,11 @@ def test_optimisers_agree_with_their_twins(seed: int, size: int) -> None:
             np.testing.assert_array_equal(found, expected)
 
 
-@pytest.mark.parametrize(("kernel", "states"), [(_native.rmsprop, 1), (_native.adam, 2)])
+@pytest.mark.parametrize(("kernel", "states"), [(_learning.rmsprop, 1), (_learning.adam, 2)])
 def test_optimisers_refuse_what_they_cannot_take(kernel: Callable[..., None], states: int) -> None:
     data, grad, *others, square = (np.zeros(8, np.float32) for _ in range(2 + states))
     numbers = (1.0, 0.1, 0.99, 0.999, 1e-5)
-    with pytest.raises(ValueError, match="grad: expected 32 bytes"):
+    with pytest.raises(ValueError, match="grad: expected 8 values"):
         kernel(data, grad[:7], *others, square, *numbers)
     with pytest.raises(ValueError, match="square: overlaps grad"):
         kernel(data, grad, *others, grad, *numbers)

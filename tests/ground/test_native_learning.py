@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from gala_mpi import _native
+from gala_mpi import _learning, _native
 
 
 def drawn(seed):
@@ -24,7 +24,7 @@ def drawn(seed):
     network = 0.2 * normal(end + 5), np.reshape(layers, (2, 3, 4)), False, np.array(choices, np.int64), end
     actions = np.zeros((count, 2), np.int64) if choices else normal(count, 5)
     batch = [normal(count, sizes[0]), actions, *normal(3, count), random.random(count) < 0.9, random.permutation(count)]
-    _native.dense_act(network, batch[0], normal(count, 5), actions, batch[2])
+    _learning.dense_act(network, batch[0], normal(count, 5), actions, batch[2])
     return network, batch
 
 
@@ -34,7 +34,7 @@ def test_the_gradient_is_the_slope_of_the_loss(seed):
 
     def loss(at):
         grad = np.empty_like(at)
-        terms = _native.dense_gradient((at, *rest), *batch, grad, (0.01, 0.5 if seed % 3 else -1, 0.5, 0.1))
+        terms = _learning.dense_gradient((at, *rest), *batch, grad, (0.01, 0.5 if seed % 3 else -1, 0.5, 0.1))
         return terms[0] + 0.5 * terms[1] - 0.1 * terms[2], grad
 
     grad = loss(data)[1]
@@ -46,7 +46,7 @@ def test_tanh_is_right_over_all_magnitudes():
     sizes = np.r_[0, np.geomspace(1e-30, 1e30, 500), np.linspace(0, 12, 5000), np.inf, np.nan]
     inputs = np.r_[sizes, -sizes].astype(np.float32)
     network = np.float32([1, 0]), np.tile([0, 1, 1, 1], (2, 2, 1)), False, np.int64([1]), 0
-    _native.dense_values(network, inputs, values := np.empty_like(inputs))
+    _learning.dense_values(network, inputs, values := np.empty_like(inputs))
     np.testing.assert_allclose(values, np.tanh(inputs.astype(float)), rtol=1e-6)
 
 
@@ -58,7 +58,7 @@ def test_no_index_leads_outside_a_buffer(what, value):
         array = {"layers": network[1], "choices": network[3], "actions": batch[1], "rows": batch[-1]}[what]
         array.flat[place % array.size] = value
         with pytest.raises(ValueError, match=what):
-            _native.dense_gradient(network, *batch, np.empty_like(network[0]), (1, 1, 1, 1))
+            _learning.dense_gradient(network, *batch, np.empty_like(network[0]), (1, 1, 1, 1))
 
 
 @pytest.mark.parametrize("short", range(6))
@@ -66,12 +66,12 @@ def test_a_short_buffer_is_refused(short):
     network, batch = drawn(2)
     batch[short] = batch[short][1:]
     with pytest.raises(ValueError, match="expected"):
-        _native.dense_gradient(network, *batch, np.empty_like(network[0]), (1, 1, 1, 1))
+        _learning.dense_gradient(network, *batch, np.empty_like(network[0]), (1, 1, 1, 1))
 
 
 def test_lambda_returns_of_a_worked_example():
     returns = np.float32([[1, 1], [2, 2]])
-    _native.lambda_returns(np.float32([[0.5, 0], [0.5, 1]]), np.float32([[9, 9], [8, 8], [4, 4]]), 0.25, returns)
+    _learning.lambda_returns(np.float32([[0.5, 0], [0.5, 1]]), np.float32([[9, 9], [8, 8], [4, 4]]), 0.25, returns)
     assert returns.tolist() == [[4.5, 1], [4, 6]]
 
 
@@ -79,14 +79,14 @@ def test_merged_moments_are_those_of_all_finite_rows():
     rows, parts = np.random.default_rng(1).normal(1e6, 2, (3, 4, 5, 7)), np.zeros((3, 3, 7))
     for batches, moments in zip(rows, parts, strict=True):
         for batch in batches:
-            _native.update_moments(batch, *moments)
+            _learning.update_moments(batch, *moments)
     parts[2, 1] = np.nan
     payloads = [np.frombuffer(b"odd" + part.tobytes(), np.uint8) for part in parts[1:]]
     for wrong in (([payloads[0][4:]], [0.5]), (payloads, [0.5])):
         with pytest.raises(ValueError):
             _native.merge_moments(parts[0], *wrong)
     _native.merge_moments(merged := parts[0], payloads, [0.25, 0.5])
-    _native.deviations(*merged, found := np.empty(7), (1.0, 0.0, 3.0))
+    _learning.deviations(*merged, found := np.empty(7), (1.0, 0.0, 3.0))
     np.testing.assert_allclose(merged[:2], [[20] * 7, rows[:2].mean((0, 1, 2))], rtol=1e-12)
     np.testing.assert_allclose(found**2, rows[:2].var((0, 1, 2)) + 3)
 
@@ -94,15 +94,15 @@ def test_merged_moments_are_those_of_all_finite_rows():
 @pytest.mark.parametrize("count", [0, 1, 255, 256, 257, 1_000_003])
 def test_the_squared_norm_is_that_of_float64(count):
     values = np.random.default_rng(count).standard_normal(count + 1, np.float32)[1:]
-    assert _native.squared_norm(values) == pytest.approx(np.square(values, dtype=float).sum(), rel=1e-6)
+    assert _learning.squared_norm(values) == pytest.approx(np.square(values, dtype=float).sum(), rel=1e-6)
 
 
 def test_all_within_finds_any_value_beyond_its_column_s_bounds():
     rows, lower, upper = np.tile([0.0, 5.0, -5.0], (4, 1)), np.array([0, 4, -np.inf]), np.array([0.0, 6.0, -5.0])
-    assert _native.all_within(rows, lower, upper) and _native.all_within(rows[:0], upper, lower)
+    assert _learning.all_within(rows, lower, upper) and _learning.all_within(rows[:0], upper, lower)
     for row, column, value in ((0, 0, -1e-300), (3, 2, -4.9), (2, 1, np.inf)):
         changed = rows.copy()
         changed[row, column] = value
-        assert not _native.all_within(changed, lower, upper)
+        assert not _learning.all_within(changed, lower, upper)
     with pytest.raises(ValueError, match="upper"):
-        _native.all_within(rows, lower, upper[:2])
+        _learning.all_within(rows, lower, upper[:2])

@@ -7,7 +7,7 @@ import pytest
 from harness.builds import INSTRUCTION_SETS, load
 from harness.kernel_cases import digests
 
-from gala_mpi import _native
+from gala_mpi import _learning, _native
 from gala_mpi.diagnostics.doctor.kernels import kernels
 from gala_mpi.errors import UsageError
 from gala_mpi.self_check import check_kernels
@@ -17,18 +17,19 @@ import sys
 from mpi4py import MPI
 from gala_mpi import _native
 if MPI.COMM_WORLD.rank == 1:
-    _native.adam = lambda *_: None
+    _native.mix = lambda *_: None
 """
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="other processors have one instruction set")
-def test_the_widest_instruction_set_is_chosen_and_all_give_the_same_bits():
-    flags, path = Path("/proc/cpuinfo").read_text().split(), Path(_native.__file__)
+@pytest.mark.parametrize("installed", [_native, _learning])
+def test_the_widest_instruction_set_is_chosen_and_all_give_the_same_bits(installed):
+    flags, path = Path("/proc/cpuinfo").read_text().split(), Path(installed.__file__)
     supported = INSTRUCTION_SETS[: 1 + ("avx2" in flags) + ("avx512vl" in flags)]
     assert supported[-1] == load(path, "").INSTRUCTION_SET
     for name in supported:
         module = load(path, name)
-        assert name == module.INSTRUCTION_SET and digests(module) == digests(_native)
+        assert name == module.INSTRUCTION_SET and digests(module) == digests(installed)
 
 
 def test_an_unknown_instruction_set_is_refused(monkeypatch):
@@ -41,7 +42,8 @@ def test_an_unknown_instruction_set_is_refused(monkeypatch):
     ("name", "output"), [("dense_values", 2), ("linear_forward", 3), ("adam", 0), ("mix", 0), ("exchange", 0)]
 )
 def test_one_slightly_wrong_value_is_found(name, output, monkeypatch):
-    right = getattr(_native, name)
+    extension = _native if name in ("mix", "exchange") else _learning
+    right = getattr(extension, name)
 
     def wrong(*arguments):
         result = right(*arguments)
@@ -49,7 +51,7 @@ def test_one_slightly_wrong_value_is_found(name, output, monkeypatch):
         return result
 
     assert kernels((0,)).status == "OK"
-    monkeypatch.setattr(_native, name, wrong)
+    monkeypatch.setattr(extension, name, wrong)
     finding = kernels((0,))
     assert finding.status == "FAIL" and len(finding.values["wrong"]) == 1
     assert _native.COMPILER in finding.message and _native.INSTRUCTION_SET in finding.message
@@ -69,4 +71,20 @@ with pytest.raises(ValueError, match="rank 1.*CC=gcc"):
     gala_mpi.Gossip(numpy.zeros(4, "f"), MPI.COMM_WORLD)
 """
     done = one_mpi.run(2, "-c", PLANTED + program)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.extended
+def test_gossip_works_without_the_learning_kernels(one_mpi):
+    program = """
+import sys
+sys.modules["gala_mpi._learning"] = None
+import gala_mpi, numpy
+from mpi4py import MPI
+vars(gala_mpi).pop("_learning", None)
+with gala_mpi.Gossip(numpy.zeros(4, "f"), MPI.COMM_WORLD, max_staleness=0) as gossip:
+    gossip.step()
+    assert gossip.counters.messages_mixed == 1
+"""
+    done = one_mpi.run(2, "-c", program)
     assert done.returncode == 0, done.stderr

@@ -30,7 +30,7 @@ from gala_mpi.gossip.transport.background import BackgroundOutbox, DevicePayload
 if TYPE_CHECKING:
     from gala_mpi.gossip.transport.mailbox import About, Delivery
 
-# Those of src/checksum.c, with a sign: torch computes with no unsigned numbers of 64 bits.
+# Those of src/native/checksum.c, with a sign: torch computes with no unsigned numbers of 64 bits.
 STRIDE = 0x9E3779B185EBCA87 - 2**64
 ROUNDS = ((30, 0xBF58476D1CE4E5B9 - 2**64), (27, 0x94D049BB133111EB - 2**64), (31, 1))
 

@@ -6,10 +6,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-enum wire { WIRE_FLOAT32, WIRE_BFLOAT16, WIRE_FLOAT16, WIRE_COUNT };
-
-extern const size_t wire_itemsize[WIRE_COUNT];
-extern const char *const wire_names[WIRE_COUNT];
+enum wire { WIRE_FLOAT32, WIRE_BFLOAT16, WIRE_FLOAT16 };
 
 /* out[i] = values[i] in the wire type, rounded to nearest even. `values` may lie at any address. */
 void pack(enum wire wire, size_t count, const void *restrict values, unsigned char *restrict out);

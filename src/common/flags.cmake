@@ -36,7 +36,7 @@ endif()
 # Functions begin at a line of the cache: in the middle of one, `exchange` takes two fifths more time.
 add_compile_options(${arithmetic} -falign-functions=64 -Wall -Wextra $<$<BOOL:${GALA_MPI_WERROR}>:-Werror>)
 # The off-policy learners' time goes into matrix products, which fused operations make twice as fast.
-set_source_files_properties(src/imagine.c src/sac.c PROPERTIES COMPILE_OPTIONS -ffp-contract=fast)
+set_source_files_properties(src/learning/imagine.c src/learning/sac.c PROPERTIES COMPILE_OPTIONS -ffp-contract=fast)
 # Linking with fast math would make the whole process flush denormals to zero.
 add_link_options(-fno-fast-math -fno-unsafe-math-optimizations)
 
@@ -48,7 +48,8 @@ if(X86_64)
     # These would load and store each vector in two halves.
     add_compile_options(-mno-avx256-split-unaligned-load -mno-avx256-split-unaligned-store)
     # With AVX-512, GCC 8 takes up to three times as long for the short loops of these.
-    set_source_files_properties(src/dense.c src/screens.c PROPERTIES COMPILE_OPTIONS -mprefer-vector-width=256)
+    set_source_files_properties(src/learning/dense.c src/learning/screens.c
+                                PROPERTIES COMPILE_OPTIONS -mprefer-vector-width=256)
   endif()
 endif()
 if(CMAKE_C_COMPILER_ID STREQUAL IntelLLVM)

@@ -13,7 +13,4 @@ int all_within(size_t n, size_t length, const double *rows, const double *lower,
 void deviations(size_t n, const double *count, const double *mean, const double *squares, double relative, double least,
                 double most, double *out);
 
-/* out (3, n) <- the moments of k weighted populations (k, 3, n). Those that are not finite are left out. */
-void merge_moments(size_t n, size_t k, const double *populations, const double *weights, double *out);
-
 #endif
