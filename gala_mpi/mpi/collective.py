@@ -67,6 +67,12 @@ def on_all_ranks(comm: Intracomm, make: Callable[[], T]) -> T:
     return made[0]
 
 
+def on_first_rank(comm: Intracomm, make: Callable[[], T]) -> T:
+    """Call `make` on rank 0 alone, and return its result on all ranks. Collective. Raises as `on_all_ranks` does."""
+    result: T = comm.bcast(on_all_ranks(comm, lambda: make() if comm.rank == 0 else None))
+    return result
+
+
 def _in_one(said: dict[int, str]) -> str:
     """What ranks say, each text once, with whose it is if they differ."""
     whose: dict[str, list[int]] = {}
