@@ -13,10 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from choices import LEARNERS
 from conftest import ROOT
-from learners import make_learner
-from torch import nn
 
 import gala_mpi
 from gala_mpi.cli import dry_run
@@ -29,8 +26,8 @@ from gala_mpi.diagnostics.watch.command import WatchOptions
 from gala_mpi.evaluation.check.command import CheckOptions
 from gala_mpi.evaluation.eval.options import EvalOptions
 from gala_mpi.export.command import ExportOptions
-from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.topology import TOPOLOGIES
+from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
 from gala_mpi.runs.resume import FIXED
 from gala_mpi.runs.schema import READING, TABLES
 from gala_mpi.settings import settings
@@ -266,11 +263,7 @@ def test_the_page_on_resuming_names_all_that_a_run_keeps_and_no_more() -> None:
 
 
 def test_the_page_on_formats_names_each_state_of_an_optimiser() -> None:
-    states = {
-        name
-        for choice in LEARNERS
-        for name in make_learner(FlatParameters(nn.Linear(1, 1)), choice, 1.0).optimiser.state
-    }
+    states = {name for optimiser in OPTIMISERS.values() for name in optimiser.beginning}
     page = (ROOT / "docs" / "reference" / "formats.md").read_text("utf-8")
     named = set(re.findall(r"`optimiser\.(\w+)\.\*`", page))
     assert named == states, "docs/reference/formats.md, Checkpoints: name each state of an optimiser, and no other"

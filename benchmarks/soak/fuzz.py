@@ -44,7 +44,7 @@ from harness.host import machine
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import NONE
-from gala_mpi.learning.algorithms.base import Context, Controls
+from gala_mpi.learning.algorithms.base import Context, algorithm_class
 from gala_mpi.learning.policies.model import Model
 from gala_mpi.learning.policies.networks import make_policy
 from gala_mpi.runs import lease
@@ -53,7 +53,6 @@ from gala_mpi.runs.lease import LEASE_FILE, LeaseError, check_free
 from gala_mpi.runs.resume import Resumption
 from gala_mpi.runs.run_folder import as_toml, run_id_of, segments
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig, RecordConfig, TrainConfig
-from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.settings.files import load_preset, read_config
 from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Identity, expect
@@ -184,10 +183,10 @@ class Rank:
         policy = make_policy(config, self.simulators.observations, self.simulators.actions, generator)
         model, whole = Model(policy, None, torch.device("cpu")), TrainConfig(learner=LearnerConfig(rollout_steps=2))
         self.flat, self.moments, self.stopwatch = model.flat, NONE, Stopwatch()
-        context = Context(whole, 1, model, self.simulators, NONE, lambda: 1e-3, Controls(), self.stopwatch)
-        self.algorithm = spec_for("a2c").build(context)
+        context = Context(whole, 1, model, self.simulators, NONE, lambda: 1e-3, stopwatch=self.stopwatch)
+        self.algorithm = algorithm_class("a2c")(context)
         self.algorithm.start(1, generator, torch.float32)
-        self.collector = self.algorithm._collector
+        self.collector = self.algorithm.collector
         self.exchange = SimpleNamespace(
             counters=Counters(), in_neighbours=[], synchronous=False, go_on_from=self.take_heard
         )

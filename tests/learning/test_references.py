@@ -40,11 +40,11 @@ def assert_same_loss(config, actions):
         rank = toy_rank(config, actions=actions, fused=fused, mix=None)
         generator = torch.Generator().manual_seed(1)
         rank.flat.data[:-3].normal_(0, 0.5, generator=generator)
-        rollout = rank.learner.collect(rank.collector, 0.0, measure=False)
+        rollout = rank.learner.collect(0.0, measure=False)
         if config.algorithm == "ppo":
             # Ratios then pass both ends of the clip range, and mean actions pass 1.
             rank.flat.data[:-3].add_(torch.randn(rank.flat.size - 3, generator=generator), alpha=0.3)
-        losses = rank.learner.update(rollout, 0.0, measure=False)
+        losses = rank.learner.learn(rollout, 0.0, measure=False)
         found.append((torch.stack(rank.gradients), torch.tensor([float(term) for term in vars(losses).values()])))
     torch.testing.assert_close(*found, rtol=2e-4, atol=1e-5, equal_nan=True, msg=lambda details: ADVICE + details)
 

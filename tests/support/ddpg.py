@@ -6,8 +6,7 @@ import torch
 from torch import nn
 
 from gala_mpi.learning.algorithms.descent import Descent
-from gala_mpi.learning.algorithms.off_policy.learner import OffPolicyLearner
-from gala_mpi.learning.algorithms.off_policy.spec import OffPolicy
+from gala_mpi.learning.algorithms.off_policy.algorithm import OffPolicy
 from gala_mpi.learning.algorithms.optimisers import Adam
 from gala_mpi.learning.policies.bodies import draw
 from gala_mpi.learning.policies.networks import make_policy
@@ -16,30 +15,19 @@ CRITIC_WIDTH = 64
 
 
 class DDPG(OffPolicy):
-    family = "ddpg"
-    settings = (*OffPolicy.settings, "return_steps", "tau")
-
-    def make_actor(self, config, observations, actions, generator):
-        self.check_spaces(config, observations, actions)
+    @classmethod
+    def make_actor(cls, config, observations, actions, generator):
+        cls.check_spaces(config, observations, actions)
         return make_policy(config.policy, observations, actions, generator, critic=False)
 
-    def make_auxiliary(self, config, actor, generator):
+    @classmethod
+    def make_auxiliary(cls, config, actor, generator):
         inputs = actor.inputs.shape[0] + actor.distribution.noise
         hidden = draw(nn.Linear(inputs, CRITIC_WIDTH), 1.0, generator)
         return nn.Sequential(hidden, nn.ReLU(), draw(nn.Linear(CRITIC_WIDTH, 1), 0.01, generator))
 
-    def make_learner(self, context, replay, scales):
-        return DDPGLearner(context, replay, scales)
-
-
-def value(critic, actor, observations, actions):
-    return critic(torch.cat([actor.inputs.of(observations), actions.clamp(-1, 1)], 1))[:, 0]
-
-
-class DDPGLearner(OffPolicyLearner):
-    def __init__(self, context, replay, scales):
-        super().__init__(context, replay, scales)
-        self.settings = context.config.learner
+    def __init__(self, context):
+        super().__init__(context)
         self.actor = context.model.actor
         self.critic = context.model.auxiliary
         self.target = copy.deepcopy(self.critic).requires_grad_(False)
@@ -61,7 +49,7 @@ class DDPGLearner(OffPolicyLearner):
         chosen, _ = self.actor(observations)
         beyond_bounds = (chosen.abs() - 1).relu().square().mean()
         actor_loss = beyond_bounds - value(self.critic, self.actor, observations, chosen).mean()
-        self.context.model.flat.grad.zero_()
+        self.model.flat.grad.zero_()
         critic_loss.backward(inputs=list(self.critic.parameters()))
         actor_loss.backward(inputs=list(self.actor.parameters()))
         self.metrics["loss"] = critic_loss.item()
@@ -72,5 +60,9 @@ class DDPGLearner(OffPolicyLearner):
         for lagging, parameter in zip(self.target.parameters(), self.critic.parameters(), strict=True):
             lagging.lerp_(parameter.detach(), self.settings.tau)
 
-    def reset(self):
+    def reset_targets(self):
         self.target.load_state_dict(self.critic.state_dict())
+
+
+def value(critic, actor, observations, actions):
+    return critic(torch.cat([actor.inputs.of(observations), actions.clamp(-1, 1)], 1))[:, 0]

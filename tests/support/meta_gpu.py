@@ -22,15 +22,13 @@ from typing import Any
 from unittest import mock
 
 import torch
-from learners import make_learner, sees_again
+from learners import make_learner
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.on_policy.learner import Learner
+from gala_mpi.learning.algorithms.on_policy.algorithm import OnPolicy
 from gala_mpi.learning.policies.networks import make_policy
-from gala_mpi.learning.rollout import collector as rollout
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig
 
@@ -176,13 +174,9 @@ def meta_gpu() -> Iterator[MetaGpu]:
         yield gpu
 
 
-def agent(
-    config: LearnerConfig, network: PolicyConfig | None = None, mix=None, **environment: Any
-) -> tuple[rollout.Collector, Learner]:
-    """A collector and a learner on DEVICE; on two simulators of CartPole, unless `environment` says otherwise."""
+def agent(config: LearnerConfig, network: PolicyConfig | None = None, mix=None, **environment: Any) -> OnPolicy:
+    """Start a learner on DEVICE; on two simulators of CartPole, unless `environment` says otherwise."""
     simulators = make_simulators(EnvironmentConfig(**{"env": "CartPole-v1", "simulators": 2} | environment), threads=1)
     generator, network = torch.Generator().manual_seed(1), network or PolicyConfig(hidden=(4,))
     policy = make_policy(network, simulators.observations, simulators.actions, generator).to(DEVICE)
-    learner = make_learner(FlatParameters(policy), config, config.learning_rate, mix=mix)
-    several = sees_again(config)
-    return rollout.Collector(simulators, policy, config.rollout_steps, 1, generator, several=several), learner
+    return make_learner(simulators, policy, config, config.learning_rate, generator=generator, mix=mix)

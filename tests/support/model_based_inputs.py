@@ -1,4 +1,4 @@
-"""What several test modules share with test_model_based_losses.py."""
+"""Random inputs of the model-based losses, on which the kernels must agree with autograd."""
 
 import pytest
 import torch

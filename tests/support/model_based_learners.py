@@ -1,4 +1,4 @@
-"""What several test modules share with test_model_based.py."""
+"""The model-based learner outside a run, and transitions to which its model can be fitted."""
 
 import gymnasium
 import numpy as np

@@ -6,54 +6,48 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Algorithm, Update
 from gala_mpi.learning.algorithms.descent import Descent
 from gala_mpi.learning.algorithms.optimisers import Adam
-from gala_mpi.learning.algorithms.spec import Spec
 from gala_mpi.learning.policies.bodies import draw
 from gala_mpi.learning.policies.networks import make_policy
 
 
-class ReinforceSpec(Spec):
-    family, preset = "reinforce", "cartpole"
-
-    def check(self, config):
+class Reinforce(Algorithm):
+    @classmethod
+    def make_actor(cls, config, observations, actions, generator):
         if config.policy.core != "none" or config.environment.simulator_groups > 1:
             raise ConfigError.because("algorithm", "reinforce takes no --core or --simulator-groups; use ppo")
-
-    def make_actor(self, config, observations, actions, generator):
         return make_policy(config.policy, observations, actions, generator, critic=False)
 
-    def make_auxiliary(self, config, actor, generator):
+    @classmethod
+    def make_auxiliary(cls, config, actor, generator):
         return draw(torch.nn.Linear(1, 1), 0.0, generator)  # the baseline, from the steps that are left
 
-    def build(self, context):
-        return Reinforce(context)
-
-
-class Reinforce(Algorithm):
     def __init__(self, context):
-        self.context, self.model, self.settings = context, context.model, context.config.learner
+        super().__init__(context)
         networks = {"actor": self.model.actor, "baseline": self.model.auxiliary}
         self.optimisers = {name: Adam(*self.model.part(one), self.settings) for name, one in networks.items()}
         self.descents = [Descent(one, self.settings.max_grad_norm) for one in self.optimisers.values()]
 
     def start(self, seed, generator, dtype):
-        self.observations, self.generator = self.context.simulators.reset(seed), generator
+        self.observations = self.context.simulators.reset(seed)
+        self.generator = generator
 
     def tensor(self, values):
         return torch.as_tensor(values).to(self.model.flat.data.device)
 
     def step(self):
-        distribution, (outputs, _) = self.model.actor.distribution, self.model.actor(self.tensor(self.observations))
+        distribution = self.model.actor.distribution
+        outputs, _ = self.model.actor(self.tensor(self.observations))
         with torch.no_grad():
             noise = torch.empty(len(outputs), distribution.noise, device=self.generator.device)
             distribution.draw(noise, self.generator)
             distribution.choose(outputs, self.tensor(noise), actions := torch.empty_like(distribution.mode(outputs)))
         step = self.context.simulators.step(actions.cpu().numpy())
         self.observations = step.observations
-        self.context.controls.poll()
+        self.context.loop.poll()
         return step, distribution.evaluate(outputs, actions)[0]
 
     def advance(self, progress, *, measure):
-        with self.context.controls.collecting():
+        with self.context.loop.collecting():
             taken = [self.step() for _ in range(self.settings.rollout_steps)]
         self.context.stopwatch.lap("emulator")
         returns, loss = 0, 0
@@ -65,7 +59,7 @@ class Reinforce(Algorithm):
         self.model.flat.grad.zero_()
         loss.backward()
         self.context.stopwatch.lap("backward")
-        self.context.controls.average_gradient()
+        self.context.peers.average_gradient()
         norms = [descent.step(self.context.rate(), measure) for descent in self.descents]
         episodes = [episode for step, _ in taken for episode in step.episodes]
         return Update(len(taken) * len(self.observations), episodes, norms[0] | {"loss": loss.detach()})

@@ -1,4 +1,4 @@
-"""What several test modules share with test_rollout.py."""
+"""Rollouts that are written out by hand."""
 
 from __future__ import annotations
 
@@ -20,9 +20,7 @@ def rollout_of(
     shape = torch.tensor(rewards).shape
     zeros = torch.zeros(shape)
     return Rollout(
-        evaluate=lambda _: (zeros.clone(), zeros.clone(), zeros.clone()),
-        taken=lambda: (zeros, zeros),
-        split=lambda _: iter(()),
+        evaluate=lambda: (zeros.clone(), zeros.clone(), zeros.clone()),
         is_last=lambda: True,
         rewards=torch.tensor(rewards),
         terminated=torch.tensor(terminated),

@@ -1,4 +1,4 @@
-"""What several test modules share with test_sac.py."""
+"""A small SAC outside a run."""
 
 from learners import make_algorithm
 
@@ -11,7 +11,7 @@ def configured(**given):
     return resolve(usual | given).settings.config
 
 
-def started(controls=None, **given):
+def started(loop=None, **given):
     config = configured(**given)
     simulators = make_simulators(config.environment, 2, apart=True)
-    return *make_algorithm(config, simulators, controls), simulators
+    return *make_algorithm(config, simulators, loop=loop), simulators

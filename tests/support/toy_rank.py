@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import copy
+from functools import partial
 from types import SimpleNamespace
 
 import gymnasium
 import torch
 from gymnasium import spaces
-from learners import make_learner, sees_again
+from learners import make_learner, on_gradient, update
 
 from gala_mpi.envs.environments import Simulators
-from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.policies.networks import make_policy
-from gala_mpi.learning.rollout.collector import Collector
-from gala_mpi.learning.rollout.fused import Kernels, can_fuse
 from gala_mpi.settings import PolicyConfig
 
 
@@ -38,21 +36,15 @@ def toy_rank(config, network=None, shown=None, actions=None, *, count=2, groups=
     def make():
         return Random(shown or spaces.Box(-1, 1, (3,)), actions or spaces.Box(-1, 1, (2,)))
 
-    def update():
-        return learner.update(learner.collect(collector, 0.0, measure=True), 0.0, measure=True)
-
     simulators = Simulators(*(gymnasium.vector.SyncVectorEnv([make] * count) for _ in range(groups)))
     generator, gradients = torch.Generator().manual_seed(1), []
     policy = make_policy(network or PolicyConfig(hidden=(8,)), simulators.observations, simulators.actions, generator)
-    flat = FlatParameters(policy)
-    kernels = Kernels(policy, flat, simulators.actions.choices) if fused and can_fuse(policy, flat) else None
-    collector = Collector(
-        simulators, policy, config.rollout_steps, 1, generator, several=sees_again(config), kernels=kernels
-    )
+    learner = make_learner(simulators, policy, config, config.learning_rate, generator=generator, fused=fused, mix=mix)
 
     def note(grad, enough):
         gradients.append(grad.clone())
         return enough
 
-    learner = make_learner(flat, config, config.learning_rate, note, mix)
-    return SimpleNamespace(update=update, learner=learner, collector=collector, flat=flat, gradients=gradients)
+    on_gradient(learner, note)
+    measured = partial(update, learner, measure=True)
+    return SimpleNamespace(update=measured, learner=learner, flat=learner.flat, gradients=gradients)

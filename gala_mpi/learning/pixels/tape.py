@@ -264,13 +264,12 @@ class Tape(Engine):
         """Values (N,) of what follows the last step."""
         return self._outputs[self._steps * self._count :, -1]
 
-    def replay(self, rows: torch.Tensor | None = None) -> tuple[torch.Tensor, torch.Tensor]:
+    def replay(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Outputs (T, N, width) and values (T, N) of the first T steps, from which gradients find the parameters.
 
         A backward pass through them must come before the next `forward`, else it raises RuntimeError, and at the same
         parameters.
         """
-        assert rows is None, "a tape serves one whole pass"
         passes = self._passes
 
         def backward(outputs: torch.Tensor) -> None:

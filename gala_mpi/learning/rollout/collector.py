@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, cast
 
@@ -12,13 +12,14 @@ import numpy.typing as npt
 import torch
 
 from gala_mpi.envs.environments import Episode, Simulators
+from gala_mpi.learning.algorithms.base import Loop
 from gala_mpi.learning.pixels.tape import Tape, serves
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout import unfinished
 from gala_mpi.learning.rollout.engine import Array, Choices, Engine
 from gala_mpi.learning.rollout.fused import Fused, Kernels
 from gala_mpi.learning.rollout.recomputation import Recomputation
-from gala_mpi.learning.rollout.rollout import Observer, Rollout
+from gala_mpi.learning.rollout.rollout import Rollout
 from gala_mpi.learning.rollout.staging import OnCpu, OnGpu, Staging
 from gala_mpi.learning.rollout.transitions import Transitions
 from gala_mpi.stopwatch import Stopwatch
@@ -56,7 +57,7 @@ class Collector:
     the turns of a step lie side by side, as if all simulators had stepped at once.
 
     several: whether a learner evaluates a rollout several times, or parts of it: a tape serves one whole pass alone.
-    kernels: those of the fused path, if it is to be taken. run: what is told of each step of the simulators.
+    kernels: those of the fused path, if it is to be taken. loop: what is told of each step of the simulators.
     A `generator` of the CPU gives the same draws on any device.
     """
 
@@ -67,25 +68,24 @@ class Collector:
         steps: int,
         seed: int,
         generator: torch.Generator,
+        *,
         stopwatch: Stopwatch | None = None,
         dtype: torch.dtype = torch.float32,
-        *,
         several: bool = False,
         kernels: Kernels | None = None,
-        run: Observer | None = None,
+        loop: Loop | None = None,
     ) -> None:
         self._simulators = simulators
         self._policy = policy
         self._steps = steps
         self._stopwatch = stopwatch or Stopwatch()
         self._generator = generator
-        self._run = run or Observer()
+        self._loop = loop or Loop()
         self._device = next(policy.parameters()).device
         self._groups = len(simulators.groups)
         observations = simulators.reset(seed)
         # An environment may have changed it, and all buffers below are float32.
         torch.set_default_dtype(torch.float32)
-        self.distribution = policy.distribution
         self.choices = simulators.actions.choices
         distribution = policy.distribution
         width = simulators.actions.count
@@ -254,11 +254,11 @@ class Collector:
             self._act(next_turn)
             lap("forward")
             self.steps = (turn + 1) // self._groups
-            self._run.count(len(step.rewards), step.episodes)
+            self._loop.count(len(step.rewards), step.episodes)
             if group == self._groups - 1:
                 self._end_step(after_step)
             else:
-                self._run.poll()
+                self._loop.poll()
         self._within_rollout = False
         arrays = self.passes.finish(self._choices)
         lap("forward")
@@ -268,8 +268,6 @@ class Collector:
         lap("sampling")
         return Rollout(
             evaluate=self._evaluate,
-            taken=self._taken,
-            split=self._split,
             is_last=lambda: self._rollouts == number,
             **self._columns,
             truncated_values=self._truncated_values.view(self._steps, -1),
@@ -292,10 +290,10 @@ class Collector:
         """All groups have stepped, so the simulators' state can be saved."""
         if after_step is not None:
             after_step(self.steps)
-        self._run.poll()
+        self._loop.poll()
         if self.saves_partial_rollout:
             self._within_rollout = False
-            self._run.may_interrupt()
+            self._loop.may_interrupt()
             self._within_rollout = True
 
     def transitions(self, begin: int, end: int) -> Transitions:
@@ -320,22 +318,8 @@ class Collector:
         """Have the policy see what the group of this turn shows, and choose its actions unless the rollout is over."""
         self._staging.work(turn, partial(self.passes.act, turn, self._observations[turn % self._groups], self._choices))
 
-    def _evaluate(self, rows: torch.Tensor | None) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Log-probabilities of the actions, values, and entropies, of the last rollout."""
-        outputs, values = self.passes.replay(rows)
-        actions = self._actions if rows is None else self._actions.flatten(0, 1)[rows]
-        log_probs, entropies = self._policy.distribution.evaluate(outputs, actions)
+    def _evaluate(self) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Return the log-probabilities of the last rollout's actions, its values, and its entropies."""
+        outputs, values = self.passes.replay()
+        log_probs, entropies = self._policy.distribution.evaluate(outputs, self._actions)
         return log_probs, values, entropies
-
-    def _taken(self) -> tuple[torch.Tensor, torch.Tensor]:
-        return self.passes.log_probs(self._choices).view(self._steps, -1), self.passes.taken()[1]
-
-    def _split(self, parts: int) -> Iterator[torch.Tensor]:
-        """Rows (n,); if the policy remembers its episodes those of whole simulators, (T, n)."""
-        steps = self._steps
-        count = self._simulators.count
-        together = self._policy.core is not None
-        order = self.shuffled(count if together else steps * count)
-        for part in order.tensor_split(parts):
-            if len(part):
-                yield torch.arange(steps, device=self._device)[:, None] * count + part if together else part

@@ -134,8 +134,8 @@ class Engine(ABC):
         return {}
 
     @abstractmethod
-    def replay(self, rows: torch.Tensor | None = None) -> tuple[torch.Tensor, torch.Tensor]:
-        """Outputs (..., width) and values (...) of some `rows` (...) of the T * N, with a gradient; None: of all."""
+    def replay(self) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the outputs (T, N, width) and the values (T, N) of the rollout, with a gradient."""
 
     def gradient(
         self, grad: torch.Tensor, loss: Callable[[], tuple[torch.Tensor, Terms]], minibatch: Callable[[], Minibatch]

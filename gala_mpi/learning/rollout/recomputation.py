@@ -120,13 +120,8 @@ class Recomputation(Engine):
         """Values (N,) of what follows the last step."""
         return self._by_step(self._values)[self._steps]
 
-    def replay(self, rows: torch.Tensor | None = None) -> tuple[torch.Tensor, torch.Tensor]:
-        """Outputs (..., width) and values (...) of some `rows` (...) of the T * N, with a gradient; None: of all.
-
-        With a core, rows are those of whole simulators side by side: (T, n).
-        """
-        if rows is None:
-            rows = torch.arange(self._steps * self._count, device=self._device).view(self._steps, self._count)
+    def replay(self) -> tuple[torch.Tensor, torch.Tensor]:
+        rows = torch.arange(self._steps * self._count, device=self._device).view(self._steps, self._count)
         return self.evaluate(*self.seen, rows)
 
     @cached_property
@@ -143,7 +138,14 @@ class Recomputation(Engine):
     def evaluate(
         self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor, rows: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """As `replay`, on tensors like `seen`. With a core, each column of `rows` (L, n) is consecutive steps."""
+        """Return the outputs (..., width) and the values (...) of some rows, with a gradient.
+
+        Args:
+            observations: The observations (S, N, ...), as in `seen`.
+            states: The recurrent states before them.
+            begins: Where episodes begin.
+            rows: Indices (...) among the S * N. With a core, each column of (L, n) is consecutive steps.
+        """
         chosen = observations.flatten(0, 1)[rows.flatten()]
         features = self._features(chosen).view(*rows.shape, -1)
         if self._policy.core is not None:

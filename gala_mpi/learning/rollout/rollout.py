@@ -1,8 +1,8 @@
-"""What a collector gives: a rollout to its learner, and each step to its run. Local."""
+"""A rollout, as a collector gives it to an algorithm."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -12,35 +12,18 @@ from gala_mpi.envs.environments import Episode
 from gala_mpi.learning.rollout.engine import Array, Engine
 
 
-class Observer:
-    """What a collector reports to its run. These are the answers outside any run."""
-
-    def poll(self) -> None:
-        """Call between the steps of long work. It sends heartbeats, and while `collecting` may write a checkpoint."""
-
-    def count(self, steps: int, episodes: list[Episode]) -> None:
-        """So many more agent steps of this update are done, and these episodes. Its `Update` has them too."""
-
-    def may_interrupt(self) -> None:
-        """Call where `Algorithm.state` would keep the update so far. It raises if the run is to end here."""
-
-
 @dataclass
 class Rollout:
-    """T steps of N simulators; tensors are (T, N), and the collector's own: the next rollout overwrites them.
+    """T steps of N simulators. The tensors are (T, N), and the collector's own, so the next rollout overwrites them.
 
-    `evaluate` gives log-probabilities of the actions, values and entropies, with gradients, at the parameters as they
-    are: of some rows of all T * N, in their shape, or of all. `log_probs`, `values` and `entropies` are those of all;
-    it is called when one of them is first asked for, which raises RuntimeError after the next rollout. `taken` gives
-    log-probabilities and values as they were in the rollout. `split` deals out all rows, in an order that is drawn, to
-    so many parts of about equal size. `truncated_values` holds the value of the final observation where an episode was
-    truncated, 0 elsewhere; `last_values` (N,) that of the observation after the last step. `engine` has made the
-    passes, and `arrays` are what its `finish` gave.
+    `evaluate` gives the `log_probs` of the actions, the `values` and the `entropies`, with gradients, at the present
+    parameters. It is called when one of them is first asked for, which raises RuntimeError after the next rollout.
+    `truncated_values` holds the value of the final observation where an episode was truncated, and 0 elsewhere.
+    `last_values` (N,) are those of the observations after the last step. `engine` has made the passes, and `arrays`
+    are what its `finish` gave.
     """
 
-    evaluate: Callable[[torch.Tensor | None], tuple[torch.Tensor, torch.Tensor, torch.Tensor]]
-    taken: Callable[[], tuple[torch.Tensor, torch.Tensor]]
-    split: Callable[[int], Iterator[torch.Tensor]]
+    evaluate: Callable[[], tuple[torch.Tensor, torch.Tensor, torch.Tensor]]
     is_last: Callable[[], bool]
     rewards: torch.Tensor
     terminated: torch.Tensor
@@ -52,15 +35,11 @@ class Rollout:
     engine: Engine
     arrays: tuple[Array, ...] = ()
 
-    def check(self) -> None:
-        """Raise RuntimeError if another rollout has been taken since."""
-        if not self.is_last():
-            raise RuntimeError("another rollout has been taken since: what this one gave is overwritten")
-
     @cached_property
     def _evaluated(self) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        self.check()
-        return self.evaluate(None)
+        if not self.is_last():
+            raise RuntimeError("another rollout has been taken since: what this one gave is overwritten")
+        return self.evaluate()
 
     @cached_property
     def log_probs(self) -> torch.Tensor:

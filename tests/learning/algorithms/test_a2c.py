@@ -13,20 +13,16 @@ import pytest
 import torch
 from choices import LEARNERS, named
 from gymnasium.vector import AutoresetMode
-from learners import make_learner, replace_graphs, sees_again
+from learners import Remembering, every_edge, make_learner, on_gradient, replace_graphs, small_learner, update
 from policies import atari, mlp
 from rollouts import rollout_of
-from small_learners import Eager, Remembering, every_edge, small_learner
 
 from gala_mpi import _native
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c.learner import A2CLearner
 from gala_mpi.learning.algorithms.a2c.losses import actor_critic_loss
 from gala_mpi.learning.algorithms.schedule import learning_rate, rate_of_share
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.learning.rollout.rollout import Rollout
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, TrainConfig
 
@@ -102,7 +98,7 @@ def plain_update(policy: Policy, optimizer: torch.optim.Optimizer, tape: Remembe
     Rows that are not valid are taken out, rather than weighted by zero.
     """
     horizon = config.rollout_steps
-    observations = [torch.from_numpy(o) for o in tape.observations[-horizon - 1 :]]
+    observations = [torch.from_numpy(o) for o in tape.shown[-horizon - 1 :]]
     steps, actions = tape.steps[-horizon:], tape.taken[-horizon:]
     with torch.no_grad():
         following = policy(observations[-1])[1].numpy()
@@ -175,18 +171,17 @@ def test_updates_give_the_parameters_of_a_plain_implementation(env: str, updates
 
     tape = Remembering(simulators)
     policy, plain = network(), network()
-    learner = make_learner(FlatParameters(policy), config, 7e-4)
+    learner = make_learner(tape, policy, config, 7e-4, generator=torch.Generator().manual_seed(5))
     optimizer = torch.optim.RMSprop(plain.parameters(), lr=7e-4, alpha=config.rmsprop_alpha, eps=config.rmsprop_epsilon)
-    collector = Collector(tape, policy, config.rollout_steps, 1, torch.Generator().manual_seed(5))  # type: ignore[arg-type]
     since = network().state_dict()
-    for update in range(updates):
-        learner.update(collector.collect(), 0.0, measure=False)
+    for number in range(updates):
+        update(learner)
         plain_update(plain, optimizer, tape, config)
-        if env.startswith("ALE") or update == updates - 1:
+        if env.startswith("ALE") or number == updates - 1:
             # Single values may differ where a gradient is all but zero; the change as a whole may not.
             for name, expected in plain.state_dict().items():
                 change = (expected - since[name]).norm()
-                assert change > 0 and (policy.state_dict()[name] - expected).norm() < 1e-3 * change, (update, name)
+                assert change > 0 and (policy.state_dict()[name] - expected).norm() < 1e-3 * change, (number, name)
         if env.startswith("ALE"):
             # RMSprop's first steps are all but signs, and rounding grows some threefold with each (measured: up to
             # 2 % of the change after eight): so every update begins at the same parameters. Optimisers' states stay.
@@ -206,16 +201,17 @@ def test_updates_give_the_parameters_of_a_plain_implementation(env: str, updates
 
 
 def test_the_measured_norm_is_that_of_the_change() -> None:
-    learner, flat, collector = small_learner(LearnerConfig())
+    learner = small_learner(LearnerConfig())
+    flat = learner.flat
     before = flat.data.clone()
-    losses = learner.update(collector.collect(), 0.0, measure=True)
+    losses = update(learner, measure=True)
     torch.testing.assert_close(losses.update_norm, (flat.data - before).norm())
     assert losses.update_norm > 0
 
 
 def test_what_is_not_measured_is_not_a_number() -> None:
-    learner, _, collector = small_learner(LearnerConfig())
-    losses = learner.update(collector.collect(), 0.0, measure=False)
+    learner = small_learner(LearnerConfig())
+    losses = update(learner)
     unknown = {"update_norm", "explained_variance", "policy_divergence", "clip_fraction", "dead_units"}
     assert {name for name, value in vars(losses).items() if math.isnan(value)} == unknown
 
@@ -224,8 +220,8 @@ def test_what_is_not_measured_is_not_a_number() -> None:
 def test_decay_scales_the_step_and_ends_at_none(decay: str, left: dict[float, float]) -> None:
     changes = []
     for progress in (0.0, *left, 1.0, 1.5):
-        learner, _, collector = small_learner(LearnerConfig(learning_rate_decay=decay))
-        changes.append(learner.update(collector.collect(), progress, measure=True).update_norm.item())
+        learner = small_learner(LearnerConfig(learning_rate_decay=decay))
+        changes.append(update(learner, progress, measure=True).update_norm.item())
     assert changes[1:-2] == pytest.approx([changes[0] * share for share in left.values()], rel=1e-3)
     assert changes[-2:] == [0, 0]
 
@@ -236,24 +232,17 @@ def test_the_halves_of_an_update_on_a_gpu_are_those_on_the_cpu(
     choice: LearnerConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All but the graphs, which `test_gpu.py` tries: the same losses and parameters, clipped, at a changing rate."""
-    replace_graphs(monkeypatch, Eager)
+    replace_graphs(monkeypatch)
     config = dataclasses.replace(choice, learning_rate_warmup=10)
     found = []
     for graphs in (False, True):
-        simulators = make_simulators(EnvironmentConfig(env="CartPole-v1", simulators=4), threads=1)
-        policy = mlp(4, (8,), 2, torch.Generator().manual_seed(1))
-        flat, several = FlatParameters(policy), sees_again(config)
-        learner = make_learner(flat, config, 1e-3, graphs=graphs)
-        collector = Collector(simulators, policy, 5, 1, torch.Generator(), several=several)
+        learner = small_learner(config, lambda: 1e-3, simulators=4, graphs=graphs)
         losses = []
-        for update in range(40):
-            rollout = collector.collect()
-            if update % 2:
-                assert rollout.values.requires_grad  # somebody has asked before
-            made = learner.update(rollout, update / 40, measure=True)
+        for number in range(40):
+            made = update(learner, number / 40, measure=True)
             losses.append([float(getattr(made, name)) for name in vars(made)])
         assert (np.array(losses)[:, list(vars(made)).index("grad_norm")] > config.max_grad_norm).any()
-        found.append({"losses": np.array(losses), "parameters": flat.data.numpy(), **learner.optimiser.state})
+        found.append({"losses": np.array(losses), "parameters": learner.flat.data.numpy(), **learner.optimiser.state})
     assert found[0].keys() == found[1].keys()
     for name, cpu in found[0].items():
         np.testing.assert_allclose(found[1][name], cpu, rtol=1e-3, atol=1e-5, err_msg=name)
@@ -265,15 +254,15 @@ def test_a_gradient_whose_squares_float32_cannot_hold_is_clipped_like_any_other(
     choice: LearnerConfig, on_gpu: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its norm would be infinite, its scale zero, and nothing would be learned for ever."""
-    replace_graphs(monkeypatch, Eager)
+    replace_graphs(monkeypatch)
     changes = []
     for size in (10.0, 1e25, 1e36):
-        policy = mlp(4, (8,), 2, torch.Generator().manual_seed(1))
-        flat = FlatParameters(policy)
-        learner, before = make_learner(flat, choice, 1.0, graphs=on_gpu), flat.data.clone()
+        learner = small_learner(choice, graphs=on_gpu)
+        flat = learner.flat
+        before = flat.data.clone()
         flat.grad.copy_(size * torch.linspace(-1, 1, flat.size))
         gradient = flat.grad.clone()
-        terms = learner._step(1.0, measure=True)
+        terms = learner.descent.step(1.0, measure=True)
         assert torch.equal(flat.grad, gradient)
         assert float(terms["grad_norm"]) == pytest.approx(size * np.sqrt(flat.size / 3), rel=0.1)
         changes.append((flat.data - before).numpy())
@@ -282,21 +271,12 @@ def test_a_gradient_whose_squares_float32_cannot_hold_is_clipped_like_any_other(
         np.testing.assert_allclose(change, changes[0], rtol=1e-3, atol=1e-6)
 
 
-def test_a_learner_on_a_gpu_refuses_what_its_graph_does_not_see(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It goes by where the rollouts of the first collector lie, and by what is there now."""
-    replace_graphs(monkeypatch, Eager)
-    policy = mlp(4, (8,), 2, torch.Generator().manual_seed(1))
-    learner = make_learner(FlatParameters(policy), LearnerConfig(), 7e-4, graphs=True)
-    simulators = make_simulators(EnvironmentConfig(env="CartPole-v1", simulators=2), threads=1)
-    first, other = (Collector(simulators, policy, 5, 1, torch.Generator()) for _ in range(2))
-    for _ in range(2):
-        learner.update(first.collect(), 0.0, measure=False)
-    with pytest.raises(ValueError, match="of one collector"):
-        learner.update(other.collect(), 0.0, measure=False)
-    over = first.collect()
-    first.collect()
+def test_a_rollout_that_the_next_one_has_overwritten_is_refused() -> None:
+    collector = small_learner(LearnerConfig()).collector
+    over = collector.collect()
+    collector.collect()
     with pytest.raises(RuntimeError, match="another rollout has been taken since"):
-        learner.update(over, 0.0, measure=False)
+        actor_critic_loss(over, CONFIG)
 
 
 @pytest.mark.parametrize(
@@ -314,21 +294,13 @@ def test_the_learning_rate_rises_to_the_scaled_one(
     scaled: float, warmup: int, from_zero: bool, expected: list[float]
 ) -> None:
     config = LearnerConfig(learning_rate=1e-3, learning_rate_warmup=warmup, warmup_from_zero=from_zero)
-    policy = mlp(4, (8,), 2, torch.Generator().manual_seed(1))
+    learner = small_learner(config, lambda: scaled)
     taken = []
-
-    class Noting(A2CLearner):
-        def _step(self, learning_rate: float, measure: bool) -> dict[str, torch.Tensor]:
-            taken.append(learning_rate)
-            return super()._step(learning_rate, measure)
-
-    simulators = make_simulators(EnvironmentConfig(env="CartPole-v1", simulators=2), threads=1)
-    learner = Noting(FlatParameters(policy), config, lambda: scaled)
-    collector = Collector(simulators, policy, 5, 1, torch.Generator())
+    learner.optimiser.step = lambda scale, rate: taken.append(rate)
     for _ in expected:
-        learner.update(collector.collect(), 0.0, measure=False)
+        update(learner)
     learner.forget()
-    learner.update(collector.collect(), 0.0, measure=False)
+    update(learner)
     assert taken == pytest.approx([*expected, expected[0]])
 
 
@@ -348,11 +320,11 @@ def test_a_scaled_learning_rate_follows_the_ranks_that_are_there(scaling: Any, e
     config = LearnerConfig(learning_rate=1e-3, learning_rate_warmup=0, learning_rate_scaling=scaling)
     whole = learning_rate(TrainConfig(learner=config), 40 * enough)
     assert whole == pytest.approx({"none": 1e-3, "linear": 4e-2}.get(scaling, 1e-3 * (40 * enough) ** 0.5))
-    flat, share = FlatParameters(torch.nn.Linear(1, 1)), 1.0
-    learner = A2CLearner(flat, config, lambda: rate_of_share(TrainConfig(learner=config), 40, 40 * enough, share))
-    assert learner._rate_at(0.0) == whole
+    share = 1.0
+    learner = small_learner(config, lambda: rate_of_share(TrainConfig(learner=config), 40, 40 * enough, share))
+    assert learner.learning_rate(0.0) == whole
     share = 0.25
-    assert learner._rate_at(0.0) == pytest.approx(whole * factor)
+    assert learner.learning_rate(0.0) == pytest.approx(whole * factor)
 
 
 def test_the_gradient_is_averaged_before_it_is_clipped() -> None:
@@ -364,8 +336,10 @@ def test_the_gradient_is_averaged_before_it_is_clipped() -> None:
         return enough
 
     config = dataclasses.replace(LearnerConfig(), max_grad_norm=0.5)
-    learner, flat, collector = small_learner(config, average_gradient=enlarge)
-    losses = learner.update(collector.collect(), 0.0, measure=False)
+    learner = small_learner(config)
+    on_gradient(learner, enlarge)
+    flat = learner.flat
+    losses = update(learner)
     assert len(seen) == 1 and seen[0].shape == (flat.size,)
     torch.testing.assert_close(torch.tensor(losses.grad_norm), 1000 * seen[0].norm())
     # The optimiser's first mean square is a share of the gradient that it took.
@@ -375,8 +349,9 @@ def test_the_gradient_is_averaged_before_it_is_clipped() -> None:
 
 def test_a_short_gradient_is_left_as_it_is() -> None:
     config = dataclasses.replace(LearnerConfig(), max_grad_norm=1e6)
-    learner, flat, collector = small_learner(config)
-    losses = learner.update(collector.collect(), 0.0, measure=False)
+    learner = small_learner(config)
+    flat = learner.flat
+    losses = update(learner)
     assert (
         losses.grad_norm == math.sqrt(_native.squared_norm(flat.grad.numpy())) == pytest.approx(float(flat.grad.norm()))
     )
@@ -391,11 +366,13 @@ def test_the_optimiser_takes_the_averaged_gradient_once_an_update() -> None:
         grad.fill_(0).view(-1)[0] = 0.25
         return enough
 
-    learner, flat, collector = small_learner(LearnerConfig(), average_gradient=replace)
+    learner = small_learner(LearnerConfig())
+    on_gradient(learner, replace)
+    flat = learner.flat
     before = flat.data.clone()
-    for update in range(1, 4):
-        learner.update(collector.collect(), 0.0, measure=False)
-        assert len(calls) == update
+    for number in range(1, 4):
+        update(learner)
+        assert len(calls) == number
     change = flat.data - before
     assert (change[1:] == 0).all()
     # RMSprop on a gradient of 0.25, below the clip: after k steps the mean square is (1 - 0.99^k) 0.25^2, so each
@@ -406,8 +383,8 @@ def test_the_optimiser_takes_the_averaged_gradient_once_an_update() -> None:
 
 
 def explained(rollout: Rollout) -> float:
-    learner, _, _ = small_learner(CONFIG)
-    return learner.update(rollout, 0.0, measure=True).explained_variance.item()
+    learner = small_learner(CONFIG)
+    return learner.learn(rollout, 0.0, measure=True).explained_variance.item()
 
 
 def test_the_explained_variance_worked_out_by_hand() -> None:
@@ -427,17 +404,14 @@ def test_the_explained_variance_is_that_of_the_valid_rows() -> None:
 
 def test_one_step_of_one_simulator_is_a_rollout() -> None:
     config = LearnerConfig(rollout_steps=1)
-    policy = mlp(4, (8,), 2, torch.Generator().manual_seed(1))
-    learner = make_learner(FlatParameters(policy), config, 1e-2)
-    simulators = make_simulators(EnvironmentConfig(env="CartPole-v1", simulators=1), threads=1)
-    losses = learner.update(Collector(simulators, policy, 1, 1, torch.Generator()).collect(), 0.0, measure=True)
+    losses = update(small_learner(config, simulators=1), measure=True)
     # Nothing varies, so nothing can be said of the variance; but neither a warning nor an infinity.
     assert losses.update_norm > 0 and not torch.isinf(losses.explained_variance)
 
 
 def test_the_weight_of_the_entropy_changes_over_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """Half-way it is the mean of the two, and after the end the last one. On a GPU a graph goes by it."""
-    replace_graphs(monkeypatch, Eager)
+    replace_graphs(monkeypatch)
     changing = LearnerConfig(entropy_weight=2.0, entropy_weight_final=1.0)
     for graphs in (False, True):
         gradients = []
@@ -445,9 +419,9 @@ def test_the_weight_of_the_entropy_changes_over_the_budget(monkeypatch: pytest.M
             *((changing, progress) for progress in (0.0, 0.5, 1.0, 1.1)),
             *((LearnerConfig(entropy_weight=weight), 0.3) for weight in (2.0, 1.5, 1.0, 1.0)),
         ):
-            _, flat, collector = small_learner(config)
-            make_learner(flat, config, 1e-2, graphs=graphs).update(collector.collect(), progress, measure=False)
-            gradients.append(flat.grad.clone())
+            learner = small_learner(config, graphs=graphs)
+            update(learner, progress)
+            gradients.append(learner.flat.grad.clone())
         for found, expected in zip(gradients[:4], gradients[4:], strict=True):
             assert torch.equal(found, expected)
         assert not torch.equal(gradients[0], gradients[1])
@@ -458,14 +432,15 @@ def test_the_weight_of_the_entropy_changes_over_the_budget(monkeypatch: pytest.M
 def test_the_step_is_that_of_torchs_rmsprop(decay: str) -> None:
     """Over many updates, to rounding, with the clip as torch has it."""
     config = LearnerConfig(learning_rate_decay=decay, max_grad_norm=0.01)
-    learner, flat, collector = small_learner(config)
+    learner = small_learner(config)
+    flat = learner.flat
     theirs = torch.nn.Parameter(flat.data.clone())
     optimizer = torch.optim.RMSprop([theirs], lr=1e-2, alpha=config.rmsprop_alpha, eps=config.rmsprop_epsilon)
-    for update in range(30):
-        learner.update(collector.collect(), update / 40, measure=False)
+    for number in range(30):
+        update(learner, number / 40)
         theirs.grad = flat.grad.clone()
         torch.nn.utils.clip_grad_norm_([theirs], config.max_grad_norm)
-        optimizer.param_groups[0]["lr"] = 1e-2 * (1 - update / 40 if decay == "linear" else 1)
+        optimizer.param_groups[0]["lr"] = 1e-2 * (1 - number / 40 if decay == "linear" else 1)
         optimizer.step()
         torch.testing.assert_close(flat.data, theirs.detach(), rtol=1e-5, atol=1e-6)
 
@@ -479,11 +454,13 @@ def test_a_gradient_that_is_not_finite_shows_in_the_parameters(choice: LearnerCo
         grad[0] = value
         return enough
 
-    learner, flat, collector = small_learner(choice, average_gradient=spoil)
-    learner.update(collector.collect(), 0.0, measure=False)
+    learner = small_learner(choice)
+    on_gradient(learner, spoil)
+    flat = learner.flat
+    update(learner)
     assert flat.data[0].isnan() and (value == float("inf") or flat.data.isnan().all())
     learner.forget()
-    fresh = small_learner(choice)[0].optimiser
+    fresh = small_learner(choice).optimiser
     assert learner.optimiser.steps == fresh.steps == 0
     for name, values in fresh.state.items():
         assert torch.equal(learner.optimiser.state[name], values), name

@@ -19,13 +19,17 @@ from gala_analysis.runs import read_run
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.export import command as export
-from gala_mpi.learning.algorithms.base import Controls
+from gala_mpi.learning.algorithms.base import Loop, Peers
 from gala_mpi.runs.checkpoint import CheckpointFolder, read
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig, TrainConfig
-from gala_mpi.settings.algorithms import ALGORITHMS, spec_for
+from gala_mpi.settings.algorithms import ALGORITHMS, OffPolicySpec, OnPolicySpec, spec_for
 from gala_mpi.train.assembly.device import device_for
 
-EXAMPLES = {"reinforce": "reinforce:ReinforceSpec", "ddpg": "ddpg:DDPG"}
+DECLARATIONS = """dict(
+    reinforce=OnPolicySpec(name="REINFORCE", implementation="reinforce:Reinforce", preset="cartpole", family="new"),
+    ddpg=OffPolicySpec(name="DDPG", implementation="ddpg:DDPG", preset="sac", family="ddpg"),
+)"""
+EXAMPLES = eval(DECLARATIONS, {"OnPolicySpec": OnPolicySpec, "OffPolicySpec": OffPolicySpec})
 VARIANTS = {name: {"algorithm": name, "interleave": False} for name in ALGORITHMS | EXAMPLES}
 VARIANTS |= {
     f"{name}-interleaved": {"algorithm": name, "interleave": True}
@@ -46,9 +50,9 @@ CASES = {
 PROGRAM = f"""
 import sys
 import gala_mpi
-from gala_mpi.settings.algorithms import ALGORITHMS
+from gala_mpi.settings.algorithms import ALGORITHMS, OffPolicySpec, OnPolicySpec
 from mpi4py import MPI
-ALGORITHMS.update({EXAMPLES})
+ALGORITHMS.update({DECLARATIONS})
 
 class Meeting(gala_mpi.Callback):
     # Else one rank may take all its steps before the other has sent any.
@@ -76,7 +80,7 @@ def name(request, monkeypatch):
     return request.param
 
 
-class Counting(Controls):
+class Counting(Peers, Loop):
     def __init__(self):
         self.calls, self.within = Counter(), False
 
@@ -110,7 +114,7 @@ def test_it_reports_its_steps_and_uses_its_controls(name, exchange):
     (config, simulators), controls, steps = small(name), Counting(), []
     config, step = replace(config, exchange=replace(config.exchange, exchange=exchange)), simulators.step
     simulators.step = lambda *given: steps.append(controls.within) or step(*given)
-    algorithm, model = make_algorithm(config, simulators, controls, ranks=2)
+    algorithm, model = make_algorithm(config, simulators, peers=controls, loop=controls, ranks=2)
     updates = [algorithm.advance(0.0, measure=True) for _ in range(6)]
     assert all(steps) and sum(one.steps for one in updates) == 2 * len(steps) <= 2 * controls.calls["polls"]
     assert sum(len(one.episodes) for one in updates) == 2 * (len(steps) // 3)
@@ -131,8 +135,8 @@ def test_a_seed_repeats_its_updates(name):
 
 
 def test_it_recovers_with_the_parameters_of_a_neighbour(name):
-    controls = Controls()
-    algorithm, model = make_algorithm(*small(name), controls)
+    controls = Peers()
+    algorithm, model = make_algorithm(*small(name), peers=controls)
     sound = model.flat.data.clone()
     controls.average_gradient = lambda enough=False: model.flat.grad.fill_(math.nan) is None
     algorithm.advance(0.0, measure=False)
@@ -149,7 +153,7 @@ def test_it_recovers_with_the_parameters_of_a_neighbour(name):
 def test_it_obeys_the_rules_of_a_gpu(name, case):
     if (name, case) == ("reinforce", "recurrent"):
         with pytest.raises(ConfigError, match="--core"):
-            small(name, **CASES[case])
+            make_algorithm(*small(name, **CASES[case]))
         return
     if not spec_for(VARIANTS[name]["algorithm"]).gpus:
         config, _ = small(name)
@@ -158,9 +162,9 @@ def test_it_obeys_the_rules_of_a_gpu(name, case):
             replace(config, run=replace(config.run, device="cuda"))
         return
     with meta_gpu() as gpu:
-        algorithm, _ = make_algorithm(*small(name, **CASES[case]), controls := Controls(), 2, DEVICE)
+        algorithm, _ = make_algorithm(*small(name, **CASES[case]), ranks=2, device=DEVICE)
         for progress in (0.0, 0.5):
-            controls.progress = lambda progress=progress: progress
+            algorithm.context.loop.progress = lambda progress=progress: progress
             algorithm.advance(progress, measure=bool(progress))
     assert gpu.graphs and all(graph.replays >= 2 and graph.captured.calls for graph in gpu.graphs)
 

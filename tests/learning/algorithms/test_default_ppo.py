@@ -142,8 +142,7 @@ def test_unscaled_actions_have_a_penalty_only_on_request():
 @pytest.mark.parametrize(
     ("name", "value", "spoiler"),
     [
-        ("action_penalty", 1.0, {"interleave": False}),
-        ("gamma_warmup", 5, {"interleave": False}),
+        ("relay_gradients", True, {"interleave": False}),
         ("critic_rate_factor", 3.0, {"core": "gru"}),
         ("relay_gradients", True, {"topology": "ring"}),
         ("relay_gradients", True, {"preset": "a2c"}),

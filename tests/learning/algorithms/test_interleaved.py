@@ -8,6 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from learners import update
 from meta_gpu import agent, meta_gpu
 from toy_rank import toy_rank
 
@@ -39,10 +40,10 @@ def test_a_policy_that_stands_still_finds_its_own_probabilities_and_returns_in_t
     rank = toy_rank(replace(CONFIG, learning_rate=1e-30, clip_range=1e-4), network, count=count, groups=2)
     rank.flat.data.normal_(0, 0.5, generator=torch.Generator().manual_seed(1))
     assert [float(rank.update().clip_fraction) for _ in range(4)] == [0] * 4
-    rollout = rank.learner.collect(rank.collector, 0.0, measure=False)
-    expected = returns_of(rollout, CONFIG.gamma, CONFIG.gae_lambda, rollout.taken()[1])
+    rollout = rank.learner.collect(0.0, measure=False)
+    expected = returns_of(rollout, CONFIG.gamma, CONFIG.gae_lambda, rollout.engine.taken()[1])
     torch.testing.assert_close(rank.learner._epoch.returns, expected)
-    rows = torch.cat([torch.as_tensor(part).flatten() for part in rank.learner._minibatches()])
+    rows = torch.cat([torch.as_tensor(part).flatten() for part in rank.learner._draw_minibatches()])
     assert sorted(rows.tolist()) == list(range(expected.numel()))
 
 
@@ -77,7 +78,7 @@ def test_a_target_divergence_leaves_steps_out(mix):
 def test_it_obeys_the_rules_of_a_gpu(network, mix):
     with meta_gpu() as gpu:
         config = replace(CONFIG, rollout_steps=2, epochs=2, minibatches=1, learning_rate_decay="linear")
-        collector, learner = agent(config, network, mix, env="Pendulum-v1", env_kwargs=("max_episode_steps=3",))
+        learner = agent(config, network, mix, env="Pendulum-v1", env_kwargs=("max_episode_steps=3",))
         for progress in (0.0, 0.5):
-            learner.update(learner.collect(collector, progress, measure=True), progress, measure=True)
+            update(learner, progress, measure=True)
     assert [graph.replays for graph in gpu.graphs] == [4]

@@ -17,10 +17,10 @@ from toy_plant import task_fixture  # noqa: F401
 from gala_mpi.envs.reward_terms import Action, Applied, Sensor
 from gala_mpi.envs.spaces import Actions
 from gala_mpi.learning.algorithms.model_based.experience import Units
+from gala_mpi.learning.algorithms.model_based.learner import ModelBased
 from gala_mpi.learning.algorithms.model_based.program import OPERATIONS, compile_term
 from gala_mpi.plants.formula import FUNCTIONS, OPERATORS
 from gala_mpi.plants.known_reward import JUMPING
-from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.settings.resolve import resolve
 
 EVERY_FUNCTION = (
@@ -71,11 +71,11 @@ def test_a_formula_that_misses_the_stored_rewards_is_not_used(task, wrapper, wor
 def test_one_transition_of_another_task_is_enough_against_it(task, caplog):
     algorithm, _ = started(**settings_for(task, "-level"), learning_starts=10_000)
     train(algorithm, 20)
-    rows, successors = algorithm.learner.replay.newest(20)
-    units = Units.of(rows, algorithm.learner._layout)
-    assert algorithm.learner._guard.formula_for(rows, successors, units)
+    rows, successors = algorithm.replay.newest(20)
+    units = Units.of(rows, algorithm._layout)
+    assert algorithm._guard.formula_for(rows, successors, units)
     rows["reward"][7] += 0.1 * units.reward
-    assert not any(algorithm.learner._guard.formula_for(rows, successors, units) for _ in range(2))
+    assert not any(algorithm._guard.formula_for(rows, successors, units) for _ in range(2))
     assert len(caplog.messages) == 1
 
 
@@ -102,7 +102,7 @@ def test_one_transition_of_another_task_is_enough_against_it(task, caplog):
 )
 def test_the_first_lines_say_what_is_used_and_what_to_observe(task, reward, keys, given, words):
     config = resolve(settings_for(task, reward, keys, **given)).settings.config
-    (line,) = spec_for("model-based").first_lines(config)
+    (line,) = ModelBased.first_lines(config)
     assert re.search(words, line)
 
 

@@ -15,13 +15,13 @@ pytestmark = pytest.mark.extended
 def heir_of(source, **given):
     """A learner that starts from the source's model, and takes few gradient steps."""
     heir, _ = started(replay_ratio=0.1, **given)
-    heir.learner.inherited = Inherited(source.learner.replay.newest(1000)[0], source.learner.state())
-    heir.learner._inherit()
+    heir.inherited = Inherited(source.replay.newest(1000)[0], source.state())
+    heir._inherit()
     return heir
 
 
 def kept(heir):
-    return len(heir.learner._fit.experience) - heir.learner._fitted_rows
+    return len(heir._fit.experience) - heir._fitted_rows
 
 
 @pytest.fixture(scope="module")
@@ -33,10 +33,10 @@ def source():
 
 def test_the_first_model_is_the_trained_one(source):
     heir = heir_of(source, learning_starts=8)
-    np.testing.assert_equal(heir.learner.state(), source.learner.state() | {"inherited_transitions": [300]})
+    np.testing.assert_equal(heir.state(), source.state() | {"inherited_transitions": [300]})
     train(heir, 30)
-    assert heir.learner.prediction.fitted_steps == 300
-    np.testing.assert_allclose(heir.learner.prediction.predicted, heir.learner.prediction.real, atol=0.1)
+    assert heir.prediction.fitted_steps == 300
+    np.testing.assert_allclose(heir.prediction.predicted, heir.prediction.real, atol=0.1)
 
 
 def test_transitions_with_other_rewards_are_dropped_and_stay_so_after_a_resume(source):
@@ -45,7 +45,7 @@ def test_transitions_with_other_rewards_are_dropped_and_stay_so_after_a_resume(s
     # Displacement alone would leave 150.
     assert kept(heir) < 75
     resumed = heir_of(source)
-    resumed.learner.restore(heir.learner.state())
+    resumed.learner.restore(heir.state())
     assert resumed.learner.state()["inherited_transitions"] < 75
 
 
@@ -54,7 +54,7 @@ def test_a_new_formula_prices_the_old_transitions(task, caplog):
     train(source, 60)
     heir = heir_of(source, **settings_for(task, "-abs(level - target)"), learning_starts=10)
     train(heir, 12)
-    assert kept(heir) > 40 and heir.learner._fit.reward.program is not None and not caplog.messages
+    assert kept(heir) > 40 and heir._fit.reward.program is not None and not caplog.messages
 
 
 def test_new_transitions_displace_the_oldest_and_paths_stay_apart():

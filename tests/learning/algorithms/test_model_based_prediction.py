@@ -7,7 +7,7 @@ from model_based_learners import started, train
 def test_it_shows_real_steps_beside_what_the_earlier_model_expected():
     algorithm, _ = started()
     train(algorithm, 100)
-    rows, _ = algorithm.learner.replay.newest(100)
+    rows, _ = algorithm.replay.newest(100)
     prediction = algorithm.prediction
     level, set_point, reward = (signal.name for signal in prediction.signals)
     assert "level" in level and "set_point" in set_point and reward == "reward"
@@ -22,10 +22,10 @@ def test_it_shows_real_steps_beside_what_the_earlier_model_expected():
 def test_it_misses_a_change_of_the_plant_that_the_model_could_not_know():
     algorithm, _ = started()
     train(algorithm, 64)
-    rows = algorithm.learner.replay.newest(64)[0][:20]
+    rows = algorithm.replay.newest(64)[0][:20]
     rows["next_observation"][:, 0] += 5
     rows["trajectory"] = 1
-    algorithm.learner.replay.add(rows)
-    algorithm.learner.differentiate()
+    algorithm.replay.add(rows)
+    algorithm.differentiate()
     prediction = algorithm.prediction
     np.testing.assert_allclose(prediction.real[:, 0] - prediction.predicted[:, 0], 5, atol=0.5)

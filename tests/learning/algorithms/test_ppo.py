@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Iterator
 
 import numpy as np
 import pytest
 import torch
-from learners import make_learner
+from learners import Remembering, every_edge, make_learner, note_minibatches, on_gradient, small_learner, update
 from policies import policy_for
 from rollouts import rollout_of
-from small_learners import Remembering, every_edge, small_learner
 
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
-from gala_mpi.learning.algorithms.ppo.learner import Taken, proximal_loss
-from gala_mpi.learning.algorithms.ppo.losses import Coefficients
-from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.learning.algorithms.ppo.heuristics import standardised
+from gala_mpi.learning.algorithms.ppo.losses import Coefficients, Samples, total_loss
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig
 
 CONFIG = LearnerConfig(
@@ -31,17 +27,11 @@ def test_the_loss_worked_out_by_hand() -> None:
     """Of four rows the last is not valid; the probabilities of the others have doubled, halved, and stayed."""
     new = torch.log(torch.tensor([0.4, 0.2, 0.5, 0.1])).requires_grad_()
     seen, entropies = torch.tensor([1.0, 0.0, 2.0, 9.0]), torch.tensor([0.5, 0.6, 0.7, 9.0])
-    rollout = dataclasses.replace(
-        rollout_of([[0.0]], [[False]], [[False]], [[0.0]], [0.0]),
-        evaluate=lambda rows: (new[rows], seen[rows], entropies[rows]),
-    )
-    taken = Taken(
-        log_probs=torch.log(torch.tensor([0.2, 0.4, 0.5, 0.3])),
-        values=torch.zeros(4),
-        returns=torch.tensor([3.0, 0.0, 0.0, 50.0]),
-        valid=torch.tensor([True, True, True, False]),
-    )
-    total, terms = proximal_loss(rollout, taken, torch.arange(4), Coefficients(0.2, 0.5, 0.1, 0.0, 0.0))
+    old = torch.log(torch.tensor([0.2, 0.4, 0.5, 0.3]))
+    returns = torch.tensor([3.0, 0.0, 0.0, 50.0])
+    valid = torch.tensor([True, True, True, False])
+    samples = Samples(new - old, standardised(returns, valid), returns - seen, entropies, valid / 3)
+    total, terms = total_loss(samples, Coefficients(0.2, 0.5, 0.1, 0.0, 0.0))
     # Advantages 3, 0, 0: mean 1, deviation sqrt(2), so sqrt(2), and twice -1 / sqrt(2).
     high, low = 2**0.5, -(2**-0.5)
     # Min of 2 a and 1.2 a; of 0.5 a and 0.8 a, where a is below zero; of a and a.
@@ -60,8 +50,8 @@ def test_the_loss_worked_out_by_hand() -> None:
 def test_minibatches_of_one_row_teach_the_policy() -> None:
     """As where a rank has one simulator, and rollouts are short."""
     config = dataclasses.replace(CONFIG, epochs=1, minibatches=10, entropy_weight=0.0, value_weight=0.0)
-    learner, _, collector = small_learner(config)
-    assert learner.update(collector.collect(), 0.0, measure=False).grad_norm > 1e-3
+    learner = small_learner(config)
+    assert update(learner).grad_norm > 1e-3
 
 
 def test_returns_with_a_trace_are_those_of_generalised_advantage_estimation() -> None:
@@ -94,20 +84,13 @@ def test_updates_give_the_parameters_of_a_plain_implementation(task: str) -> Non
     tape, spaces = Remembering(simulators), (simulators.observations.space, simulators.actions.space)
     policy, plain = (policy_for(*spaces, torch.Generator().manual_seed(4), hidden=(16,)) for _ in range(2))
     # Half-way the clip range is the default's 0.2.
-    config = dataclasses.replace(CONFIG, clip_range=0.3, clip_range_final=0.1)
-    learner = make_learner(FlatParameters(policy), config, rate)
+    config = dataclasses.replace(CONFIG, rollout_steps=steps, clip_range=0.3, clip_range_final=0.1)
+    learner = make_learner(tape, policy, config, rate, generator=torch.Generator().manual_seed(5))
     optimizer = torch.optim.Adam(plain.parameters(), lr=rate, eps=CONFIG.adam_epsilon)
-    generator = torch.Generator().manual_seed(5)
-    collector = Collector(tape, policy, steps, 1, generator, several=True)  # type: ignore[arg-type]
+    drawn = note_minibatches(learner)
     for _ in range(50):
-        rollout, drawn = collector.collect(), []
-
-        def noting(parts: int, split=rollout.split, drawn=drawn) -> Iterator[torch.Tensor]:  # type: ignore[no-untyped-def]
-            for rows in split(parts):
-                drawn.append(rows)
-                yield rows
-
-        learner.update(dataclasses.replace(rollout, split=noting), 0.5, measure=False)
+        drawn.clear()
+        update(learner, 0.5)
         assert len(drawn) == CONFIG.epochs * CONFIG.minibatches
         assert torch.equal(torch.cat(drawn[:4]).sort().values, torch.arange(steps * tape.count))
         plain_update(plain, optimizer, tape, steps, drawn)
@@ -125,7 +108,7 @@ def plain_update(
     policy: torch.nn.Module, optimizer: torch.optim.Optimizer, tape: Remembering, steps: int, drawn: list[torch.Tensor]
 ) -> None:
     """PPO as in a textbook, on the minibatches that were drawn."""
-    observations = torch.from_numpy(np.stack(tape.observations[-steps - 1 :]))
+    observations = torch.from_numpy(np.stack(tape.shown[-steps - 1 :]))
     actions = torch.from_numpy(np.stack(tape.taken[-steps:])).flatten()
     taken = tape.steps[-steps:]
     with torch.no_grad():
@@ -142,17 +125,20 @@ def plain_update(
             advantages.insert(0, advantage)
     advantages = torch.cat(advantages)
     returns, valid = advantages + values[:-1].flatten(), torch.from_numpy(np.concatenate([s.valid for s in taken]))
+    advantages = (advantages - advantages[valid].mean()) / (advantages[valid].std(unbiased=False) + 1e-8)
     for rows in drawn:
+        # Each valid row of the rollout has the same weight, whatever its minibatch.
+        weight = valid[rows].float().mean() / valid.float().mean()
         rows = rows[valid[rows]]
         outputs, seen = policy(observations[:-1].flatten(0, 1)[rows])
         distribution = plain_distribution(policy, outputs)
         ratio = (distribution.log_prob(actions[rows]) - old[rows]).exp()
-        scaled = (advantages[rows] - advantages[rows].mean()) / (advantages[rows].std(unbiased=False) + 1e-8)
+        scaled = advantages[rows]
         policy_loss = -torch.min(scaled * ratio, scaled * ratio.clamp(0.8, 1.2)).mean()
         value_loss = (returns[rows] - seen).square().mean()
         loss = policy_loss + CONFIG.value_weight * value_loss - CONFIG.entropy_weight * distribution.entropy().mean()
         optimizer.zero_grad()
-        loss.backward()
+        (weight * loss).backward()
         torch.nn.utils.clip_grad_norm_(policy.parameters(), CONFIG.max_grad_norm)
         optimizer.step()
 
@@ -167,8 +153,9 @@ def test_epochs_end_where_a_rank_has_had_enough(who: str) -> None:
         return enough or (who == "another" and len(told) == 5)
 
     config = dataclasses.replace(CONFIG, target_divergence=1e-5 if who == "this rank" else None)
-    learner, _, collector = small_learner(config, average_gradient=average)
-    learner.update(collector.collect(), 0.0, measure=False)
+    learner = small_learner(config)
+    on_gradient(learner, average)
+    update(learner)
     assert 1 < len(told) < 12 and told == [False] * (len(told) - 1) + [who == "this rank"]
     assert int(learner.optimiser.steps) == len(told) - 1
 
@@ -176,17 +163,26 @@ def test_epochs_end_where_a_rank_has_had_enough(who: str) -> None:
 def test_a_run_that_is_to_end_is_heard_between_two_steps() -> None:
     """The update counts, and has taken a step at least."""
     asked = []
-    learner, _, collector = small_learner(CONFIG)
-    learner.controls.should_stop = lambda: asked.append(1) or len(asked) == 4  # type: ignore[func-returns-value]
-    learner.update(collector.collect(), 0.0, measure=False)
+    learner = small_learner(CONFIG)
+    learner.context.loop.should_stop = lambda: asked.append(1) or len(asked) == 4  # type: ignore[func-returns-value]
+    update(learner)
     assert int(learner.optimiser.steps) == 3 and learner.updates == 1
-    learner.controls.should_stop = lambda: True
-    learner.update(collector.collect(), 0.0, measure=False)
+    learner.context.loop.should_stop = lambda: True
+    update(learner)
     assert int(learner.optimiser.steps) == 4 and learner.updates == 2
 
 
 def test_what_an_update_cannot_tell() -> None:
-    learner, _, collector = small_learner(CONFIG)
-    losses = learner.update(collector.collect(), 0.0, measure=True)
+    learner = small_learner(CONFIG)
+    losses = update(learner, measure=True)
     unknown = {name for name, value in vars(losses).items() if math.isnan(value)}
-    assert unknown == {"dead_units"}, "ProximalLearner.update gives these fields of Losses no value"
+    assert unknown == {"dead_units"}, "PPO.learn gives these fields of Losses no value"
+
+
+def test_without_interleaving_the_network_sees_each_row_once_in_the_rollout_and_once_in_each_epoch() -> None:
+    """A further pass for the values would make Atari's updates a quarter slower."""
+    learner = small_learner(CONFIG)
+    rows = []
+    learner.model.actor.heads[1].register_forward_hook(lambda _, inputs, values: rows.append(len(values)))
+    update(learner)
+    assert sum(rows) == 2 * (CONFIG.rollout_steps + 1 + CONFIG.epochs * CONFIG.rollout_steps)

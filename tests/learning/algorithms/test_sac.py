@@ -14,11 +14,11 @@ from sac_learners import configured, started
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.base import Controls, Earlier, Saved
+from gala_mpi.learning.algorithms.base import Earlier, Loop, Saved
 from gala_mpi.learning.algorithms.off_policy.replay import FEW_NEW_ROWS, Replay
 from gala_mpi.learning.algorithms.sac.heuristics import HEURISTICS, caution
+from gala_mpi.learning.algorithms.sac.learner import SAC
 from gala_mpi.learning.policies.distributions import SquashedGaussian
-from gala_mpi.settings.algorithms import spec_for
 
 UNIT = Box(-1, 1, (1,))
 ROW = transition_type(Observations.of(UNIT), Actions.of(UNIT))
@@ -86,7 +86,7 @@ def test_three_in_five_targets_are_of_one_step(env, cautious_steps):
     for _ in range(300):
         algorithm.advance(0.0, measure=False)
     # The first batches were drawn from fewer transitions.
-    batches = [algorithm.learner._next_batch()[0] for _ in range(40)][8:]
+    batches = [algorithm._next_batch()[0] for _ in range(40)][8:]
     assert np.mean([batch.discounts == 0.5 for batch in batches]) == pytest.approx(0.6, abs=0.05)
 
 
@@ -166,12 +166,10 @@ def test_a_stuck_reset_holds_up_no_other_worker(tmp_path):
 
 @pytest.mark.extended
 def test_it_learns_up_to_the_cap_while_a_worker_computes(tmp_path):
-    gate, controls = tmp_path / "gate", Controls()
-    algorithm, _, simulators = started(
-        controls, env="valves:Valve", env_kwargs=(f"gate={gate}",), simulators=1, workers=1
-    )
+    gate, loop = tmp_path / "gate", Loop()
+    algorithm, _, simulators = started(loop, env="valves:Valve", env_kwargs=(f"gate={gate}",), simulators=1, workers=1)
     # It polls only when it has nothing to learn.
-    controls.poll = gate.touch
+    loop.poll = gate.touch
     with closing(simulators):
         for done in range(4):
             algorithm.advance(0.0, measure=False)
@@ -183,9 +181,9 @@ def test_it_learns_up_to_the_cap_while_a_worker_computes(tmp_path):
 def test_a_fixed_ratio_repeats_a_run_whatever_the_timing():
     found = []
     for pause_s in (0, 0.01):
-        controls = Controls()
-        controls.average_gradient = lambda enough=False, pause_s=pause_s: time.sleep(pause_s)
-        algorithm, model, simulators = started(controls, workers=2, replay_ratio=0.5)
+        loop = Loop()
+        loop.average_gradient = lambda enough=False, pause_s=pause_s: time.sleep(pause_s)
+        algorithm, model, simulators = started(loop, workers=2, replay_ratio=0.5)
         with closing(simulators):
             assert [algorithm.advance(0.0, measure=False).steps for _ in range(8)] == [2] * 8
         assert algorithm.optimisers["critics"].steps == 7
@@ -211,4 +209,4 @@ def test_settings_of_ppo_are_refused(given):
 @pytest.mark.parametrize(("seen", "taken"), [(UNIT, Discrete(2)), (UNIT, Box(0, np.inf)), (Box(0, 1, (8, 8, 3)), UNIT)])
 def test_spaces_for_ppo_are_refused(seen, taken):
     with pytest.raises(ConfigError, match="--algorithm ppo"):
-        spec_for("sac").make_actor(configured(), Observations.of(seen), Actions.of(taken), torch.Generator())
+        SAC.make_actor(configured(), Observations.of(seen), Actions.of(taken), torch.Generator())

@@ -9,21 +9,18 @@ import numpy as np
 import pytest
 import torch
 from gymnasium import spaces
-from learners import make_learner, replace_graphs
+from learners import make_learner, replace_graphs, update
 from policies import policy_for
-from small_learners import Eager
 from torch import nn
 
 from gala_mpi.cli.train import parse
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.learning.algorithms.base import algorithm_class
 from gala_mpi.learning.pixels.gradient_centring import NEWEST, Centring, means_of, rollout_weight
 from gala_mpi.learning.pixels.tape import WEIGHTED
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.collector import Collector
-from gala_mpi.settings import EnvironmentConfig, LearnerConfig
-from gala_mpi.settings.algorithms import spec_for
+from gala_mpi.settings import EnvironmentConfig, LearnerConfig, TrainConfig
 
 CONFIG = LearnerConfig(centre_gradients=True, optimiser="adam", learning_rate=0.01)
 IMAGE, NUMBERS = spaces.Box(0, 255, (3, 8, 8), np.uint8), spaces.Box(0, 1, (4,), np.float32)
@@ -122,14 +119,15 @@ def test_a_learner_centres_by_what_its_layers_saw_and_tells_how_far_the_paramete
     graphs: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The bound on the distance between ranks goes by that norm."""
-    replace_graphs(monkeypatch, Eager)
+    replace_graphs(monkeypatch)
     policy, simulators = made(NUMBERS), make_simulators(EnvironmentConfig("CartPole-v1", simulators=4), 1)
-    flat, moments = FlatParameters(policy), np.zeros((3, means_of(CONFIG, policy)))
-    learner = make_learner(flat, CONFIG, 0.01, graphs=graphs, centring=Centring(policy, moments, NEWEST))
+    moments = np.zeros((3, means_of(CONFIG, policy)))
+    learner = make_learner(simulators, policy, CONFIG, 0.01, graphs=graphs, statistics=moments)
+    flat = learner.flat
     first = torch.from_numpy(simulators.reset(1).copy())
     means = torch.cat([given.mean(0) for given in inputs_of(policy, first).values()])
     before = flat.data.clone()
-    losses = learner.update(Collector(simulators, policy, 5, 1, torch.Generator()).collect(), 0.0, measure=True)
+    losses = update(learner, measure=True)
     np.testing.assert_allclose(moments[1], means, atol=1e-6)
     torch.testing.assert_close(losses.update_norm, (flat.data - before).norm())
     # Adam's first step moves nothing by more than the rate.
@@ -141,6 +139,11 @@ def test_a_learner_centres_by_what_its_layers_saw_and_tells_how_far_the_paramete
 )
 def test_what_cannot_be_centred_is_refused(algorithm: str, settings: dict[str, str]) -> None:
     policy = made(IMAGE, **settings)
-    assert spec_for(algorithm).statistics(LearnerConfig(algorithm=algorithm), policy) == 0
+    assert (
+        algorithm_class(algorithm).count_statistics(TrainConfig(learner=LearnerConfig(algorithm=algorithm)), policy)
+        == 0
+    )
     with pytest.raises(ConfigError, match="--no-centre-gradients"):
-        spec_for(algorithm).statistics(LearnerConfig(algorithm=algorithm, centre_gradients=True), policy)
+        algorithm_class(algorithm).count_statistics(
+            TrainConfig(learner=LearnerConfig(algorithm=algorithm, centre_gradients=True)), policy
+        )

@@ -9,16 +9,13 @@ import numpy as np
 import pytest
 import torch
 from gymnasium.vector import AutoresetMode
-from learners import make_learner, sees_again
+from learners import Remembering, every_edge, make_learner, note_minibatches, update
 from policies import policy_for
 from scripted_episodes import MODES
-from small_learners import Remembering, every_edge
 from torch.distributions import Categorical
 
 from gala_mpi.envs.environments import Step
-from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.settings import LearnerConfig
 
 STEPS, COUNT, SIZE, RATE = 7, 3, 8, 1e-2
@@ -35,26 +32,21 @@ Memory = tuple[torch.Tensor, ...]
 def test_updates_give_the_parameters_of_a_plain_loop(algorithm: Any, mode: AutoresetMode) -> None:
     """Games of 2, 3 and 5 steps end within rollouts, and go on from one to the next; a lost life ends none."""
     torch.set_num_threads(1)
-    config = dataclasses.replace(CONFIG, algorithm=algorithm)
+    config = dataclasses.replace(CONFIG, algorithm=algorithm, rollout_steps=STEPS)
     simulators = every_edge(mode=mode)
     tape, spaces = Remembering(simulators), (simulators.observations.space, simulators.actions.space)
     policy, plain = (
         policy_for(*spaces, torch.Generator().manual_seed(4), hidden=(16,), core="lstm", core_size=SIZE)
         for _ in range(2)
     )
-    learner = make_learner(FlatParameters(policy), config, RATE)
+    learner = make_learner(tape, policy, config, RATE, generator=torch.Generator().manual_seed(5))
     optimizer = torch.optim.Adam(plain.parameters(), lr=RATE, eps=CONFIG.adam_epsilon)
-    generator = torch.Generator().manual_seed(5)
-    collector = Collector(tape, policy, STEPS, 1, generator, several=sees_again(config))  # type: ignore[arg-type]
     memory: Memory = (torch.zeros(COUNT, SIZE), torch.zeros(COUNT, SIZE))
+    drawn = note_minibatches(learner) if algorithm == "ppo" else [torch.arange(STEPS * COUNT)]
     for _ in range(10):
-        rollout, drawn = collector.collect(), []
-
-        def noting(rows: Any, evaluate: Any = rollout.evaluate, drawn: list[torch.Tensor] = drawn) -> Any:
-            drawn.append(torch.arange(STEPS * COUNT) if rows is None else rows.flatten())
-            return evaluate(rows)
-
-        learner.update(dataclasses.replace(rollout, evaluate=noting), 0.0, measure=False)
+        if algorithm == "ppo":
+            drawn.clear()
+        update(learner)
         # Each row is learned from once, or once an epoch.
         times = torch.cat(drawn).bincount(minlength=STEPS * COUNT)
         assert (times == (CONFIG.epochs if algorithm == "ppo" else 1)).all()
@@ -99,7 +91,7 @@ def plain_update(
     drawn: list[torch.Tensor],
 ) -> Memory:
     """As in a textbook, with one step for each of the `drawn` rows; what is remembered when the next rollout begins."""
-    observations = torch.from_numpy(np.stack(tape.observations[-STEPS - 1 :]))
+    observations = torch.from_numpy(np.stack(tape.shown[-STEPS - 1 :]))
     actions, steps = torch.from_numpy(np.concatenate(tape.taken[-STEPS:])), tape.steps[-STEPS:]
     valid = torch.from_numpy(np.concatenate([step.valid for step in steps]))
     with torch.no_grad():
@@ -108,6 +100,7 @@ def plain_update(
         advantages = advantages_of(policy, steps, values, memories).flatten()
         returns = advantages + values[:-1].flatten()
     for rows in drawn:
+        weight = valid[rows].float().mean() / valid.float().mean()
         rows = rows[valid[rows]]
         logits, values, _ = play(policy, observations[:-1], memory)
         distribution, gains = Categorical(logits=logits.flatten(0, 1)[rows]), advantages[rows]
@@ -115,13 +108,13 @@ def plain_update(
         if algorithm == "a2c":
             gains = gains * log_probs
         else:
-            gains = (gains - gains.mean()) / gains.std(unbiased=False)
+            gains = (gains - advantages[valid].mean()) / advantages[valid].std(unbiased=False)
             ratio = (log_probs - old[rows]).exp()
             gains = torch.min(gains * ratio, gains * ratio.clamp(1 - CONFIG.clip_range, 1 + CONFIG.clip_range))
         value_loss = (returns[rows] - values.flatten()[rows]).square().mean()
         loss = CONFIG.value_weight * value_loss - gains.mean() - CONFIG.entropy_weight * distribution.entropy().mean()
         optimizer.zero_grad()
-        loss.backward()
+        (weight * loss).backward()
         torch.nn.utils.clip_grad_norm_(policy.parameters(), CONFIG.max_grad_norm)
         optimizer.step()
     return memories[STEPS - 1]

@@ -30,7 +30,9 @@ CASES = [
 @pytest.mark.parametrize(("seed", "case"), CASES)
 def test_gradients_and_terms_are_those_of_autograd(algorithm, seed, case):
     (actions, activation, groups), draw = case, np.random.default_rng(seed).integers
-    network = PolicyConfig("mlp", tuple(draw(1, 40, draw(1, 4)).tolist()), activation, initial_log_std=-0.3)
+    network = PolicyConfig(
+        network="mlp", hidden=tuple(draw(1, 40, draw(1, 4)).tolist()), activation=activation, initial_log_std=-0.3
+    )
     # Nearly plain gradient descent, which does not magnify rounding errors.
     config = replace(LEARNERS[algorithm], rollout_steps=int(draw(4, 30)), optimiser="rmsprop-tf", learning_rate=0.2)
     shown = spaces.Box(0, 255, (8, 8, 1), np.uint8) if seed % 5 == 0 else spaces.Box(-3, 3, (int(draw(1, 20)),))
@@ -62,9 +64,9 @@ def test_far_from_the_policy_that_acted_the_penalties_are_those_of_autograd(acti
     config, found = replace(PENALISED, interleave=True, rollout_steps=40, learning_rate=1e-30, clip_range=3.0), []
     for fused in (True, False):
         rank = toy_rank(config, actions=actions, fused=fused, mix=None)
-        rollout = rank.learner.collect(rank.collector, 0.0, measure=False)
+        rollout = rank.learner.collect(0.0, measure=False)
         rank.flat.data[:-3].normal_(0, 0.7, generator=torch.Generator().manual_seed(1))
-        losses = rank.learner.update(rollout, 0.0, measure=False)
+        losses = rank.learner.learn(rollout, 0.0, measure=False)
         found.append((torch.stack(rank.gradients), float(losses.policy_divergence), float(losses.policy_loss)))
     assert found[0][1] > 0.2
     torch.testing.assert_close(*found, rtol=1e-3, atol=2e-5)

@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from learners import Eager, joined
 from policies import policy_for
 from same_steps import ODD
-from small_learners import Eager, joined
 
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.making import make_simulators

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from learners import update
 from meta_gpu import DEVICE, GpuFault, agent, meta_gpu
 
 from gala_mpi.learning.algorithms.descent import Descent
@@ -21,9 +22,9 @@ SMALL = LearnerConfig(rollout_steps=2, epochs=1, minibatches=2, **SCHEDULES)
 def train(config, **more):
     """Two updates; the graphs."""
     with meta_gpu() as gpu:
-        collector, learner = agent(config, **more)
+        learner = agent(config, **more)
         for progress in (0.0, 0.5):
-            learner.update(collector.collect(), progress, measure=bool(progress))
+            update(learner, progress, measure=bool(progress))
     assert gpu.graphs and all(graph.replays >= 2 and graph.captured.calls for graph in gpu.graphs)
     return gpu.graphs
 

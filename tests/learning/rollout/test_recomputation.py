@@ -46,7 +46,7 @@ def test_numbers_of_types_that_torch_hardly_serves_are_seen_again(dtype: torch.d
     passes.begin()
     outputs, values = passes.forward(0, shown.to(dtype))
     rows = torch.tensor([2, 0])
-    torch.testing.assert_close(passes.replay(rows), (outputs[rows], values[rows]))
+    torch.testing.assert_close(passes.evaluate(*passes.seen, rows), (outputs[rows], values[rows]))
 
 
 @pytest.mark.parametrize("kind", ["gru", "lstm"])
@@ -81,7 +81,7 @@ def test_a_core_remembers_its_game_and_no_other(kind: str) -> None:
         torch.testing.assert_close(passes.replay(), plain)
         # Two of three simulators, in another order.
         rows = torch.arange(STEPS)[:, None] * COUNT + torch.tensor([2, 0])
-        torch.testing.assert_close(passes.replay(rows), tuple(tensor[:, [2, 0]] for tensor in plain))
+        torch.testing.assert_close(passes.evaluate(*passes.seen, rows), tuple(tensor[:, [2, 0]] for tensor in plain))
         gradients = []
         for outputs, values in (passes.replay(), plain):
             flat.grad.zero_()

@@ -225,7 +225,7 @@ def test_real_actions_are_taken_clipped_and_learned_from_as_they_were_chosen() -
         simulators.observations.space, simulators.actions.space, torch.Generator().manual_seed(1), initial_log_std=2.0
     )
     collects = Collector(simulators, policy, 40, 1, torch.Generator().manual_seed(2), several=True)
-    rollout = collects.collect()
+    collects.collect()
     taken = [float(env.unwrapped.last_u) for env in simulators.groups[0].envs]
     chosen = collects._actions
     assert chosen.abs().max() > 10
@@ -234,4 +234,4 @@ def test_real_actions_are_taken_clipped_and_learned_from_as_they_were_chosen() -
     assert means.shape == (3, 1)
     # Densities at the torques that were chosen: of a deviation of e^2, and means near zero.
     expected = torch.distributions.Normal(0.0, np.exp(2.0)).log_prob(chosen[..., 0])
-    torch.testing.assert_close(rollout.taken()[0], expected, rtol=0, atol=0.05)
+    torch.testing.assert_close(collects.transitions(0, 40).log_probs, expected, rtol=0, atol=0.05)

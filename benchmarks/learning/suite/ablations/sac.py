@@ -133,7 +133,11 @@ ABLATIONS = [
         "divided batch, rarer exchanges",
         "Ranks divide the batch, mix at every 8th gradient step and take in transitions at every 16th, to save time.",
         "ks",
-        constants={f"{REPLAY}.divides_batch": False, f"{REPLAY}.mix_every": 1, f"{REPLAY}.share_every": 1},
+        constants={
+            "gala_mpi.settings.algorithms:BLOCK_ROWS": 128,
+            f"{REPLAY}.mix_every": 1,
+            f"{REPLAY}.share_every": 1,
+        },
         ranks=2,
         budget_factor=0.05,
         timed=True,

@@ -1,64 +1,67 @@
-"""The learner: one advantage actor-critic step on a rollout (Mnih et al. 2016, synchronous form)."""
+"""Advantage actor-critic (Mnih et al. 2016, arXiv:1602.01783) in its synchronous form: one step for each rollout."""
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from functools import cached_property
 
 import numpy as np
 import torch
 
 from gala_mpi.learning.algorithms.a2c.losses import actor_critic_loss
+from gala_mpi.learning.algorithms.base import Context
 from gala_mpi.learning.algorithms.descent import norms
-from gala_mpi.learning.algorithms.on_policy.learner import Learner, Losses, explained_variance
+from gala_mpi.learning.algorithms.on_policy.algorithm import Losses, OnPolicy, explained_variance
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.algorithms.schedule import scheduled
-from gala_mpi.learning.pixels.gradient_centring import Centring
+from gala_mpi.learning.pixels.gradient_centring import Centring, means_of, rollout_weight
+from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph
 from gala_mpi.learning.rollout.engine import UNCLIPPED, Minibatch, Terms
 from gala_mpi.learning.rollout.rollout import Rollout
+from gala_mpi.settings import TrainConfig
 
 TERMS = ("policy_loss", "value_loss", "entropy")
 
 
-@dataclass(eq=False)
-class A2CLearner(Learner):
-    """With graphs, the gradient is one too. All rollouts must then be of one collector, else ValueError.
+class A2C(OnPolicy):
+    """Takes one optimiser step on each rollout.
 
-    Everything but the norm of a centred step is then measured each time, and overwritten by the next update.
+    On a GPU the gradient is a CUDA graph. All metrics but the norm of a centred step are then measured each time, and
+    the next update overwrites them.
     """
 
-    centring: Centring | None = None
-    _rollout: Rollout | None = field(default=None, init=False)
+    @classmethod
+    def count_statistics(cls, config: TrainConfig, actor: Policy) -> int:
+        return means_of(config.learner, actor)
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._centring: Centring | None = None
+        if self.settings.centre_gradients:
+            weight = rollout_weight(context.config, context.ranks)
+            self._centring = Centring(self.model.actor, context.statistics, weight)
+            self.needs_tape = True
         # It is a tensor, so that a CUDA graph sees it change.
         self._entropy_weight = torch.zeros((), device=self.flat.data.device)
+        self._graph: CudaGraph[Terms] | None = None
 
-    def update(self, rollout: Rollout, progress: float, *, measure: bool) -> Losses:
-        """One step on `rollout`."""
-        config = self.config
-        self._entropy_weight.fill_(scheduled(config.entropy_weight, config.entropy_weight_final, progress))
-        learning_rate = self._rate_at(progress)
-        terms = self._replayed(rollout) if self._descent.graphs else self._gradient(rollout, measure, self._lap)
+    def learn(self, rollout: Rollout, progress: float, *, measure: bool) -> Losses:
+        settings = self.settings
+        self._entropy_weight.fill_(scheduled(settings.entropy_weight, settings.entropy_weight_final, progress))
+        learning_rate = self.learning_rate(progress)
+        terms = self._replay_gradient(rollout) if self.descent.graphs else self._gradient(rollout, measure, self._lap)
         self._lap("backward")
-        if self.centring is None:
-            self.controls.average_gradient()
-            stepped = self._step(learning_rate, measure)
-        else:
-            self.centring.observe(rollout.engine.layer_inputs)
-            self.controls.average_gradient()
-            stepped = self._centred_step(self.centring, learning_rate, measure)
+        if self._centring:
+            self._centring.observe(rollout.engine.layer_inputs)
+        self.context.peers.average_gradient()
+        step_norms = self._descend(learning_rate, measure)
         self._lap("optimiser")
-        self.updates += 1
-        return Losses(**terms, **stepped)
+        return Losses(**terms, **step_norms)
 
     def _gradient(self, rollout: Rollout, measure: bool, lap: Callable[[str], None]) -> Terms:
-        """Compute the flat gradient; the terms of Losses that are known with it."""
-        config = self.config
+        """Write the flat gradient, and return the metrics that are known with it."""
+        settings = self.settings
         measured: Terms = {}
 
         def note(values: torch.Tensor, returns: torch.Tensor) -> None:
@@ -68,42 +71,35 @@ class A2CLearner(Learner):
             lap("loss")
 
         def loss() -> tuple[torch.Tensor, Terms]:
-            total, *terms, returns = actor_critic_loss(rollout, config, self._entropy_weight)
+            total, *terms, returns = actor_critic_loss(rollout, settings, self._entropy_weight)
             note(rollout.values, returns)
             return total, {name: term.detach() for name, term in zip(TERMS, terms, strict=True)}
 
         def minibatch() -> Minibatch:
-            values = rollout.taken()[1]
+            values = rollout.engine.taken()[1]
             valid = rollout.valid.numpy()
-            returns = returns_of(rollout, config.gamma, config.gae_lambda, values)
+            returns = returns_of(rollout, settings.gamma, settings.gae_lambda, values)
             rows = np.flatnonzero(valid)
             note(values, returns)
-            weights = 1 / max(len(rows), 1), UNCLIPPED, config.value_weight, float(self._entropy_weight)
+            weights = 1 / max(len(rows), 1), UNCLIPPED, settings.value_weight, float(self._entropy_weight)
             return Minibatch([*rollout.arrays, (returns - values).numpy(), returns.numpy(), valid], rows, weights)
 
-        found = rollout.engine.gradient(self.flat.grad, loss, minibatch)
-        return {name: found[name] for name in TERMS} | measured
+        terms = rollout.engine.gradient(self.flat.grad, loss, minibatch)
+        return {name: terms[name] for name in TERMS} | measured
 
-    def _replayed(self, rollout: Rollout) -> Terms:
-        rollout.check()
-        if self._rollout is not None and rollout.rewards is not self._rollout.rewards:
-            raise ValueError("on a GPU all rollouts that a learner is given must be of one collector")
+    def _replay_gradient(self, rollout: Rollout) -> Terms:
+        """Compute the gradient by a CUDA graph. All rollouts of the collector lie in the memory of the first."""
         self._rollout = rollout
+        if self._graph is None:
+            # A copy evaluates the policy's outputs itself. A lap may wait for the device, which a capture forbids.
+            self._graph = CudaGraph(lambda: self._gradient(dataclasses.replace(self._rollout), True, lambda _: None))
         return self._graph.replay()
 
-    @cached_property
-    def _graph(self) -> CudaGraph[Terms]:
-        def work() -> Terms:
-            assert self._rollout is not None
-            # A copy evaluates the policy's outputs itself. A lap may wait for the device, which a capture forbids.
-            return self._gradient(dataclasses.replace(self._rollout), True, lambda _: None)
-
-        return CudaGraph(work)
-
-    def _centred_step(self, centring: Centring, learning_rate: float, measure: bool) -> Terms:
-        """The same on the centred gradient. The norm of the change is that of the parameters as they are exchanged."""
-        data = self.flat.data
-        before = data.clone() if measure else None
-        with centring.centred():
-            grad_norm = self._step(learning_rate, measure=False)["grad_norm"]
-        return norms(grad_norm, data, before)
+    def _descend(self, learning_rate: float, measure: bool) -> Terms:
+        """Step the optimiser. The norm of the change is that of the parameters as they are exchanged."""
+        if self._centring is None:
+            return self.descent.step(learning_rate, measure)
+        before = self.flat.data.clone() if measure else None
+        with self._centring.centred():
+            grad_norm = self.descent.step(learning_rate)["grad_norm"]
+        return norms(grad_norm, self.flat.data, before)

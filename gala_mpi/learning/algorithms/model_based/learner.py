@@ -12,8 +12,8 @@ import torch
 
 from gala_mpi.control.history import HistoryLayout
 from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.envs.spaces import Array
-from gala_mpi.learning.algorithms.base import Context
+from gala_mpi.envs.spaces import Actions, Array, Observations
+from gala_mpi.learning.algorithms.base import Context, Saved
 from gala_mpi.learning.algorithms.descent import Descent
 from gala_mpi.learning.algorithms.model_based.evidence import Evidence
 from gala_mpi.learning.algorithms.model_based.experience import Experience, Units, tensor
@@ -24,17 +24,19 @@ from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.model_based.imagination import Imagination
 from gala_mpi.learning.algorithms.model_based.inheritance import Inheritance
 from gala_mpi.learning.algorithms.model_based.mismatch import Mismatches
-from gala_mpi.learning.algorithms.model_based.networks import Actor, Network
+from gala_mpi.learning.algorithms.model_based.networks import Actor, Network, make_greedy_actor
 from gala_mpi.learning.algorithms.model_based.prediction import predict
-from gala_mpi.learning.algorithms.off_policy.learner import OffPolicyLearner
-from gala_mpi.learning.algorithms.off_policy.replay import Replay
-from gala_mpi.learning.algorithms.off_policy.scales import Scales
+from gala_mpi.learning.algorithms.off_policy.algorithm import OffPolicy
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
 from gala_mpi.learning.algorithms.schedule import decayed, scheduled
-from gala_mpi.learning.policies.normalisation import NormalisedSimulators
+from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.outliers import Warnings
 from gala_mpi.learning.rollout.engine import autograd_requested
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
 
+# The time of a least-squares fit grows with the cube of the inputs.
+MOST_INPUTS = 2000
 # The model is fitted to so many of the newest transitions at most.
 MOST_ROWS = 10_000
 # It is tested and refitted once the run's own data has grown by this share, and by so many transitions.
@@ -46,19 +48,45 @@ MOST_FIRST_FITS = 2000
 FIT_RATES = 3e-3, 6e-4
 
 
-class ModelBasedLearner(OffPolicyLearner):
+class ModelBased(OffPolicy):
     """Each gradient step trains this rank's model a little, and then the policy inside it."""
 
-    def __init__(self, context: Context, replay: Replay, scales: Scales) -> None:
-        super().__init__(context, replay, scales)
-        self._config = context.config.learner
-        self._simulators = simulators = cast(NormalisedSimulators, context.simulators)
+    @classmethod
+    def check_spaces(cls, config: TrainConfig, observations: Observations, actions: Actions) -> None:
+        super().check_spaces(config, observations, actions)
+        refusal = spec_for("model-based").refusal
+        if any(part.sides for part in observations.parts):
+            raise refusal("algorithm", "cannot predict images; observe a vector of sensors")
+        if (inputs := sum(part.size for part in observations.parts)) > MOST_INPUTS:
+            problem = f"takes at most {MOST_INPUTS:,} inputs, not {inputs:,}; give fewer sensors or a shorter --history"
+            raise refusal("algorithm", problem)
+
+    @classmethod
+    def make_actor(
+        cls, config: TrainConfig, observations: Observations, actions: Actions, generator: torch.Generator
+    ) -> Policy:
+        cls.check_spaces(config, observations, actions)
+        return make_greedy_actor(config.policy, observations, actions, generator)
+
+    @classmethod
+    def first_lines(cls, config: TrainConfig) -> list[str]:
+        known = kind_of(config.as_played().environment).known_reward()
+        if known is None:
+            return ["reward: learned from the observations and actions"]
+        if not known.obstacle:
+            return ["reward: by the task's formula, while that reproduces the stored rewards"]
+        how = "learned" if known.term is None else "partly by the task's formula, and partly learned"
+        return [f"reward: {how}; for the whole formula to be used, {known.obstacle}"]
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        simulators = self.simulators
         self._layout = HistoryLayout.of(context.config.environment, simulators.observations, simulators.actions)
         model = context.model
         self._policy = Network(model.actor.heads[0], *model.part(model.actor))
-        optimiser = OPTIMISERS[self._config.optimiser](self._policy.data, self._policy.grad, self._config)
+        optimiser = OPTIMISERS[self.settings.optimiser](self._policy.data, self._policy.grad, self.settings)
         self.optimisers = {"actor": optimiser}
-        self._descent = Descent(optimiser, self._config.max_grad_norm)
+        self._descent = Descent(optimiser, self.settings.max_grad_norm)
         self._gradients = Autograd() if autograd_requested() else Fused()
         self.engine = self._gradients.name
 
@@ -68,21 +96,26 @@ class ModelBasedLearner(OffPolicyLearner):
         self._evidence = Evidence()
         self._networks = Networks(self._layout, torch.Generator())
         self._inheritance: Inheritance | None = None
-        self._has_started = False
         self._fit: Fit | None = None
         self._fitted_rows = 0
         self._noise = np.zeros((simulators.count, self._layout.action_size))
         self.follow_schedules(0.0, 0)
 
+    def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
+        """Also draw the networks of this rank's own model. They stay if the policy is replaced."""
+        super().start(seed, generator, dtype)
+        self._networks = Networks(self._layout, torch.Generator().manual_seed(int(self.generator.integers(2**63))))
+        self._inherit()
+
     def follow_schedules(self, progress: float, transitions: float) -> None:
-        self._rate = decayed(self.context.rate(), self._config.learning_rate_decay, progress)
+        self._rate = decayed(self.context.rate(), self.settings.learning_rate_decay, progress)
         self._fit_rate = scheduled(*FIT_RATES, progress)
         first_noise = math.exp(self.context.config.policy.initial_log_std)
         scheduled_share = HEURISTICS.last_noise_share ** min(progress, 1)
         self._noise_size = first_noise * max(scheduled_share, HEURISTICS.curiosity * self._evidence.ignorance)
 
     @torch.no_grad()
-    def act(self, observations: Array) -> Array:
+    def explore(self, observations: Array) -> Array:
         """Add noise that is correlated in time to the policy's greedy actions."""
         kept = HEURISTICS.noise_correlation
         self._noise = kept * self._noise + math.sqrt(1 - kept**2) * self.generator.standard_normal(self._noise.shape)
@@ -104,7 +137,14 @@ class ModelBasedLearner(OffPolicyLearner):
         self.metrics["grad_norm"] = float(self._descent.step(self._rate)["grad_norm"])
 
     def state(self) -> dict[str, Array]:
-        """These arrays are live. The rest of the model follows from the stored transitions."""
+        return super().state() | self._model_state()
+
+    def restore(self, saved: Saved) -> bool:
+        self._restore_model(saved.of_parameters)
+        return super().restore(saved)
+
+    def _model_state(self) -> dict[str, Array]:
+        """Return the model's live arrays. The rest of it follows from the stored transitions."""
         return {
             "plant_network": self._networks.plant.network.data.numpy(),
             "reward_network": self._networks.reward.network.data.numpy(),
@@ -114,24 +154,17 @@ class ModelBasedLearner(OffPolicyLearner):
             **(self._inheritance.state() if self._inheritance else {}),
         }
 
-    def restore(self, state: Mapping[str, Array]) -> None:
+    def _restore_model(self, state: Mapping[str, Array]) -> None:
         if self._inheritance and not self._inheritance.state().keys() <= state.keys():
             self._inheritance = None
-        for name, own in self.state().items():
+        for name, own in self._model_state().items():
             saved = state.get(name)
             if saved is not None and saved.shape == own.shape and np.isfinite(saved).all():
                 own[:] = saved
 
-    def reset(self) -> None:
-        """Draw this rank's own networks, once the generator has its seed. They stay if the policy is replaced."""
-        if not self._has_started:
-            self._networks = Networks(self._layout, torch.Generator().manual_seed(int(self.generator.integers(2**63))))
-            self._inherit()
-        self._has_started = True
-
     def _inherit(self) -> None:
         if self.inherited is not None:
-            self.restore(self.inherited.state)
+            self._restore_model(self.inherited.state)
             self._inheritance = Inheritance(self.inherited.rows) if len(self.inherited.rows) else None
 
     def _current_fit(self) -> Fit:
@@ -144,7 +177,7 @@ class ModelBasedLearner(OffPolicyLearner):
                 return last
             rows, successors = self.replay.newest(new_rows)
             unseen = self._experience(rows, successors, last.experience.units)
-            self.prediction = predict(last, self._evidence, unseen, rows, self._simulators.observations)
+            self.prediction = predict(last, self._evidence, unseen, rows, self.simulators.observations)
             if self._inheritance:
                 self._inheritance.judge(last, self._evidence, unseen)
             self._evidence.test(last.plant, last.reward, unseen)
@@ -158,7 +191,7 @@ class ModelBasedLearner(OffPolicyLearner):
             for _ in range(min(len(rows), MOST_FIRST_FITS)):
                 self._fit.train(self._gradients, self.generator, self._fit_rate)
         mismatches = self._mismatches(self._fit.experience, rows, successors)
-        self._imagination = Imagination(self._fit, self._evidence, self._config.gamma, mismatches)
+        self._imagination = Imagination(self._fit, self._evidence, self.settings.gamma, mismatches)
         self.metrics |= self._evidence.metrics()
         return self._fit
 
@@ -177,15 +210,15 @@ class ModelBasedLearner(OffPolicyLearner):
         return rows, successors
 
     def _experience(self, rows: Array, successors: Array, units: Units) -> Experience:
-        return Experience(rows, successors, units, self._simulators.actions, HEURISTICS.longest_horizon)
+        return Experience(rows, successors, units, self.simulators.actions, HEURISTICS.longest_horizon)
 
     def _mismatches(self, experience: Experience, rows: Array, successors: Array) -> Mismatches | None:
         if not self.context.config.imagines_disturbances:
             return None
-        simulators = self._simulators
+        simulators = self.simulators
         return Mismatches(experience, rows, successors, simulators.observations, simulators.actions, self._layout)
 
     def _actor_in(self, units: Units) -> Actor:
         """Return the policy for windows in these units. Its own statistics change with each step and each mix."""
-        means, factors, bound = self._simulators.normaliser.linear_form()
+        means, factors, bound = self.simulators.normaliser.linear_form()
         return Actor(self._policy, tensor(units.scales * factors), tensor((units.centres - means) * factors), bound)

@@ -35,7 +35,7 @@ def perceptron(widths: Sequence[int], activation: type[nn.Module], generator: to
     return layers[:-1]
 
 
-def make_actor(
+def make_greedy_actor(
     config: PolicyConfig, observations: Observations, actions: Actions, generator: torch.Generator
 ) -> Policy:
     """Make the policy. Only its means are trained, so its deviation stays that of --initial-log-std."""

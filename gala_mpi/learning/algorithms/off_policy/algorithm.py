@@ -1,25 +1,33 @@
-"""An off-policy algorithm on one rank: when it acts, shares transitions, learns and mixes."""
+"""What off-policy algorithms share: when a rank acts, shares transitions, learns and mixes.
+
+`OffPolicy` steps the simulators through a `Collection`, shares their transitions, adds them to the replay and its
+scales, and takes as many gradient steps as the `Pace` says. `Credit` holds what is owed for transitions from disk.
+"""
 
 from __future__ import annotations
 
 import math
+from abc import abstractmethod
 from collections.abc import Callable
 from typing import cast
 
 import numpy as np
 import torch
+from gymnasium.spaces import Box
 
 from gala_mpi.envs.environments import Episode, Step
-from gala_mpi.envs.spaces import Array
-from gala_mpi.learning.algorithms.base import Algorithm, Context, Earlier, Prediction, Saved, Update
+from gala_mpi.envs.spaces import Actions, Array, Observations, has_bounds
+from gala_mpi.learning.algorithms.base import Algorithm, Context, Earlier, Inherited, Saved, Update
 from gala_mpi.learning.algorithms.off_policy.collection import Collection
 from gala_mpi.learning.algorithms.off_policy.credit import Credit
 from gala_mpi.learning.algorithms.off_policy.heuristics import HEURISTICS
-from gala_mpi.learning.algorithms.off_policy.learner import OffPolicyLearner
 from gala_mpi.learning.algorithms.off_policy.pace import Pace
-from gala_mpi.learning.algorithms.off_policy.replay import Replay, capacity
-from gala_mpi.learning.algorithms.off_policy.scales import Scales
+from gala_mpi.learning.algorithms.off_policy.replay import Batch, Replay, capacity
+from gala_mpi.learning.algorithms.off_policy.scales import SCALE_STATISTICS, Scales
+from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.normalisation import NormalisedSimulators
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import batch_rows, spec_for
 
 # An update that catches up with stored transitions has at most so many gradient steps.
 CATCH_UP_STEPS = 128
@@ -27,17 +35,38 @@ CATCH_UP_STEPS = 128
 RECENT_REWARDS = 256
 
 
-class OffPolicyAlgorithm(Algorithm):
-    """Fills a replay with the whole job's transitions, and paces the learner that `make_learner` gives.
+class OffPolicy(Algorithm):
+    """Learns from a replay of the whole job's transitions, on CPUs, for bounded continuous actions.
 
-    Local, unless gradients are averaged. It is the `Agent` of its `Collection`.
+    A subclass makes its networks and `optimisers`, and writes `follow_schedules`, `differentiate` and `descend`. A
+    gradient step is `differentiate`, then the average over ranks under all-reduce, and then `descend`.
     """
 
-    def __init__(self, context: Context, make_learner: Callable[[Context, Replay, Scales], OffPolicyLearner]) -> None:
+    @classmethod
+    def check_spaces(cls, config: TrainConfig, observations: Observations, actions: Actions) -> None:
+        refusal = spec_for(config.learner.algorithm).refusal
+        if not isinstance(actions.space, Box):
+            problem = "needs continuous actions, but this environment's are discrete; choose another --env"
+            raise refusal("algorithm", problem)
+        bounded = has_bounds(actions.space)
+        if not bounded.all():
+            problem = f"needs bounded actions, but {actions.element(int(bounded.argmin()))} is not; give it real bounds"
+            raise refusal("algorithm", problem)
+
+    @classmethod
+    def count_statistics(cls, config: TrainConfig, actor: Policy) -> int:
+        return super().count_statistics(config, actor) + SCALE_STATISTICS
+
+    @classmethod
+    def room_for_transitions(cls, config: TrainConfig, row_type: np.dtype[np.void]) -> int:
+        return capacity(row_type, config.learner.replay_mb)
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
         config = context.config
-        simulators = cast(NormalisedSimulators, context.simulators)
-        self._context = context
-        self._controls = context.controls
+        self.simulators = cast(NormalisedSimulators, context.simulators)
+        self._peers = context.peers
+        self._loop = context.loop
         self._uses_allreduce = config.exchange.exchange == "allreduce"
         self._mixes = config.interleaves(context.ranks)
         self._sharing_ranks = config.sharing(context.ranks)
@@ -46,65 +75,104 @@ class OffPolicyAlgorithm(Algorithm):
         self._collection = Collection(context, self, in_lockstep=self._pace.is_fixed)
         row_type = self._collection.row_type
         self._no_rows = np.zeros(0, row_type)
-        self._replay = Replay(row_type, capacity(row_type, config.learner.replay_mb))
-        self._scales = Scales(simulators.normaliser, context.statistics, simulators.actions)
-        self._credit = Credit(Earlier([], self._no_rows, 0, 0), self._replay)
-        self.learner = make_learner(context, self._replay, self._scales)
-        self.optimisers = self.learner.optimisers
-        self.engine = self.learner.engine
+        self.replay = Replay(row_type, self.room_for_transitions(config, row_type))
+        self.scales = Scales(self.simulators.normaliser, context.statistics, self.simulators.actions)
+        self._credit = Credit(Earlier([], self._no_rows, 0, 0), self.replay)
+
+        self.batch_rows = batch_rows(config, context.ranks)
+        """This rank's share of --replay-batch."""
+        self.generator = np.random.default_rng(0)
+        """The source of all random numbers. `start` seeds it."""
+        self.gradient_steps = 0
+        """The gradient steps that are complete in this start of the run."""
+        self.metrics: dict[str, float] = {}
+        """The latest values, which each update reports."""
+        self.inherited: Inherited | None = None
+        """What `refill` has read of the run of --init-from, if the algorithm declares `inherited_transitions`."""
 
         self._stop_requested = False
         self._unreported_steps = 0
         self._unreported_episodes: list[Episode] = []
 
+    @abstractmethod
+    def follow_schedules(self, progress: float, transitions: float) -> None:
+        """Set what depends on the share of the budget or on the job's number of `transitions`, before each update."""
+
+    @abstractmethod
+    def differentiate(self) -> None:
+        """Write the gradient of a batch into the model's flat gradient. The replay is not empty."""
+
+    @abstractmethod
+    def descend(self) -> None:
+        """Step the optimisers with the flat gradient, and move what follows them, such as target networks."""
+
+    def reset_targets(self) -> None:
+        """Rebuild what follows the parameters, such as target networks: at the start, and after they were replaced."""
+
+    @torch.no_grad()
+    def explore(self, observations: Array) -> Array:
+        """Choose actions (N, k) for normalised observations (N, ...). By default the actor's Gaussian draws them."""
+        actor = self.model.actor
+        shape = len(observations), actor.distribution.noise
+        noise = torch.from_numpy(self.generator.standard_normal(shape, np.float32))
+        actions = torch.empty_like(noise)
+        outputs, _ = actor(torch.from_numpy(observations))
+        actor.distribution.choose(outputs, noise, actions)
+        return actions.numpy()
+
+    def batch_at(self, places: Array, return_steps: Array | int, gamma: float) -> Batch:
+        """Return the transitions at `places` of `Replay.draw`, scaled for the networks, with n-step returns."""
+        lengths = np.broadcast_to(return_steps, places.shape)
+        return self.scales.batch(self.replay.returns(places, lengths, gamma, self.scales.outliers), gamma)
+
     def refill(self, load: Callable[[], Earlier]) -> None:
         earlier = load()
-        self.learner.inherited = earlier.inherited
-        self._credit = Credit(earlier, self._replay)
+        self.inherited = earlier.inherited
+        self._credit = Credit(earlier, self.replay)
         self._pace.begin(self._credit.stored_steps, self._credit.unlearned_steps)
 
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
-        self.learner.generator = np.random.default_rng(generator.initial_seed())
-        self.learner.reset()
-        self._context.simulators.reset(seed)
+        self.generator = np.random.default_rng(generator.initial_seed())
+        self.reset_targets()
+        self.context.simulators.reset(seed)
 
     def advance(self, progress: float, *, measure: bool) -> Update:
         # This cannot happen sooner, because a checkpoint replaces the statistics.
-        self._credit.count_in(self._scales)
-        steps_before = self.learner.steps
-        with self._controls.collecting():
+        self._credit.count_in(self.scales)
+        steps_before = self.gradient_steps
+        with self._loop.collecting():
             if self.behind:
                 self._catch_up(progress)
             else:
-                self.learner.follow_schedules(progress, self._pace.transitions)
-                for _ in range(self._context.config.learner.rollout_steps):
+                self.follow_schedules(progress, self._pace.transitions)
+                for _ in range(self.settings.rollout_steps):
                     self._collection.step()
-        if self._uses_allreduce and self.learner.steps == steps_before:
+        if self._uses_allreduce and self.gradient_steps == steps_before:
             # Statistics and requests to stop travel with the gradient.
-            self._context.model.flat.grad.zero_()
-            self._controls.average_gradient()
+            self.model.flat.grad.zero_()
+            self._peers.average_gradient()
         return self._report()
 
     def finish(self) -> Update | None:
         if not self._collection.has_steps_under_way:
             return None
-        with self._controls.collecting():
+        with self._loop.collecting():
             self._collection.finish()
         return self._report()
 
     def act(self, observations: Array) -> Array:
         """Choose actions (N, k) for raw observations (N, ...)."""
-        actions = self.learner.act(self._scales.observations(observations))
-        self._context.stopwatch.lap("forward")
+        actions = self.explore(self.scales.observations(observations))
+        self.context.stopwatch.lap("forward")
         return actions
 
     def take_steps(self, steps: list[Step]) -> None:
         """Count the simulators' finished steps, and share their transitions."""
-        self._context.stopwatch.lap("emulator")
+        self.context.stopwatch.lap("emulator")
         count = sum(len(step.rewards) for step in steps)
         self._unreported_steps += count
         self._unreported_episodes += [episode for step in steps for episode in step.episodes]
-        self._pace.count_estimated(count * self._sharing_ranks * self._controls.share())
+        self._pace.count_estimated(count * self._sharing_ranks * self._peers.share())
         self._share(self._joined(*(cast(Array, step.transitions) for step in steps)))
 
     def receive(self) -> None:
@@ -116,55 +184,54 @@ class OffPolicyAlgorithm(Algorithm):
         if not self._pace.has_enough_data:
             return
         while not self._stop_requested:
-            is_owed = self.learner.steps < min(self._pace.required_steps, last_step)
-            if not is_owed and not (self.learner.steps < self._pace.allowed_steps and has_time()):
+            is_owed = self.gradient_steps < min(self._pace.required_steps, last_step)
+            if not is_owed and not (self.gradient_steps < self._pace.allowed_steps and has_time()):
                 return
             self._gradient_step()
 
     def _gradient_step(self) -> None:
-        learner = self.learner
-        if self._mixes and learner.steps % HEURISTICS.mix_every == 0 and self._controls.mix():
+        if self._mixes and self.gradient_steps % HEURISTICS.mix_every == 0 and self._peers.mix():
             self.forget()
-        if len(self._replay):
-            learner.differentiate()
+        if len(self.replay):
+            self.differentiate()
         else:
             # Under all-reduce a rank takes part even if all its steps so far were broken.
-            self._context.model.flat.grad.zero_()
-        self._context.stopwatch.lap("backward")
-        self._stop_requested = self._controls.average_gradient()
-        learner.descend()
-        learner.steps += 1
-        self._context.stopwatch.lap("optimiser")
-        if learner.steps % HEURISTICS.share_every == 0 and not self._uses_allreduce:
+            self.model.flat.grad.zero_()
+        self.context.stopwatch.lap("backward")
+        self._stop_requested = self._peers.average_gradient()
+        self.descend()
+        self.gradient_steps += 1
+        self.context.stopwatch.lap("optimiser")
+        if self.gradient_steps % HEURISTICS.share_every == 0 and not self._uses_allreduce:
             self.receive()
-            self._stop_requested = self._controls.should_stop()
+            self._stop_requested = self._loop.should_stop()
 
     def _catch_up(self, progress: float) -> None:
         """Learn from stored transitions, at the learning rate that those steps would have had."""
-        late_steps = self._pace.backlog(self.learner.steps) * self._context.ranks / self._sharing_ranks
-        progress_then = max(progress - late_steps / self._context.config.run.total_steps, 0)
-        self.learner.follow_schedules(progress_then, self._pace.transitions)
-        self.learn(lambda: False, last_step=self.learner.steps + CATCH_UP_STEPS)
+        late_steps = self._pace.backlog(self.gradient_steps) * self.context.ranks / self._sharing_ranks
+        progress_then = max(progress - late_steps / self.context.config.run.total_steps, 0)
+        self.follow_schedules(progress_then, self._pace.transitions)
+        self.learn(lambda: False, last_step=self.gradient_steps + CATCH_UP_STEPS)
 
     def _share(self, own: Array) -> None:
         """Send this rank's new transitions, and add them and those that have arrived to the replay."""
-        rows = self._joined(self._controls.trade(own), own)
+        rows = self._joined(self._peers.trade(own), own)
         if len(rows):
-            ages = self._replay.add(rows)
-            self._scales.count(rows, ages)
+            ages = self.replay.add(rows)
+            self.scales.count(rows, ages)
             self._pace.count_received(len(rows))
-        self._context.stopwatch.lap("exchange")
+        self.context.stopwatch.lap("exchange")
 
     def _joined(self, *parts: Array) -> Array:
         # np.concatenate compares the fields in Python, which takes longer than a small gradient step.
         return np.frombuffer(b"".join(part.tobytes() for part in parts), self._no_rows.dtype)
 
     def _report(self) -> Update:
-        metrics = self.learner.metrics | {
-            "reward_per_step": self._replay.recent_reward(RECENT_REWARDS),
-            "replay_ratio": self.learner.steps / max(self._pace.credited_transitions, 1),
-            "replay_transitions": len(self._replay),
-            "missed_transitions": self._controls.missed(),
+        metrics = self.metrics | {
+            "reward_per_step": self.replay.recent_reward(RECENT_REWARDS),
+            "replay_ratio": self.gradient_steps / max(self._pace.credited_transitions, 1),
+            "replay_transitions": len(self.replay),
+            "missed_transitions": self._peers.missed(),
         }
         update = Update(self._unreported_steps, self._unreported_episodes, metrics)
         self._unreported_steps = 0
@@ -173,21 +240,17 @@ class OffPolicyAlgorithm(Algorithm):
 
     @property
     def behind(self) -> bool:
-        if self.learner.steps >= self._pace.catch_up_steps:
+        if self.gradient_steps >= self._pace.catch_up_steps:
             return False
         # The very last steps of a finished run are no reason to change a policy that may be in use.
-        return not self._credit.has_kept_up or self._controls.progress() < 1
+        return not self._credit.has_kept_up or self._loop.progress() < 1
 
     @property
     def growing_bytes(self) -> int:
-        return self._replay.used_bytes
-
-    @property
-    def prediction(self) -> Prediction | None:
-        return self.learner.prediction
+        return self.replay.used_bytes
 
     def change_environment(self) -> None:
-        self._scales.change_environment()
+        self.scales.change_environment()
 
     def interruption_lines(self) -> list[str]:
         """An interruption costs no step, as each is stored at once."""
@@ -197,17 +260,16 @@ class OffPolicyAlgorithm(Algorithm):
         return "their transitions are not on disk; a shorter --flush-every-s loses fewer"
 
     def state(self) -> dict[str, Array]:
-        backlog = int(self._pace.backlog(self.learner.steps))
+        backlog = int(self._pace.backlog(self.gradient_steps))
         keeps_up = self._pace.has_enough_data and not self.behind
-        return self.learner.state() | self._credit.state(backlog, keeps_up=keeps_up)
+        return self._credit.state(backlog, keeps_up=keeps_up)
 
     def restore(self, saved: Saved) -> bool:
-        self.learner.reset()
-        self.learner.restore(saved.of_parameters)
+        self.reset_targets()
         self._credit.restore(saved.of_parameters)
         self._pace.begin(self._credit.stored_steps, self._credit.unlearned_steps)
         return False
 
     def forget(self) -> None:
         super().forget()
-        self.learner.reset()
+        self.reset_targets()

@@ -68,7 +68,7 @@ class Collection:
             self._step_overlapped(actions, background)
         else:
             self._step_in_turns(actions)
-        self._context.controls.poll()
+        self._context.loop.poll()
 
     def finish(self) -> None:
         """Wait for the steps that are under way, and hand them to the agent, which does not learn."""
@@ -105,4 +105,4 @@ class Collection:
     def _idle(self, background: Background[Step], *, together: bool) -> None:
         background.wait(together, IDLE_S)
         self._context.stopwatch.lap("emulator")
-        self._context.controls.poll()
+        self._context.loop.poll()

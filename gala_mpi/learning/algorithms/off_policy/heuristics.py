@@ -6,13 +6,7 @@ docs/results/heuristics.md has their measured effects.
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
-
-from gala_mpi.settings import TrainConfig
-
-# The kernels take as long for fewer rows.
-BLOCK_ROWS = 32
 
 
 @dataclass(frozen=True)
@@ -30,8 +24,6 @@ class Heuristics:
     """Rewards are scaled to this deviation, so that their sums stay near a new network's outputs. Off: 1."""
     rewards_to_judge_statistics: int = 64
     """After --init-from, so many rewards decide whether the inherited statistics fit. One often misleads. Off: 1."""
-    divides_batch: bool = True
-    """Ranks divide --replay-batch among them, since mixing averages their steps. Off: False."""
     mix_every: int = 8
     """Ranks mix their parameters once in so many gradient steps, since a mix costs about as much as one. Off: 1."""
     share_every: int = 16
@@ -45,12 +37,3 @@ class Heuristics:
 
 
 HEURISTICS = Heuristics()
-
-
-def batch_rows(config: TrainConfig, ranks: int) -> int:
-    """Return the number of transitions in one rank's gradient step."""
-    batch = config.learner.replay_batch
-    if not HEURISTICS.divides_batch:
-        return batch
-    blocks = math.ceil(batch / config.sharing(ranks) / BLOCK_ROWS)
-    return min(batch, BLOCK_ROWS * blocks)

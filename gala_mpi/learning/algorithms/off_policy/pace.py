@@ -4,16 +4,7 @@ from __future__ import annotations
 
 from gala_mpi.learning.algorithms.off_policy.heuristics import HEURISTICS
 from gala_mpi.settings import TrainConfig
-
-
-def replay_ratios(config: TrainConfig) -> tuple[float, float]:
-    """Return the floor and the cap of the gradient steps for each transition. They are equal if the ratio is fixed."""
-    floor = config.learner.replay_ratio
-    cap = config.learner.replay_ratio_max
-    # Under all-reduce all ranks must take the same number of steps.
-    if cap is None or config.exchange.exchange == "allreduce":
-        return floor, floor
-    return floor, max(cap, floor)
+from gala_mpi.settings.algorithms import replay_ratios
 
 
 class Pace:

@@ -20,6 +20,7 @@ from gala_mpi.learning.policies.running_statistics import RunningStatistics
 
 # The columns of the statistics.
 REWARD, TERMINATED, TERMINAL_REWARD = range(3)
+SCALE_STATISTICS = 3
 # Rewards that vary by less than this share of their mean count as constant.
 ROUNDING = 1e-7
 # In steps. It keeps the centre finite at a discount of 1.

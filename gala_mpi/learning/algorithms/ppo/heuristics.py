@@ -80,11 +80,12 @@ def sequences_per_trajectory(steps: int, simulators: int, minibatches: int) -> i
     return max(min(needed, steps // HEURISTICS.shortest_sequence), 1)
 
 
-def standardised(advantages: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
-    """Return the advantages with a mean of 0 and a standard deviation of 1 under `weights`, which sum to 1.
+def standardised(advantages: torch.Tensor, valid: torch.Tensor) -> torch.Tensor:
+    """Return the advantages with a mean of 0 and a standard deviation of 1 over the `valid` rows.
 
     One row alone stays as it is: less its own mean it would teach the policy nothing.
     """
+    weights = valid / valid.sum().clamp(min=1)
     centred = advantages - (weights * advantages).sum()
     scaled = centred / ((weights * centred.square()).sum().sqrt() + LEAST_DEVIATION)
     return advantages.where(weights.amax() == 1, scaled)
@@ -102,7 +103,7 @@ class AdvantageScale:
         """Take in the advantages (S, N) of a window, which are 0 where not `valid`, and return them scaled."""
         rows = int(valid.sum())
         if not HEURISTICS.advantage_scale_rows:
-            return standardised(advantages, valid / max(rows, 1))
+            return standardised(advantages, valid)
         self.sums *= 1 - min(rows / HEURISTICS.advantage_scale_rows, 1) / self._epochs
         self.sums += float(advantages.double().square().sum()), rows
         return advantages / (math.sqrt(self.sums[0] / max(self.sums[1], 1)) + LEAST_DEVIATION)

@@ -1,128 +1,309 @@
-"""Proximal policy optimisation (Schulman et al. 2017): several epochs of minibatches over each rollout.
+"""Proximal policy optimisation (Schulman et al. 2017, arXiv:1707.06347), interleaved with gossip.
 
-The policy's loss does not reward moving an action's probability further than `clip_range` away from what it was in the
-rollout. Advantages are standardised in each minibatch. All ranks that average gradients end their epochs together.
+An update takes `epochs` passes over a window of the last T steps, with an optimiser step for each minibatch. Each epoch
+begins by computing the window's advantages with the current critic.
+
+Under gossip ranks are not in step. One that learned in a burst would find its neighbours simulating, and overfit its
+own few rows. So the window slides: it moves on `epochs` times in a rollout, and its minibatches are spread over the
+simulator steps until the next move. The rank mixes after each optimiser step, and after each simulator step without
+one, because the closer the ranks stay, the more they learn as one large batch would.
+
+Without gossip the window is the rollout, and the epochs follow it, so an all-reduce waits for the simulators only once.
+That holds with --no-interleave too, which also computes the advantages only once, from the values that the rollout has
+given. This saves a large network a forward pass in each epoch.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, field
-from functools import partial
+import math
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import pairwise
+from typing import TypeAlias
 
 import numpy as np
 import torch
 
-from gala_mpi.learning.algorithms.on_policy.learner import UNKNOWN, Learner, Losses, explained_variance
-from gala_mpi.learning.algorithms.on_policy.returns import returns_of
-from gala_mpi.learning.algorithms.ppo.heuristics import LEAST_DEVIATION, standardised
+from gala_mpi.envs.spaces import Array
+from gala_mpi.learning.algorithms.base import Context, Saved
+from gala_mpi.learning.algorithms.on_policy.algorithm import Losses, OnPolicy, explained_variance
+from gala_mpi.learning.algorithms.on_policy.returns import lambda_returns
+from gala_mpi.learning.algorithms.ppo.heuristics import (
+    AdvantageScale,
+    clip_factor,
+    discount,
+    sequences_per_trajectory,
+    standardised,
+)
 from gala_mpi.learning.algorithms.ppo.losses import Coefficients, Samples, total_loss
 from gala_mpi.learning.algorithms.schedule import scheduled
+from gala_mpi.learning.rollout import unfinished
 from gala_mpi.learning.rollout.engine import Minibatch, Terms
 from gala_mpi.learning.rollout.rollout import Rollout
+from gala_mpi.learning.rollout.transitions import Transitions
+
+# The names in checkpoints of the scale of advantages, of the window, and of the counters that belong to it.
+SCALE = "advantage_scale"
+WINDOW = "window"
+COUNTERS = "window.counters"
+# On a CPU rows are an array, which is much quicker to split and to hand to the kernels.
+Rows: TypeAlias = torch.Tensor | Array
 
 
 @dataclass(frozen=True)
-class Taken:
-    """What the rows of a rollout (R,) were when it was taken, and what they were worth."""
+class Epoch:
+    """A window with its values, returns and scaled advantages (S, N)."""
 
-    log_probs: torch.Tensor
+    window: Transitions
     values: torch.Tensor
     returns: torch.Tensor
-    valid: torch.Tensor
+    advantages: torch.Tensor
+    valid_share: float
+
+    @cached_property
+    def columns(self) -> list[torch.Tensor]:
+        """What the loss reads of each row, in the order of a `Minibatch`."""
+        window = self.window
+        return [window.observations[:-1], window.actions, window.log_probs, self.advantages, self.returns, window.valid]
+
+    @cached_property
+    def arrays(self) -> list[Array]:
+        """The columns as the kernels take them."""
+        return [column.numpy() for column in self.columns]
 
 
-def proximal_loss(
-    rollout: Rollout, taken: Taken, rows: torch.Tensor, coefficients: Coefficients
-) -> tuple[torch.Tensor, Terms]:
-    """Return classic PPO's loss of some rows, and its terms."""
-    valid = taken.valid[rows]
-    returns = taken.returns[rows]
-    weights = valid / valid.sum().clamp(min=1)
-    advantages = standardised(returns - taken.values[rows], weights)
-    log_probs, values, entropies = rollout.evaluate(rows)
-    samples = Samples(log_probs - taken.log_probs[rows], advantages, returns - values, entropies, weights)
-    return total_loss(samples, coefficients)
+class PPO(OnPolicy):
+    """Learns within `collect` if it `mixes`, and else in `learn`."""
 
+    rereads = True
 
-@dataclass(eq=False)
-class ProximalLearner(Learner):
-    """PPO's step. Subclasses choose the minibatches. `clip_factor` multiplies the clip range."""
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.mixes = context.config.interleaves(context.ranks)
+        steps = self.settings.rollout_steps
+        epochs = self.settings.epochs
+        # The epochs that begin after each step of a rollout. There are several if epochs outnumber the steps.
+        self._epochs_after = np.bincount([math.ceil(steps * (epoch + 1) / epochs) for epoch in range(epochs)]).tolist()
+        self._scale = AdvantageScale(epochs)
+        self._epoch: Epoch | None = None
+        self._window: Transitions | None = None
+        # The step of this rollout with which the window ends, and the steps until its next move.
+        self._window_end = 0
+        self._steps_to_move = 0
+        self._pending_minibatches: deque[Rows] = deque()
+        # The minibatches that were still to come at a checkpoint are drawn anew.
+        self._minibatches_to_redraw = 0
+        self._discards_rollout = False
 
-    clip_factor: Callable[[], float] = field(default=lambda: 1.0)
-    several = True
-
-    def _open(self, progress: float, measure: bool) -> None:
-        """Fix the schedules for an update."""
-        config = self.config
-        self._learning_rate = self._rate_at(progress)
+    def collect(self, progress: float, *, measure: bool) -> Rollout:
+        self._follow_schedules(progress)
         self._parameters_before = self.flat.data.clone() if measure else None
         self._step_terms: list[Terms] = []
+        self._discards_rollout = False
+        if self._window is not None and self._minibatches_to_redraw:
+            self._begin_epoch(self._window)
+            self._pending_minibatches = deque(self._draw_minibatches()[: self._minibatches_to_redraw])
+            self._minibatches_to_redraw = 0
+        rollout = self.collector.collect(self._learn_between_steps if self.mixes else None)
+        self._window_end = 0
+        if self._discards_rollout:
+            self.collector.forget()
+        return rollout
+
+    def learn(self, rollout: Rollout, progress: float, *, measure: bool) -> Losses:
+        """Finish the update. Terms are means over its optimiser steps, and `update_norm` includes its mixes."""
+        if not self.mixes:
+            self._learn_after_rollout()
+        if not self._step_terms:
+            return Losses()
+        count = len(self._step_terms)
+        metrics: Terms = {
+            name: sum((terms[name] for terms in self._step_terms), 0.0) / count for name in self._step_terms[0]
+        }
+        if self._parameters_before is not None and (epoch := self._epoch):
+            metrics["update_norm"] = torch.linalg.vector_norm(self.flat.data - self._parameters_before)
+            metrics["explained_variance"] = explained_variance(epoch.values, epoch.returns, epoch.window.valid)
+        return Losses(**metrics)
+
+    def _follow_schedules(self, progress: float) -> None:
+        context = self.context
+        settings = self.settings
+        batch = context.ranks * context.simulators.count * settings.rollout_steps
+        self._gamma = discount(context.config, batch, progress)
+        self._learning_rate = self.learning_rate(progress)
+        factor = clip_factor(context.config, context.peers.share() * context.ranks)
         self._coefficients = Coefficients(
-            clip_range=self.clip_factor() * scheduled(config.clip_range, config.clip_range_final, progress),
-            value_weight=config.value_weight,
-            entropy_weight=scheduled(config.entropy_weight, config.entropy_weight_final, progress),
-            kl_penalty=config.kl_penalty,
-            action_penalty=config.action_penalty if config.interleave else 0.0,
+            clip_range=factor * scheduled(settings.clip_range, settings.clip_range_final, progress),
+            value_weight=settings.value_weight,
+            entropy_weight=scheduled(settings.entropy_weight, settings.entropy_weight_final, progress),
+            kl_penalty=settings.kl_penalty,
+            action_penalty=settings.action_penalty,
         )
 
-    def _learn(self, terms: Terms, *, last: bool = False) -> bool:
-        """One optimiser step on the gradient that gave `terms`; whether the remaining ones are to be left out.
+    def _learn_after_rollout(self) -> None:
+        """Take all epochs of an update. Ranks that average their gradients end them together."""
+        window = self.collector.transitions(0, self.settings.rollout_steps)
+        for epoch in range(self.settings.epochs):
+            if self.settings.interleave or epoch == 0:
+                self._begin_epoch(window)
+            for rows in self._draw_minibatches():
+                if self._descend(self._gradient(rows), last=self.context.loop.should_stop()):
+                    return
 
-        They are once the policy is `target_divergence` away from the rollout's, or if this is to be the `last`.
+    def _learn_between_steps(self, step: int) -> None:
+        """Move the window if that is due after this step of the rollout, and take this step's share of minibatches."""
+        if self._epochs_after[step] and not self._discards_rollout:
+            self._move_window(step)
+        due = round(len(self._pending_minibatches) / max(self._steps_to_move, 1))
+        self._steps_to_move -= 1
+        for _ in range(due):
+            if self._pending_minibatches and self._descend(self._gradient(self._pending_minibatches.popleft())):
+                self._pending_minibatches.clear()
+            self._mix()
+        if not due:
+            self._mix()
+
+    def _move_window(self, step: int) -> None:
+        new_steps = self.collector.transitions(self._window_end, step)
+        self._window = new_steps.after(self._window, self.settings.rollout_steps)
+        self._window_end = step
+        self._begin_epoch(self._window)
+        epochs = self._epochs_after[step]
+        self._pending_minibatches = deque(rows for _ in range(epochs) for rows in self._draw_minibatches())
+        ahead = self._epochs_after[step + 1 :] + self._epochs_after[1:]
+        self._steps_to_move = next(steps for steps, beginning in enumerate(ahead, 1) if beginning)
+
+    def _mix(self) -> None:
+        if self.context.peers.mix():
+            self.forget()
+
+    @torch.no_grad()
+    def _begin_epoch(self, window: Transitions) -> None:
+        """Compute the returns and advantages of a window."""
+        engine = self.collector.rereading
+        if self.settings.interleave:
+            values = engine.values_of(window.observations, window.states, window.begins)
+        else:
+            values = torch.cat((engine.taken()[1], engine.last_values[None]))
+        returns = lambda_returns(window, self._gamma, self.settings.gae_lambda, values)
+        advantages = (returns - values[:-1]) * window.valid
+        if self.settings.interleave:
+            advantages = self._scale.scaled(advantages, window.valid)
+        else:
+            advantages = standardised(advantages, window.valid)
+        valid_share = max(int(window.valid.sum()), 1) / advantages.numel()
+        self._epoch = Epoch(window, values[:-1], returns, advantages, valid_share)
+        self._lap("loss")
+
+    def _draw_minibatches(self) -> list[Rows]:
+        """Deal out the window's rows (n,) for one epoch, or sequences (L, n) for a core. A short window has fewer."""
+        assert self._epoch is not None
+        window = self._epoch.window
+        steps, count = window.rewards.shape
+        parts = min(math.ceil(self.settings.minibatches * steps / self.settings.rollout_steps), steps * count)
+        if not window.states.shape[-1]:
+            order = self.collector.shuffled(steps * count)
+            size, longer = divmod(steps * count, parts)
+            drawn = order.numpy() if order.is_cpu else order
+            ends = [part * size + min(part, longer) for part in range(parts + 1)]
+            return [drawn[begin:end] for begin, end in pairwise(ends)]
+        pieces = sequences_per_trajectory(steps, count, parts)
+        length = math.ceil(steps / pieces)
+        order = self.collector.shuffled(pieces * count)
+        firsts = (order // count * length).clamp(max=steps - length) * count + order % count
+        rows = firsts + count * torch.arange(length, device=order.device)[:, None]
+        return list(rows.tensor_split(min(parts, len(order)), 1))
+
+    def _gradient(self, rows: Rows) -> Terms:
+        """Write the flat gradient of a minibatch, and return the terms of its loss."""
+        epoch = self._epoch
+        assert epoch is not None
+        weight = 1 / (math.prod(rows.shape) * epoch.valid_share)
+        return self.collector.passes.gradient(
+            self.flat.grad,
+            lambda: self._loss(epoch, torch.as_tensor(rows), weight),
+            lambda: Minibatch(epoch.arrays, np.asarray(rows), (weight, *self._coefficients)),
+        )
+
+    def _loss(self, epoch: Epoch, rows: torch.Tensor, weight: float) -> tuple[torch.Tensor, Terms]:
+        window = epoch.window
+        actions, log_probs, advantages, returns, valid = (column.flatten(0, 1)[rows] for column in epoch.columns[1:])
+        outputs, values = self.collector.rereading.evaluate(window.observations, window.states, window.begins, rows)
+        new_log_probs, entropies = self.model.actor.distribution.evaluate(outputs, actions)
+        samples = Samples(
+            log_ratios=new_log_probs - log_probs,
+            advantages=advantages,
+            value_errors=returns - values,
+            entropies=entropies,
+            weights=weight * valid,
+            mean_actions=outputs if actions.is_floating_point() else None,
+        )
+        return total_loss(samples, self._coefficients)
+
+    def _descend(self, terms: Terms, *, last: bool = False) -> bool:
+        """Step the optimiser on the gradient that gave `terms`, and return whether to leave out the remaining steps.
+
+        They are left out once the policy is --target-divergence away from the one that acted, or if this is to be the
+        `last`. This step is then left out too, unless it is the update's first.
         """
         self._lap("backward")
-        limit = self.config.target_divergence
-        ends = self.controls.average_gradient(last or (limit is not None and float(terms["policy_divergence"]) > limit))
+        limit = self.settings.target_divergence
+        enough = last or (limit is not None and float(terms["policy_divergence"]) > limit)
+        ends = self.context.peers.average_gradient(enough)
         if not ends or not self._step_terms:
-            # A copy: on a GPU each step writes over the norm of the one before.
-            terms["grad_norm"] = 1 * self._step(self._learning_rate, measure=False)["grad_norm"]
+            # This is a copy, because on a GPU each step overwrites the norm of the one before.
+            terms["grad_norm"] = 1 * self.descent.step(self._learning_rate)["grad_norm"]
             self._step_terms.append(terms)
             self._lap("optimiser")
         return ends
 
-    def _close(self, fit: tuple[torch.Tensor, torch.Tensor, torch.Tensor] | None) -> Losses:
-        """End the update: the means over its steps. `fit` has the values, returns and validity of its rows."""
-        self.updates += 1
-        if not (step_terms := self._step_terms):
-            return Losses(UNKNOWN, UNKNOWN, UNKNOWN, UNKNOWN)
-        means: Terms = {
-            name: sum((terms[name] for terms in step_terms), 0.0) / len(step_terms) for name in step_terms[0]
-        }
-        if self._parameters_before is not None and fit is not None:
-            means["update_norm"] = torch.linalg.vector_norm(self.flat.data - self._parameters_before)
-            means["explained_variance"] = explained_variance(*fit)
-        return Losses(**means)
+    def forget(self) -> None:
+        """Also drop the window and the rest of this rollout, which a policy that was not finite may have filled."""
+        super().forget()
+        self._scale.sums[:] = 0
+        self._pending_minibatches.clear()
+        self._epoch = None
+        self._window = None
+        self._discards_rollout = True
 
+    def state(self) -> dict[str, Array]:
+        """Add the scale of advantages, and the window if the collector keeps rollouts."""
+        state = super().state() | {SCALE: self._scale.sums}
+        if self._window is None or not self.saves_partial_rollout:
+            return state
+        counters = [
+            len(self._window.rewards),
+            self._window_end,
+            self._steps_to_move,
+            self._minibatches_to_redraw or len(self._pending_minibatches),
+            *self.collector.kind(self.mixes),
+        ]
+        return state | {COUNTERS: np.array(counters, np.int64)} | unfinished.packed(WINDOW, vars(self._window))
 
-class ClassicLearner(ProximalLearner):
-    """Takes a step on each minibatch of each epoch, after the rollout."""
+    def restore(self, saved: Saved) -> bool:
+        continues = super().restore(saved)
+        sums = saved.of_rank.get(SCALE)
+        if sums is not None and sums.shape == (2,) and np.isfinite(sums).all() and (sums >= 0).all():
+            self._scale.sums[:] = sums
+        if saved.continues_rollout:
+            self._restore_window(saved.of_rank, reset=not continues)
+        return continues
 
-    def update(self, rollout: Rollout, progress: float, *, measure: bool) -> Losses:
-        """All steps on `rollout`. Terms are means over them; `update_norm` is that of the whole change."""
-        self._open(progress, measure)
-        config = self.config
-        log_probs, values = rollout.taken()
-        returns = returns_of(rollout, config.gamma, config.gae_lambda, values)
-        taken = Taken(*(tensor.flatten() for tensor in (log_probs, values, returns, rollout.valid)))
-        self._lap("loss")
-        for rows in (rows for _ in range(config.epochs) for rows in rollout.split(config.minibatches)):
-            loss = partial(proximal_loss, rollout, taken, rows, self._coefficients)
-            terms = rollout.engine.gradient(self.flat.grad, loss, partial(self._minibatch, rollout, taken, rows))
-            if self._learn(terms, last=self.controls.should_stop()):
-                break
-        return self._close((values, returns, rollout.valid))
-
-    def _minibatch(self, rollout: Rollout, taken: Taken, rows: torch.Tensor) -> Minibatch:
-        valid = taken.valid.numpy()
-        returns = taken.returns.numpy()
-        chosen = rows.numpy()
-        chosen = chosen[valid[chosen]]
-        with np.errstate(all="ignore"):
-            advantages = returns - taken.values.numpy()
-            if len(chosen) > 1:
-                advantages -= advantages[chosen].mean()
-                advantages /= np.sqrt(np.square(advantages[chosen]).mean()) + LEAST_DEVIATION
-        return Minibatch(
-            [*rollout.arrays, advantages, returns, valid], chosen, (1 / max(len(chosen), 1), *self._coefficients)
-        )
+    def _restore_window(self, state: Mapping[str, Array], *, reset: bool) -> None:
+        """Take over a checkpoint's window if it is valid. `reset` says that its episodes do not continue."""
+        collector = self.collector
+        steps, window_end, steps_to_move, to_redraw, *kind = unfinished.counts(state, COUNTERS, 6) or [0] * 4
+        fits = 0 < steps <= self.settings.rollout_steps and window_end <= collector.steps
+        if not fits or kind != collector.kind(self.mixes):
+            return
+        tensors = unfinished.unpacked(WINDOW, state, vars(collector.transitions(0, steps)), collector.choices)
+        if tensors is None:
+            return
+        self._window = Transitions(**tensors)
+        self._window_end = window_end
+        self._steps_to_move = steps_to_move
+        self._minibatches_to_redraw = to_redraw
+        if reset and window_end == collector.steps:
+            self._window.truncate(collector.rereading.values_of)

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import cast
 
 import numpy as np
+import torch
 
 from gala_mpi import _native
-from gala_mpi.envs.spaces import Array
-from gala_mpi.learning.algorithms.base import Context
+from gala_mpi.envs.spaces import Actions, Array, Observations
+from gala_mpi.learning.algorithms.base import Context, Saved
 from gala_mpi.learning.algorithms.descent import Descent
-from gala_mpi.learning.algorithms.off_policy.learner import OffPolicyLearner
-from gala_mpi.learning.algorithms.off_policy.replay import Batch, Replay
-from gala_mpi.learning.algorithms.off_policy.scales import Scales
+from gala_mpi.learning.algorithms.off_policy.algorithm import OffPolicy
+from gala_mpi.learning.algorithms.off_policy.replay import Batch
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS, Adam
 from gala_mpi.learning.algorithms.sac.gradients import gradients_for
 from gala_mpi.learning.algorithms.sac.heuristics import HEURISTICS, caution
 from gala_mpi.learning.algorithms.sac.losses import Weights, temperature_gradient
-from gala_mpi.learning.algorithms.sac.networks import Auxiliary
+from gala_mpi.learning.algorithms.sac.networks import Auxiliary, make_sac_actor
 from gala_mpi.learning.algorithms.schedule import critic_factor, decayed
+from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
 
 # NumPy's overhead would exceed a small gradient step, so the batches of several steps are drawn at once.
 DRAWN_ROWS = 512
@@ -29,24 +32,40 @@ DRAWN_ROWS = 512
 TARGETS = "targets"
 
 
-class SACLearner(OffPolicyLearner):
+class SAC(OffPolicy):
     """Each step trains the critics, and some the actor, the temperature and the target networks too."""
 
-    def __init__(self, context: Context, replay: Replay, scales: Scales) -> None:
-        super().__init__(context, replay, scales)
-        self._config = context.config.learner
+    @classmethod
+    def check_spaces(cls, config: TrainConfig, observations: Observations, actions: Actions) -> None:
+        super().check_spaces(config, observations, actions)
+        if config.policy.network == "auto" and any(part.sides for part in observations.parts):
+            raise spec_for("sac").refusal("algorithm", "has no network for images; give --network mlp or your own")
+
+    @classmethod
+    def make_actor(
+        cls, config: TrainConfig, observations: Observations, actions: Actions, generator: torch.Generator
+    ) -> Policy:
+        cls.check_spaces(config, observations, actions)
+        return make_sac_actor(config.policy, observations, actions, generator)
+
+    @classmethod
+    def make_auxiliary(cls, config: TrainConfig, actor: Policy, generator: torch.Generator) -> torch.nn.Module:
+        return Auxiliary(config.policy, actor, generator)
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
         self._action_dimensions = context.model.actor.distribution.noise
 
         model = context.model
         auxiliary = cast(Auxiliary, model.auxiliary)
-        optimiser = OPTIMISERS[self._config.optimiser]
-        actor = optimiser(*model.part(model.actor), self._config)
-        critics = optimiser(*model.part(auxiliary.critics), self._config)
-        temperature_config = replace(self._config, adam_beta1=HEURISTICS.temperature_momentum)
+        optimiser = OPTIMISERS[self.settings.optimiser]
+        actor = optimiser(*model.part(model.actor), self.settings)
+        critics = optimiser(*model.part(auxiliary.critics), self.settings)
+        temperature_config = replace(self.settings, adam_beta1=HEURISTICS.temperature_momentum)
         temperature = Adam(*model.part(auxiliary.log_temperature), temperature_config)
         self.optimisers = {"actor": actor, "critics": critics, "temperature": temperature}
-        self._actor_descent = Descent(actor, self._config.max_grad_norm)
-        self._critic_descent = Descent(critics, self._config.max_grad_norm)
+        self._actor_descent = Descent(actor, self.settings.max_grad_norm)
+        self._critic_descent = Descent(critics, self.settings.max_grad_norm)
 
         targets = critics.data.clone()
         self._gradients = gradients_for(model, targets)
@@ -63,13 +82,13 @@ class SACLearner(OffPolicyLearner):
     def follow_schedules(self, progress: float, transitions: float) -> None:
         config = self.context.config
         rate = self.context.rate()
-        self._actor_rate = decayed(rate, self._config.learning_rate_decay, progress)
+        self._actor_rate = decayed(rate, self.settings.learning_rate_decay, progress)
         self._critic_rate = self._actor_rate * critic_factor(config, rate)
         self._caution = caution(config, progress, transitions)
 
     @property
     def _trains_actor(self) -> bool:
-        return self.steps % HEURISTICS.actor_every == 0
+        return self.gradient_steps % HEURISTICS.actor_every == 0
 
     def differentiate(self) -> None:
         batch, (critic_noise, actor_noise) = self._next_batch()
@@ -95,16 +114,18 @@ class SACLearner(OffPolicyLearner):
             self._step_temperature()
             self._step_targets()
 
-    def reset(self) -> None:
+    def reset_targets(self) -> None:
         self._target_parameters[:] = self._critic_parameters
 
     def state(self) -> dict[str, Array]:
-        return {TARGETS: self._target_parameters}
+        return super().state() | {TARGETS: self._target_parameters}
 
-    def restore(self, state: Mapping[str, Array]) -> None:
-        targets = state.get(TARGETS)
+    def restore(self, saved: Saved) -> bool:
+        continues = super().restore(saved)
+        targets = saved.of_parameters.get(TARGETS)
         if targets is not None and targets.shape == self._target_parameters.shape and np.isfinite(targets).all():
             self._target_parameters[:] = targets
+        return continues
 
     def _next_batch(self) -> tuple[Batch, Array]:
         """Return a batch of N transitions, and the noise (2, N, k) with which both losses sample their actions."""
@@ -113,7 +134,7 @@ class SACLearner(OffPolicyLearner):
         steps = max(DRAWN_ROWS // self.batch_rows, 1)
         shape = steps, self.batch_rows
         places = self.replay.draw(self.generator, shape)
-        lengths = np.where(self.generator.random(shape) < HEURISTICS.one_step_share, 1, self._config.return_steps)
+        lengths = np.where(self.generator.random(shape) < HEURISTICS.one_step_share, 1, self.settings.return_steps)
         batches = self.batch_at(places, lengths, self._caution.gamma)
         noise = self.generator.standard_normal((steps, 2, self.batch_rows, self._action_dimensions), np.float32)
         self._drawn = zip(map(Batch, *batches), noise, strict=True)
@@ -127,5 +148,5 @@ class SACLearner(OffPolicyLearner):
 
     def _step_targets(self) -> None:
         # --tau is the share for one step of the critics.
-        share = 1 - (1 - self._config.tau) ** HEURISTICS.actor_every
+        share = 1 - (1 - self.settings.tau) ** HEURISTICS.actor_every
         _native.approach(self._target_parameters, self._critic_parameters, share)

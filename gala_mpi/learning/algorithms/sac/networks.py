@@ -43,7 +43,7 @@ def widths_of(network: nn.Module) -> list[int]:
     return [layers[0].in_features, *(layer.out_features for layer in layers)]
 
 
-def make_actor(
+def make_sac_actor(
     config: PolicyConfig, observations: Observations, actions: Actions, generator: torch.Generator
 ) -> Policy:
     """Make the policy. Raises ConfigError if the user's network is flawed."""
